@@ -1,5 +1,6 @@
 """Python models on bad days of theirs and of their machine: killed processes and nodes, full disks, no network."""
 
+import fcntl
 import os
 import signal
 import subprocess
@@ -60,6 +61,15 @@ def written(name, code):
     return model
 
 
+def write_wheel(model, package):
+    (model / "wheels").mkdir(exist_ok=True)
+    with zipfile.ZipFile(model / f"wheels/{package}-1.0-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{package}.py", "FACTOR = 2\n")
+        wheel.writestr(f"{package}-1.0.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {package}\nVersion: 1.0\n")
+        wheel.writestr(f"{package}-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{package}-1.0.dist-info/RECORD", "")
+
+
 def ask(model, number):
     return node.infer(model, {"inputs": [{"name": "input", "datatype": "FP64", "shape": [1], "data": [number]}]})
 
@@ -116,12 +126,7 @@ class BadDays(unittest.TestCase):
         (model / "requirements.txt").write_text("double==1.0\n")
         with self.assertRaisesRegex(AssertionError, "No matching distribution found for double==1.0"):
             node.run("model", "push", "double", model)
-        (model / "wheels").mkdir()
-        with zipfile.ZipFile(model / "wheels/double-1.0-py3-none-any.whl", "w") as wheel:
-            wheel.writestr("double.py", "FACTOR = 2\n")
-            wheel.writestr("double-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: double\nVersion: 1.0\n")
-            wheel.writestr("double-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-            wheel.writestr("double-1.0.dist-info/RECORD", "")
+        write_wheel(model, "double")
         environments = node.data / "python"
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16k", "none", environments], check=True)
         try:
@@ -131,6 +136,20 @@ class BadDays(unittest.TestCase):
             subprocess.run(["umount", "--lazy", environments], check=True)
         node.serve("double", "v1", model)
         self.assert_twice("double")
+
+    def test_packages_are_installed_while_another_process_wants_the_same(self):
+        model = written("twice", WITH_PACKAGE.format(package="twice"))
+        (model / "requirements.txt").write_text("twice==1.0\n")
+        write_wheel(model, "twice")
+        (model / "wheels/twice-1.0-py3-none-any.whl").write_bytes(b"damaged")
+        with self.assertRaisesRegex(AssertionError, "cannot be installed"):
+            node.run("model", "push", "twice", model)
+        write_wheel(model, "twice")
+        # As a process does that has started in the same moment, and for as long as it lives.
+        with open(max((node.data / "python").glob("*.lock"), key=os.path.getmtime)) as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            node.serve("twice", "v1", model)
+        self.assert_twice("twice")
 
     def test_packages_without_byte_code_get_some_that_stays(self):
         node.serve("triple", "v1", written("triple", WITH_PACKAGE.format(package="triple")))

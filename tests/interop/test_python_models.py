@@ -150,6 +150,15 @@ class Answers(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "requirements.txt has scikit-learn=1.2.0; write scikit-learn==1.2.0"):
             node.run("model", "push", "pinned", model)
 
+    def test_pins_are_read_as_windows_saves_them(self):
+        model = folder / "frozen"
+        model.mkdir()
+        (model / "model.py").write_text("sample = [1.0]\npredict = list\n")
+        for encoding in ("utf-16", "utf-8-sig"):
+            (model / "requirements.txt").write_bytes("scikit-learn==1.2.0\r\n".encode(encoding))
+            with self.assertRaisesRegex(AssertionError, "requirements.txt asks for scikit-learn 1.2.0, and 1.9.1 is installed"):
+                node.run("model", "push", "frozen", model)
+
     def test_a_column_that_no_request_can_have_is_named_with_what_to_do(self):
         model = folder / "visits"
         model.mkdir()

@@ -16,6 +16,7 @@ WHEELS = "wheels"
 # An environment has this file once everything is installed.
 WHOLE = "whole"
 LOCK = ".lock"
+INSTALLING = ".installing"
 # Most unused environments that are kept, the latest ones.
 UNUSED_MAX = 4
 # Characters of an installer's output that an error has.
@@ -36,18 +37,17 @@ def environment(environments):
     os.set_inheritable(lock, True)
     os.utime(place + LOCK)
     fcntl.flock(lock, fcntl.LOCK_SH)
-    if os.path.exists(os.path.join(place, WHOLE)):
-        return place
-    fcntl.flock(lock, fcntl.LOCK_EX)
-    if not os.path.exists(os.path.join(place, WHOLE)):
-        delete_unused(environments)
-        shutil.rmtree(place, ignore_errors=True)
-        try:
-            install(place, ["--no-index", "--find-links", WHEELS] if wheels else [])
-        except BaseException:
+    # One process installs at a time. That takes a lock of its own, because others keep the shared one.
+    with open(place + INSTALLING, "w") as installing:
+        fcntl.flock(installing, fcntl.LOCK_EX)
+        if not os.path.exists(os.path.join(place, WHOLE)):
+            delete_unused(environments)
             shutil.rmtree(place, ignore_errors=True)
-            raise
-    fcntl.flock(lock, fcntl.LOCK_SH)
+            try:
+                install(place, ["--no-index", "--find-links", WHEELS] if wheels else [])
+            except BaseException:
+                shutil.rmtree(place, ignore_errors=True)
+                raise
     return place
 
 

@@ -1,5 +1,6 @@
 """Sees to the packages of requirements.txt: they must be installed, or the node installs them."""
 
+import codecs
 import importlib.metadata
 import os
 import re
@@ -36,8 +37,7 @@ def prepare(environments, of_installers, files):
 
 def check_pins():
     wrong = []
-    with open(REQUIREMENTS) as file:
-        lines = list(file)
+    lines = requirements()
     if found := next(filter(None, map(PIN_OF_CONDA.match, lines)), None):
         raise NotServable(f"{REQUIREMENTS} has {found[0].strip()}; write {found[1]}=={found[2]}")
     pins = [found.groups() for found in map(PIN.match, lines) if found]
@@ -52,6 +52,14 @@ def check_pins():
             f"{REQUIREMENTS} asks for {'; '.join(wrong)} for {sys.executable}. Install what is missing, or let the "
             'node do it (config key `python_packages = "install"`)'
         )
+
+
+def requirements():
+    """Lines of the file. `pip freeze > requirements.txt` writes UTF-16 in Windows PowerShell, and pip reads that."""
+    with open(REQUIREMENTS, "rb") as file:
+        saved = file.read()
+    is_utf_16 = saved.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return saved.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace").splitlines()
 
 
 def installed_version(name):
