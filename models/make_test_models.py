@@ -11,7 +11,6 @@ matters (skl2onnx does not keep the order of attributes).
 from pathlib import Path
 
 import numpy as np
-import onnx
 from onnx import TensorProto as T
 from onnx import helper
 

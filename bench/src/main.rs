@@ -23,7 +23,7 @@ enum Arguments {
     Run(harness::RunArgs),
     /// Print the figures of an earlier run as Markdown
     Report {
-        /// What `run --json` wrote
+        /// The file that `run --json` wrote
         figures: PathBuf,
     },
     #[command(flatten)]

@@ -148,20 +148,6 @@ def compare_forms(starling, folder, rows, rounds):
     features = ",".join(f"f{place}" for place in range(COLUMNS))
     run, seconds = [starling, "run", MODEL, "--map", f"{features}=x", "--from"], {"avro": [], "ndjson": []}
     for form in seconds:
-        measure([*run, f"{folder}/rows.parquet", "--to", f"{folder}/rows.{form}"])
-    for _ in range(rounds):
-        for form, measured in seconds.items():
-            command = [*run, f"{folder}/rows.{form}", "--to", f"{folder}/scores.{form}", "--keep", "id"]
-            measured.append(measure(command)[0])
-    ratios = [json / avro for avro, json in zip(*seconds.values())]
-    print(f"{rows:>11,}  {'Avro / JSON lines':<22}{statistics.median(ratios):>8.2f}")
-
-
-def compare_forms(starling, folder, rows, rounds):
-    """Rows per second in and out of Avro, as a ratio to those of JSON lines."""
-    features = ",".join(f"f{place}" for place in range(COLUMNS))
-    run, seconds = [starling, "run", MODEL, "--map", f"{features}=x", "--from"], {"avro": [], "ndjson": []}
-    for form in seconds:
         measure([*run, f"{folder}/rows.csv", "--to", f"{folder}/rows.{form}"])
     for _ in range(rounds):
         for form, measured in seconds.items():

@@ -41,14 +41,14 @@ enum Scenario {
     Alerts,
     /// A job scores files while processes, nodes and leaders die.
     Jobs {
-        /// What dies, and when.
+        /// Chooses the faults and their times.
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
     #[cfg(feature = "streams")]
     /// A stream answers messages of a real Kafka broker while that, processes, nodes and leaders die.
     Streams {
-        /// What dies, and when.
+        /// Chooses the faults and their times.
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// How many of the seven kinds of bad days.
@@ -83,7 +83,7 @@ enum Scenario {
     JoinSnapshot,
     /// Three nodes found one cluster while they are killed and started again.
     BootstrapRace {
-        /// Which nodes are killed, and when.
+        /// Chooses which nodes are killed, and when.
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },

@@ -4,7 +4,6 @@
 """
 
 import os
-import subprocess
 import tempfile
 import time
 from pathlib import Path

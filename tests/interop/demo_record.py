@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import threading
 
-from node import BINARY, MODELS, Node, eventually
+from node import BINARY, Node, eventually
 from test_record import IMAGES, manifest
 
 REQUESTS = 300

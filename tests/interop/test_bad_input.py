@@ -10,7 +10,6 @@ import zlib
 
 import grpc
 import numpy as np
-import tritonclient.grpc as grpcclient
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
 import onnx_file

@@ -5,7 +5,6 @@ import io
 import json
 import tempfile
 import unittest
-from pathlib import Path
 
 import looks
 import onnx_file

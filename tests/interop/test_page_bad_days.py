@@ -1,6 +1,5 @@
 """The pages below /ui on bad days: long names, many versions, open tabs, a leader that dies, and clocks that are wrong."""
 
-import gzip
 import json
 import os
 import re

@@ -13,7 +13,7 @@ from tritonclient.utils import InferenceServerException
 
 import http2_frames as h2
 import onnx_file
-from node import MODELS, ROOT, Node, eventually
+from node import ROOT, Node, eventually
 
 SIXTEEN = np.arange(16, dtype=np.float32).reshape(1, 16)
 

@@ -1,4 +1,4 @@
-//! What was added to stored types after their first version: fields of plans and steps, parts of the state, and
+//! Additions to stored types after their first version: fields of plans and steps, parts of the state, and
 //! the feature level that tells members apart that can read it.
 
 use std::collections::BTreeSet;

@@ -101,7 +101,7 @@ pub enum RolloutCommand {
     RecordFeedback(FeedbackDelta),
 }
 
-/// What a person may do with an existing rollout. Each has a command of its own, which asks for no revision.
+/// Ways in which a person steers an existing rollout. Each has a command of its own, which asks for no revision.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Steering {
     Pause,

@@ -29,7 +29,7 @@ Examples:
         /// A declared one
         #[arg(required_unless_present = "file")]
         name: Option<String>,
-        /// Those of a manifest, declared or not; - reads standard input
+        /// Test the alerts of a manifest, declared or not; - reads standard input
         #[arg(short, long, conflicts_with = "name")]
         file: Option<PathBuf>,
         /// Try its contacts as well

@@ -17,7 +17,7 @@ pub struct ExplainArgs {
     /// The id that a response carried as starling_decision
     #[arg(required_unless_present = "key", conflicts_with_all = ["key", "model", "at", "parameter", "metadata"])]
     decision: Option<String>,
-    /// Which inputs moved the answer instead, from the record
+    /// Show instead which inputs moved the answer, from the record
     #[arg(long, conflicts_with = "key")]
     factors: bool,
     /// A routing key instead: what would it get?

@@ -83,7 +83,7 @@ pub struct PushArgs {
     /// Rows as requests will have them, as CSV or JSON, for a Python model that does not say it itself
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
-    /// What to call this version; default: v and its ordinal, or with --from what it is there, as mlflow-2
+    /// Name of this version; default: v and its ordinal, or with --from its name there, such as mlflow-2
     #[arg(long)]
     label: Option<String>,
     #[command(flatten)]

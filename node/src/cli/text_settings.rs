@@ -21,7 +21,7 @@ pub struct TextSettingsArgs {
     /// How the vector of a text is made of its tokens, if the folder does not say it
     #[arg(long, value_parser = PossibleValuesParser::new(["mean", "cls", "max", "lasttoken"]))]
     pub pooling: Option<String>,
-    /// What stands before texts whose request has this prompt_name, such as query='query: '; default=…
+    /// A prompt for texts whose request has this prompt_name, such as query='query: '; default=…
     /// is for the others. May be repeated
     #[arg(long, value_name = "NAME=TEXT", value_parser = prompt)]
     pub prompt: Vec<(String, String)>,

@@ -8,7 +8,7 @@ pub mod run {
     use super::REASON;
     use crate::cli::CliError;
 
-    /// Whatever it is.
+    /// Takes any arguments, so that the reason is given for all of them.
     #[derive(Debug, Args)]
     #[command(disable_help_flag = true, disable_version_flag = true)]
     pub struct RunArgs {

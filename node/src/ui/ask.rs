@@ -201,7 +201,7 @@ impl Ask {
     async fn of_leader<T>(
         &self,
         call: &str,
-        last: &Shared<T>,
+        last: &LastAnswer<T>,
         asked: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Arc<T>, Status> {
         self.check(call)?;
@@ -270,13 +270,13 @@ impl KnownAnswers {
 /// The newest answers that serve everybody who may see the same models, most of them from the leader.
 #[derive(Default)]
 pub(crate) struct LeaderAnswers {
-    overview: Shared<OverviewResponse>,
-    models: Shared<ListModelsResponse>,
-    routes: Shared<ListRoutesResponse>,
+    overview: LastAnswer<OverviewResponse>,
+    models: LastAnswer<ListModelsResponse>,
+    routes: LastAnswer<ListRoutesResponse>,
     pub(super) histories: KnownHistories,
-    nodes: Shared<ListNodesResponse>,
-    signals: Shared<SignalsResponse>,
-    events: Shared<Vec<EventRecord>>,
+    nodes: LastAnswer<ListNodesResponse>,
+    signals: LastAnswer<SignalsResponse>,
+    events: LastAnswer<Vec<EventRecord>>,
     pub(super) rollout_histories: Histories,
     pub(super) pasts: KnownPasts,
     pub(super) rates: KnownRates,
@@ -285,15 +285,15 @@ pub(crate) struct LeaderAnswers {
 /// An answer, or the reason why there is none, with its time.
 type Answered<T> = (Instant, Result<Arc<T>, Status>);
 
-struct Shared<T>(Mutex<Option<Answered<T>>>);
+struct LastAnswer<T>(Mutex<Option<Answered<T>>>);
 
-impl<T> Default for Shared<T> {
+impl<T> Default for LastAnswer<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
     }
 }
 
-impl<T> Shared<T> {
+impl<T> LastAnswer<T> {
     /// The last answer, however old it is.
     async fn last(&self) -> Option<Arc<T>> {
         let last = self.0.lock().await;
@@ -336,7 +336,7 @@ mod tests {
 
     #[tokio::test]
     async fn everybody_gets_the_same_answer_until_it_is_old() {
-        let (shared, lasts) = (Shared::default(), LEADER_ANSWER_LASTS);
+        let (shared, lasts) = (LastAnswer::default(), LEADER_ANSWER_LASTS);
         assert_eq!(*shared.newest(lasts, ready(Ok(Response::new(1)))).await.unwrap(), 1);
         assert_eq!(*shared.newest(lasts, pending()).await.unwrap(), 1);
         let answer = Ok(Arc::new(1));

@@ -20,10 +20,10 @@ const PAGE: &str = "page";
 const PAGES: [&str; 8] = ["models", "rollouts", "jobs", "alerts", "nodes", "events", "logs", "query"];
 
 /// Section and name of a page.
-type Place = (&'static str, String);
+type Destination = (&'static str, String);
 
 /// All places, without those whose list is missing now.
-async fn gather(ask: &Ask) -> Vec<Place> {
+async fn gather(ask: &Ask) -> Vec<Destination> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
     let (models, nodes, rollouts, jobs, alerts) = tokio::join!(
         ask.list_models(known),
@@ -40,7 +40,7 @@ async fn gather(ask: &Ask) -> Vec<Place> {
     models.chain(rollouts).chain(resources).chain(nodes).chain(pages).collect()
 }
 
-fn address(place: &Place, view: &View) -> String {
+fn address(place: &Destination, view: &View) -> String {
     match place {
         (PAGE, page) => view.link(&[page]),
         (section, name) => view.link(&[section, name]),
@@ -49,13 +49,13 @@ fn address(place: &Place, view: &View) -> String {
 
 /// Places with the text in their names. A single one is where the text leads, and so is the only one that is
 /// called exactly so, or with its kind, such as `model/eta`.
-fn found(mut places: Vec<Place>, text: &str) -> Vec<Place> {
+fn found(mut places: Vec<Destination>, text: &str) -> Vec<Destination> {
     let named = subject::place(text).map(|(section, name)| (section, name.to_owned()));
     if let Some(place) = named.filter(|place| places.contains(place)) {
         return vec![place];
     }
     let text = text.to_lowercase();
-    let is_called_so = |place: &&Place| place.1.to_lowercase() == text;
+    let is_called_so = |place: &&Destination| place.1.to_lowercase() == text;
     if places.iter().filter(is_called_so).count() == 1 {
         places.retain(|place| is_called_so(&place));
     } else {
@@ -64,7 +64,7 @@ fn found(mut places: Vec<Place>, text: &str) -> Vec<Place> {
     places
 }
 
-fn show(text: &str, places: &[Place], view: &View) -> Markup {
+fn show(text: &str, places: &[Destination], view: &View) -> Markup {
     html! {
         div.lead { div {
             h1 {

@@ -1,7 +1,6 @@
 //! Writes rows to a file, a folder of files, a Delta table, a database or standard output. Except on standard
 //! output, readers see nothing before all rows are written.
 
-mod apart;
 mod avro_file;
 mod csv_text;
 pub(crate) mod delta;
@@ -9,6 +8,7 @@ mod encoder;
 mod file;
 mod folder;
 mod parquet_file;
+mod spared_input;
 mod staged;
 mod text_file;
 mod unmarked_text;

@@ -54,9 +54,9 @@ const INPUTS_MAX: usize = 25;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Automation {
-    /// What starts a run.
+    /// The event that starts a run.
     pub when: Trigger,
-    /// What a run does.
+    /// The steps of a run.
     #[serde(rename = "do")]
     pub action: Action,
     /// Names of contacts. They are told when a run fails, when the next one works, and how rollouts end.

@@ -18,7 +18,7 @@ pub type Read<T> = Result<T, FieldError>;
 /// variants are called `object`, or by the fields of which the object must have one, such as `outputs|others`.
 const OTHERWISE: &str = "otherwise";
 
-/// What to write where a field is missing.
+/// Examples for the errors about missing fields.
 const EXAMPLES: &[&str] = &[
     "metadata: { name: digits }",
     "name: digits",

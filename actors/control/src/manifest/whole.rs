@@ -1,4 +1,4 @@
-//! What the manifests of models and rollouts have in common: everything around the `spec`.
+//! The fields around the `spec`, which manifests of models and rollouts have in common.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;

@@ -62,7 +62,7 @@ pub struct QueryAnswer {
     pub rows: u64,
     /// Name and type of each column.
     pub columns: Vec<(String, String)>,
-    /// What the answer may lack.
+    /// Warnings about rows that the answer may lack.
     pub notes: Vec<String>,
 }
 

@@ -38,13 +38,13 @@ pub use peers::PeerRecordService;
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Capture {
-    /// Of how many, such as `1%`. Which ones follows from their decisions, so that rewards find them.
+    /// Share of the predictions, such as `1%`. The ids of their decisions choose them, so that rewards find them.
     #[serde(default = "everything")]
     pub sample: String,
     /// Inputs, outputs and parameters that are never written down, whatever their upper and lower case.
     #[serde(default)]
     pub drop: Vec<String>,
-    /// Those of which only a keyed hash is, so that equal ones are alike.
+    /// Inputs, outputs and parameters that are recorded as a keyed hash. Equal values have equal hashes.
     #[serde(default)]
     pub hash: Vec<String>,
     /// Keep routing keys too.

@@ -58,7 +58,7 @@ impl GatesSeen {
         looked.iter().for_each(|looked| history.add(looked, at));
     }
 
-    /// What this node knows of a rollout, by gate and version.
+    /// Returns the points that this node has of a rollout, by gate and version.
     pub fn of(&self, rollout: &Rollout) -> Vec<GateSeries> {
         lock(&self.history).of(rollout)
     }

@@ -12,7 +12,7 @@ use super::{Access, FILES_MAX, Found, SourceError, buckets, inner_path};
 
 const ALIAS: [&str; 5] = ["api", "2.0", "mlflow", "registered-models", "alias"];
 const VERSION: [&str; 5] = ["api", "2.0", "mlflow", "model-versions", "get"];
-const PLACE: [&str; 5] = ["api", "2.0", "mlflow", "model-versions", "get-download-uri"];
+const DOWNLOAD_URI: [&str; 5] = ["api", "2.0", "mlflow", "model-versions", "get-download-uri"];
 const ARTIFACTS: [&str; 4] = ["api", "2.0", "mlflow-artifacts", "artifacts"];
 /// State of a version whose files are complete.
 const READY: &str = "READY";
@@ -43,7 +43,7 @@ struct ModelVersion {
 }
 
 #[derive(Deserialize)]
-struct Place {
+struct DownloadUri {
     artifact_uri: String,
 }
 
@@ -120,8 +120,8 @@ impl Registered {
     ) -> Result<PathBuf, SourceError> {
         let server = access.mlflow()?;
         let named = [("name", self.model.as_str()), ("version", found.pin.as_str())];
-        let url = server.url(PLACE, &named);
-        let Place { artifact_uri } = server.ask(&url).await?;
+        let url = server.url(DOWNLOAD_URI, &named);
+        let DownloadUri { artifact_uri } = server.ask(&url).await?;
         if buckets::is_in_bucket(&artifact_uri) {
             return buckets::copy(&artifact_uri, access.buckets()?, folder).await;
         }

@@ -1,4 +1,4 @@
-//! What this node counted and saw in the last three days, for plots: in minutes, and in pieces of ten minutes
+//! Counts and signals of this node in the last three days, for plots: in minutes, and in pieces of ten minutes
 //! once those are old. Pieces begin at the same moments on all nodes, and survive restarts. Pure.
 //!
 //! Alerts use [`super::windows`] instead, which go by a clock that is never set.

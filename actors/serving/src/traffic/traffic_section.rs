@@ -28,7 +28,7 @@ pub struct TrafficSection {
     pub(crate) requests: RequestCounts,
     /// Counts copies for shadows.
     pub(crate) shadows: Arc<ShadowRecorder>,
-    /// What this node counted and saw, for plots.
+    /// Counts and signals of this node, for plots.
     pub(crate) history: KeptHistory,
     consensus: Consensus,
     routing: Arc<RoutingFeed>,

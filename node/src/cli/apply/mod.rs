@@ -35,7 +35,7 @@ pub(super) use self::rollouts::{dry_run as dry_run_rollouts, start as start_roll
 use super::connection::admin;
 use super::{CliError, duration, output};
 
-/// Which manifests.
+/// The manifests to apply.
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling apply -f manifests/ --dry-run")]
 pub struct ApplyArgs {

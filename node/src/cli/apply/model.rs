@@ -42,7 +42,7 @@ pub struct ModelForm {
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Capture>")]
     capture: Option<IgnoredAny>,
-    /// Which inputs moved an answer.
+    /// Explains answers by the inputs that moved them.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Factors>")]
     factors: Option<IgnoredAny>,

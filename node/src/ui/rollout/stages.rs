@@ -23,9 +23,9 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &View
             ol.steps {
                 @for place in shown.clone() {
                     @if let Some(stage) = rollout.stages.get(place) {
-                        @let (standing, text) = standing(rollout, place, stage);
-                        li class=[(standing == Standing::Done).then_some("done")]
-                            aria-current=[(standing == Standing::Present).then_some("step")] {
+                        @let (state, text) = state(rollout, place, stage);
+                        li class=[(state == StageState::Done).then_some("done")]
+                            aria-current=[(state == StageState::Present).then_some("step")] {
                             b { (label(rollout, stage)) }
                             @if let Some(at) = entered(happened, place).filter(|_| place <= present) {
                                 (view.time(at)) ", "
@@ -41,23 +41,23 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &View
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum StageState {
     Done,
     Present,
     /// Also the stage in which the rollout was taken back.
     Open,
 }
 
-fn standing(rollout: &Rollout, place: usize, stage: &RolloutStage) -> (Standing, String) {
+fn state(rollout: &Rollout, place: usize, stage: &RolloutStage) -> (StageState, String) {
     let present = rollout.stage as usize;
     match rollout.ending() {
-        _ if place < present => (Standing::Done, "passed".to_owned()),
-        _ if place > present => (Standing::Open, length(stage)),
-        RolloutEnding::None => (Standing::Present, "now".to_owned()),
+        _ if place < present => (StageState::Done, "passed".to_owned()),
+        _ if place > present => (StageState::Open, length(stage)),
+        RolloutEnding::None => (StageState::Present, "now".to_owned()),
         RolloutEnding::Promoted | RolloutEnding::Completed | RolloutEnding::Undone => {
-            (Standing::Done, "passed".to_owned())
+            (StageState::Done, "passed".to_owned())
         }
-        RolloutEnding::RolledBack | RolloutEnding::Aborted => (Standing::Open, "ended here".to_owned()),
+        RolloutEnding::RolledBack | RolloutEnding::Aborted => (StageState::Open, "ended here".to_owned()),
     }
 }
 

@@ -29,22 +29,22 @@ pub(in crate::source) struct Wanted {
 /// Reads one block of the text.
 pub(in crate::source) struct CsvReader<'a> {
     block: Block,
-    next: Place,
+    next: RecordStart,
     record: Record,
     dialect: &'a Dialect,
     wanted: &'a Wanted,
 }
 
-/// Place of a record in its block, and in the file.
+/// Position of a record in its block, and in the file.
 #[derive(Clone, Copy)]
-struct Place {
+struct RecordStart {
     byte: usize,
     line: u64,
 }
 
 impl<'a> CsvReader<'a> {
     pub(in crate::source) fn new(block: Block, dialect: &'a Dialect, wanted: &'a Wanted) -> Self {
-        let next = Place { byte: 0, line: block.line };
+        let next = RecordStart { byte: 0, line: block.line };
         let passed_over = if block.is_first { dialect.records_before_rows } else { 0 };
         let mut reader = Self { block, next, record: Record::default(), dialect, wanted };
         for _ in 0..passed_over {

@@ -55,7 +55,7 @@ impl TextFiles {
     /// # Errors
     /// A file is a link that leads out of the folder, or is not all there, or there are no weights.
     pub(crate) fn at(path: &Path) -> Result<Self, BundleError> {
-        let Some(Place { folder, graph }) = Place::of(path) else {
+        let Some(TextFolder { folder, graph }) = TextFolder::of(path) else {
             return Err(BundleError::NoModel("a model that reads texts is a folder".to_owned()));
         };
         let graph = graph.map(|graph| ModelFiles::beside(&graph)).transpose()?;
@@ -101,7 +101,7 @@ impl TextFiles {
 
 /// Whether the path is a model that reads texts: its folder, or a graph in the folder `onnx` of it. Blocking.
 pub(super) fn is_text_model(path: &Path) -> bool {
-    let Some(Place { folder, graph }) = Place::of(path) else { return false };
+    let Some(TextFolder { folder, graph }) = TextFolder::of(path) else { return false };
     let Some(config) = read(&folder.join(CONFIG)).ok().and_then(|text| parse::<Config>(&text).ok()) else {
         return false;
     };
@@ -116,13 +116,13 @@ pub(super) fn is_text_model(path: &Path) -> bool {
 }
 
 /// The folder that a path stands for, and the graph in it.
-struct Place {
+struct TextFolder {
     folder: PathBuf,
     /// The graph that was named or, if the path is a folder, the one that is not quantised.
     graph: Option<PathBuf>,
 }
 
-impl Place {
+impl TextFolder {
     /// Returns `None` for a file that is not in a folder `onnx`. It is served as it is, whatever lies beside
     /// it.
     fn of(path: &Path) -> Option<Self> {

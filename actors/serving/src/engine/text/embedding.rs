@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::pooling::Pooling;
 use super::prompts::Prompts;
 use super::settings::Settings;
-use super::steps::{Dense, Module, Part, Step, parts};
+use super::steps::{Dense, LaterModule, Module, Step, parts};
 use crate::engine::bundle::{MODULES, TextFiles};
 
 pub(super) struct Embedding {
@@ -33,19 +33,19 @@ impl Embedding {
         let normalises = settings.normalize.unwrap_or(true);
         let parts = match modules {
             Some(modules) => parts(&modules)?,
-            None => normalises.then_some(Part::Normalise).into_iter().collect(),
+            None => normalises.then_some(LaterModule::Normalise).into_iter().collect(),
         };
         let mut pooling: Option<Map<String, Value>> = None;
         let mut steps = Vec::new();
         let mut vector_width = width;
         for part in parts {
             let step = match part {
-                Part::Normalise => Step::Normalise,
-                Part::Pooling(folder) => {
+                LaterModule::Normalise => Step::Normalise,
+                LaterModule::Pooling(folder) => {
                     pooling = files.json(&format!("{folder}/config.json"))?;
                     continue;
                 }
-                Part::Dense(folder) => {
+                LaterModule::Dense(folder) => {
                     let dense = Dense::open(files, &folder)?;
                     let (taken, given) = dense.widths();
                     if taken != vector_width {

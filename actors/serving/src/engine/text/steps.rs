@@ -15,23 +15,23 @@ pub(super) struct Module {
 
 /// The modules that follow the graph, in order, with their folders.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum LaterModule {
     Pooling(String),
     Dense(String),
     Normalise,
 }
 
 /// Refuses modules that are not known here, because vectors without them would be wrong.
-pub(super) fn parts(modules: &[Module]) -> Result<Vec<Part>, String> {
+pub(super) fn parts(modules: &[Module]) -> Result<Vec<LaterModule>, String> {
     let mut parts = Vec::new();
     for module in modules {
         let path = || module.path.clone();
         let class = module.class.rsplit('.').next().unwrap_or_default();
         match class {
             "Transformer" | "Dropout" => {}
-            "Pooling" if parts.is_empty() => parts.push(Part::Pooling(path())),
-            "Dense" if !parts.is_empty() => parts.push(Part::Dense(path())),
-            "Normalize" if !parts.is_empty() => parts.push(Part::Normalise),
+            "Pooling" if parts.is_empty() => parts.push(LaterModule::Pooling(path())),
+            "Dense" if !parts.is_empty() => parts.push(LaterModule::Dense(path())),
+            "Normalize" if !parts.is_empty() => parts.push(LaterModule::Normalise),
             _ => return Err(format!("modules.json has a '{class}' where Starling supports none")),
         }
     }
@@ -121,7 +121,7 @@ mod tests {
 
     use super::*;
 
-    fn read(modules: &str) -> Result<Vec<Part>, String> {
+    fn read(modules: &str) -> Result<Vec<LaterModule>, String> {
         parts(&serde_json::from_str::<Vec<Module>>(modules).unwrap())
     }
 
@@ -132,12 +132,12 @@ mod tests {
         let pooling = r#"{"path": "1_Pooling", "type": "sentence_transformers.models.Pooling"}"#;
         let dense = r#"{"path": "2_Dense", "type": "sentence_transformers.models.Dense"}"#;
         let normalise = r#"{"path": "3_Normalize", "type": "sentence_transformers.models.Normalize"}"#;
-        let pooled = || Part::Pooling("1_Pooling".to_owned());
+        let pooled = || LaterModule::Pooling("1_Pooling".to_owned());
         assert_eq!(read(&format!("[{transformer}]")), Ok(vec![]));
         assert_eq!(read(&format!("[{transformer}, {pooling}]")), Ok(vec![pooled()]));
         assert_eq!(
             read(&format!("[{transformer}, {pooling}, {dense}, {normalise}]")),
-            Ok(vec![pooled(), Part::Dense("2_Dense".to_owned()), Part::Normalise])
+            Ok(vec![pooled(), LaterModule::Dense("2_Dense".to_owned()), LaterModule::Normalise])
         );
         // Some models keep a vector for each token.
         let reason = read(&format!("[{transformer}, {dense}]")).unwrap_err();
