@@ -117,8 +117,9 @@ bench-alerts: ## Measure a round of 10,000 alerts over 1,000 models
 	cargo test --locked --release --package starling-control --lib -- --nocapture ten_thousand_alerts
 
 .PHONY: bench-factors
-bench-factors: ## Measure what it costs to explain an answer of 100 trees
-	cargo test --locked --release --package starling-serving --lib -- --nocapture factors_of_a_hundred_trees
+bench-factors: release $(CACHE)/interop.installed ## Measure what it costs to explain an answer of 100 trees, and what other requests feel of it
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
+	    python3 bench/factors/measure.py $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-python
 bench-python: release $(CACHE)/interop.installed $(CACHE)/triton.installed ## Measure Python models beside plain Python, Triton's Python backend and KServe's server

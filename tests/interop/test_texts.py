@@ -56,6 +56,22 @@ class TextsTest(unittest.TestCase):
         ask(self.node, "search", text=["late " * 400_000, "x" * 2_000_000, "late"])
         self.assertEqual(self.node.metric(cut) - before, 2)
 
+    def test_a_prompt_from_the_push_stands_before_every_text(self):
+        self.node.serve("e5", "v1", folder_of("intfloat/e5-small-v2"), "--prompt", "default=query: ")
+        vectors = ask(self.node, "e5", text=["where is my parcel?", "", LONG])["embedding"]
+        expected = [
+            [-0.05470529, 0.03205706, 0.07198081, 0.02126566, 0.03276227],
+            [-0.08020397, 0.06481287, 0.02342048, 0.01183138, -0.009807564],
+            [-0.101149, 0.05795241, 0.01625431, 0.002598498, -0.00974618],
+        ]
+        np.testing.assert_allclose(vectors[:, :5], expected, atol=1e-5)
+
+    def test_a_classifier_with_only_a_list_of_words_gives_the_labels_of_transformers(self):
+        self.node.serve("mood", "v1", folder_of("distilbert/distilbert-base-uncased-finetuned-sst-2-english"))
+        answer = ask(self.node, "mood", text=["I love it.", "", "I HATE waiting, très déçu!", LONG])
+        self.assertEqual(list(answer["label"]), ["POSITIVE", "POSITIVE", "NEGATIVE", "NEGATIVE"])
+        np.testing.assert_allclose(answer["score"], [0.999877, 0.748121, 0.99489, 0.999021], atol=1e-4)
+
     def test_a_reranker_gives_the_scores_of_its_page(self):
         self.node.serve("answers", "v1", folder_of("cross-encoder/ms-marco-MiniLM-L6-v2"))
         texts = [

@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::convert::Infallible;
-use std::time::Instant;
 
 use proptest::prelude::*;
 use starling_domain::models::TensorSpec;
@@ -139,7 +138,6 @@ fn trees_are_only_read_where_nothing_else_changes_their_inputs_or_scores() {
     }
 }
 
-/// `make bench-factors` measures this.
 #[test]
 fn factors_of_a_hundred_trees_add_up_to_the_score() {
     let mut random = Random(46);
@@ -147,13 +145,10 @@ fn factors_of_a_hundred_trees_add_up_to_the_score() {
     let (background, columns) = rows(&mut random, 20, 30);
     let (explained, _) = rows(&mut random, 50, 30);
     let trees = TreesOfModel::new(trees, true, &background);
-    let began = Instant::now();
     for explained_row in 0..explained.rows {
         let row = trees.numbers(&explained, |_| explained_row);
         let found = trees.share_out(&row, 0, &columns);
         let whole = found.base + found.values.iter().sum::<f64>();
         assert!((whole - trees.answer(&row)[0]).abs() < 1e-9, "{whole}");
     }
-    let time = began.elapsed() / explained.rows as u32;
-    eprintln!("factors of a row from 100 trees of depth 6, with 30 inputs and 20 background rows: {time:?}");
 }
