@@ -44,7 +44,8 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
     // The model answers black images, and fails for all others.
     let mut cluster = serving(&[("late", "broken")]).await?;
     let load = Load::start(&cluster.targets(), vec![Digit::black()], LOAD, "black");
-    let steps = "[{ weight: 50%, pause: 1h }, { weight: 100% }]";
+    // Only the candidate's answers count, and an unoptimised node on a busy machine gives few.
+    let steps = "[{ weight: 95%, pause: 1h }, { weight: 100% }]";
     let gates = "retryOnStable: true, gates: [{ errorRate: { max: 20%, window: 3s } }]";
     let plan = format!("to: late, strategy: {{ canary: {{ steps: {steps} }} }}, {gates}");
     begin(&mut cluster, "late", &plan).await?;
