@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::asker::ModelPatterns;
 use super::errors::{feedback_status, infer_status};
 use super::grpc::asker;
+use super::grpc_calls::grpc_calls;
 use super::record::{note_rewards, rewards};
 use super::security::Refusal;
 use super::{Node, starling_headers};
@@ -130,8 +131,17 @@ async fn answer(
 
 type Answers = Pin<Box<dyn Stream<Item = Result<RecordResponse, Status>> + Send>>;
 
-#[tonic::async_trait]
-impl FeedbackCalls for FeedbackService {
+grpc_calls! {
+    impl FeedbackCalls for FeedbackService {
+        type RecordStreamStream = Answers;
+
+        fn record(RecordRequest) -> RecordResponse;
+        fn count(CountRequest) -> CountResponse;
+        fn record_stream(Streaming<RecordRequest>) -> Answers;
+    }
+}
+
+impl FeedbackService {
     async fn record(&self, request: Request<RecordRequest>) -> Result<Response<RecordResponse>, Status> {
         let timeout = self.timeout(&request)?;
         let models = asker(request.extensions())?.models.clone();
@@ -144,8 +154,6 @@ impl FeedbackCalls for FeedbackService {
         let requests = running.inference.count_held(&request.into_inner().group) as u64;
         Ok(Response::new(CountResponse { requests }))
     }
-
-    type RecordStreamStream = Answers;
 
     /// The call has no deadline, since a stream may have no end. Each of its requests has one.
     async fn record_stream(

@@ -38,6 +38,7 @@ use super::asker::Asker;
 use super::endpoints::Endpoint;
 use super::entry::RequestId;
 use super::errors::infer_status;
+use super::grpc_calls::grpc_calls;
 use super::health::HealthService;
 use super::node::Starting;
 use super::unsupported::Unsupported;
@@ -159,10 +160,34 @@ pub(crate) async fn try_out(
     service.model_infer(request).await.map(Response::into_inner)
 }
 
-#[tonic::async_trait]
-impl GrpcInferenceService for InferenceService {
-    type ModelStreamInferStream = InferStream;
+grpc_calls! {
+    impl GrpcInferenceService for InferenceService {
+        type ModelStreamInferStream = InferStream;
 
+        fn model_infer(ModelInferRequest) -> ModelInferResponse;
+        fn model_stream_infer(Streaming<ModelInferRequest>) -> InferStream;
+        fn server_live(ServerLiveRequest) -> ServerLiveResponse;
+        fn server_ready(ServerReadyRequest) -> ServerReadyResponse;
+        fn model_ready(ModelReadyRequest) -> ModelReadyResponse;
+        fn server_metadata(ServerMetadataRequest) -> ServerMetadataResponse;
+        fn model_metadata(ModelMetadataRequest) -> ModelMetadataResponse;
+        fn model_config(ModelConfigRequest) -> ModelConfigResponse;
+        fn model_statistics(ModelStatisticsRequest) -> ModelStatisticsResponse;
+        fn repository_index(RepositoryIndexRequest) -> RepositoryIndexResponse;
+        fn repository_model_load(RepositoryModelLoadRequest) -> RepositoryModelLoadResponse;
+        fn repository_model_unload(RepositoryModelUnloadRequest) -> RepositoryModelUnloadResponse;
+        fn system_shared_memory_status(SystemSharedMemoryStatusRequest) -> SystemSharedMemoryStatusResponse;
+        fn system_shared_memory_register(SystemSharedMemoryRegisterRequest) -> SystemSharedMemoryRegisterResponse;
+        fn system_shared_memory_unregister(SystemSharedMemoryUnregisterRequest) -> SystemSharedMemoryUnregisterResponse;
+        fn cuda_shared_memory_status(CudaSharedMemoryStatusRequest) -> CudaSharedMemoryStatusResponse;
+        fn cuda_shared_memory_register(CudaSharedMemoryRegisterRequest) -> CudaSharedMemoryRegisterResponse;
+        fn cuda_shared_memory_unregister(CudaSharedMemoryUnregisterRequest) -> CudaSharedMemoryUnregisterResponse;
+        fn trace_setting(TraceSettingRequest) -> TraceSettingResponse;
+        fn log_settings(LogSettingsRequest) -> LogSettingsResponse;
+    }
+}
+
+impl InferenceService {
     async fn model_infer(
         &self,
         request: Request<ModelInferRequest>,

@@ -12,6 +12,7 @@ mod entry;
 mod errors;
 mod feedback;
 mod grpc;
+mod grpc_calls;
 mod health;
 pub(crate) mod jwt;
 mod large_messages;

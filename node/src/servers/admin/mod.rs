@@ -57,6 +57,7 @@ use super::asker::{Asker, ModelPatterns};
 use super::code_right::CodeRight;
 use super::errors::infer_status;
 use super::grpc::asker;
+use super::grpc_calls::grpc_calls;
 use super::{Node, starling_headers};
 
 pub(crate) use deployer::Deployer;
@@ -139,14 +140,51 @@ type BackupStream = Pin<Box<dyn Stream<Item = Result<BackupResponse, Status>> + 
 type QueryStream = Pin<Box<dyn Stream<Item = Result<QueryResponse, Status>> + Send>>;
 type PullStream = Pin<Box<dyn Stream<Item = Result<PullVersionResponse, Status>> + Send>>;
 
-#[tonic::async_trait]
-impl Admin for AdminService {
-    type EventsStream = EventStream;
-    type PullVersionStream = PullStream;
-    type BackupStream = BackupStream;
-    type QueryStream = QueryStream;
-    type LogsStream = LogStream;
+grpc_calls! {
+    impl Admin for AdminService {
+        type EventsStream = EventStream;
+        type PullVersionStream = PullStream;
+        type BackupStream = BackupStream;
+        type QueryStream = QueryStream;
+        type LogsStream = LogStream;
 
+        fn push_version(Streaming<PushVersionRequest>) -> PushVersionResponse;
+        fn pull_version(PullVersionRequest) -> PullStream;
+        fn delete_model(DeleteModelRequest) -> WriteResponse;
+        fn delete_version(DeleteVersionRequest) -> WriteResponse;
+        fn set_route(SetRouteRequest) -> WriteResponse;
+        fn set_fence(SetFenceRequest) -> WriteResponse;
+        fn configure_route(ConfigureRouteRequest) -> WriteResponse;
+        fn set_placement(SetPlacementRequest) -> WriteResponse;
+        fn drain_node(DrainNodeRequest) -> WriteResponse;
+        fn undrain_node(UndrainNodeRequest) -> WriteResponse;
+        fn remove_node(RemoveNodeRequest) -> WriteResponse;
+        fn list_models(ListRequest) -> ListModelsResponse;
+        fn list_versions(ListRequest) -> ListVersionsResponse;
+        fn list_nodes(ListRequest) -> ListNodesResponse;
+        fn list_routes(ListRequest) -> ListRoutesResponse;
+        fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
+        fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
+        fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
+        fn explain(ExplainRequest) -> Explanation;
+        fn decision_factors(DecisionFactorsRequest) -> DecisionFactorsResponse;
+        fn model_factors(ModelFactorsRequest) -> ModelFactorsResponse;
+        fn factor_background(FactorBackgroundRequest) -> FactorBackgroundResponse;
+        fn cluster_status(ClusterStatusRequest) -> ClusterStatusResponse;
+        fn overview(OverviewRequest) -> OverviewResponse;
+        fn signals(SignalsRequest) -> SignalsResponse;
+        fn logs(LogsRequest) -> LogStream;
+        fn cluster_verify(ClusterVerifyRequest) -> ClusterVerifyResponse;
+        fn backup(BackupRequest) -> BackupStream;
+        fn query(QueryRequest) -> QueryStream;
+        fn forget(ForgetRequest) -> ForgetResponse;
+        fn events(EventsRequest) -> EventStream;
+        fn series(SeriesRequest) -> SeriesResponse;
+        fn open_page(OpenPageRequest) -> OpenPageResponse;
+    }
+}
+
+impl AdminService {
     async fn push_version(
         &self,
         request: Request<Streaming<PushVersionRequest>>,

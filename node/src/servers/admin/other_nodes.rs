@@ -18,6 +18,7 @@ use tonic::{Code, Request, Response, Status};
 use super::{LogStream, decisions, logs, request_errors, shadows};
 use crate::servers::Node;
 use crate::servers::asker::ModelPatterns;
+use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::Running;
 
 /// Longest wait for another node.
@@ -134,8 +135,18 @@ impl PeerAdminService {
     }
 }
 
-#[tonic::async_trait]
-impl PeerAdmin for PeerAdminService {
+grpc_calls! {
+    impl PeerAdmin for PeerAdminService {
+        type LogsStream = LogStream;
+
+        fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
+        fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
+        fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
+        fn logs(LogsRequest) -> LogStream;
+    }
+}
+
+impl PeerAdminService {
     async fn list_errors(
         &self,
         request: Request<ListErrorsRequest>,
@@ -157,8 +168,6 @@ impl PeerAdmin for PeerAdminService {
     ) -> Result<Response<ShadowExamplesResponse>, Status> {
         shadows::own(self.node.running()?, request.get_ref()).map(Response::new)
     }
-
-    type LogsStream = LogStream;
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<LogStream>, Status> {
         let lines = logs::own(&self.node, request.into_inner(), true)?;

@@ -31,6 +31,7 @@ use super::{
 };
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
+use crate::servers::grpc_calls::grpc_calls;
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
@@ -41,10 +42,23 @@ const EVENTS_PAGE: usize = 256;
 
 type ChangeStream = Pin<Box<dyn Stream<Item = Result<ResourceChange, Status>> + Send>>;
 
-#[tonic::async_trait]
-impl Resources for AdminService {
-    type WatchResourcesStream = ChangeStream;
+grpc_calls! {
+    impl Resources for AdminService {
+        type WatchResourcesStream = ChangeStream;
 
+        fn put_resource(PutResourceRequest) -> PutResourceResponse;
+        fn get_resource(GetResourceRequest) -> Resource;
+        fn list_resources(ListResourcesRequest) -> ListResourcesResponse;
+        fn delete_resource(DeleteResourceRequest) -> WriteResponse;
+        fn watch_resources(WatchResourcesRequest) -> ChangeStream;
+        fn test_contact(TestContactRequest) -> TestContactResponse;
+        fn test_alert(TestAlertRequest) -> TestAlertResponse;
+        fn steer_job(SteerJobRequest) -> SteerJobResponse;
+        fn steer_automation(SteerAutomationRequest) -> SteerAutomationResponse;
+    }
+}
+
+impl AdminService {
     async fn put_resource(
         &self,
         request: Request<PutResourceRequest>,

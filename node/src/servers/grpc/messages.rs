@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::one_task::Outcomes;
 use super::stream::{STREAM_CONCURRENCY, StreamAnswer, StreamCaller, in_stream_form};
+use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, Node};
 
 pub(super) fn server(node: &Arc<Node>) -> MessagesServer<MessagesService> {
@@ -22,14 +23,18 @@ pub(super) struct MessagesService {
     node: Arc<Node>,
 }
 
-#[tonic::async_trait]
-impl Messages for MessagesService {
-    type InferAllStream = Pin<Box<dyn Stream<Item = Result<InferAllResponse, Status>> + Send>>;
+type AnswerStream = Pin<Box<dyn Stream<Item = Result<InferAllResponse, Status>> + Send>>;
 
-    async fn infer_all(
-        &self,
-        request: Request<InferAllRequest>,
-    ) -> Result<Response<Self::InferAllStream>, Status> {
+grpc_calls! {
+    impl Messages for MessagesService {
+        type InferAllStream = AnswerStream;
+
+        fn infer_all(InferAllRequest) -> AnswerStream;
+    }
+}
+
+impl MessagesService {
+    async fn infer_all(&self, request: Request<InferAllRequest>) -> Result<Response<AnswerStream>, Status> {
         let (metadata, extensions, InferAllRequest { requests }) = request.into_parts();
         if requests.len() > CALL_REQUESTS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -47,7 +52,7 @@ impl Messages for MessagesService {
             }
         };
         let answers = Outcomes::of(requests, STREAM_CONCURRENCY, answer).map(in_one_message);
-        let answers: Self::InferAllStream = Box::pin(answers);
+        let answers: AnswerStream = Box::pin(answers);
         Ok(Response::new(answers))
     }
 }

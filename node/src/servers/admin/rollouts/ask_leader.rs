@@ -15,6 +15,7 @@ use tonic::{Code, Request, Response, Status};
 use super::{commands, shown, unknown};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
+use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::Running;
 
 const ASK_AGAIN: Duration = Duration::from_millis(50);
@@ -32,8 +33,15 @@ impl PeerRolloutService {
     }
 }
 
-#[tonic::async_trait]
-impl PeerRollouts for PeerRolloutService {
+grpc_calls! {
+    impl PeerRollouts for PeerRolloutService {
+        fn report_rollout(ReportRolloutRequest) -> Rollout;
+        fn try_rollout(DryRunRolloutRequest) -> DryRunRolloutResponse;
+        fn copy_gate_points(GatePointsRequest) -> GatePoints;
+    }
+}
+
+impl PeerRolloutService {
     async fn report_rollout(
         &self,
         request: Request<ReportRolloutRequest>,

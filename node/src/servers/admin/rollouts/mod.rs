@@ -27,6 +27,7 @@ use super::writes::{self, Write};
 use super::{AdminService, Caller, invalid, lists};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
+use crate::servers::grpc_calls::grpc_calls;
 
 pub(crate) use ask_leader::PeerRolloutService;
 
@@ -64,11 +65,29 @@ impl AdminService {
     }
 }
 
-#[tonic::async_trait]
-impl Rollouts for AdminService {
-    type WatchRolloutStream = RolloutStream;
-    type RolloutHistoryStream = HappeningStream;
+grpc_calls! {
+    impl Rollouts for AdminService {
+        type WatchRolloutStream = RolloutStream;
+        type RolloutHistoryStream = HappeningStream;
 
+        fn start_rollout(StartRolloutRequest) -> WriteResponse;
+        fn get_rollout(GetRolloutRequest) -> Rollout;
+        fn list_rollouts(ListRolloutsRequest) -> ListRolloutsResponse;
+        fn watch_rollout(WatchRolloutRequest) -> RolloutStream;
+        fn pause_rollout(RolloutRequest) -> WriteResponse;
+        fn resume_rollout(RolloutRequest) -> WriteResponse;
+        fn promote_rollout(PromoteRolloutRequest) -> WriteResponse;
+        fn abort_rollout(AbortRolloutRequest) -> WriteResponse;
+        fn undo_rollout(RolloutRequest) -> WriteResponse;
+        fn rollout_history(RolloutHistoryRequest) -> HappeningStream;
+        fn gate_history(GateHistoryRequest) -> GateHistoryResponse;
+        fn set_rollout_arms(SetRolloutArmsRequest) -> WriteResponse;
+        fn drop_rollout_learning(DropRolloutLearningRequest) -> DropRolloutLearningResponse;
+        fn dry_run_rollout(DryRunRolloutRequest) -> DryRunRolloutResponse;
+    }
+}
+
+impl AdminService {
     async fn start_rollout(
         &self,
         request: Request<StartRolloutRequest>,
