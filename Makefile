@@ -142,7 +142,7 @@ test: export RUSTC_WORKSPACE_WRAPPER := $(shell clippy-driver --version >/dev/nu
 test: export CLIPPY_ARGS := --deny__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
 
 .PHONY: test
-test: check-format deny build $(CACHE)/interop.installed $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(CHROMIUM) ## Run every lint and test, the demo's scenario included
+test: check-format deny $(ORT_DYLIB_PATH) $(CACHE)/interop.installed $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(CHROMIUM) ## Run every lint and test, the demo's scenario included
 	cargo build --workspace --locked --all-targets
 	rm -f $(CACHE)/test.log
 	@# Always the whole workspace: a part of it has other features, and would be built anew.
