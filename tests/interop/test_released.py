@@ -4,6 +4,7 @@ import json
 import tarfile
 import tempfile
 import unittest
+from contextlib import ExitStack
 from pathlib import Path
 
 from node import ROOT, Node, eventually, listed
@@ -44,9 +45,11 @@ class Released(unittest.TestCase):
     def test_what_was_stored_is_there(self):
         self.assertTrue(ARCHIVES)
         for archive in ARCHIVES:
-            with self.subTest(archive.name), tempfile.TemporaryDirectory(prefix="starling-released-") as folder:
+            # The nodes write into the folder, so they stop before it is deleted.
+            with self.subTest(archive.name), ExitStack() as ending:
+                folder = ending.enter_context(tempfile.TemporaryDirectory(prefix="starling-released-"))
                 unpack(archive, folder)
-                self.go_on_with(Path(folder))
+                self.go_on_with(Path(folder), ending)
 
     def test_a_backup_founds_a_new_cluster(self):
         for archive in ARCHIVES:
@@ -71,13 +74,13 @@ class Released(unittest.TestCase):
             for name, document in told.items():
                 self.assertEqual(found[name]["spec"], document["spec"], f"{kind} {name}")
 
-    def go_on_with(self, folder):
+    def go_on_with(self, folder, ending):
         expected = json.loads((folder / "expected.json").read_text())
         nodes = []
         for data in sorted(folder.glob("n*/data")):
             join = ["--join", nodes[0].peer] if nodes else []
             nodes.append(Node(*join, data=data, starts_alone=False))
-            self.addCleanup(nodes[-1].stop)
+            ending.callback(nodes[-1].stop)
         self.assertEqual(len(nodes), 3)
         for node in nodes:
             eventually("every node is ready", lambda: node.ask("GET", "/readyz", port="metrics")[0] == 200)
