@@ -19,6 +19,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
+use serde_json::Value;
 use starling_control::outward::{Outward, Proxies, innermost};
 use starling_serving::backoff::Backoff;
 use tokio_util::sync::CancellationToken;
@@ -207,7 +208,7 @@ fn tls(is_needed: bool, authority: Option<&Path>) -> Result<ClientConfig, String
 
 fn encoded(message: &(impl Message + Serialize), target: &Target) -> Result<Bytes, String> {
     let mut body = match target.protocol {
-        Protocol::Json => serde_json::to_vec(message).map_err(|error| error.to_string())?,
+        Protocol::Json => as_json(message).map_err(|error| error.to_string())?,
         Protocol::Protobuf | Protocol::Grpc => message.encode_to_vec(),
     };
     if target.is_compressed {
@@ -224,4 +225,39 @@ fn encoded(message: &(impl Message + Serialize), target: &Target) -> Result<Byte
         body = framed;
     }
     Ok(body.into())
+}
+
+/// Leaves out the fields without a value. The Collector refuses a whole message for one `null` in the place of
+/// a number.
+fn as_json(message: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    fn drop_nulls(value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+            Value::Object(fields) => {
+                fields.retain(|_, field| !field.is_null());
+                fields.values_mut().for_each(drop_nulls);
+            }
+            _ => {}
+        }
+    }
+    let mut json = serde_json::to_value(message)?;
+    drop_nulls(&mut json);
+    serde_json::to_vec(&json)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use opentelemetry_proto::tonic::metrics::v1::{Histogram, HistogramDataPoint};
+
+    use super::*;
+
+    #[test]
+    fn json_leaves_out_the_least_and_largest_value_that_a_histogram_lacks() {
+        let point = HistogramDataPoint { sum: Some(0.5), ..HistogramDataPoint::default() };
+        let histogram = Histogram { data_points: vec![point], ..Histogram::default() };
+        let json: Value = serde_json::from_slice(&as_json(&histogram).unwrap()).unwrap();
+        let point = &json["dataPoints"][0];
+        assert_eq!((point["sum"].as_f64(), point.get("min"), point.get("max")), (Some(0.5), None, None));
+    }
 }
