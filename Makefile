@@ -33,8 +33,11 @@ build: $(ORT_DYLIB_PATH) ## Build everything for development
 	cargo build --workspace --locked
 
 .PHONY: release
-release: $(ORT_DYLIB_PATH) ## Build everything for use: target/release/starling
+release: $(ORT_DYLIB_PATH) ## Build everything for use: target/release/starling, and its symbols in starling.debug
 	cargo build --workspace --locked --release
+	@# Backtraces find the symbols while their file lies beside the binary. Cargo's own copy keeps them.
+	cd target/release && objcopy --only-keep-debug starling starling.debug \
+	    && objcopy --strip-all --add-gnu-debuglink=starling.debug starling starling.new && mv starling.new starling
 
 # Zig links against an old glibc without a container.
 .PHONY: wheel
@@ -123,7 +126,6 @@ bench-factors: release $(CACHE)/interop.installed ## Measure what it costs to ex
 
 .PHONY: bench-python
 bench-python: release $(CACHE)/interop.installed $(CACHE)/triton.installed ## Measure Python models beside plain Python, Triton's Python backend and KServe's server
-	cargo test --locked --release --package starling-serving --lib -- --nocapture the_rate_of_a_function
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
 	    python3 bench/python/compare.py target/release/starling $(CACHE)/triton $(if $(filter-out 0,$(QUICK)),--quick)
 

@@ -101,6 +101,18 @@ def wait_until_ready(starling, server):
             time.sleep(0.2)
 
 
+def beside_one_process(node, rounds, duration):
+    """The rate of a function of 0.4 ms in one process of a node, without batches, as a ratio to that of a loop."""
+    node.serve("work", "v1", HERE / "work", "--no-batching", "--instances", "1")
+    load = ["--clients", "4", "--duration", duration, "--output", "json"]
+    ratios = []
+    for _ in range(rounds):
+        alone = subprocess.run([sys.executable, HERE / "work/model.py"], capture_output=True, check=True).stdout
+        [served] = json.loads(node.run("bench", "work", *load))["measurements"]
+        ratios.append(served["requests_per_second"] / float(alone))
+    return statistics.median(ratios)
+
+
 def main(starling, packages, is_quick):
     rounds, duration = (1, "1s") if is_quick else (5, "5s")
     with ExitStack() as ending:
@@ -123,6 +135,8 @@ def main(starling, packages, is_quick):
         for _ in range(rounds):
             for name, server in servers.items():
                 found[name].append(rates(starling, server, duration))
+        kept = beside_one_process(node, rounds, duration)
+    print(f"a function of 0.4 ms: rate / in one process: {kept:.2f} (asked: 0.80)")
     print(f"{'requests/s':<12}{'clients':>8}{'Starling':>10}{'other':>10}{'ratio':>7}{'asked':>7}")
     for name, asked in ASKED.items():
         for clients, ratio_asked in asked.items():

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use starling_domain::models::{TensorSpec, VersionSettings};
@@ -230,53 +230,4 @@ fn what_keeps_a_model_from_being_loaded_is_told() {
     assert!(reason.contains("no-such-package 1.5, which is not installed"), "{reason}");
     let reason = ModelSession::open(&runtime(), model.path(), &SessionOptions::INSPECTION).err().unwrap();
     assert!(reason.contains("config key `python`"), "{reason}");
-}
-
-/// Works for 0.4 ms. A negative number asks how long so many runs take without a node.
-const WORKS: &str = r#"
-from time import perf_counter
-
-size = 1000
-
-
-def work():
-    return sum(number * number for number in range(size))
-
-
-def seconds_of(runs):
-    begun = perf_counter()
-    for _ in range(runs):
-        work()
-    return perf_counter() - begun
-
-
-size = int(size * 100 * 0.0004 / seconds_of(100))
-sample = [1.0]
-
-
-def predict(numbers):
-    if numbers[0] < 0:
-        return [seconds_of(-int(numbers[0]))]
-    work()
-    return numbers
-"#;
-
-/// Prints the figure of `make bench-python`.
-#[test]
-fn the_rate_of_a_function_of_0_4_ms_beside_that_in_one_process() {
-    const ROUNDS: usize = 9;
-    const RUNS: usize = 50;
-    let model = python_model(WORKS);
-    let mut session = open(model.path(), &SessionOptions::INSPECTION).unwrap();
-    let mut ratios = Vec::with_capacity(ROUNDS);
-    for _ in 0..ROUNDS {
-        let alone = run(&mut session, &[-(RUNS as f64)]).unwrap()[0];
-        let began = Instant::now();
-        for number in 0..RUNS {
-            assert_eq!(run(&mut session, &[number as f64]), Ok(vec![number as f64]));
-        }
-        ratios.push(alone / began.elapsed().as_secs_f64());
-    }
-    ratios.sort_by(f64::total_cmp);
-    eprintln!("a Python function of 0.4 ms: rate / in one process: {:.2} (asked: 0.80)", ratios[ROUNDS / 2]);
 }
