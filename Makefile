@@ -183,7 +183,7 @@ test-outside: build $(CACHE)/interop.installed $(CACHE)/outside.installed $(OTEL
 	    python3 -m unittest discover --start-directory tests/outside
 
 .PHONY: picture
-picture: release $(CACHE)/interop.installed $(CHROMIUM) ## Take the picture in README anew, of three nodes under traffic (10 minutes)
+picture: release $(CACHE)/interop.installed $(CHROMIUM) ## Take the picture in README anew, of three nodes under traffic (8 minutes)
 	PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/release/starling CHROMIUM=$(CHROMIUM) python3 tests/interop/picture.py
 
 .PHONY: fmt

@@ -15,7 +15,7 @@ import looks
 from node import MODELS, ROOT, Node, eventually
 
 PICTURES = ROOT / "docs/pictures"
-MINUTES = 10
+MINUTES = 8
 DOCUMENTS = f"""
 apiVersion: starling/v1
 kind: Model
@@ -23,7 +23,6 @@ metadata: {{ name: eta }}
 spec:
   versions:
     v4: {{ artefact: {MODELS}/digits-v2.onnx }}
-    v5: {{ artefact: {MODELS}/digits-broken.onnx }}
   route: {{ v4: 100% }}
 ---
 apiVersion: starling/v1
@@ -65,9 +64,9 @@ def main():
             eventually("it is declared", lambda: declared(nodes[0], Path(file.name)))
         for node in nodes:
             threading.Thread(target=ask, args=(node, is_over), daemon=True).start()
-        time.sleep(MINUTES * 60 * 2 / 3)
-        nodes[1].run("route", "set", "eta", "v5=100")
-        time.sleep(MINUTES * 60 / 3)
+        time.sleep(MINUTES * 60 / 2)
+        nodes[1].serve("eta", "v5", MODELS / "digits-broken.onnx")
+        time.sleep(MINUTES * 60 / 2)
         take(f"http://{nodes[0].rest}/ui/models/eta")
     finally:
         is_over.set()
