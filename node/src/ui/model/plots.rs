@@ -116,7 +116,10 @@ fn changes(past: &Past, model: &Model, series: &SeriesResponse) -> Vec<(Timestam
     let is_seen = |at: Timestamp| {
         u64::try_from(at.as_second()).is_ok_and(|at| (series.start_unix_s..=end_s).contains(&at))
     };
-    let seen = past.changes.iter().filter(|change| is_seen(change.at)).take(CHANGES_MAX);
+    let mut seen: Vec<_> = past.changes.iter().filter(|change| is_seen(change.at)).collect();
+    // The words of changes within one step would cover each other. The newest change is the one that holds.
+    seen.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
+    let seen = seen.into_iter().take(CHANGES_MAX);
     let words = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
     seen.map(|change| (change.at, words(&change.weights).unwrap_or_default())).collect()
 }
@@ -224,6 +227,17 @@ mod tests {
             line(ERRORS, "<b>&\"", &[f64::NAN, 0.02, 0.023]),
         ];
         SeriesResponse { start_unix_s: 1_766_413_920, step_s: 60, lines, missing: Vec::new() }
+    }
+
+    #[test]
+    fn of_changes_within_one_step_the_newest_is_shown() {
+        let version = |ordinal| Version { ordinal, label: format!("v{ordinal}"), ..Version::default() };
+        let model = Model { versions: vec![version(4), version(5)], ..Model::default() };
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let change = |second, ordinal| Change { at: at(second), weights: vec![(ordinal, 1_000_000)] };
+        let past =
+            Past { changes: vec![change(1_766_413_981, 4), change(1_766_413_980, 5)], ..Past::default() };
+        assert_eq!(changes(&past, &model, &series()), [(at(1_766_413_981), "v4=100%".to_owned())]);
     }
 
     #[test]
