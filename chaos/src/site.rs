@@ -46,7 +46,7 @@ impl Site {
 
     /// Folder of the example manifests in the documentation.
     pub fn examples(&self) -> PathBuf {
-        self.models.join("../../docs/examples")
+        self.models.join("../../examples")
     }
 
     /// The strong model, with plain tensors.

@@ -31,7 +31,7 @@ const REWARDS_MAX: usize = 10_000;
 struct Play {
     /// Name of the strategy in manifests.
     strategy: &'static str,
-    /// Name of the rollout, and path of its manifest below docs/examples/rollouts.
+    /// Name of the rollout, and path of its manifest below examples/rollouts.
     name: &'static str,
     manifest: &'static str,
     /// Expected result.
@@ -147,7 +147,7 @@ pub async fn run(site: &Site) -> Result<Report> {
 }
 
 async fn run_one(cluster: &mut Cluster, load: &Load, play: &'static Play) -> Result<Outcome> {
-    println!("{}: applying docs/examples/rollouts/{}", play.strategy, play.manifest);
+    println!("{}: applying examples/rollouts/{}", play.strategy, play.manifest);
     load.phase(play.strategy);
     let started = Instant::now();
     apply(cluster, &cluster.site().examples().join("rollouts").join(play.manifest)).await?;

@@ -140,7 +140,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         // The frame has already read the form, up to a limit of its own.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn_with_state(in_frame, frame::surround))
-        .layer(CompressionLayer::new().no_br().no_zstd())
+        .layer(CompressionLayer::new())
         .layer(from_fn_with_state(node.control.clone(), frame::on_control))
         .merge(files)
         .with_state(Arc::clone(node))

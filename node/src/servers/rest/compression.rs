@@ -19,7 +19,7 @@ const COMPRESSED_BYTES_MIN: u64 = 1024;
 /// Compression for predictions only. Some common clients say that they accept compressed answers, but only
 /// decompress predictions.
 fn layer() -> CompressionLayer<SizeAbove> {
-    CompressionLayer::new().no_br().no_zstd().compress_when(SizeAbove::new(COMPRESSED_BYTES_MIN))
+    CompressionLayer::new().compress_when(SizeAbove::new(COMPRESSED_BYTES_MIN))
 }
 
 /// Compresses the answer if the request headers allow it.

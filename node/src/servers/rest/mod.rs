@@ -36,7 +36,7 @@ pub(super) use error::RestError;
 
 /// All routes of the REST port.
 pub(super) fn router(node: &Arc<Node>) -> Router {
-    let decompression = RequestDecompressionLayer::new().no_br().no_zstd().pass_through_unaccepted(true);
+    let decompression = RequestDecompressionLayer::new().pass_through_unaccepted(true);
     Router::new()
         .route("/", any(root))
         .route("/livez", get(health::livez))

@@ -429,7 +429,7 @@ fn a_bandit_may_count_decisions_that_got_no_reward() {
 fn the_examples_of_the_documentation_can_be_read() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut read_ones = 0;
-    for entry in std::fs::read_dir(root.join("docs/examples/rollouts")).unwrap() {
+    for entry in std::fs::read_dir(root.join("examples/rollouts")).unwrap() {
         let path = entry.unwrap().path();
         read(&yaml(&std::fs::read_to_string(&path).unwrap()))
             .unwrap_or_else(|error| panic!("{path:?}: {error}"));
