@@ -33,20 +33,20 @@ pub(crate) enum Field {
 }
 
 impl Field {
-    /// Describes the type in words, for messages and the page of all keys.
+    /// Describes the type in words, for messages and the configuration reference.
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Text(_) | Self::OptionalText(_) => "text".into(),
             Self::Path(_) | Self::OptionalPath(_) => "path".into(),
-            Self::Port(_) => "port, 0 to 65535; 0: the system chooses".into(),
+            Self::Port(_) => "port, 1 to 65535, or 0 for any free port".into(),
             Self::Flag(_) => "true or false".into(),
             Self::Integer(min, u64::MAX, _) => format!("whole number, {min} or more"),
             Self::Integer(min, max, _) => format!("whole number, {min} to {max}"),
             Self::Bytes(..) => "size, such as 64MiB or 65536".into(),
             Self::Duration(..) => "duration, such as 300ms, 5s, 10min".into(),
             Self::Choice(choices, _) => format!("one of {}", choices.join(", ")),
-            Self::List(_) => "list, comma between".into(),
-            Self::Map(_) => "pairs NAME=VALUE, comma between".into(),
+            Self::List(_) => "comma-separated list".into(),
+            Self::Map(_) => "comma-separated NAME=VALUE pairs".into(),
         }
     }
 

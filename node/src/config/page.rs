@@ -1,21 +1,17 @@
-//! Renders `docs/configuration.md` from the table of keys. A test compares the file with it, and writes the
-//! file if run as `UPDATE_DOCS=1 cargo test -p starling-node`.
+//! Renders `docs/reference/configuration.md` from the table of keys. A test checks that the file is current,
+//! and rewrites it if `UPDATE_DOCS` is set.
 
 use super::keys::{KEYS, Key};
 
 const HEAD: &str = "\
 # Configuration
 
-A node needs no configuration. What it is told comes from four places, the later ones winning:
+A node starts without any configuration. Settings come from four sources, and later ones override earlier ones:
 
-1. the defaults below,
-2. a TOML file: `starling serve --config FILE` (or `STARLING_CONFIG=FILE`), with the keys as they stand here,
-3. the environment: `STARLING_` and the key in capitals, such as `STARLING_REST_PORT`,
-4. flags: the key with dashes, such as `--rest-port`.
-
-A key that is not known is refused with the nearest one that is; so is a value of the wrong type. A node that
-cannot start says why in one line. It exits with code 2 if only a person can change that, and with 1 if it may pass,
-such as a name that is not known yet, a port in use or a full disk: then it is worth starting it again.
+1. The defaults on this page.
+2. A TOML file, given as `starling serve --config FILE` or `STARLING_CONFIG=FILE`.
+3. Environment variables: `STARLING_` followed by the key in upper case, such as `STARLING_REST_PORT`.
+4. Flags: the key with dashes, such as `--rest-port`.
 
 ```toml
 data_dir = \"/var/lib/starling\"
@@ -27,13 +23,21 @@ labels = { zone = \"a\" }
 max_request_bytes = \"64MiB\"
 ```
 
+Unknown keys and values of the wrong type are errors. A node that cannot start prints the reason in one line. It exits
+with code 2 if the configuration must be corrected. It exits with code 1 if a restart may help, for example when a host
+name does not resolve yet, a port is in use or the disk is full.
+
+Settings of a single model version, such as batching, belong in its [manifest](manifests.md). OpenTelemetry is
+[configured with the standard `OTEL_*` variables](../guides/monitor/telemetry.md).
+
 ## Proxies
 
-Where only a proxy leads out, name it in the node's environment: `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY`. Contacts and webhooks,
-the keys of an identity provider and buckets are reached through it. `NO_PROXY` lists hosts, domains and networks that are dialled
-directly, such as `alertmanager.monitoring,10.0.0.0/8`; loopback addresses always are. Mail and the peers of the cluster use no proxy.
+To send outgoing requests through a proxy, set `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY` in the node's environment. The
+proxy is used for notifications, webhooks, object storage and the keys of an identity provider. `NO_PROXY` lists hosts,
+domains and networks to connect to directly, such as `alertmanager.monitoring,10.0.0.0/8`. Loopback addresses, email and
+traffic between nodes never use a proxy.
 
-<!-- Rendered from node/src/config/keys.rs; `UPDATE_DOCS=1 cargo test -p starling-node` writes it. -->
+<!-- Generated from node/src/config/keys.rs by `UPDATE_DOCS=1 cargo test -p starling-node --lib config::`. -->
 ";
 
 fn render() -> String {
@@ -42,7 +46,8 @@ fn render() -> String {
     for key in KEYS.iter().filter(|key| !key.hidden) {
         if key.section != section {
             section = key.section;
-            page.push_str(&format!("\n## {section}\n\n| key | type | default | |\n|---|---|---|---|\n"));
+            page.push_str(&format!("\n## {section}\n\n"));
+            page.push_str("| Key | Type | Default | Description |\n|---|---|---|---|\n");
         }
         page.push_str(&row(key));
     }
@@ -60,13 +65,13 @@ fn row(key: &Key) -> String {
 #[test]
 #[allow(clippy::unwrap_used)]
 fn the_page_of_all_keys_is_what_the_table_says() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, render()).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap();
     assert!(
         written == render(),
-        "docs/configuration.md is old; UPDATE_DOCS=1 cargo test -p starling-node writes it"
+        "configuration.md is out of date; run UPDATE_DOCS=1 cargo test -p starling-node --lib config::"
     );
 }

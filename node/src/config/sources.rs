@@ -147,10 +147,10 @@ fn is_typo(variable: &str, known: &str) -> bool {
 /// Checks settings that depend on each other.
 fn check_together(settings: &Settings) -> Result<(), ConfigError> {
     let bad = |name: &str, problem: String| {
-        Err(ConfigError::BadValue { origin: "settings together".into(), name: name.into(), problem })
+        Err(ConfigError::BadValue { origin: "configuration".into(), name: name.into(), problem })
     };
     if settings.jwt_issuer.is_some() && (settings.jwt_audience.is_none() || settings.jwt_roles.is_empty()) {
-        return bad("jwt_issuer", "needs jwt_audience and jwt_roles beside it".to_owned());
+        return bad("jwt_issuer", "also requires jwt_audience and jwt_roles".to_owned());
     }
     if let Some((group, role)) = settings.jwt_roles.iter().find(|(_, role)| role_called(role).is_none()) {
         return bad(
