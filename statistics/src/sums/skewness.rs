@@ -18,7 +18,7 @@ use super::moments::Moments;
 use crate::error::InferenceError;
 
 /// Largest accepted skewness of a difference. With it, the rate of false alarms stays below its level in
-/// `tests/simulations_means.rs`.
+/// `tests/methods/simulations_means.rs`.
 const SKEWNESS_MAX: f64 = 0.2;
 
 /// Deviation of an arm's cluster from its expected share, over all strata.

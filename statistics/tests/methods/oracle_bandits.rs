@@ -1,6 +1,5 @@
 //! Compares this crate with every case of the oracle files about bandits. A case without a check fails the
 //! test, and so does a missing case.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeMap;
 use std::path::Path;

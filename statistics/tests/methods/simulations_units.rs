@@ -1,6 +1,5 @@
 //! Simulations of A/B tests with fixed seeds, in which units send many requests. Some have a difference
 //! between the arms, and others have none.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

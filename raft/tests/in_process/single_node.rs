@@ -1,9 +1,5 @@
 //! Tests a single node: founding, writing, reading and restarting.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod flock;
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,7 +18,7 @@ use tonic::Code;
 use tonic::service::Routes;
 use uuid::Uuid;
 
-use flock::{Node, PATIENCE, config};
+use crate::flock::{Node, PATIENCE, config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restart() {
@@ -52,7 +48,7 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     assert_eq!(after.state.models, before.state.models);
     let returned = node.consensus().clone();
     let address = node.address.clone();
-    flock::eventually("the new address in the log", || {
+    crate::flock::eventually("the new address in the log", || {
         let state = returned.applied().state;
         state.members.get(FOUNDER_NODE_ID).unwrap().addresses.peer == address
     })

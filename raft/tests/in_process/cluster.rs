@@ -1,10 +1,6 @@
 //! Tests three nodes in one process: joining, writing from any node, losing the leader, returning at another
 //! address, and catching up by a snapshot.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod flock;
-
 use std::time::Duration;
 
 use starling_domain::{ClusterCommand, Command, FeatureLevel, LogIndex, MemberCommand, Principal, RequestId};
@@ -12,7 +8,7 @@ use starling_raft::consensus::ProposeError;
 use starling_raft::flock::FlockConfig;
 use uuid::Uuid;
 
-use flock::{Node, PATIENCE, assert_digests_equal, config, eventually, three_voters};
+use crate::flock::{Node, PATIENCE, assert_digests_equal, config, eventually, three_voters};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -227,7 +223,7 @@ async fn a_removed_node_ends_and_says_so_and_the_others_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let [first, second, third] = three_voters(dir.path()).await;
     let remove = Command::Member(MemberCommand::Remove { node_id: third.id() });
-    flock::propose(second.consensus(), remove).await;
+    crate::flock::propose(second.consensus(), remove).await;
     let fatal = tokio::time::timeout(PATIENCE, third.flock.fatal()).await.unwrap();
     assert!(fatal.is_final && fatal.reason.contains("was removed from cluster"), "{fatal}");
     let removed = third.id();

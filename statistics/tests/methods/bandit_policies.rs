@@ -1,5 +1,4 @@
 //! Tests bandits as their controller uses them: published parts, and added and removed arms.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
 //! Checks the worked examples for gates and the sample ratio in docs/rollouts.md.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use starling_statistics::confidence::{
     BernoulliSequence, RunningPValue, largest_value_bounds_from, quantile_ranks,

@@ -1,7 +1,5 @@
 //! Runs nodes of a cluster within the test's own process, on loopback and on ports that the system chooses.
 
-#![allow(dead_code, unreachable_pub)]
-
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

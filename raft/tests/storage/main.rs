@@ -1,11 +1,18 @@
-//! Tests the promises of the log when the disk fails, lies, forgets or is damaged. If the behaviour of the
-//! disk does not matter, a test runs on both disks.
+//! Tests what a node stores: the Raft log (also when the disk fails, lies, forgets or is damaged), its history
+//! and its snapshots. If the behaviour of the disk does not matter, a test runs on both disks.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod failing;
+mod golden;
+mod history;
 mod keeping;
+#[allow(dead_code)]
+#[path = "../../../domain/tests/core/log.rs"]
+mod log;
 mod opening;
+mod openraft_suite;
+mod snapshots;
 
 use std::future::Future;
 use std::io;

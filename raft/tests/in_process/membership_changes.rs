@@ -1,15 +1,11 @@
 //! Tests how nodes join, vote, drain and leave, with real Raft cores, logs and servers.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod flock;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::flock::{Node, PATIENCE, config, propose, three_voters};
 use bytes::Bytes;
-use flock::{Node, PATIENCE, config, propose, three_voters};
 use starling_domain::{Command, FeatureLevel, MemberCommand, NodeId};
 use starling_proto::peer::membership_client::MembershipClient;
 use starling_proto::peer::{Addresses, JoinRequest};

@@ -1,7 +1,5 @@
 //! Compares drift with results of Evidently AI and SciPy.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::BTreeMap;
 
 use serde_json::Value;
@@ -28,7 +26,7 @@ fn repeated(values: &Values, times: usize) -> Values {
 
 #[test]
 fn scores_are_those_of_the_reference() {
-    let oracle: Value = serde_json::from_str(include_str!("oracles/drift.json")).unwrap();
+    let oracle: Value = serde_json::from_str(include_str!("../oracles/drift.json")).unwrap();
     let mut compared = 0;
     for case in oracle["cases"].as_array().unwrap() {
         let (input, Some(expected)) = (&case["input"], case["expected"].get("evidently")) else { continue };

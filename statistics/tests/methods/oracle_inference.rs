@@ -1,10 +1,7 @@
 //! Compares this crate with every case of the oracle files about inference. A case without a check fails the
 //! test, and so does a missing case.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod oracle_inference_cases;
-
-use oracle_inference_cases::{Case, Known, check, counts, numbers};
+use crate::oracle_inference_cases::{Case, Known, check, counts, numbers};
 use starling_statistics::Alpha;
 use starling_statistics::confidence::{
     AsymptoticSequence, BernoulliSequence, BetaBinomialMixture, RunningPValue,

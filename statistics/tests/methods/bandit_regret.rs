@@ -1,6 +1,5 @@
 //! Simulations of bandits with fixed seeds. They compare the regret with that of MABWiser
 //! (`oracles/regret.py`), and test the effect of discounting.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeMap;
 use std::path::Path;

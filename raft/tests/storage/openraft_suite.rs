@@ -1,7 +1,5 @@
 //! Runs openraft's own conformance suite on the log that ships and on the one in memory.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::io;
 
 use futures::{Stream, StreamExt};

@@ -1,6 +1,5 @@
 //! Simulations with fixed seeds for skewed values, in arms of unequal size and in experiments with several
 //! arms. They measure how often a difference is found that does not exist.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -18,7 +18,7 @@ use super::contest::Bench;
 /// Folder in which `make bench-triton` has installed bench/rival/requirements.txt.
 const FOLDER_VARIABLE: &str = "STARLING_BENCH_TRITON";
 const READY_LIMIT: Duration = Duration::from_secs(60);
-const MODEL_PY: &str = include_str!("../../rival/model.py");
+const MODEL_PY: &str = include_str!("../../../rival/model.py");
 const MAX_BATCH: usize = 64;
 /// Prints the version of the interpreter. The packages must be installed for the version that the stub was
 /// built for.

@@ -1,6 +1,5 @@
 //! Simulations with fixed seeds that measure the error rates of the methods, over many experiments with
 //! repeated looks.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use starling_statistics::confidence::{
     AsymptoticSequence, BernoulliSequence, BetaBinomialMixture, RunningPValue, quantile_ranks,

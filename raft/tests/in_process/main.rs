@@ -1,0 +1,8 @@
+//! Tests whole nodes that run inside the test process.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+mod cluster;
+mod flock;
+mod membership_changes;
+mod single_node;
