@@ -79,7 +79,7 @@ class PretrainedTest(unittest.TestCase):
         folder = tempfile.TemporaryDirectory()
         cls.addClassCleanup(folder.cleanup)
         cls.folder = Path(folder.name)
-        script = ROOT / "docs/examples/text_embeddings.py"
+        script = ROOT / "examples/custom-operators/text_embeddings.py"
         subprocess.run([sys.executable, script], cwd=cls.folder, check=True, timeout=INSTALL_LIMIT_SECONDS)
         options = onnxruntime.SessionOptions()
         options.register_custom_ops_library(OPERATORS)
