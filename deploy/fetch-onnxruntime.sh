@@ -1,11 +1,11 @@
 #!/bin/sh
-# Puts ONNX Runtime's shared library into a folder and prints its path.
+# Downloads the ONNX Runtime shared library into a folder and prints its path.
 #
 #   deploy/fetch-onnxruntime.sh [FOLDER]      default: .cache/onnxruntime
 #
-# It comes from the official onnxruntime wheel, through pip as pip is configured
-# on this machine. Version and checksums are pinned here. A library that is
-# there already is checked and kept. Needs python3 with pip.
+# The library is extracted from the official onnxruntime wheel, which pip downloads
+# with its usual configuration. The version and checksums are pinned below. An
+# existing library is verified and reused. Requires python3 with pip.
 set -eu
 
 version=1.32.0
@@ -30,7 +30,7 @@ Linux-aarch64)
     ;;
 esac
 
-# The library's own checksum is written beside it once it is whole.
+# The checksum file is written last, so it exists only for a complete library.
 if [ -f "$library.sha256" ] && (cd "$folder" && sha256sum --check --status libonnxruntime.so.sha256); then
     echo "$library"
     exit 0
@@ -43,7 +43,7 @@ mkdir -p "$folder"
 download=$(mktemp -d "$folder/download.XXXXXX")
 trap 'rm -rf "$download"' EXIT INT TERM
 
-# The tags name a wheel that holds the same library for every Python.
+# The library is the same for every Python version, so these tags just select the pinned wheel.
 echo "fetching ONNX Runtime $version for $machine" >&2
 python3 -m pip download --quiet --disable-pip-version-check --no-deps --only-binary=:all: \
     --implementation cp --python-version 3.12 --abi cp312 --platform "manylinux_2_28_$machine" \

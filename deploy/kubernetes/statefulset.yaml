@@ -1,19 +1,20 @@
-# Three equal peers that found one cluster by themselves.
+# Three Starling nodes that form a cluster by themselves.
+# See docs/guides/operate/containers-and-systemd.md.
 #
 #   kubectl apply --filename deploy/kubernetes/statefulset.yaml
 #   kubectl port-forward service/starling 8000 8001
 #
-# More nodes: kubectl scale statefulset starling --replicas 5. Fewer: first
-# `starling node remove ID` for each that is to go, then scale, then delete its
-# volume claim.
+# To scale up, run `kubectl scale statefulset starling --replicas 5`. To scale down,
+# first run `starling node remove ID` for each node that will go, then scale, and
+# then delete the volume claims of those nodes.
 apiVersion: v1
 kind: Service
 metadata:
   name: starling-peers
   labels: { app: starling }
 spec:
-  # Headless: gives every pod a name of its own, under which the others find it
-  # also while it is not ready, which is when nodes meet.
+  # This headless Service gives each pod a DNS name. The names are published before the
+  # pods are ready, because the nodes must find each other to become ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: { app: starling }
@@ -37,13 +38,13 @@ kind: PodDisruptionBudget
 metadata:
   name: starling
 spec:
-  # Two of three are a majority.
+  # Two of the three nodes must stay up to keep the quorum.
   maxUnavailable: 1
   selector:
     matchLabels: { app: starling }
 ---
-# Nobody has to show a token here (see --insecure below): only pods with the label
-# starling-client=true may reach the client ports, and only peers the peer port.
+# The nodes require no token (see --insecure below), so this policy restricts access. Only pods
+# labeled starling-client=true can reach REST and gRPC, and only nodes can reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -63,7 +64,7 @@ spec:
         - { port: 8000 }
         - { port: 8001 }
         - { port: 8002 }
-    # Prometheus lives in a namespace of its own, as a rule.
+    # Any namespace can reach the metrics port, because Prometheus usually runs in its own.
     - from:
         - namespaceSelector: {}
       ports:
@@ -77,7 +78,7 @@ metadata:
 spec:
   serviceName: starling-peers
   replicas: 3
-  # All at once: the three have to meet before any of them is ready.
+  # Start all pods at once, because none becomes ready until all three have found each other.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: starling }
@@ -88,10 +89,10 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8002"
     spec:
-      # After SIGTERM a node says that it is not ready and goes on answering for 3 s, until no
-      # Service sends to it any more. `shutdown_grace` is 20 s; handing over and flushing come on top.
+      # After SIGTERM a node reports that it is not ready and keeps serving for 3 s (`shutdown_delay`).
+      # Running requests then get 20 s (`shutdown_grace`). Transferring leadership and flushing take extra time.
       terminationGracePeriodSeconds: 60
-      # A Service called starling-metrics would set STARLING_METRICS_PORT, which is a setting of the node.
+      # Otherwise a Service named starling-metrics would set STARLING_METRICS_PORT, which configures the node.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -115,21 +116,18 @@ spec:
             - --advertise=$(POD_NAME).starling-peers.$(POD_NAMESPACE).svc
             - --bootstrap-expect=3
             - --join=starling-0.starling-peers:8003,starling-1.starling-peers:8003,starling-2.starling-peers:8003
-            # Whoever comes past the NetworkPolicy above may do everything. For TLS and tokens
-            # instead: `starling secret new secret`, `kubectl create secret generic starling
-            # --from-file=secret`, mount it, and set STARLING_SECRET_FILE=/etc/starling/secret in `env`
-            # instead of this flag: commands inside the pod read it there, too (docs/security.md).
-            # Probes need no token, Prometheus does.
+            # Any client that the NetworkPolicy admits has full access. To require TLS and tokens, remove
+            # this flag, mount a cluster secret and set STARLING_SECRET_FILE, as the guide above shows.
             - --insecure
-            # With a secret, clients that come by `kubectl port-forward` or a sidecar show a token, too, and
-            # the certificate has the names of the Service and the address that Prometheus asks.
+            # The next two flags matter once --insecure is removed. Clients of `kubectl port-forward` then need a
+            # token too, and the certificate is valid for the Service's names and the pod IP that Prometheus scrapes.
             - --trust-loopback=false
             - --tls-names=starling,starling.$(POD_NAMESPACE),starling.$(POD_NAMESPACE).svc,starling.$(POD_NAMESPACE).svc.cluster.local,$(POD_IP)
-            # Shared machines stall longer than dedicated ones.
+            # Longer timeouts than the defaults, because pods on shared machines can stall.
             - --election-timeout-min=600ms
             - --election-timeout-max=1200ms
             - --heartbeat-interval=100ms
-            # For jobs, here and in both lists of volumes: a claim that all pods may write to (ReadWriteMany).
+            # For batch jobs on a ReadWriteMany volume, uncomment this line and the two `shared` lines below.
             #- --job-places=/shared
           env:
             - name: POD_NAME
@@ -158,12 +156,12 @@ spec:
             capabilities: { drop: [ALL] }
           resources:
             requests: { cpu: "1", memory: 512Mi }
-            # A quarter of it is room for requests and answers; models need the rest (docs/configuration.md, Limits).
+            # Requests and responses can use a quarter of this. See docs/guides/operate/tuning.md for sizing.
             limits: { memory: 2Gi }
           volumeMounts:
-            # The node writes here only, its temporary files included.
+            # The node writes only to this volume, including its temporary files.
             - { name: data, mountPath: /data }
-            # For commands that are typed in the pod: kubectl exec starling-0 -- starling …
+            # For commands that you run in the pod: kubectl exec starling-0 -- starling …
             - { name: tmp, mountPath: /tmp }
             #- { name: shared, mountPath: /shared }
       volumes:
