@@ -1,4 +1,5 @@
-# Which version names the digit more often? A reward is 1 where it did.
+# An A/B test of two digit classifiers. The reward is 1 if a prediction was correct,
+# and the more accurate version is promoted automatically.
 apiVersion: starling/v1
 kind: Rollout
 metadata: { name: digits-ab }

@@ -1,4 +1,5 @@
-# Three arms, one of which is always wrong; weights follow the rewards.
+# A bandit with three arms, one of which is always wrong. Traffic shifts to the arm
+# with the best rewards, and the rollout ends once that arm is clearly the best.
 apiVersion: starling/v1
 kind: Rollout
 metadata: { name: digits-bandit }

@@ -1,4 +1,5 @@
-# Green is validated on copies, gets the traffic in steps, and blue stays loaded.
+# A blue/green rollout. v2 is validated on copies of live requests and then gets the
+# traffic in steps, while v1 stays loaded for an instant rollback.
 apiVersion: starling/v1
 kind: Rollout
 metadata: { name: digits-blue-green }

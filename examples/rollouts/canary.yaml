@@ -1,5 +1,5 @@
-# The candidate fails every image. It is rolled back by itself, and whatever it
-# failed is answered by the stable version.
+# A canary of a version that fails every request. The error rate gate rolls it back,
+# and with retryOnStable the stable version serves the requests that it fails.
 apiVersion: starling/v1
 kind: Rollout
 metadata: { name: digits-canary }

@@ -1,5 +1,5 @@
-# Version v2 gets a copy of every request and answers nobody. The stable version
-# is right on 88 of 100 images and the candidate on 98, so they agree on about 87.
+# A shadow test. v2 gets a copy of every request, and callers never see its predictions.
+# v1 is 88% accurate and v2 is 98% accurate, so they agree on about 87% of the images.
 apiVersion: starling/v1
 kind: Rollout
 metadata: { name: digits-shadow }

@@ -436,21 +436,23 @@ fn the_examples_of_the_documentation_can_be_read() {
         read_ones += 1;
     }
     assert_eq!(read_ones, 5);
-    let page = std::fs::read_to_string(root.join("docs/rollouts.md")).unwrap();
-    let blocks: Vec<&str> =
-        page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
-    assert_eq!(blocks.len(), 5);
-    for block in blocks {
-        if block.starts_with("apiVersion") {
-            read(&yaml(block)).unwrap();
-            continue;
+
+    let guides = std::fs::read_dir(root.join("docs/guides/release")).unwrap();
+    let mut pages: Vec<_> = guides.map(|entry| entry.unwrap().path()).collect();
+    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    pages.push(root.join("docs/reference/rollouts.md"));
+    let mut manifests = 0;
+    for path in pages {
+        let page = std::fs::read_to_string(&path).unwrap();
+        let blocks = page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
+        for document in blocks.flat_map(|block| block.split("\n---\n")) {
+            if document.lines().any(|line| line == "kind: Rollout") {
+                read(&yaml(document)).unwrap_or_else(|error| panic!("{path:?}: {error}\n{document}"));
+                manifests += 1;
+            }
         }
-        // Some examples show only a part of a plan. The fields that are the same everywhere are added here.
-        let candidate = if block.contains("arms:") { "" } else { "  to: v2\n" };
-        let indented: String = block.lines().map(|line| format!("  {line}\n")).collect();
-        with_spec(&format!("  model: digits\n{candidate}{indented}"))
-            .unwrap_or_else(|error| panic!("{block}{error}"));
     }
+    assert!(manifests >= 5, "the manual has only {manifests} complete rollout manifests");
 }
 
 #[test]
