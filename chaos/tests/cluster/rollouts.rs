@@ -27,8 +27,8 @@ const ROLLED_BACK_WITHIN: Duration = Duration::from_millis(200 + 1_000 + 2_000);
 const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
 const OPERATORS_FLAG: &str = "--custom-op-libraries";
 
-/// The example of docs/rollouts.md with seconds instead of minutes. Latencies on a busy machine sometimes
-/// differ by more than a fifth, so the gate allows more here.
+/// The example of docs/reference/rollouts.md with seconds instead of minutes. Latencies on a busy machine
+/// sometimes differ by more than a fifth, so the gate allows more here.
 const BLUE_GREEN: &str = "\
 apiVersion: starling/v1
 kind: Rollout
