@@ -385,7 +385,7 @@ class Streams(unittest.TestCase):
         start("picky", kafka.topic("picky"), kafka.topic("picky-scores"))
         kafka.write("picky", [("a", "no JSON", {}), ("a", image(1), {})])
         missing = "the brokers have no topic picky-scores.dead-letters"
-        eventually("it is said", lambda: missing in first.run("status"), 90)
+        eventually("it is said", lambda: missing in first.run("status"), 25)
         kafka.topic("picky-scores.dead-letters")
         self.assertEqual(len(kafka.read("picky-scores", 1)), 1)
         self.assertEqual(len(kafka.read("picky-scores.dead-letters", 1)), 1)
@@ -447,7 +447,7 @@ class Streams(unittest.TestCase):
         start("patient", kafka.topic("patient"), f"kafka://{kafka.address}/patient-scores")
         kafka.write("patient", messages(1))
         missing = "the brokers have no topic patient-scores"
-        eventually("it is said", lambda: missing in first.run("status"), 90)
+        eventually("it is said", lambda: missing in first.run("status"), 25)
         kafka.topic("patient-scores")
         self.assertEqual(len(kafka.read("patient-scores", 1)), 1)
         count = lambda: json.loads(first.run("query", "SELECT count(*) AS count FROM digits", "-o", "json"))

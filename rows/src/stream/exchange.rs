@@ -56,6 +56,8 @@ pub(super) struct Exchange<'a> {
     at_once: usize,
     tried: &'a mut Tried,
     retention: Retention,
+    /// Topics that the brokers were found to have, since the last failed write.
+    existing_topics: Vec<&'a str>,
 }
 
 /// Messages whose answers were sent but not committed, by partition and offset.
@@ -99,7 +101,20 @@ impl<'a> Exchange<'a> {
         let reader = watchdog.watch(|| setup.reader(brokers, from, watchdog));
         let reader = reader.map_err(|error| setup.in_words(&error))?;
         let (at_once, retention) = (MESSAGES_AT_FIRST, Retention::default());
-        Ok(Self { stream, setup, from, to, watchdog, reader, writer, at_once, tried, retention })
+        let existing_topics = Vec::new();
+        Ok(Self {
+            stream,
+            setup,
+            from,
+            to,
+            watchdog,
+            reader,
+            writer,
+            at_once,
+            tried,
+            retention,
+            existing_topics,
+        })
     }
 
     /// Answers the messages that are available now. Returns after a moment if there are none.
@@ -143,7 +158,12 @@ impl<'a> Exchange<'a> {
         let is_dead =
             |answer: &&Option<Outgoing>| matches!(answer, Some(Outgoing::Refused(_) | Outgoing::TooLarge));
         let dead = answers.iter().filter(is_dead).count();
+        let targets = [(self.to, dead < answers.len()), (self.stream.dead_letters.as_str(), dead > 0)];
+        for (topic, _) in targets.into_iter().filter(|(_, is_needed)| *is_needed) {
+            self.require_topic(topic).map_err(|why| self.go_back(&messages, why))?;
+        }
         if let Err(error) = self.write(&messages, answers) {
+            self.existing_topics.clear();
             return Err(self.undo(&messages, &error));
         }
         if !asked.is_empty() {
@@ -317,14 +337,28 @@ impl<'a> Exchange<'a> {
         if !may_miss.contains(&code) {
             return None;
         }
-        let is_missing = |topic: &&str| {
-            let client = self.writer.client();
-            let found = self.watchdog.watch(|| client.fetch_metadata(Some(topic), LOOK_TIMEOUT));
-            let unknown = Some(RDKafkaErrorCode::UnknownTopicOrPartition);
-            found.is_ok_and(|found| found.topics().iter().any(|one| one.error().map(Into::into) == unknown))
+        [self.to, &self.stream.dead_letters].into_iter().find_map(|topic| self.has_topic(topic).err())
+    }
+
+    /// Fails at once if the topic does not exist. Writing to it would take up to a minute to fail.
+    fn require_topic(&mut self, topic: &'a str) -> Result<(), String> {
+        if !self.existing_topics.contains(&topic) && self.has_topic(topic)? {
+            self.existing_topics.push(topic);
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the brokers say that the topic does not exist, and false if they do not say.
+    fn has_topic(&self, topic: &str) -> Result<bool, String> {
+        let client = self.writer.client();
+        let Ok(found) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), LOOK_TIMEOUT)) else {
+            return Ok(false);
         };
-        let missing = [self.to, &self.stream.dead_letters].into_iter().find(is_missing);
-        missing.map(|topic| format!("the brokers have no topic {topic}"))
+        let unknown = Some(RDKafkaErrorCode::UnknownTopicOrPartition);
+        match found.topics().iter().any(|one| one.error().map(Into::into) == unknown) {
+            true => Err(format!("the brokers have no topic {topic}")),
+            false => Ok(true),
+        }
     }
 
     fn sent(&self, message: &OwnedMessage) -> Option<Sent> {
