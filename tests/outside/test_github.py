@@ -23,6 +23,12 @@ class Workflow(unittest.TestCase):
             said = subprocess.run([os.environ["ACTIONLINT"]], cwd=folder, capture_output=True, text=True)
             self.assertEqual((said.returncode, said.stdout), (0, ""))
 
+    def test_the_workflows_of_this_repository_are_valid(self):
+        workflows = sorted((ROOT / ".github/workflows").glob("*.yml"))
+        self.assertEqual([path.stem for path in workflows], ["release", "test"])
+        linted = subprocess.run([os.environ["ACTIONLINT"], *workflows], cwd=ROOT, capture_output=True, text=True)
+        self.assertEqual((linted.returncode, linted.stdout), (0, ""))
+
 
 if __name__ == "__main__":
     unittest.main()
