@@ -42,7 +42,7 @@ def resolved_features(selection: list[str], target: str) -> dict[Crate, str]:
     features = {}
     # For each depth of the tree: whether the crates listed there are compiled for the build.
     for_build = {0: False}
-    is_build_crate = {}
+    is_build_crate: dict[int, bool] = {}
     for line in tree.splitlines():
         if "[" in line:
             depth = line.index("[") // 4

@@ -27,20 +27,14 @@ TEXTS = ["thank you", "where is it, naïve café?", "the end"]
 
 
 def libpython():
-    """The library whose symbols the operators need: of this Python, else of the system, else installed now."""
+    """The library whose symbols the operators need: of this Python, else of the system."""
     own = Path(sysconfig.get_config_var("LIBDIR") or "/nowhere") / LIBPYTHON
     if own.exists():
         return str(own)
     if loads(LIBPYTHON):
         return LIBPYTHON
     package = LIBPYTHON.removesuffix(".so.1.0")
-    if os.geteuid() != 0:
-        raise AssertionError(f"{LIBPYTHON} is missing, and only root can install it: apt-get install {package}")
-    for command in (["apt-get", "update"], ["apt-get", "install", "--yes", package]):
-        subprocess.run(command, check=True, capture_output=True, timeout=INSTALL_LIMIT_SECONDS)
-    if not loads(LIBPYTHON):
-        raise AssertionError(f"{LIBPYTHON} is missing, although {package} is installed")
-    return LIBPYTHON
+    raise AssertionError(f"{LIBPYTHON} is missing; install it: apt-get install {package}")
 
 
 def loads(library):

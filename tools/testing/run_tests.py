@@ -1,0 +1,151 @@
+"""Run every check (`make test`), or the tests of one crate or Python suite (`make check`)."""
+
+import argparse
+import contextlib
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import scheduler
+from scheduler import CpuTime, Result
+from suites import INTEROP, ROOT, Counts, Executable, Suite, build, demo_suites, python_suite, rust_suites
+
+HERE = Path(__file__).resolve().parent
+DURATIONS = HERE / "durations.json"
+ALONE = [line for line in (HERE / "alone.txt").read_text().splitlines() if line and not line.startswith("#")]
+LOGS = ROOT / "target" / "test-logs"
+SLOWEST_SHOWN = 10
+
+
+class Run:
+    def __init__(self) -> None:
+        self.phases: dict[str, tuple[float, float]] = {}
+        self.results: list[Result] = []
+
+    @contextlib.contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        started, cpu = time.monotonic(), CpuTime.now()
+        yield
+        self.phases[name] = (time.monotonic() - started, CpuTime.now().busy - cpu.busy)
+
+    def test(self, suites: list[Suite]) -> None:
+        shutil.rmtree(LOGS, ignore_errors=True)
+        LOGS.mkdir(parents=True)
+        suites = scheduler.longest_first(suites, json.loads(DURATIONS.read_text()))
+        with self.phase("tests side by side"):
+            self.collect(scheduler.run([suite for suite in suites if suite.name not in ALONE], LOGS))
+        with self.phase("tests that run alone"):
+            self.collect(scheduler.run([suite for suite in suites if suite.name in ALONE], LOGS, running_max=1))
+
+    def collect(self, results: Iterator[Result]) -> None:
+        for result in results:
+            self.results.append(result)
+            verdict = "FAILED" if result.counts.failed else "ok"
+            print(f"{verdict:6} {result.wall_seconds:6.1f} s  {result.name}: {summary(result.counts)}", flush=True)
+
+    def print_times(self) -> None:
+        print(f"\n{'wall s':>8} {'CPU s':>8}  phase (CPU time of the whole machine)")
+        total = (sum(wall for wall, _ in self.phases.values()), sum(cpu for _, cpu in self.phases.values()))
+        for name, (wall, cpu) in {**self.phases, "total": total}.items():
+            print(f"{wall:8.0f} {cpu:8.0f}  {name}")
+        print(f"\n{'wall s':>8} {'CPU s':>8}  slowest suites (CPU time with their nodes)")
+        for result in sorted(self.results, key=lambda result: -result.wall_seconds)[:SLOWEST_SHOWN]:
+            print(f"{result.wall_seconds:8.0f} {result.cpu_seconds:8.0f}  {result.name}")
+
+    def print_failures(self) -> None:
+        for result in self.results:
+            if result.counts.failed:
+                print(f"\n===== {result.name}\n{result.log.read_text(errors='replace')}")
+
+    def finish(self) -> None:
+        total = Counts(*(sum(column) for column in zip(*(result.counts for result in self.results), strict=True)))
+        print()
+        for result in self.results:
+            if result.counts.failed or result.counts.skipped:
+                print(f"{result.name}: {summary(result.counts)}; see {result.log.relative_to(ROOT)}")
+        print(summary(total))
+        if total.passed + total.failed == 0:
+            sys.exit("no test has run; check the filter")
+        sys.exit(1 if total.failed else 0)
+
+
+def summary(counts: Counts) -> str:
+    return f"{counts.passed} passed, {counts.failed} failed" + (f", {counts.skipped} skipped" if counts.skipped else "")
+
+
+def make(target: str) -> None:
+    if subprocess.run(["make", target], cwd=ROOT, check=False).returncode != 0:
+        sys.exit(f"`make {target}` failed")
+
+
+def build_without_warnings() -> list[Executable]:
+    executables, warnings = build(["build", "--workspace", "--all-targets"])
+    if warnings:
+        sys.exit("the compiler or clippy has warnings; see above")
+    return executables
+
+
+def test_everything(run: Run, record: bool) -> None:
+    with run.phase("set-up"):
+        make("test-setup")
+    with run.phase("lints"):
+        make("lint-sources")
+    with run.phase("build and clippy"):
+        executables = build_without_warnings()
+    suites = [suite for executable in executables for suite in rust_suites(executable, "", ALONE)]
+    suites += [python_suite(path) for folder in (INTEROP, HERE) for path in sorted(folder.glob("test_*.py"))]
+    suites += demo_suites()
+    if unknown := set(ALONE) - {suite.name for suite in suites}:
+        sys.exit(f"tools/testing/alone.txt names tests that do not exist: {', '.join(sorted(unknown))}")
+    run.test(suites)
+    if record:
+        seconds = {result.name: round(result.wall_seconds) for result in run.results}
+        DURATIONS.write_text(json.dumps(seconds, indent=0, sort_keys=True) + "\n")
+    run.print_failures()
+    run.print_times()
+
+
+def test_part(run: Run, part: str, wanted: str) -> None:
+    files = [path for folder in (INTEROP, HERE) for path in folder.glob(f"{part.removesuffix('.py')}.py")]
+    crate = "starling-" + part.removeprefix("starling-")
+    if part.startswith("test_") and not files:
+        sys.exit(f"there is no suite {part} in tests/interop")
+    if files or crate == "starling-chaos":
+        make("test-setup")
+        build(["build", "--workspace"])
+    if files:
+        suites = [python_suite(path, wanted) for path in files]
+    else:
+        executables, _ = build(["test", "--no-run", "--tests", "--package", crate])
+        suites = [suite for executable in executables for suite in rust_suites(executable, wanted, ALONE)]
+    run.test(suites)
+    run.print_failures()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--part", help="a crate such as serving, or a Python suite such as test_streams")
+    parser.add_argument("--filter", default="", help="with --part: only tests whose names contain this text")
+    parser.add_argument("--record", action="store_true", help="write the suites' times to durations.json")
+    parser.add_argument("--build-only", action="store_true", help="build everything, and fail on a warning")
+    arguments = parser.parse_args()
+    if arguments.build_only:
+        build_without_warnings()
+        return
+    # An exception lets the scheduler end the suites that are running.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run = Run()
+    if arguments.part:
+        test_part(run, arguments.part, arguments.filter)
+    else:
+        test_everything(run, arguments.record)
+    run.finish()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,114 @@
+"""Run suites from one queue. Many of them mostly wait, so another one starts whenever the CPUs have room."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from suites import Counts, Suite, count_tests
+
+CORES = len(os.sched_getaffinity(0))
+# Waiting suites can all become busy at once. This bounds the load that a test must tolerate.
+RUNNING_MAX = 3 * CORES
+IDLE_SHARE_MIN = 0.25
+LOAD_WINDOW_SECONDS = 1.0
+POLL_SECONDS = 0.05
+SUITE_LIMIT_SECONDS = 900
+
+
+class Result(NamedTuple):
+    name: str
+    counts: Counts
+    wall_seconds: float
+    cpu_seconds: float
+    log: Path
+
+
+class CpuTime(NamedTuple):
+    """Seconds that all CPUs of the machine have spent. This includes servers that detach, such as Kafka."""
+
+    busy: float
+    idle: float
+
+    @classmethod
+    def now(cls) -> "CpuTime":
+        ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:8]]
+        idle, per_second = ticks[3] + ticks[4], os.sysconf("SC_CLK_TCK")
+        return cls((sum(ticks) - idle) / per_second, idle / per_second)
+
+    def idle_share_since(self, earlier: "CpuTime") -> float:
+        return (self.idle - earlier.idle) / max(sum(self) - sum(earlier), 1e-9)
+
+
+def longest_first(suites: list[Suite], seconds: dict[str, float]) -> list[Suite]:
+    """Suites without a recorded time come first, because they may be long."""
+    return sorted(suites, key=lambda suite: -seconds.get(suite.name, float("inf")))
+
+
+def has_room(running: int, running_max: int, idle_share: float) -> bool:
+    return running < min(CORES, running_max) or (running < running_max and idle_share >= IDLE_SHARE_MIN)
+
+
+class Running:
+    def __init__(self, suite: Suite, logs: Path) -> None:
+        self.name = suite.name
+        self.log = logs / f"{suite.name.replace('/', '-').replace(' ', '-')[:200]}.log"
+        self.started = time.monotonic()
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                suite.command,
+                cwd=suite.folder,
+                env=os.environ | suite.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def kill(self) -> None:
+        """End the suite and every process that it has left behind in its process group."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    def result(self) -> Result | None:
+        seconds = time.monotonic() - self.started
+        is_late = seconds > SUITE_LIMIT_SECONDS
+        if is_late:
+            self.kill()
+        pid, status, usage = os.wait4(self.process.pid, 0 if is_late else os.WNOHANG)
+        if pid == 0:
+            return None
+        self.process.returncode = os.waitstatus_to_exitcode(status)
+        self.kill()
+        if is_late:
+            with self.log.open("a") as log:
+                log.write(f"\nthe suite was killed after {SUITE_LIMIT_SECONDS} s\n")
+        counts = count_tests(self.log.read_text(errors="replace"), succeeded=status == 0)
+        return Result(self.name, counts, seconds, usage.ru_utime + usage.ru_stime, self.log)
+
+
+def run(suites: list[Suite], logs: Path, running_max: int = RUNNING_MAX) -> Iterator[Result]:
+    """Start the suites in their order, and yield each result when its suite ends."""
+    waiting = list(suites)
+    running: list[Running] = []
+    window_start, cpu_before = time.monotonic(), CpuTime.now()
+    try:
+        while waiting or running:
+            idle_share = 0.0
+            if time.monotonic() - window_start >= LOAD_WINDOW_SECONDS:
+                window_start, cpu = time.monotonic(), CpuTime.now()
+                idle_share, cpu_before = cpu.idle_share_since(cpu_before), cpu
+            if waiting and has_room(len(running), running_max, idle_share):
+                running.append(Running(waiting.pop(0), logs))
+            time.sleep(POLL_SECONDS)
+            for one in list(running):
+                if result := one.result():
+                    running.remove(one)
+                    yield result
+    finally:
+        for one in running:
+            one.kill()

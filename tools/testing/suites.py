@@ -1,0 +1,92 @@
+"""Find the test suites: Rust test executables, Python suites and demos. Each is one process."""
+
+import json
+import re
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+INTEROP = ROOT / "tests" / "interop"
+# Each test of this executable starts a cluster, so each is scheduled as a suite of its own.
+CLUSTER_TESTS = "chaos/cluster"
+
+
+class Counts(NamedTuple):
+    passed: int = 0
+    failed: int = 0
+    skipped: int = 0
+
+
+@dataclass(frozen=True)
+class Suite:
+    name: str
+    command: list[str]
+    folder: Path = ROOT
+    environment: dict[str, str] = field(default_factory=dict)
+
+
+class Executable(NamedTuple):
+    name: str
+    path: str
+    crate_folder: Path
+
+
+def build(cargo_arguments: list[str]) -> tuple[list[Executable], int]:
+    """Run Cargo and show its messages. Return the test executables and the number of warnings."""
+    command = ["cargo", *cargo_arguments, "--locked", "--message-format", "json"]
+    executables, warnings = [], 0
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as cargo:
+        for message in map(json.loads, cargo.stdout or []):
+            if message["reason"] == "compiler-message":
+                print(message["message"]["rendered"], end="", file=sys.stderr)
+                warnings += message["message"]["level"] == "warning"
+            elif message["reason"] == "compiler-artifact" and message["profile"]["test"]:
+                folder, target = Path(message["manifest_path"]).parent, message["target"]
+                if target["kind"] != ["bench"]:
+                    part = "unit" if target["kind"] == ["lib"] else target["name"]
+                    executables.append(Executable(f"{folder.name}/{part}", message["executable"], folder))
+    if cargo.returncode != 0:
+        sys.exit("the build failed")
+    return executables, warnings
+
+
+def rust_suites(executable: Executable, wanted: str, alone: list[str]) -> list[Suite]:
+    """Return the tests whose names contain `wanted`. A test that is named in `alone` is a suite of its own."""
+    listing = subprocess.run([executable.path, "--list", wanted], check=True, capture_output=True, text=True)
+    tests = re.findall(r"^(\S+): test$", listing.stdout, re.MULTILINE)
+
+    def suite(name: str, names: list[str]) -> Suite:
+        environment = {"CARGO_MANIFEST_DIR": str(executable.crate_folder)}
+        return Suite(name, [executable.path, "--exact", *names], executable.crate_folder, environment)
+
+    single = [test for test in tests if executable.name == CLUSTER_TESTS or f"{executable.name} {test}" in alone]
+    rest = [test for test in tests if test not in single]
+    suites = [suite(f"{executable.name} {test}", [test]) for test in single]
+    return [*suites, suite(executable.name, rest)] if rest else suites
+
+
+def python_suite(path: Path, wanted: str = "") -> Suite:
+    """Each file has its own process, because two clients of one gRPC protocol cannot share one."""
+    command = [sys.executable, "-m", "unittest", "discover", "--start-directory", str(path.parent)]
+    return Suite(path.stem, [*command, "--pattern", path.name, *(["-k", wanted] if wanted else [])])
+
+
+def demo_suites() -> list[Suite]:
+    return [Suite(f"demo {name}", [str(ROOT / "target/debug/starling-chaos"), name]) for name in ("demo", "rollouts")]
+
+
+def count_tests(output: str, succeeded: bool) -> Counts:
+    """Read the summary of libtest or unittest. A suite that prints neither counts as one test."""
+    if found := re.findall(r"^test result: \w+\. (\d+) passed; (\d+) failed; (\d+) ignored", output, re.MULTILINE):
+        passed, failed, skipped = map(int, found[-1])
+    elif found := re.findall(r"^Ran (\d+) tests? in \S+\n\n(.*)", output, re.MULTILINE):
+        total, verdict = found[-1]
+        numbers = {word: int(number) for word, number in re.findall(r"(\w+)=(\d+)", verdict)}
+        failed, skipped = numbers.get("failures", 0) + numbers.get("errors", 0), numbers.get("skipped", 0)
+        passed = max(0, int(total) - failed - skipped)
+    else:
+        passed, failed, skipped = int(succeeded), 0, 0
+    return Counts(passed, failed if succeeded else max(failed, 1), skipped)

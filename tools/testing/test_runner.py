@@ -1,0 +1,57 @@
+"""The test runner never reports a failed, crashed or skipped test as passed."""
+
+import sys
+import tempfile
+import textwrap
+import unittest
+from pathlib import Path
+
+import scheduler
+from suites import Counts, Suite, count_tests, python_suite
+
+MIXED = """
+    import unittest
+
+    class Mixed(unittest.TestCase):
+        def test_good(self):
+            pass
+
+        def test_bad(self):
+            self.fail()
+
+        @unittest.skip("on purpose")
+        def test_skipped(self):
+            pass
+"""
+
+
+class Runner(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def counts(self, *suites):
+        return {result.name: result.counts for result in scheduler.run(list(suites), self.folder)}
+
+    def test_failures_and_skips_of_a_python_suite_are_counted(self):
+        path = self.folder / "test_mixed.py"
+        path.write_text(textwrap.dedent(MIXED))
+        self.assertEqual(self.counts(python_suite(path)), {"test_mixed": Counts(1, 1, 1)})
+        self.assertEqual(self.counts(python_suite(path, "good")), {"test_mixed": Counts(1, 0, 0)})
+
+    def test_a_suite_that_crashes_after_its_summary_has_failed(self):
+        crash = (
+            "import os; print('test result: ok. 3 passed; 0 failed; 0 ignored', flush=True); os.kill(os.getpid(), 9)"
+        )
+        self.assertEqual(self.counts(Suite("crash", [sys.executable, "-c", crash])), {"crash": Counts(3, 1, 0)})
+
+    def test_the_last_summary_counts_when_a_test_starts_its_own_executable(self):
+        output = "test result: ok. 1 passed; 0 failed; 0 ignored\ntest result: FAILED. 7 passed; 2 failed; 1 ignored\n"
+        self.assertEqual(count_tests(output, succeeded=False), Counts(7, 2, 1))
+
+    def test_new_suites_start_first_and_then_the_longest(self):
+        suites = [Suite(name, []) for name in ("short", "long", "new")]
+        ordered = scheduler.longest_first(suites, {"short": 1, "long": 60})
+        self.assertEqual([suite.name for suite in ordered], ["new", "long", "short"])
+
+    def test_a_suite_that_runs_alone_gets_no_company_on_an_idle_machine(self):
+        self.assertFalse(scheduler.has_room(running=1, running_max=1, idle_share=1.0))
