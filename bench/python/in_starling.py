@@ -1,9 +1,11 @@
-"""The model in Starling, as docs/python.md has it."""
+"""The model in Starling, as docs/guides/deploy/python.md describes it."""
 
 import numpy
 from score import FEATURES, score
 
 sample = {"x": numpy.ones((2, FEATURES), numpy.float32)}
+independent_rows = True
+independent_rows = True
 
 
 def predict(inputs):

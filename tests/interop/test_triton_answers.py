@@ -1,4 +1,4 @@
-"""The requests that a real Triton answered, sent to Starling: equal where we mean to agree, else as docs/protocol.md says."""
+"""The requests that a real Triton answered, sent to Starling: equal where we mean to agree, else as the manual says."""
 
 import json
 import re
@@ -157,7 +157,7 @@ class Agreements(Comparing):
 
 
 class Differences(Comparing):
-    """Each stands in docs/protocol.md, with its reason."""
+    """Each stands in docs/background/migrating-from-triton.md."""
 
     def test_wrong_json_is_the_clients_fault_400_where_triton_says_500(self):
         for name in ("bad_json", "bad_count"):

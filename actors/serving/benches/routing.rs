@@ -1,6 +1,6 @@
 //! Measures how long it takes to choose a version: with a plain route to one version, and with 8 arms, 20
 //! rules and 2 shadows, where the last rule matches or none. The difference may be 2 µs (see
-//! docs/benchmarks.md). Also measures how long it takes to count a request: of a canary, and of an A/B test,
+//! docs/background/benchmarks.md). Also measures the time to count a request: of a canary, and of an A/B test,
 //! which counts units too.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 

@@ -149,7 +149,7 @@ pub(crate) const KEYS: &[Key] = &[
     key(LIMITS, "max_request_bytes_in_flight", Field::Bytes(0, |s| &mut s.max_request_bytes_in_flight), "0",
         "Memory for the tensors of all inference requests in the node, including partly received ones. The same amount again is available for responses that clients have not read yet, a quarter of it per connection. A request that does not fit gets RESOURCE_EXHAUSTED (429), unless it is the only one. 0 means an eighth of the memory available to the node, between 64MiB and 1GiB."),
     key(LIMITS, "max_artefact_bytes", Field::Bytes(1024, |s| &mut s.max_artefact_bytes), "4GiB",
-        "Maximum size of a model artifact."),
+        "Maximum size of a model artifact. The spelling `max_artifact_bytes` also works."),
     key(LIMITS, "max_connections", Field::Integer(1, 1_000_000, |s| &mut s.max_connections), "10000",
         "Maximum number of client connections per port. Additional connections are closed immediately."),
     key(LIMITS, "max_concurrent_streams", Field::Integer(1, 100_000, |s| &mut s.max_concurrent_streams), "1024",

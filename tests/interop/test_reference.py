@@ -1,0 +1,64 @@
+"""The reference pages cover every metric, manifest field and administrative method."""
+
+import json
+import re
+import subprocess
+import unittest
+
+from node import BINARY, ROOT
+
+REFERENCE = ROOT / "docs/reference"
+# Files that use Prometheus and also have strings that look like metrics: names of request and response parameters.
+NOT_METRICS = {"starling_count_with", "starling_quiet"}
+
+
+def words_in_code(*pages):
+    """Returns the words that these reference pages set in backticks."""
+    text = "".join((REFERENCE / page).read_text() for page in pages)
+    inline = re.findall(r"`([^`\n]+)`", re.sub(r"```.*?```", "", text, flags=re.DOTALL))
+    return set(re.findall(r"\w+", " ".join(inline)))
+
+
+def metrics_in_source():
+    names = set()
+    for folder in ("actors/control/src", "actors/serving/src", "node/src", "raft/src"):
+        for path in (ROOT / folder).rglob("*.rs"):
+            source = path.read_text().split("\nmod tests {")[0]
+            if "prometheus::" in source and "test" not in str(path.relative_to(ROOT)):
+                names.update(re.findall(r'"((?:starling|nv)_[a-z0-9_]+)"', source))
+    # Triton's counters are written as text, from a table of their suffixes.
+    triton = (ROOT / "node/src/servers/metrics/triton_names.rs").read_text().split("\nmod tests {")[0]
+    names.update(f"nv_inference_{suffix}" for suffix in re.findall(r'\("([a-z_]+)", "[A-Z]', triton))
+    return names - NOT_METRICS
+
+
+def fields_in(schema):
+    """Yields the name of every property anywhere in a JSON Schema."""
+    if isinstance(schema, dict):
+        yield from schema.get("properties", {})
+        schema = list(schema.values())
+    if isinstance(schema, list):
+        for part in schema:
+            yield from fields_in(part)
+
+
+class Reference(unittest.TestCase):
+    def test_the_metrics_page_lists_exactly_the_metrics_that_the_source_defines(self):
+        listed = {word for word in words_in_code("metrics.md") if re.fullmatch(r"(starling|nv)_\w*[a-z]", word)}
+        self.assertEqual(listed, metrics_in_source())
+
+    def test_every_manifest_field_is_documented(self):
+        schema = json.loads(subprocess.run([BINARY, "schema"], capture_output=True, check=True).stdout)
+        fields = set(fields_in(schema))
+        self.assertIn("maxQueueDelay", fields)
+        self.assertEqual(fields - words_in_code("manifests.md", "rollouts.md", "alert-signals.md"), set())
+
+    def test_every_administrative_method_is_documented(self):
+        protos = "".join(path.read_text() for path in (ROOT / "proto/protos/starling/admin/v1").glob("*.proto"))
+        methods = set(re.findall(r"^\s*rpc (\w+)", protos, flags=re.MULTILINE))
+        self.assertIn("PushVersion", methods)
+        self.assertEqual(methods - words_in_code("api.md"), set())
+
+
+if __name__ == "__main__":
+    unittest.main()
