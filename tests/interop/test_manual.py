@@ -1,0 +1,58 @@
+"""The commands of the README, the quickstart, the tutorial and the examples work as written; see manual.py.
+
+The examples that download a model are in tests/outside/test_manual_embeddings.py.
+"""
+
+import unittest
+
+import pandas
+from manual import PageTest, first_missing_line
+from stores import Kafka
+
+
+class ReadmeTest(PageTest):
+    def test_the_example_predicts(self):
+        self.follow("README.md")
+
+
+class QuickstartTest(PageTest):
+    def test_it_serves_a_model_and_scores_every_customer(self):
+        self.follow("docs/getting-started/quickstart.md")
+        customers, scores = (pandas.read_csv(self.folder / name) for name in ("customers.csv", "scores.csv"))
+        self.assertEqual(list(scores["customer_id"]), list(customers["customer_id"]))
+        self.assertGreater((scores["output_label"] == customers["churned"]).mean(), 0.8)
+
+
+class TutorialTest(PageTest):
+    def test_it_ends_with_the_good_version_serving_every_request(self):
+        self.follow("docs/getting-started/tutorial.md")
+        self.assertEqual(self.shell("python traffic.py --requests 50"), "answered by v2: 50\n")
+
+
+class ChurnExampleTest(PageTest):
+    def test_the_canary_is_promoted_and_feedback_is_accepted(self):
+        self.follow("examples/churn/README.md", start_in="examples/churn")
+        self.assertEqual(self.shell("python traffic.py --requests 5 --feedback"), "answered by v2: 5\n")
+
+
+class KafkaExampleTest(PageTest):
+    def test_each_message_gets_a_prediction(self):
+        kafka = Kafka()
+        self.addCleanup(kafka.stop)
+        # An open client would report the stopped broker for the rest of the run.
+        del kafka.admin
+        self.follow("examples/kafka-stream/README.md", broker=kafka.address)
+
+
+class ComparisonTest(unittest.TestCase):
+    def test_counts_durations_and_elided_text_may_differ(self):
+        shown = "v2  207 requests in 5s\n...\nid: ..., done\n"
+        self.assertIsNone(first_missing_line(shown, "v2 31 requests in 1m 2s\nmore\nid: AQH, done\n"))
+
+    def test_words_versions_traffic_splits_and_order_may_not_differ(self):
+        for output in ("v2=100\nfailed\n", "v3=100\npassed\n", "v2=10\npassed\n", "passed\nv2=100\n"):
+            self.assertIsNotNone(first_missing_line("v2=100\npassed\n", output), output)
+
+
+if __name__ == "__main__":
+    unittest.main()
