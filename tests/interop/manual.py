@@ -8,7 +8,7 @@ and each must exit with 0. Only these things differ from what the reader does:
 - `python train.py` runs once per test process; later pages get copies of its files.
 
 Each line of output that the page shows must appear in the real output, in the same order. `...` stands for any text.
-Numbers and durations may differ, except in a traffic split such as `v2=100`.
+Numbers, times and digests may differ, except in a traffic split such as `v2=100`.
 
 With UPDATE_DOCS=1, output that does not match is replaced in the page instead of failing the test.
 """
@@ -41,7 +41,7 @@ GENERATED = shutil.ignore_patterns("starling-data", "*.onnx", "*.parquet", "scor
 CONSOLE_BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 SHOWN_FILE = re.compile(r"^```yaml\n# (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-DIGEST = re.compile(r"\b[0-9a-f]{8,}\b")
+TIME_OR_DIGEST = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z|\b[0-9a-f]{8,}\b")
 NUMBER = re.compile(r"(?<![\w=.])-?\d+(?:[.,:]\d+)*(?:e-?\d+)?(?: ?(?:[µum]?s|min|m|h)\b)?")
 
 
@@ -62,7 +62,7 @@ def steps_of(text: str) -> list[Step]:
 
 
 def stable_part(line: str) -> str:
-    line = NUMBER.sub("#", DIGEST.sub("#", line))
+    line = NUMBER.sub("#", TIME_OR_DIGEST.sub("#", line))
     # A duration may have one part or several, as in "1m 5s".
     return re.sub(r"#( #)+", "#", " ".join(line.split()))
 

@@ -45,9 +45,10 @@ class KafkaExampleTest(PageTest):
 
 
 class ComparisonTest(unittest.TestCase):
-    def test_counts_durations_and_elided_text_may_differ(self):
-        shown = "v2  207 requests in 5s\n...\nid: ..., done\n"
-        self.assertIsNone(first_missing_line(shown, "v2 31 requests in 1m 2s\nmore\nid: AQH, done\n"))
+    def test_counts_times_and_elided_text_may_differ(self):
+        shown = "v2  207 requests in 5s\n...\nid: ..., at 2026-12-26T04:36:22Z\n"
+        output = "v2 31 requests in 1m 2s\nmore\nid: AQH, at 2027-01-02T15:00:00Z\n"
+        self.assertIsNone(first_missing_line(shown, output))
 
     def test_words_versions_traffic_splits_and_order_may_not_differ(self):
         for output in ("v2=100\nfailed\n", "v3=100\npassed\n", "v2=10\npassed\n", "passed\nv2=100\n"):
