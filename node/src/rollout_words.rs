@@ -82,7 +82,7 @@ pub fn verdict(verdict: RolloutVerdict) -> &'static str {
         RolloutVerdict::Pass => "pass",
         RolloutVerdict::Fail => "fail",
         RolloutVerdict::Inconclusive => "inconclusive",
-        RolloutVerdict::NotAsked => "not asked",
+        RolloutVerdict::NotAsked => "not checked",
     }
 }
 
@@ -168,22 +168,27 @@ pub fn event(happening: &RolloutHappening) -> String {
     }
 }
 
-/// Returns a text such as `errorRate of v2 0.031 (0.021 to 0.046; 400) against 0.01 at 5%`.
+/// Returns a text such as `errorRate of v2 is 3.1% (2.1% to 4.6%; threshold 1%; alpha 5%; 400 samples)`.
 pub fn measure(measure: &RolloutMeasure) -> String {
+    const SHARES: [&str; 5] =
+        ["errorRate", "errorRateDifference", "agreement", "probabilityBest", "shareOfUnits"];
+    let shown = |millionths: i64| match SHARES.contains(&measure.what.as_str()) {
+        true => format!("{}%", number(millionths as f64 / 1e4)),
+        false => micro(millionths),
+    };
+    let bounds = match (measure.lower_micro.map(shown), measure.upper_micro.map(shown)) {
+        (Some(lower), Some(upper)) => Some(format!("{lower} to {upper}")),
+        (Some(lower), None) => Some(format!("at least {lower}")),
+        (None, Some(upper)) => Some(format!("at most {upper}")),
+        (None, None) => None,
+    };
+    let details = [
+        bounds,
+        measure.threshold_micro.map(|threshold| format!("threshold {}", shown(threshold))),
+        measure.alpha_ppm.map(|alpha| format!("alpha {}", percent(alpha))),
+        Some(format!("{} samples", measure.samples)),
+    ];
+    let details: Vec<String> = details.into_iter().flatten().collect();
     let of = if measure.version.is_empty() { String::new() } else { format!(" of {}", measure.version) };
-    let bounds = match (measure.lower_micro, measure.upper_micro) {
-        (Some(lower), Some(upper)) => format!("{} to {}; ", micro(lower), micro(upper)),
-        (Some(lower), None) => format!("at least {}; ", micro(lower)),
-        (None, Some(upper)) => format!("at most {}; ", micro(upper)),
-        (None, None) => String::new(),
-    };
-    let against = match (measure.threshold_micro, measure.alpha_ppm) {
-        (Some(threshold), Some(alpha)) => {
-            format!(" against {} at {}", micro(threshold), percent(alpha))
-        }
-        (Some(threshold), None) => format!(" against {}", micro(threshold)),
-        (None, _) => String::new(),
-    };
-    let value = micro(measure.value_micro);
-    format!("{}{of} {value} ({bounds}{}){against}", measure.what, measure.samples)
+    format!("{}{of} is {} ({})", measure.what, shown(measure.value_micro), details.join("; "))
 }

@@ -60,9 +60,10 @@ async fn ask(cluster: &Cluster, version: &str, images: usize) -> Result<()> {
 /// Runs a dry run. Returns its output, and the verdict and samples of its only gate.
 async fn dry_run(cluster: &mut Cluster, plan: &[&str]) -> Result<(String, String, String)> {
     let said = starling(cluster, &[&["rollout", "start", "--dry-run"], plan].concat()).await?;
-    let gate = said.lines().find(|line| line.starts_with("errorRate")).context("a line of the gate")?;
-    let cells: Vec<&str> = gate.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect();
-    let (verdict, samples) = (cells[2].to_owned(), cells[5].to_owned());
+    let gate = said.lines().find(|line| line.starts_with("  error rate: ")).context("a line of the gate")?;
+    let (numbers, verdict) = gate.rsplit_once("): ").context("the verdict of the gate")?;
+    let (_, samples) = numbers.rsplit_once("; ").context("the samples of the gate")?;
+    let (verdict, samples) = (verdict.to_owned(), samples.to_owned());
     Ok((said, verdict, samples))
 }
 
@@ -81,12 +82,12 @@ async fn a_dry_run_says_what_would_happen_by_what_each_version_has_shown_so_far(
     let begin = Instant::now();
     let (said, verdict) = loop {
         let (said, verdict, samples) = dry_run(&mut cluster, &["-f", text(&good)?]).await?;
-        if samples == "200 of 100" {
+        if samples == "200 requests" {
             break (said, verdict);
         }
         ensure!(begin.elapsed() < SETTLE_LIMIT, "{said}");
     };
-    assert_eq!(verdict, "pass", "{said}");
+    assert_eq!(verdict, "passed", "{said}");
     assert!(said.contains("next: v2 gets 100 %\n  waits for 60 s of log time"), "{said}");
     let (code, said) = starling_exit(&mut cluster, &["rollout", "status", "good"]).await?;
     assert_eq!(code, Some(4), "a dry run starts nothing: {said}");
@@ -96,8 +97,8 @@ async fn a_dry_run_says_what_would_happen_by_what_each_version_has_shown_so_far(
     ask(&cluster, "", 100).await?;
     over(&mut cluster, "bad", SETTLE_LIMIT).await?;
     let (said, verdict, _) = dry_run(&mut cluster, &["bad", "--again"]).await?;
-    assert_eq!(verdict, "fail", "it has not become better since: {said}");
-    assert!(said.contains("next: v1 gets everything back: errorRate of broken is 1 ("), "{said}");
+    assert_eq!(verdict, "failed", "it has not become better since: {said}");
+    assert!(said.contains("next: v1 gets everything back: error rate: broken is at 100% ("), "{said}");
     Ok(())
 }
 

@@ -83,7 +83,7 @@ async fn one_broken_arm_is_taken_out_and_the_others_go_on() -> Result<()> {
         begin(&mut cluster, strategy, &format!("strategy: {{ {strategy}: {arms} }}, {gates}")).await?;
         let happenings = happened(&mut cluster, strategy, "RolloutArmsQuarantined", 1, ROLLOUT_LIMIT).await?;
         let taken_out = happenings.last().context("an event")?;
-        assert!(taken_out.said.why.starts_with("errorRate of bad is "), "{}", taken_out.said.why);
+        assert!(taken_out.said.why.starts_with("error rate: bad is at "), "{}", taken_out.said.why);
         let shares: Vec<u32> = taken_out.said.weights.iter().map(|(_, weight)| *weight).collect();
         assert_eq!(shares, [500_000, 500_000], "{strategy}");
 

@@ -103,7 +103,8 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
     };
     let last = end_of(&mut cluster, "waits", seconds).await?;
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    assert!(last.said.why.starts_with("wait of v3, beside the control's, is -"), "{}", last.said.why);
+    let why = &last.said.why;
+    assert!(why.starts_with("guardrail wait: v3 is ") && why.contains(" worse than the control ("), "{why}");
     Ok(())
 }
 

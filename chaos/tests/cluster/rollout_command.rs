@@ -110,14 +110,14 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
     scene
         .says(&["rollout", "status", "byhand", "--wait"], 8, "rollout byhand is paused: paused by local")
         .await?;
-    scene.says(&["rollout", "resume", "byhand"], 0, "rollout byhand goes on").await?;
+    scene.says(&["rollout", "resume", "byhand"], 0, "rollout byhand is resumed").await?;
     let waiting = ["rollout", "status", "byhand", "--wait", "--timeout", "1s"];
     scene.says(&waiting, 6, "rollout byhand still runs: waits for approval").await?;
 
-    let approved = "rollout byhand is approved of: stage 1 ends once its gates pass";
+    let approved = "rollout byhand is approved: stage 1 ends once its gates pass";
     scene.says(&["rollout", "promote", "byhand"], 0, approved).await?;
     scene.stage("byhand", 1).await?;
-    let over = "rollout byhand is over: the candidate has everything";
+    let over = "rollout byhand has finished: the candidate gets all traffic";
     scene.says(&["rollout", "promote", "byhand"], 0, over).await?;
     scene
         .says(
@@ -131,15 +131,19 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
         .says(
             &apply,
             0,
-            "nothing changed, it is over (promoted); `starling rollout start -f FILE --again` runs it anew",
+            "nothing changed, it has finished (promoted); to run it again, rename it or use `starling rollout start -f FILE --again`",
         )
         .await?;
-    let ran = "nothing would change, it is over (promoted)";
+    let ran = "nothing would change, it has finished (promoted)";
     scene.says(&["apply", "--dry-run", "-f", text(&manifest)], 0, ran).await?;
     scene.says(&["rollout", "pause", "byhand"], 5, "rollout 'byhand' is over").await?;
 
     scene
-        .says(&["rollout", "undo", "byhand"], 0, "rollout byhand undone: the route is what it was before")
+        .says(
+            &["rollout", "undo", "byhand"],
+            0,
+            "rollout byhand undone: the previous traffic split is restored",
+        )
         .await?;
     scene.says(&["rollout", "status", "byhand", "--wait"], 7, "rollout byhand was undone").await?;
     let history = scene.says(&["rollout", "history", "byhand"], 0, "started").await?;
@@ -150,7 +154,7 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
         .collect();
     assert_eq!(events, ["started", "paused", "resumed", "approved", "stage 2", "promoted", "undone"]);
 
-    scene.says(&["rollout", "start", "byhand", "--again"], 0, "rollout byhand started anew").await?;
+    scene.says(&["rollout", "start", "byhand", "--again"], 0, "rollout byhand started again").await?;
     scene.says(&["rollout", "abort", "byhand", "--why", "seen enough"], 0, "rollout byhand aborted").await?;
     scene
         .says(&["rollout", "status", "byhand", "--wait"], 7, "rollout byhand was aborted: seen enough")
@@ -235,7 +239,11 @@ async fn arms_of_a_bandit_are_set_and_its_winner_is_named() -> Result<()> {
         .says(&["rollout", "promote", "arms"], 5, "say which version gets everything with `--winner VERSION`")
         .await?;
     scene
-        .says(&["rollout", "promote", "arms", "--winner", "v2"], 0, "rollout arms is over: v2 has everything")
+        .says(
+            &["rollout", "promote", "arms", "--winner", "v2"],
+            0,
+            "rollout arms has finished: v2 gets all traffic",
+        )
         .await?;
     scene.says(&["rollout", "status", "arms", "--wait"], 0, "bandit of digits, v1 | v2, promoted").await?;
     Ok(())
@@ -320,14 +328,13 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
     let folder = scene.folder.path().to_owned();
     let apply = ["apply", "-f", text(&folder)];
     scene.says(&apply, 0, "rollout onwards: started").await?;
-    let left =
-        "model digits: the route is left as it is: rollout onwards began with these weights and moves it on";
+    let left = "model digits: the traffic split is left as it is, because rollout onwards started from it and has changed it";
     scene.says(&apply, 0, left).await?;
     let owned = "the weights of model 'digits' belong to rollout 'onwards' until it is over";
     let model = folder.join("model.yaml");
     scene.says(&["apply", "-f", text(&model)], 5, owned).await?;
     scene.says(&["rollout", "promote", "onwards", "--full"], 0, "rollout onwards went on to stage 2").await?;
-    scene.says(&["rollout", "promote", "onwards"], 0, "rollout onwards is over").await?;
+    scene.says(&["rollout", "promote", "onwards"], 0, "rollout onwards has finished").await?;
     scene.says(&apply, 0, left).await?;
     scene.says(&["route", "show", "digits"], 0, "weights v2=100%").await?;
     Ok(())

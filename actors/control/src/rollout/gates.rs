@@ -7,7 +7,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use starling_domain::rollouts::Measure;
-use starling_domain::rollouts::spec::{Gate, GateTest, Micro, Millis};
+use starling_domain::rollouts::spec::{Gate, GateTest, Micro, Millis, RewardKind};
 use starling_domain::rollouts::stages::Stage;
 use starling_domain::{Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::confidence::AsymptoticSequence;
@@ -47,6 +47,10 @@ pub struct Judged {
     pub looks_back: bool,
     /// The numbers are those of requests that the version turned away, beyond what the stable one did.
     pub turns_away: bool,
+    /// The version that this one is compared with.
+    pub stable: Ordinal,
+    /// Rewards are 0 or 1, so their means can be shown in percent.
+    pub rewards_are_rates: bool,
 }
 
 /// The time that a gate's numbers are from.
@@ -89,6 +93,7 @@ pub fn judge(
     streaks: &Streaks,
 ) -> Vec<Judged> {
     let tried = tried_versions(rollout);
+    let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
     let mut judged = Vec::new();
     for (place, gate) in gates_of(rollout, stage).enumerate() {
         for version in &tried {
@@ -112,7 +117,18 @@ pub fn judge(
             let before = streaks.get(&key).copied().unwrap_or_default();
             let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
             let gate = gate.clone();
-            judged.push(Judged { key, gate, judgement, settled, span, bearing, looks_back, turns_away });
+            judged.push(Judged {
+                key,
+                gate,
+                judgement,
+                settled,
+                span,
+                bearing,
+                looks_back,
+                turns_away,
+                stable: rollout.stable(),
+                rewards_are_rates,
+            });
         }
     }
     judged
@@ -395,42 +411,6 @@ impl Judged {
             GateTest::RewardDifference { .. } => "rewardDifference",
         })
     }
-
-    /// Describes the verdict and its numbers for people.
-    pub fn says(&self, label: &str) -> String {
-        let what = self.what();
-        if self.bearing == Bearing::Idle {
-            return format!("{what} of {label} has nothing to look at in this stage");
-        }
-        let judgement = &self.judgement;
-        let at = if wants_more(&self.gate.test) { "at least" } else { "at most" };
-        let window_seconds = self.gate.window.0.div_ceil(1_000);
-        let of = match self.span {
-            Span::Window => format!(" of the last {window_seconds} s"),
-            Span::Stage | Span::NotAllSeen(_) => String::new(),
-        };
-        let against = match (self.turns_away, self.looks_back) {
-            (true, _) => ", by requests that it turned away and the stable version did not",
-            (_, true) => ", against earlier traffic of the stable version",
-            _ => "",
-        };
-        let seen = numbers_in_words(judgement, at, &of) + against;
-        if self.bearing == Bearing::Informs {
-            return format!("{what} of {label} {seen}: not asked, for copies give way to requests");
-        }
-        let says = match (&judgement.verdict, self.settled, self.span) {
-            (Verdict::Pass, Settled::Pass, _) => "passes".to_owned(),
-            (Verdict::Pass, ..) => "passes, and has to once more".to_owned(),
-            (Verdict::Fail, Settled::Fail, _) => "fails".to_owned(),
-            (Verdict::Fail, ..) => "fails, and is looked at once more".to_owned(),
-            (_, _, Span::NotAllSeen(seen)) => format!(
-                "cannot tell: the leader is new, and has seen {} of the last {window_seconds} s",
-                seen.as_secs()
-            ),
-            (Verdict::Inconclusive(reason), ..) => format!("cannot tell: {reason}"),
-        };
-        format!("{what} of {label} {seen}: {says}")
-    }
 }
 
 /// The numbers of a judgement, for an event.
@@ -445,22 +425,6 @@ pub fn measure_of(what: String, version: Ordinal, judgement: &Judgement, alpha: 
         samples: judgement.samples,
         threshold: Some(micro(judgement.threshold)),
         alpha: Some(alpha),
-    }
-}
-
-/// Describes the numbers of a judgement for people. `at` is `at least` or `at most`; `of` names the time that
-/// they are from.
-pub fn numbers_in_words(judgement: &Judgement, at: &str, of: &str) -> String {
-    let threshold = number(judgement.threshold);
-    match judgement.estimate {
-        Some(estimate) => format!(
-            "is {} ({} to {}) of {} samples{of} and must be {at} {threshold}",
-            number(estimate),
-            number(judgement.interval.lower()),
-            number(judgement.interval.upper()),
-            judgement.samples
-        ),
-        None => format!("is not known yet and must be {at} {threshold}"),
     }
 }
 

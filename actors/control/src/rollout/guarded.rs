@@ -9,7 +9,7 @@ use starling_statistics::sums::ArmSums;
 use starling_statistics::verdict::{Judgement, Verdict};
 use starling_statistics::{Alpha, Probability};
 
-use super::gates::{measure_of, numbers_in_words};
+use super::gates::measure_of;
 use super::reward_scale::metric_of;
 
 /// One guardrail for one arm at one look.
@@ -34,17 +34,6 @@ impl Guarded {
     pub fn measure(&self) -> Measure {
         let what = self.guardrail.metric.to_string();
         measure_of(what, self.version, &self.judgement, self.guardrail.alpha)
-    }
-
-    /// Describes the verdict and its numbers for people.
-    pub fn says(&self, label: &str) -> String {
-        let says = match &self.judgement.verdict {
-            Verdict::Pass => "passes".to_owned(),
-            Verdict::Fail => "fails".to_owned(),
-            Verdict::Inconclusive(reason) => format!("cannot tell: {reason}"),
-        };
-        let numbers = numbers_in_words(&self.judgement, "at least", "");
-        format!("{} of {label}, beside the control's, {numbers}: {says}", self.guardrail.metric)
     }
 }
 

@@ -14,14 +14,14 @@ pub fn dry_run_lines(name: &str, answer: &DryRunRolloutResponse) -> Vec<String> 
     let columns = ["stage", "kind", "weights", "copies to", "at least", "then"];
     lines.extend(output::table_lines(&columns, rows));
     if answer.gates.is_empty() {
-        lines.push("it has no gates: no error and no latency takes it back".to_owned());
+        lines.push("it has no gates, so errors and latency will not roll it back".to_owned());
     } else {
-        lines.push("what its gates say of what was counted so far:".to_owned());
+        lines.push("gates, on the traffic so far:".to_owned());
         lines.extend(view::gate_lines(&answer.gates));
     }
     if let Some(would) = &answer.would {
-        lines.push("started now, by these numbers:".to_owned());
-        lines.extend(view::next_lines(would));
+        lines.push("if it started now:".to_owned());
+        lines.extend(view::next_lines(would, &answer.gates));
     }
     lines
 }
@@ -90,8 +90,8 @@ mod tests {
                 "STAGE  KIND      WEIGHTS        COPIES TO  AT LEAST            THEN",
                 "1      validate  v1=100%        v2         10m, 1000 requests  by itself",
                 "2      shift     v1=90% v2=10%  -          -                   approval",
-                "it has no gates: no error and no latency takes it back",
-                "started now, by these numbers:",
+                "it has no gates, so errors and latency will not roll it back",
+                "if it started now:",
                 "next: v2 gets 10 %",
                 "  waits for 10 minutes",
             ]

@@ -7,13 +7,13 @@ use crate::cli::CliError;
 use crate::cli::connection::admin;
 use crate::cli::output::{self, OutputFormat};
 
-const COLUMNS: &[&str] = &["decision", "node", "live", "shadow", "epoch", "compared", "differs"];
+const COLUMNS: &[&str] = &["decision", "node", "live", "shadow", "revision", "compared", "differs"];
 const WIDE_COLUMNS: &[&str] = &[
     "decision",
     "node",
     "live",
     "shadow",
-    "epoch",
+    "revision",
     "compared",
     "differs",
     "inputs",
@@ -25,16 +25,16 @@ const WIDE_COLUMNS: &[&str] = &[
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling rollout examples digits --version v2 -o wide")]
 pub struct ExamplesArgs {
-    /// A model, or a rollout of one
+    /// Name of a model or a rollout
     #[arg(value_name = "MODEL|ROLLOUT")]
     name: String,
-    /// Of this shadow only: its label or ordinal
+    /// Only this shadow version, by label or number
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
-    /// The newest so many
+    /// How many of the newest requests to show
     #[arg(long, value_name = "COUNT", default_value_t = 32)]
     limit: u32,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }

@@ -14,12 +14,12 @@ use super::words::{event, measure};
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling rollout history digits-v2")]
 pub struct HistoryArgs {
-    /// Its name
+    /// Name of the rollout
     name: String,
-    /// Also of earlier runs under this name
+    /// Include earlier rollouts that had this name
     #[arg(long)]
     all_runs: bool,
-    /// How to show it; json is one object per line
+    /// Output format. JSON has one object per line
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -105,7 +105,7 @@ mod tests {
                 "rolled back",
                 "v1=100%",
                 "errorRate of v2 is above 1 %",
-                "errorRate of v2 0.031 (0.021 to 0.046; 400) against 0.01 at 5%",
+                "errorRate of v2 is 3.1% (2.1% to 4.6%; threshold 1%; alpha 5%; 400 samples)",
             ]
         );
         let of = |kind: &str| RolloutHappening { kind: kind.into(), ..RolloutHappening::default() };

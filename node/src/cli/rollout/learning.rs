@@ -9,22 +9,22 @@ use super::moment;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Rewards are kept by the time of their decision, in slices: a bandit's are an
-eighth of its half-life and an hour at most, an A/B test's a 64th of its longest
-duration (5h 15m of 14d). Every slice that the window touches is forgotten, as
-far as it is past, and so is what is still to come for it. The answer says from
-when to when that is.
+Rewards are grouped in slices by the time of their prediction. A bandit's slice
+is an eighth of its half-life, at most an hour. An A/B test's is a 64th of its
+maxDuration (5h 15m for 14d). Every slice that overlaps the range is discarded
+up to the present, including rewards for it that arrive later. The command
+prints the range that was actually discarded.
 
 Examples:
   starling rollout drop-learning digits-bandit --from '2h ago' --to '1h ago'
   starling rollout drop-learning digits-ab --from 2026-11-25T14:00:00Z --to now")]
 pub struct DropArgs {
-    /// The rollout
+    /// Name of the rollout
     name: String,
-    /// The first decision whose reward is to be forgotten was made: RFC 3339, or `2h ago`
+    /// Start of the time range, in RFC 3339 or as `2h ago`
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     from: u64,
-    /// The last one was made: RFC 3339, `1h ago` or `now`
+    /// End of the time range, in RFC 3339 or as `1h ago` or `now`
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     to: u64,
 }

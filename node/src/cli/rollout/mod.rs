@@ -35,49 +35,49 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub enum RolloutCommand {
-    /// Begin a rollout from a manifest, or one that is over once more
+    /// Start a rollout from a manifest, or repeat a finished one
     Start(start::StartArgs),
-    /// How one stands, once; with --wait when it is over or needs a person
+    /// Show the stage, traffic and gates (checks) of a rollout
     Status(status::StatusArgs),
-    /// How one stands, live, until it is over
+    /// Follow a rollout until it finishes
     Watch(watch::WatchArgs),
-    /// Stop going on; gates still roll back
+    /// Pause a rollout. A failed gate still rolls it back
     Pause(NameArgs),
-    /// Go on after a pause or a hold
+    /// Resume a paused or held rollout
     Resume(NameArgs),
-    /// End this stage now, approve of it, or name the winner
+    /// Approve or end the current stage, or choose the winner of an experiment
     Promote(steer::PromoteArgs),
-    /// Give the stable version everything back
+    /// Stop a rollout and send all traffic to the stable version
     Abort(steer::AbortArgs),
-    /// Go back to what was before it; aborts one that is not over
+    /// Roll back to the traffic split from before the rollout, even if it has finished
     Undo(NameArgs),
-    /// Show the events of one, with their reasons and numbers
+    /// Show each step of a rollout, with its reason and measurements
     History(history::HistoryArgs),
-    /// Show requests on which a shadow did not agree with the live version
+    /// Show requests for which a shadow and the live version disagreed
     Examples(examples::ExamplesArgs),
-    /// List what is known
+    /// List rollouts
     List(ListArgs),
-    /// Change the arms of an experiment
+    /// Change the arms of an A/B test or a bandit
     #[command(subcommand)]
     Arms(steer::ArmsCommand),
-    /// Forget the rewards of decisions that were made in a time
+    /// Discard the rewards for the predictions of a time range
     DropLearning(learning::DropArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct NameArgs {
-    /// Its name, as `starling rollout list` shows it
+    /// Name of the rollout
     name: String,
 }
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// Of this model only
+    /// Only the rollouts of this model
     model: Option<String>,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
-    /// Answer from the node's own state, without asking a quorum
+    /// Read the node's local state without a quorum. It may be out of date
     #[arg(long)]
     stale: bool,
 }

@@ -18,16 +18,16 @@ Examples:
   starling rollout start -f digits-v2.yaml --dry-run
   starling rollout start digits-v2 --again")]
 pub struct StartArgs {
-    /// A manifest with `kind: Rollout`; - reads standard input
+    /// A manifest with `kind: Rollout`, or - for standard input
     #[arg(short, long, value_name = "FILE", conflicts_with = "names", required_unless_present = "names")]
     filename: Vec<PathBuf>,
-    /// A rollout that is over, to run its plan once more; needs --again
+    /// A finished rollout to repeat. Requires --again
     #[arg(value_name = "NAME", requires = "again")]
     names: Vec<String>,
-    /// Run it anew if one of that name is over
+    /// Start the rollout even if one with its name has finished
     #[arg(long)]
     again: bool,
-    /// Show what it would do given what the cluster has counted, and change nothing
+    /// Show the stages, and evaluate the gates on the traffic so far, without starting
     #[arg(long)]
     dry_run: bool,
 }
@@ -64,6 +64,6 @@ async fn start_known(server: &str, name: String, dry_run: bool) -> Result<(), Cl
     }
     let request = StartRolloutRequest { name: name.clone(), spec, again: true, request_id: new_request_id() };
     let answer = client.start_rollout(request).await?.into_inner();
-    let what = if answer.changed { "started anew" } else { "is under way already" };
+    let what = if answer.changed { "started again" } else { "is under way already" };
     output::print_done(&format!("rollout {name} {what} (log index {})", answer.log_index))
 }

@@ -21,25 +21,25 @@ const ANSWER_LIMIT_MIN: Duration = Duration::from_secs(1);
 #[command(after_help = "\
 Exit codes with --wait:
   0  promoted or completed
-  6  still running when the time was up
+  6  still running after --timeout
   7  rolled back, aborted or undone
-  8  held or paused: a person has to decide
-Without --wait it is 0 whatever the answer.
+  8  held or paused: needs a person's decision
+Without --wait, the exit code does not depend on the rollout's state.
 
 Example: starling rollout status digits-v2 -o json --wait --timeout 2h")]
 pub struct StatusArgs {
-    /// Its name
+    /// Name of the rollout
     name: String,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
-    /// Wait until it is over, held or paused
+    /// Wait until the rollout has finished, or is held or paused
     #[arg(long)]
     wait: bool,
     /// How long to wait, such as 90s or 2h
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration::millis)]
     timeout: u64,
-    /// Answer from the node's own state, without what only the leader knows
+    /// Read the node's local state, without the measurements that only the leader has
     #[arg(long)]
     stale: bool,
 }
@@ -115,7 +115,7 @@ pub(super) fn outcome(rollout: &Rollout) -> Result<(), CliError> {
             "rollout {name} is held{why}; `starling rollout resume|promote|abort {name}` decides"
         ))),
         (RolloutPhase::Paused, _) => Err(CliError::NeedsAPerson(format!(
-            "rollout {name} is paused{why}; `starling rollout resume {name}` lets it go on"
+            "rollout {name} is paused{why}; `starling rollout resume {name}` resumes it"
         ))),
         (RolloutPhase::Running, _) => {
             let waits_for = rollout.next.as_ref().map(|next| next.waits_for.join(", ")).unwrap_or_default();

@@ -14,16 +14,16 @@ use super::super::{CliError, output};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  starling rollout promote digits-v2              # on to the next stage
-  starling rollout promote digits-v2 --full       # its last stage at once
-  starling rollout promote digits-ab --winner v2  # ends an A/B test, a bandit")]
+  starling rollout promote digits-v2              # go to the next stage
+  starling rollout promote digits-v2 --full       # skip to the last stage
+  starling rollout promote digits-ab --winner v2  # end an A/B test or bandit")]
 pub struct PromoteArgs {
-    /// Its name
+    /// Name of the rollout
     name: String,
-    /// Skip all stages that are left
+    /// Skip to the last stage
     #[arg(long)]
     full: bool,
-    /// Of an A/B test or a bandit: who gets everything, by label or ordinal
+    /// For an A/B test or a bandit: the version that gets all traffic, by label or number
     #[arg(long, value_name = "VERSION", default_value = "", hide_default_value = true)]
     winner: String,
 }
@@ -31,16 +31,16 @@ pub struct PromoteArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling rollout abort digits-v2 --why 'wrong labels'")]
 pub struct AbortArgs {
-    /// Its name
+    /// Name of the rollout
     name: String,
-    /// For the history
+    /// A reason, which is saved in the rollout's history
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     why: String,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ArmsCommand {
-    /// Set all arms and their weights: those left out are taken out
+    /// Set the arms and their traffic split. Arms that are not listed are removed
     Set(ArmsArgs),
 }
 
@@ -48,9 +48,9 @@ pub enum ArmsCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling rollout arms set digits-bandit v1=50% v2=30% v3=20%")]
 pub struct ArmsArgs {
-    /// The rollout
+    /// Name of the rollout
     name: String,
-    /// VERSION=PERCENT, by label or ordinal; they sum to 100
+    /// The share of each version, by label or number. The shares must sum to 100
     #[arg(required = true, value_name = "VERSION=PERCENT", value_parser = parse_weight)]
     arms: Vec<(String, Percent)>,
 }
@@ -58,13 +58,13 @@ pub struct ArmsArgs {
 pub(super) async fn pause(server: &str, name: String) -> Result<(), CliError> {
     let request = RolloutRequest { name: name.clone(), request_id: new_request_id(), expected_revision: 0 };
     let answer = rollouts(server).await?.pause_rollout(request).await?;
-    say(&name, answer.into_inner(), "is paused; its gates go on", "was paused or held already")
+    say(&name, answer.into_inner(), "is paused; its gates are still checked", "was already paused or held")
 }
 
 pub(super) async fn resume(server: &str, name: String) -> Result<(), CliError> {
     let request = RolloutRequest { name: name.clone(), request_id: new_request_id(), expected_revision: 0 };
     let answer = rollouts(server).await?.resume_rollout(request).await?;
-    say(&name, answer.into_inner(), "goes on", "was going on already")
+    say(&name, answer.into_inner(), "is resumed", "was already running")
 }
 
 pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliError> {
@@ -80,7 +80,7 @@ pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliEr
     let answer = client.promote_rollout(request).await?.into_inner();
     let request = GetRolloutRequest { name: name.clone(), stale: false };
     let now = client.get_rollout(request).await?.into_inner();
-    let already = "was approved of already: it waits for what `starling rollout status` names";
+    let already = "was already approved; `starling rollout status` shows what it waits for";
     say(&name, answer, &promoted(&now, &winner), already)
 }
 
@@ -89,11 +89,11 @@ pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliEr
 fn promoted(now: &Rollout, winner: &str) -> String {
     match (now.ending(), winner) {
         (RolloutEnding::None, _) if now.approved => {
-            format!("is approved of: stage {} ends once its gates pass", now.stage + 1)
+            format!("is approved: stage {} ends once its gates pass", now.stage + 1)
         }
         (RolloutEnding::None, _) => format!("went on to stage {}", now.stage + 1),
-        (_, "") => "is over: the candidate has everything".to_owned(),
-        (_, winner) => format!("is over: {winner} has everything"),
+        (_, "") => "has finished: the candidate gets all traffic".to_owned(),
+        (_, winner) => format!("has finished: {winner} gets all traffic"),
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) async fn abort(server: &str, args: AbortArgs) -> Result<(), CliError>
     let request =
         AbortRolloutRequest { name: name.clone(), why, request_id: new_request_id(), expected_revision: 0 };
     let answer = rollouts(server).await?.abort_rollout(request).await?;
-    say(&name, answer.into_inner(), "aborted: the stable version has everything", "did not change")
+    say(&name, answer.into_inner(), "aborted: the stable version gets all traffic", "did not change")
 }
 
 pub(super) async fn undo(server: &str, name: String) -> Result<(), CliError> {
@@ -111,7 +111,7 @@ pub(super) async fn undo(server: &str, name: String) -> Result<(), CliError> {
     say(
         &name,
         answer.into_inner(),
-        "undone: the route is what it was before",
+        "undone: the previous traffic split is restored",
         "had changed nothing that is left to undo",
     )
 }

@@ -1,6 +1,8 @@
 //! Shows the state of a rollout as lines of text.
 
-use starling_proto::admin::{Rollout, RolloutGateReport, RolloutNextStep, RolloutPhase, RolloutVersion};
+use starling_proto::admin::{
+    Rollout, RolloutGateReport, RolloutMeasure, RolloutNextStep, RolloutPhase, RolloutVersion,
+};
 
 use super::super::get::{micros, percent, weights};
 use super::super::output;
@@ -30,7 +32,7 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     }
     // The next step comes before parts that may be long, because a small terminal shows only the beginning.
     if let Some(next) = rollout.next.as_ref().filter(|_| !over) {
-        lines.extend(next_lines(next));
+        lines.extend(next_lines(next, &rollout.gates));
     }
     if !rollout.versions.is_empty() {
         lines.push(String::new());
@@ -40,12 +42,14 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     }
     if !rollout.gates.is_empty() {
         lines.push(String::new());
+        lines.push("gates:".to_owned());
         lines.extend(gate_lines(&rollout.gates));
     }
-    if !rollout.evidence.is_empty() {
+    let evidence = evidence_lines(rollout);
+    if !evidence.is_empty() {
         lines.push(String::new());
         lines.push("numbers behind the last step:".to_owned());
-        lines.extend(rollout.evidence.iter().map(|measure| format!("  {}", words::measure(measure))));
+        lines.extend(evidence);
     }
     let description = rollout.spec.as_ref().map_or("", |spec| spec.description.as_str());
     if !description.is_empty() {
@@ -56,7 +60,7 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     lines
 }
 
-/// Returns a line such as `rollout r: canary of digits, v1 -> v2, running, stage 1 of 3 (shift), epoch 42`.
+/// Returns a line such as `rollout r: canary of digits, v1 -> v2, running, stage 1 of 3 (shift), revision 42`.
 fn headline(rollout: &Rollout) -> String {
     let model = rollout.spec.as_ref().map(|spec| spec.model.as_str()).unwrap_or_default();
     let mut line = format!(
@@ -68,7 +72,7 @@ fn headline(rollout: &Rollout) -> String {
         words::stage(rollout)
     );
     if rollout.epoch > 0 {
-        line.push_str(&format!(", epoch {}", rollout.epoch));
+        line.push_str(&format!(", revision {}", rollout.epoch));
     }
     if !rollout.reported_by.is_empty() {
         let count = rollout.reported_by.len();
@@ -126,28 +130,40 @@ fn version_lines(versions: &[RolloutVersion]) -> Vec<String> {
     output::table_lines(&names, versions.iter().map(row).collect())
 }
 
+/// Returns one line for each gate. The leader has worded it.
 pub(super) fn gate_lines(gates: &[RolloutGateReport]) -> Vec<String> {
-    let row = |report: &RolloutGateReport| {
-        let is_rate = report.gate.as_ref().is_some_and(words::is_rate);
-        let shown = if is_rate { words::rate } else { words::number };
-        vec![
-            words::asked(report),
-            report.version.clone(),
-            words::verdict(report.verdict()).to_owned(),
-            report.value.map_or_else(unknown, shown),
-            interval(report.lower, report.upper, shown),
-            format!("{} of {}", report.samples, report.samples_needed),
-            or_unknown(report.says.clone()),
-        ]
-    };
-    let columns = ["gate", "version", "verdict", "value", "interval", "samples", "says"];
-    output::table_lines(&columns, gates.iter().map(row).collect())
+    gates.iter().map(|report| format!("  {}", report.says)).collect()
 }
 
-pub(super) fn next_lines(next: &RolloutNextStep) -> Vec<String> {
+/// Describes the next step. The lines of `gates`, which are shown beside it, are not repeated.
+pub(super) fn next_lines(next: &RolloutNextStep, gates: &[RolloutGateReport]) -> Vec<String> {
     let mut lines = vec![format!("next: {}", next.what)];
-    lines.extend(next.waits_for.iter().map(|what| format!("  waits for {what}")));
+    lines.extend(waits_for(next, gates).iter().map(|what| format!("  waits for {what}")));
     lines
+}
+
+/// Returns what the next step waits for, with one entry for all gates that have not passed.
+pub(super) fn waits_for<'a>(next: &'a RolloutNextStep, gates: &[RolloutGateReport]) -> Vec<&'a str> {
+    let is_gate = |what: &&str| gates.iter().any(|gate| gate.says == *what);
+    let (open, mut others): (Vec<&str>, Vec<&str>) =
+        next.waits_for.iter().map(String::as_str).partition(is_gate);
+    if !open.is_empty() {
+        others.push("the gates to pass");
+    }
+    others
+}
+
+/// Returns the numbers behind the last step, except those for which a gate has a line.
+fn evidence_lines(rollout: &Rollout) -> Vec<String> {
+    let has_line = |measure: &RolloutMeasure| {
+        let name = format!("{} ", measure.what);
+        rollout
+            .gates
+            .iter()
+            .any(|gate| gate.version == measure.version && words::asked(gate).starts_with(&name))
+    };
+    let others = rollout.evidence.iter().filter(|measure| !has_line(measure));
+    others.map(|measure| format!("  {}", words::measure(measure))).collect()
 }
 
 fn bar(weight_ppm: u32) -> String {
@@ -207,11 +223,15 @@ pub(super) mod tests {
     use starling_proto::admin::rollout_spec::Strategy;
     use starling_proto::admin::{
         AgreementGate, BanditStrategy, CanaryStrategy, ErrorRateGate, LatencyRatioGate, RolloutArm,
-        RolloutCopies, RolloutEnding, RolloutGate, RolloutGuardrail, RolloutMeasure, RolloutSpec,
-        RolloutStage, RolloutVerdict, StageKind, WeightedVersion,
+        RolloutCopies, RolloutEnding, RolloutGate, RolloutGuardrail, RolloutSpec, RolloutStage,
+        RolloutVerdict, StageKind, WeightedVersion,
     };
 
     use super::*;
+
+    const PASSED: &str = "error rate: v2 is at 0.5% (0.1% to 0.9%; limit 1%; 1000 requests): passed";
+    const OPEN: &str =
+        "p99 latency: no result for v2 yet (limit 20%; 10 requests): inconclusive, needs 100 requests";
 
     fn gate(test: Test) -> Option<RolloutGate> {
         Some(RolloutGate { test: Some(test), min_samples: 100, alpha_ppm: 50_000, window_ms: 300_000 })
@@ -261,7 +281,7 @@ pub(super) mod tests {
                     upper: Some(0.0094),
                     samples: 1_000,
                     samples_needed: 100,
-                    says: "at most 1 %".into(),
+                    says: PASSED.into(),
                     ..RolloutGateReport::default()
                 },
                 RolloutGateReport {
@@ -272,12 +292,13 @@ pub(super) mod tests {
                     version: "v2".into(),
                     samples: 10,
                     samples_needed: 100,
+                    says: OPEN.into(),
                     ..RolloutGateReport::default()
                 },
             ],
             next: Some(RolloutNextStep {
                 what: "v2 gets 100 %".into(),
-                waits_for: vec!["90 more samples of latencyP99".into()],
+                waits_for: vec![OPEN.into(), "1m to pass".into()],
                 not_before_ms: Some(59_001),
             }),
             reported_by: vec![1_000, 1_001],
@@ -290,17 +311,18 @@ pub(super) mod tests {
         assert_eq!(
             lines(&canary()),
             [
-                "rollout digits-v2: canary of digits, v1 -> v2, running, stage 1 of 2 (shift), epoch 42, counts of 2 nodes",
+                "rollout digits-v2: canary of digits, v1 -> v2, running, stage 1 of 2 (shift), revision 42, counts of 2 nodes",
                 "next: v2 gets 100 %",
-                "  waits for 90 more samples of latencyP99",
+                "  waits for 1m to pass",
+                "  waits for the gates to pass",
                 "",
                 "VERSION  ARM        WEIGHT                        REQUESTS  ERRORS    P50     P99",
                 "v1       stable     90%     ██████████████████░░  9000      0         210 µs  1.24 ms",
                 "v2       candidate  10%     ██░░░░░░░░░░░░░░░░░░  1000      5 (0.5%)  -       -",
                 "",
-                "GATE                VERSION  VERDICT       VALUE  INTERVAL       SAMPLES      SAYS",
-                "errorRate <= 1%     v2       pass          0.5%   0.1% to 0.94%  1000 of 100  at most 1 %",
-                "latencyP99 <= 1.2x  v2       inconclusive  -      -              10 of 100    -",
+                "gates:",
+                &format!("  {PASSED}"),
+                &format!("  {OPEN}"),
             ]
         );
     }
@@ -405,7 +427,7 @@ pub(super) mod tests {
                 "v1       stable  90%     ██████████████████░░  9000      0       210 µs  1.24 ms  1000      910 (91%)  1       2        2.50 ms (live 500 µs)",
                 "",
                 "numbers behind the last step:",
-                "  agreement of v2 0.91 (at most 0.93; 1000) against 0.98",
+                "  agreement of v2 is 91% (at most 93%; threshold 98%; 1000 samples)",
             ]
         );
     }

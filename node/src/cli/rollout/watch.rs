@@ -18,15 +18,15 @@ const RECONNECTS_MAX: u32 = 60;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-On a terminal the view is redrawn in place; piped, each change is a line. It
-ends when the rollout is over, with the exit codes of `starling rollout status
---wait`; Ctrl-C ends it with 0.
+On a terminal, the view is redrawn in place. In a pipe, each change is one line.
+The exit codes are those of `starling rollout status --wait`; Ctrl-C exits
+with 0.
 
 Example: starling rollout watch digits-v2")]
 pub struct WatchArgs {
-    /// Its name
+    /// Name of the rollout
     name: String,
-    /// How often to look, such as 500ms
+    /// Refresh interval, such as 500ms
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration::millis)]
     every: u64,
 }
@@ -150,10 +150,7 @@ fn change_line(rollout: &Rollout) -> String {
         }
         parts.push(line);
     }
-    for report in &rollout.gates {
-        let (asked, verdict) = (words::asked(report), words::verdict(report.verdict()));
-        parts.push(format!("{asked} of {}: {verdict}", report.version));
-    }
+    parts.extend(rollout.gates.iter().map(|report| report.says.clone()));
     if !rollout.why.is_empty() {
         parts.push(format!("why: {}", rollout.why));
     }
@@ -161,7 +158,7 @@ fn change_line(rollout: &Rollout) -> String {
         parts.push(format!("problem: {}", rollout.problem));
     }
     if let Some(next) = rollout.next.as_ref().filter(|_| rollout.phase() != RolloutPhase::Finished) {
-        let waits_for = next.waits_for.join(", ");
+        let waits_for = view::waits_for(next, &rollout.gates).join(", ");
         let waits_for = if waits_for.is_empty() { waits_for } else { format!(", waits for {waits_for}") };
         parts.push(format!("next: {}{waits_for}", next.what));
     }
@@ -180,8 +177,9 @@ mod tests {
         assert_eq!(
             change_line(&rollout),
             "running, stage 1 of 2 (shift); v1=90% v2=10%; v1: 9000 requests, 0 errors; v2: 1000 requests, 5 errors; \
-             errorRate <= 1% of v2: pass; latencyP99 <= 1.2x of v2: inconclusive; \
-             next: v2 gets 100 %, waits for 90 more samples of latencyP99"
+             error rate: v2 is at 0.5% (0.1% to 0.9%; limit 1%; 1000 requests): passed; \
+             p99 latency: no result for v2 yet (limit 20%; 10 requests): inconclusive, needs 100 requests; \
+             next: v2 gets 100 %, waits for 1m to pass, the gates to pass"
         );
         let mut later = rollout.clone();
         later.versions[0].requests += 1;

@@ -129,7 +129,7 @@ fn an_arm_that_is_better_wins_only_with_its_guardrails() {
     let mut world = World::start(with_baskets());
     world.conversions(STABLE, 5_000, 2_500);
     world.conversions(CANDIDATE, 5_000, 3_500);
-    let open = "basket of v2, beside the control's, is not known yet and must be at least 0: cannot tell";
+    let open = "guardrail basket: no result for v2 yet (limit 0%; 0 rewards): inconclusive";
     let said = waits(&world.step());
     assert!(said.starts_with(open), "{said}");
     world.conversions_of(1, STABLE, 20_000, 16_000);
@@ -148,7 +148,7 @@ fn an_arm_that_makes_a_guardrail_worse_is_taken_out_however_good_it_is() {
     world.conversions_of(1, CANDIDATE, 5_000, 3_000);
     let plan = world.step();
     let expected =
-        "v2 gets nothing any more, and the others go on: basket of v2, beside the control's, is -0.19";
+        "v2 gets nothing any more, and the others go on: guardrail basket: v2 is 20% worse than the control";
     assert!(plan.next.what.starts_with(expected), "{}", plan.next.what);
     assert_eq!((ending(&world), weight(&world, CANDIDATE)), (None, 0));
     let evidence = &world.rollout().evidence[0];
@@ -213,9 +213,9 @@ fn a_winner_waits_for_its_gates() {
     let mut world = World::start(plan);
     world.conversions_of(PRIMARY, STABLE, 5_000, 2_500);
     world.conversions_of(PRIMARY, CANDIDATE, 5_000, 3_500);
-    assert!(waits(&world.step()).starts_with("errorRate of v2 is not known yet"));
+    assert!(waits(&world.step()).starts_with("error rate: no result for v2 yet"));
     world.requests(CANDIDATE, 3_000, 0, Duration::from_millis(1));
-    assert!(waits(&world.step()).contains("passes, and has to once more"));
+    assert!(waits(&world.step()).contains("passed once, must pass again"));
     world.step();
     assert_eq!(ending(&world), Some(Ending::Promoted));
 }
@@ -233,9 +233,7 @@ fn an_arm_whose_gate_fails_is_taken_out_and_the_others_go_on() {
         let mut world = World::start(plan);
         world.requests(THIRD, 100, 50, Duration::from_millis(1));
         let plan = world.step();
-        assert!(
-            plan.next.what.starts_with("v3 gets nothing any more, and the others go on: errorRate of v3")
-        );
+        assert!(plan.next.what.starts_with("v3 gets nothing any more, and the others go on: error rate: v3"));
         assert_eq!((ending(&world), weight(&world, THIRD)), (None, 0));
         let evidence = &world.rollout().evidence[0];
         assert_eq!((evidence.version, evidence.threshold), (Some(THIRD), Some(Micro(10_000))));

@@ -68,7 +68,7 @@ fn a_good_candidate_is_promoted_step_by_step_and_each_step_names_its_numbers() {
         waits,
         [
             "0 of 1 requests answered by the candidate",
-            "errorRate of v2 is not known yet and must be at most 0.01: cannot tell: 0 samples of 100"
+            "error rate: no result for v2 yet (limit 1%; 0 requests): inconclusive, needs 100 requests"
         ]
     );
     world.requests(CANDIDATE, 3_000, 1, MS);
@@ -102,8 +102,8 @@ fn a_candidate_so_slow_that_only_its_requests_run_out_of_time_is_taken_back() {
     let plan = world.step();
     assert_eq!(kind(&plan), "roll back");
     let why = why(&plan);
-    assert!(why.starts_with("errorRate of v2 is 0.5 ("), "{why}");
-    assert!(why.ends_with("by requests that it turned away and the stable version did not: fails"), "{why}");
+    assert!(why.starts_with("rejected requests: v2 is 50% higher than v1 ("), "{why}");
+    assert!(why.ends_with("; limit 1%; 100 requests): failed"), "{why}");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_candidate_that_errs_is_taken_back_in_every_phase() {
         world.requests(CANDIDATE, 12, 12, MS);
         let plan = world.step();
         assert_eq!(kind(&plan), "roll back", "{phase}");
-        assert!(why(&plan).starts_with("errorRate of v2 is 1 ("), "{}", why(&plan));
+        assert!(why(&plan).starts_with("error rate: v2 is at 100% ("), "{}", why(&plan));
         let RolloutPhase::Finished { ending, .. } = world.rollout().phase.clone() else { panic!("{phase}") };
         assert_eq!(ending, Ending::RolledBack, "{phase}");
     }
@@ -200,7 +200,7 @@ fn enough_samples_that_cannot_tell_go_on_only_if_the_plan_says_so() {
     let plan = world.step();
     assert_eq!(kind(&plan), "advance");
     assert!(
-        why(&plan).starts_with("the gates could not tell for 300 s: errorRate of v2 is 0.01 ("),
+        why(&plan).starts_with("the gates could not tell for 300 s: error rate: v2 is at 1% ("),
         "{}",
         why(&plan)
     );
@@ -244,7 +244,7 @@ fn ten_times_slower_is_taken_back_after_two_looks() {
     let once = world.step();
     assert_eq!(kind(&once), "wait");
     assert!(
-        once.next.waits_for.iter().any(|line| line.ends_with("fails, and is looked at once more")),
+        once.next.waits_for.iter().any(|line| line.ends_with("failed once, will be checked again")),
         "{:?}",
         once.next
     );
@@ -278,12 +278,13 @@ fn a_green_that_gets_everything_at_once_is_compared_with_what_blue_did_before() 
     world.requests(CANDIDATE, 300, 0, MS * 10);
     let unknown = world.look_twice();
     assert_eq!(kind(&unknown), "wait", "nothing is known of blue");
-    assert!(unknown.gates[0].says("v2").ends_with("has nothing to look at in this stage"));
+    assert!(unknown.gates[0].line("v2", "v1").ends_with("because this stage has no data for it"));
     world.earlier_requests(2_000, MS);
     let plan = world.look_twice();
     assert_eq!(kind(&plan), "roll back");
     assert!(
-        why(&plan).ends_with("at most 1.2, against earlier traffic of the stable version: fails"),
+        why(&plan).contains("higher than v1 was earlier (")
+            && why(&plan).ends_with("; limit 20%; 300 requests): failed"),
         "{}",
         why(&plan)
     );
@@ -317,7 +318,9 @@ fn copies_are_validated_before_any_traffic_shifts() {
     assert_eq!(why(&validated), "stage 1 is over and its gates pass: agreement");
     let latency = &validated.gates[1];
     assert!((latency.judgement.estimate.unwrap() - 100.0).abs() < 2.0, "it is shown all the same");
-    assert!(latency.says("v2").ends_with("not asked, for copies give way to requests"));
+    assert!(
+        latency.line("v2", "v1").ends_with("not checked, because shadow requests run at a lower priority")
+    );
     world.requests(STABLE, 500, 0, MS);
     for expected in ["advance", "conclude"] {
         world.pass(MINUTE);
@@ -359,7 +362,7 @@ fn a_mean_reward_that_drops_takes_a_canary_back_and_one_that_does_not_lets_it_go
         world.requests(CANDIDATE, 2_000, 0, MS);
         let waits = world.step();
         assert_eq!(kind(&waits), "wait");
-        assert!(waits.next.waits_for[0].starts_with("rewardDifference of v2 is not known yet"));
+        assert!(waits.next.waits_for[0].starts_with("reward: no result for v2 yet"));
         world.conversions(STABLE, 2_000, 1_800);
         world.conversions(CANDIDATE, 2_000, successes);
         assert_eq!(kind(&world.look_twice()), expected, "{successes}");

@@ -43,7 +43,7 @@ fn a_candidate_that_breaks_after_many_good_requests_is_taken_back_by_its_last_on
     world.minutes(50, 4_000, 0);
     let plan = world.minutes(1, 4_000, 400);
     let Some(RolloutCommand::RollBack { step }) = plan.command else { panic!("{:?}", plan.next) };
-    assert!(step.why.contains("samples of the last 300 s and must be at most 0.01: fails"), "{}", step.why);
+    assert!(step.why.contains("requests in the last 5m): failed"), "{}", step.why);
     assert!(step.evidence[0].samples < 30_000, "{} of 204000", step.evidence[0].samples);
 
     let whole = Gate { window: WAIT_MAX, ..max_error_rate(10_000) };
@@ -76,8 +76,7 @@ fn a_new_leader_passes_nothing_before_it_has_seen_a_window_and_fails_what_fails(
     let plan = world.minutes(2, 1_000, 0);
     assert_eq!(plan.command, None);
     assert!(
-        plan.next.waits_for[0]
-            .ends_with("cannot tell: the leader is new, and has seen 120 of the last 300 s"),
+        plan.next.waits_for[0].ends_with("inconclusive, the new leader has seen only 2m of the last 5m"),
         "{:?}",
         plan.next.waits_for
     );
