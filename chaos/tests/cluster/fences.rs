@@ -320,8 +320,7 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
     };
     manifest(&cluster, "v2")?;
     let said = rollouts::apply(&mut cluster, &path).await?;
-    let fenced =
-        "model digits: has a fence: a node that is cut off refuses\nmodel digits: route is v2=100% (epoch ";
+    let fenced = "model digits: has a fence: a node that is cut off refuses\nmodel digits: route is v2=100% (revision ";
     assert!(said.starts_with(fenced), "{said}");
     assert!(rollouts::apply(&mut cluster, &path).await?.contains("nothing changed"));
 
@@ -331,7 +330,7 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
     cluster.node(paused).pause()?;
     manifest(&cluster, "v1")?;
     let said = rollouts::apply(&mut cluster, &path).await?;
-    assert!(said.contains("model digits: route is v1=100% (epoch "), "{said}");
+    assert!(said.contains("model digits: route is v1=100% (revision "), "{said}");
     assert!(
         said.contains(&format!("model digits: waits for node {slow}: it has not applied entry ")),
         "{said}"

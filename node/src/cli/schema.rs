@@ -12,10 +12,10 @@ use super::{CliError, apply, output};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example: starling schema > starling.schema.json
-An editor goes by it where a manifest begins with
+To use it in an editor, begin a manifest with this line:
   # yaml-language-server: $schema=starling.schema.json")]
 pub struct SchemaArgs {
-    /// Only of this kind, such as Contact
+    /// Only the schema of this kind, such as Contact
     kind: Option<String>,
 }
 
@@ -62,11 +62,29 @@ mod tests {
         let all = schema(None).unwrap();
         let plan = &all["$defs"]["RolloutForm"];
         assert_eq!(plan["required"], json!(["model", "strategy"]));
-        assert_eq!(plan["properties"]["model"]["description"], "Whose route.");
+        assert_eq!(plan["properties"]["model"]["description"], "The model whose traffic is shifted.");
         assert_eq!(plan["properties"]["onFailure"]["enum"], json!(["rollback", "hold", null]));
         let comparison = all["$defs"]["AgreementForm"]["oneOf"].as_array().unwrap();
         assert_eq!(comparison[4], json!({ "enum": ["exact", "topOne", "tolerance", "distance"] }));
         assert_eq!(comparison[0]["properties"]["exact"]["type"], json!(["object", "null"]));
+    }
+
+    #[test]
+    fn aliases_are_described_and_versions_may_be_left_out() {
+        let all = schema(None).unwrap();
+        for (form, released, alias) in [
+            ("VersionForm", "artefact", "artifact"),
+            ("AbTest", "enrolment", "enrollment"),
+            ("BanditForm", "enrolment", "enrollment"),
+            ("Capture", "keep", "retention"),
+        ] {
+            let form = &all["$defs"][form];
+            assert!(form["properties"][alias].is_object(), "{alias}");
+            assert_eq!(form["properties"][alias], form["properties"][released]);
+            assert_eq!(form["allOf"][0], json!({ "not": { "required": [released, alias] } }));
+        }
+        assert_eq!(all["$defs"]["VersionForm"]["required"], json!([]));
+        assert_eq!(all["$defs"]["ModelForm"]["required"], Value::Null);
     }
 
     #[test]

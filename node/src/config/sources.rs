@@ -102,10 +102,13 @@ fn apply_file(settings: &mut Settings, path: &Path) -> Result<(), ConfigError> {
     })?;
     for (name, value) in &table {
         let origin = format!("config file {}", path.display());
-        let Some(key) = KEYS.iter().find(|key| key.name == name) else {
+        let Some(key) = KEYS.iter().find(|key| key.name == with_released_spelling(name)) else {
             let nearest = did_you_mean(name, KEYS.iter().filter(|key| !key.hidden).map(|key| key.name));
             return Err(ConfigError::UnknownKey { origin, name: name.clone(), nearest });
         };
+        if key.name != name && table.contains_key(key.name) {
+            return Err(given_twice(origin, name, key.name));
+        }
         key.field.set_toml(settings, value).map_err(|problem| ConfigError::BadValue {
             origin,
             name: name.clone(),
@@ -123,7 +126,10 @@ fn apply_environment(
         if !variable.starts_with(VARIABLE_PREFIX) || FOREIGN_VARIABLES.contains(&variable.as_str()) {
             continue;
         }
-        if let Some(key) = KEYS.iter().find(|key| key.variable() == *variable) {
+        if let Some(key) = KEYS.iter().find(|key| key.variable() == with_released_spelling(variable)) {
+            if key.variable() != *variable && environment.contains_key(&key.variable()) {
+                return Err(given_twice("environment".into(), variable, &key.variable()));
+            }
             set_text(settings, key, text, || format!("environment variable {variable}"))?;
             continue;
         }
@@ -136,6 +142,16 @@ fn apply_environment(
         }
     }
     Ok(())
+}
+
+/// `artifact` is an alias of `artefact` in keys and variables.
+fn with_released_spelling(name: &str) -> String {
+    name.replace("artifact", "artefact").replace("ARTIFACT", "ARTEFACT")
+}
+
+fn given_twice(origin: String, alias: &str, released: &str) -> ConfigError {
+    let problem = format!("is another name of '{released}', which is also set; remove one");
+    ConfigError::BadValue { origin, name: alias.into(), problem }
 }
 
 fn is_typo(variable: &str, known: &str) -> bool {
@@ -286,6 +302,18 @@ mod tests {
         assert_eq!((settings.max_request_bytes, settings.max_artefact_bytes), (1_048_576, 2_048));
         assert_eq!((settings.dead_after, settings.voters_max.as_str()), (Duration::from_secs(300), "3"));
         assert!(settings.insecure);
+    }
+
+    #[test]
+    fn artifact_is_an_alias_and_both_spellings_together_are_refused() {
+        let (_directory, file) = with_file("max_artifact_bytes = 2048");
+        let variable = ("STARLING_MAX_ARTIFACT_BYTES", "2048");
+        for given in [file, environment(&[variable])] {
+            assert_eq!(resolve(&given).unwrap().max_artefact_bytes, 2_048);
+        }
+        let text = refusal_of_file("max_artifact_bytes = 2048\nmax_artefact_bytes = 4096");
+        assert!(text.contains("'max_artifact_bytes' is another name of 'max_artefact_bytes'"), "{text}");
+        assert!(resolve(&environment(&[variable, ("STARLING_MAX_ARTEFACT_BYTES", "4096")])).is_err());
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl Args for ServeArgs {
             .long(CONFIG)
             .value_name("FILE")
             .value_parser(PathBufValueParser::new())
-            .help("TOML file with settings; flags and STARLING_* variables win over it");
+            .help("TOML configuration file. Flags and STARLING_* variables override it");
         KEYS.iter().fold(command.arg(config), |command, key| {
             let words = without_links(key.help);
             let help = match key.default {
@@ -44,6 +44,8 @@ impl Args for ServeArgs {
             };
             let arg =
                 Arg::new(key.name).long(key.flag()).help(help).hide(key.hidden).help_heading(key.section);
+            let alias = key.name.contains("artefact").then(|| key.flag().replace("artefact", "artifact"));
+            let arg = arg.visible_aliases(alias);
             command.arg(match key.field {
                 // `--insecure` without a value means true.
                 Field::Flag(_) => arg.num_args(0..=1).require_equals(true).default_missing_value("true"),

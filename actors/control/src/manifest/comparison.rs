@@ -36,14 +36,14 @@ pub enum AgreementForm {
     TopOne {},
     /// Each number is near the live one.
     Tolerance {
-        /// Largest distance; 1e-6 unless it is said.
+        /// Largest distance. Default: 1e-6.
         absolute: Option<Nano>,
-        /// Largest distance as a part of the live number; 1e-3 unless it is said.
+        /// Largest distance as a part of the live number. Default: 1e-3.
         relative: Option<Nano>,
     },
     /// Rows are near each other as distributions.
     Distance {
-        /// Largest total variation distance; 1% unless it is said.
+        /// Largest total variation distance. Default: 1%.
         max: Option<Portion>,
     },
 }

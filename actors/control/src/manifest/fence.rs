@@ -11,13 +11,13 @@ impl Words for WhenCutOff {
         &[("freeze", Self::Freeze), ("stableOnly", Self::StableOnly), ("refuse", Self::Refuse)];
 }
 
-/// Switches are in force on all nodes or on none.
+/// Atomic traffic switches: a change takes effect on all nodes or on none.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", rename_all_fields = "camelCase")]
 #[schemars(untagged)]
 pub enum Fence {
     Object {
-        /// How nodes answer that are cut off.
+        /// What a node does while it is cut off from the cluster.
         when_cut_off: Option<Word<WhenCutOff>>,
     },
     Otherwise(Stands),

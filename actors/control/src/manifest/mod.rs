@@ -1,5 +1,6 @@
 //! Reads the manifests of models and rollouts, field by field. Each error has the path of its field.
 
+pub mod aliases;
 pub mod comparison;
 pub mod conditions;
 pub mod fence;

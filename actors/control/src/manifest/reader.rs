@@ -22,8 +22,7 @@ const OTHERWISE: &str = "otherwise";
 const EXAMPLES: &[&str] = &[
     "metadata: { name: digits }",
     "name: digits",
-    "versions: { v1: { artefact: ./digits-v1.onnx } }",
-    "artefact: ./digits-v1.onnx",
+    "artifact: ./digits-v1.onnx",
     "model: digits",
     "strategy: { canary: { steps: [{ weight: 10%, pause: 5m }, { weight: 100% }] } }",
     "steps: [{ weight: 10%, pause: 5m }, { weight: 100% }]",

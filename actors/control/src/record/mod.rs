@@ -25,6 +25,7 @@ use starling_domain::{FeatureLevel, PartsPerMillion};
 
 use crate::alerts::signal::Unit;
 use crate::duration::Lasting;
+use crate::manifest::aliases::with_aliases;
 use crate::resources::{FieldError, Kind};
 use starling_serving::capturing::{CaptureRules, KeptKey};
 
@@ -34,26 +35,29 @@ pub use entry::{Hasher, reward};
 pub use keeper::{RecordConfig, RecordKeeper};
 pub use peers::PeerRecordService;
 
-/// The part of a model's predictions that is recorded. It is called like the model.
+/// Inference logging: which predictions of a model are logged. The resource has the name of its model.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schemars(transform = with_aliases)]
 pub struct Capture {
-    /// Share of the predictions, such as `1%`. The ids of their decisions choose them, so that rewards find them.
+    /// Share of the predictions to log, such as `1%`. They are sampled by prediction id, so feedback can be
+    /// joined to them.
     #[serde(default = "everything")]
     pub sample: String,
-    /// Inputs, outputs and parameters that are never written down, whatever their upper and lower case.
+    /// Inputs, outputs and parameters that are never logged. Names are not case-sensitive.
     #[serde(default)]
     pub drop: Vec<String>,
-    /// Inputs, outputs and parameters that are recorded as a keyed hash. Equal values have equal hashes.
+    /// Inputs, outputs and parameters that are stored as keyed hashes. You can join on them, but not read
+    /// them.
     #[serde(default)]
     pub hash: Vec<String>,
-    /// Keep routing keys too.
+    /// Log the routing key too.
     #[serde(default)]
     pub key: Option<Key>,
-    /// For how long, such as `90d`. Not given: until somebody deletes it.
-    #[serde(default)]
+    /// Retention: how long rows are kept, such as `90d`. Default: until they are deleted.
+    #[serde(default, alias = "retention")]
     pub keep: Option<Lasting>,
-    /// Answer nobody whose prediction cannot be recorded.
+    /// Fail a request if its prediction cannot be logged.
     #[serde(default)]
     pub audit: Option<Audit>,
 }
@@ -62,17 +66,17 @@ pub struct Capture {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Key {
-    /// As they came.
+    /// As the client sent them.
     Plain,
-    /// Equal ones are alike.
+    /// As keyed hashes.
     Hash,
 }
 
-/// Whether an answer waits until it is on the disk.
+/// Whether a response waits until its log entry is on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Audit {
-    /// It does.
+    /// The response waits.
     Required,
 }
 
@@ -107,6 +111,7 @@ impl Kind for Capture {
     const NAME: &'static str = "Capture";
     const PLURAL: &'static str = "captures";
     const SINCE: FeatureLevel = RESOURCES_SINCE;
+    const ALIASED: &'static [&'static str] = &["keep"];
 
     fn check(&self) -> Result<(), FieldError> {
         let sampled = self.sampled().map_err(|problem| FieldError::new("spec.sample", problem))?;

@@ -12,6 +12,8 @@ use starling_domain::{FeatureLevel, KindName, ResourceKey};
 
 use super::kinds::{KINDS, KnownKind};
 use super::{FieldError, field_error};
+use crate::manifest::aliases::use_released_name;
+use crate::manifest::values::shown;
 use crate::nearest::did_you_mean;
 
 /// The only version so far.
@@ -36,7 +38,7 @@ pub(super) struct Manifest<Spec> {
 pub(super) struct Metadata {
     /// Letters, digits, `.`, `_`, `-`; at most 128.
     pub(super) name: String,
-    /// Free words, such as `team: search`.
+    /// Your own labels, such as `team: search`.
     #[serde(default)]
     #[expect(dead_code, reason = "kept in the document, for people")]
     labels: BTreeMap<String, String>,
@@ -46,7 +48,7 @@ pub(super) struct Metadata {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     pub key: ResourceKey,
-    /// The form that the log keeps: without the status, and with the fields in order of name.
+    /// The form that the log keeps: without the status and aliases, and with the fields in order of name.
     pub text: Arc<str>,
     /// Feature level that every node must support to read the document.
     pub needs: FeatureLevel,
@@ -62,8 +64,11 @@ impl Document {
             fields.remove("status");
             fields.retain(|_, value| !value.is_null());
         }
+        let (metadata, summary, needs) = (kind.read)(document.clone())?;
+        for field in kind.aliased {
+            use_released_name(&mut document["spec"], field);
+        }
         let text = document.to_string().into();
-        let (metadata, summary, needs) = (kind.read)(document)?;
         let wrong = |path: &str, error: &dyn std::fmt::Display| FieldError::new(path, error.to_string());
         let key = ResourceKey {
             kind: kind.key().map_err(|error| wrong("kind", &error))?,
@@ -81,16 +86,29 @@ impl KnownKind {
 }
 
 fn kind_of(document: &Value) -> Result<&'static KnownKind, FieldError> {
-    let field = |name: &str| document.get(name).and_then(Value::as_str).unwrap_or_default();
-    let (api_version, name) = (field("apiVersion"), field("kind"));
-    if api_version != API_VERSION {
-        let problem = format!("is '{api_version}'; this binary knows '{API_VERSION}'");
+    let known: Vec<&str> = KINDS.iter().map(|kind| kind.name).collect();
+    Ok(&KINDS[check_kind(document, &known)?])
+}
+
+/// Checks `apiVersion` and `kind` of a document. Returns the index of its kind among the known ones.
+pub fn check_kind(document: &Value, known: &[&str]) -> Result<usize, FieldError> {
+    let field = |name: &str| document.get(name).filter(|value| !value.is_null());
+    let Some(api_version) = field("apiVersion") else {
+        let problem = format!(
+            "is missing; a manifest has `apiVersion: {API_VERSION}`, `kind`, `metadata: {{ name: NAME }}` and `spec`"
+        );
+        return Err(FieldError::new("apiVersion", problem));
+    };
+    if *api_version != API_VERSION {
+        let problem = format!("is {}; this binary knows '{API_VERSION}'", shown(api_version));
         return Err(FieldError::new("apiVersion", problem));
     }
-    KINDS.iter().find(|kind| kind.name == name).ok_or_else(|| {
-        let known: Vec<&str> = KINDS.iter().map(|kind| kind.name).collect();
-        let meant = did_you_mean(name, known.iter().copied());
-        FieldError::new("kind", format!("is '{name}'; this binary knows {}{meant}", known.join(", ")))
+    let Some(kind) = field("kind") else {
+        return Err(FieldError::new("kind", format!("is missing; write one of {}", known.join(", "))));
+    };
+    known.iter().position(|name| kind == name).ok_or_else(|| {
+        let meant = did_you_mean(kind.as_str().unwrap_or_default(), known.iter().copied());
+        FieldError::new("kind", format!("is {}; this binary knows {}{meant}", shown(kind), known.join(", ")))
     })
 }
 
@@ -144,6 +162,24 @@ mod tests {
             r#"{"apiVersion":"starling/v1","kind":"Contact","metadata":{"labels":{"team":"search"},"name":"ops"},"spec":{"slack":{"url":{"env":"SLACK_URL"}}}}"#
         );
         assert_eq!((read.key.to_string(), read.summary), ("contact 'ops'".to_owned(), "slack".to_owned()));
+    }
+
+    #[test]
+    fn an_alias_is_stored_under_the_name_that_older_nodes_know() {
+        let capture = |spec: Value| {
+            let metadata = json!({ "name": "churn" });
+            Document::read(
+                json!({ "apiVersion": API_VERSION, "kind": "Capture", "metadata": metadata, "spec": spec }),
+            )
+        };
+        let stored = capture(json!({ "retention": "90d", "sample": "5%" })).unwrap();
+        assert!(stored.text.ends_with(r#""spec":{"keep":"90d","sample":"5%"}}"#), "{}", stored.text);
+        assert_eq!(stored, capture(json!({ "keep": "90d", "sample": "5%" })).unwrap());
+        assert_eq!(capture(json!({ "retention": "soon" })).unwrap_err().path, "spec.retention");
+        assert_eq!(
+            capture(json!({ "keep": "1d", "retention": "90d" })).unwrap_err().to_string(),
+            "spec: has both `retention` and `keep`, two names of one field; remove one"
+        );
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::manifest::aliases::alias_of;
 use crate::nearest::did_you_mean;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +31,12 @@ impl FieldError {
         Self::new(path, format!("is not known here; known are {}{meant}", known.join(", ")))
     }
 
+    /// Says that an object has a field twice, which only an alias makes possible.
+    fn twice(path: &str, released: &str) -> Self {
+        let alias = alias_of(released).unwrap_or(released);
+        Self::new(path, format!("has both `{alias}` and `{released}`, two names of one field; remove one"))
+    }
+
     /// Returns the error as the object or list sees it that has the value at `place`, such as `gates` or `[0]`.
     pub fn below(mut self, place: &str) -> Self {
         let is_field = !self.path.is_empty() && !self.path.starts_with('[') && !place.is_empty();
@@ -45,7 +52,11 @@ impl serde::de::Error for FieldError {
     }
 
     fn missing_field(name: &'static str) -> Self {
-        Self::new(name, "is missing")
+        Self::new(alias_of(name).unwrap_or(name), "is missing")
+    }
+
+    fn duplicate_field(name: &'static str) -> Self {
+        Self::twice("", name)
     }
 
     fn unknown_field(name: &str, known: &'static [&'static str]) -> Self {
@@ -75,6 +86,9 @@ fn in_words(path: &str, text: &str) -> FieldError {
     let Some(word) = words.next() else { return FieldError::new(path, text) };
     if text.starts_with("missing field") {
         return FieldError::new(below(word), "is missing");
+    }
+    if text.starts_with("duplicate field") {
+        return FieldError::twice(path, word);
     }
     if !text.starts_with("unknown field") && !text.starts_with("unknown variant") {
         return FieldError::new(path, text);

@@ -40,6 +40,8 @@ pub trait Kind: DeserializeOwned + JsonSchema {
     const SINCE: FeatureLevel;
     /// Whether the controller has to end some work before a resource can be deleted.
     const HAS_WORK: bool = false;
+    /// Released names of the fields of the `spec` that have an alias.
+    const ALIASED: &'static [&'static str] = &[];
 
     /// Checks what types cannot express. The paths in errors begin with `spec`.
     fn check(&self) -> Result<(), FieldError>;
@@ -62,6 +64,7 @@ pub struct KnownKind {
     pub name: &'static str,
     pub plural: &'static str,
     pub has_work: bool,
+    pub(super) aliased: &'static [&'static str],
     pub(super) read: fn(Value) -> Result<Checked, FieldError>,
     /// Describes the `spec` in a few words, even if it would be refused today.
     pub(super) summary: fn(Value) -> Result<String, FieldError>,
@@ -71,7 +74,15 @@ pub struct KnownKind {
 impl KnownKind {
     const fn of<K: Kind>() -> Self {
         let (name, plural, has_work) = (K::NAME, K::PLURAL, K::HAS_WORK);
-        Self { name, plural, has_work, read: read::<K>, summary: summary::<K>, schema: schema::<K> }
+        Self {
+            name,
+            plural,
+            has_work,
+            aliased: K::ALIASED,
+            read: read::<K>,
+            summary: summary::<K>,
+            schema: schema::<K>,
+        }
     }
 
     /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
@@ -106,7 +117,7 @@ fn schema<K: Kind>(generator: &mut SchemaGenerator) -> Schema {
     if let Some(Value::Object(fields)) = schema.pointer_mut("/properties") {
         fields.insert("apiVersion".to_owned(), json!({ "const": API_VERSION }));
         fields.insert("kind".to_owned(), json!({ "const": K::NAME }));
-        let status = "How it fares, as `get` prints it; passed over when it is applied.";
+        let status = "The current state, as `starling get` prints it. Ignored by `starling apply`.";
         fields.insert("status".to_owned(), json!({ "type": "object", "description": status }));
     }
     schema

@@ -71,7 +71,10 @@ pub async fn carry_out(
                 let shown: Vec<String> =
                     weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
                 let shown = shown.join(" ");
-                output::print_done(&format!("model {name}: route is {shown} (epoch {})", answer.log_index))?;
+                output::print_done(&format!(
+                    "model {name}: route is {shown} (revision {})",
+                    answer.log_index
+                ))?;
             }
             Step::Configure { rules, shadows } => {
                 let named = rules.iter().flatten().map(|rule| &rule.version);
@@ -101,7 +104,10 @@ pub async fn carry_out(
                 .flatten()
                 .collect();
                 let set = set.join(" and ");
-                output::print_done(&format!("model {name}: route has {set} (epoch {})", answer.log_index))?;
+                output::print_done(&format!(
+                    "model {name}: route has {set} (revision {})",
+                    answer.log_index
+                ))?;
             }
         }
     }
@@ -118,7 +124,11 @@ pub async fn carry_out(
         model::say_who_answers(client, name, label).await?;
     }
     let kept = diff::kept_line(plan);
-    let result = if plan.steps.is_empty() { "nothing changed" } else { "done" };
+    let result = match (plan.steps.is_empty(), manifest.lists_versions) {
+        (false, _) => "done",
+        (true, true) => "nothing changed",
+        (true, false) => "versions and traffic split unchanged",
+    };
     output::print_done(&format!("model {name}: {result}{kept}"))
 }
 

@@ -16,6 +16,9 @@ use super::plan::{Plan, Step};
 pub fn render(manifest: &ModelManifest, current: Option<&Model>, plan: &Plan) -> String {
     let name = &manifest.name;
     let kept = kept_line(plan);
+    if plan.steps.is_empty() && !manifest.lists_versions {
+        return format!("model {name}: versions and traffic split would not change");
+    }
     if plan.steps.is_empty() {
         return format!("model {name}: nothing would change{kept}");
     }
@@ -91,7 +94,7 @@ fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &Pla
     let fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let fence = fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
     lines.fence(manifest.fence.unwrap_or(fence));
-    lines.replicas(manifest.replicas);
+    lines.replicas(manifest.replicas.unwrap_or_else(|| current.map_or(0, |model| model.replicas)));
     text
 }
 

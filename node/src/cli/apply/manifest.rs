@@ -17,11 +17,10 @@ use super::reader::Read;
 use super::rollout::{self, RolloutManifest};
 use super::{model, written};
 use starling_control::factors::Factors;
-use starling_control::nearest::did_you_mean;
 use starling_control::record::Capture;
+use starling_control::resources::document::{self, API_VERSION};
 use starling_control::resources::{Document, FieldError, KINDS, Kind};
 
-const API_VERSION: &str = "starling/v1";
 /// Fields of a model that are resources of their own, with their kinds.
 const OF_MODELS: [(&str, &str); 2] = [("capture", Capture::NAME), ("factors", Factors::NAME)];
 
@@ -35,6 +34,8 @@ pub enum Manifest {
 /// The desired state of a model.
 pub struct ModelManifest {
     pub name: String,
+    /// False if the manifest leaves out `versions`, which only that of an existing model may do.
+    pub lists_versions: bool,
     /// In the order of the file, in which they are uploaded.
     pub versions: Vec<DesiredVersion>,
     /// `None` leaves the weights as they are.
@@ -45,8 +46,8 @@ pub struct ModelManifest {
     pub shadows: Option<Vec<RouteShadow>>,
     /// `None` leaves the fence of the route as it is.
     pub fence: Option<WhenCutOff>,
-    /// Number of nodes that load the model; 0 for every node.
-    pub replicas: u32,
+    /// Number of nodes that load the model; 0 for every node. `None` leaves the placement as it is.
+    pub replicas: Option<u32>,
 }
 
 /// The desired state of a version.
@@ -59,12 +60,13 @@ pub struct DesiredVersion {
 /// Versions and weights in the order of the file, which JSON values do not keep.
 #[derive(Deserialize)]
 struct InOrder {
-    spec: SpecInOrder,
+    spec: Option<SpecInOrder>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct SpecInOrder {
-    versions: IndexMap<String, IgnoredAny>,
+    #[serde(default)]
+    versions: Option<IndexMap<String, IgnoredAny>>,
     #[serde(default)]
     route: Option<IndexMap<String, IgnoredAny>>,
 }
@@ -133,7 +135,9 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<Manifest>, CliErr
             manifests.extend(declared.map(Manifest::Declared));
         }
         let InOrder { spec } = source.read().map_err(|error| cannot_parse(&error))?;
-        model.versions.sort_by_key(|version| spec.versions.get_index_of(&version.label));
+        let spec = spec.unwrap_or_default();
+        let labels = spec.versions.unwrap_or_default();
+        model.versions.sort_by_key(|version| labels.get_index_of(&version.label));
         if let Some((weights, in_order)) = model.route.as_mut().zip(spec.route) {
             weights.sort_by_key(|(version, _)| in_order.get_index_of(version));
         }
@@ -187,20 +191,9 @@ fn split(text: &str) -> Vec<DocumentSource> {
 }
 
 fn check_kind(document: &Value) -> Read<()> {
-    let field = |name: &str| document.get(name).and_then(|value| value.as_str()).unwrap_or("").to_owned();
-    let (api_version, kind) = (field("apiVersion"), field("kind"));
-    if api_version != API_VERSION {
-        let problem = format!("is '{api_version}'; this binary knows '{API_VERSION}'");
-        return Err(FieldError::new("apiVersion", problem));
-    }
     let known: Vec<&str> =
         ["Model", "Rollout"].into_iter().chain(KINDS.iter().map(|kind| kind.name)).collect();
-    if !known.contains(&kind.as_str()) {
-        let meant = did_you_mean(&kind, known.iter().copied());
-        let problem = format!("is '{kind}'; this binary knows {}{meant}", known.join(", "));
-        return Err(FieldError::new("kind", problem));
-    }
-    Ok(())
+    document::check_kind(document, &known).map(|_| ())
 }
 
 /// Returns a field of a model's `spec` as a resource of this kind with the model's name.
@@ -266,7 +259,7 @@ mod tests {
         .unwrap();
         let manifest = &manifests[0];
         assert_eq!(manifest.name, "digits");
-        assert_eq!(manifest.replicas, 2);
+        assert_eq!(manifest.replicas, Some(2));
         let labels: Vec<&str> = manifest.versions.iter().map(|version| version.label.as_str()).collect();
         assert_eq!(labels, ["z", "a"]);
         let z = &manifest.versions[0];
@@ -377,8 +370,8 @@ mod tests {
             })
             .collect();
         assert_eq!(kinds, ["model", "rollout", "model"]);
-        let reason = refusal(&format!("{rollout}---\n{}", model.replace("artefact", "artifact")));
-        let expected = "m.yaml: line 11: spec.versions.v1.artifact: is not known here";
+        let reason = refusal(&format!("{rollout}---\n{}", model.replace("artefact", "artifcat")));
+        let expected = "m.yaml: line 11: spec.versions.v1.artifcat: is not known here";
         assert!(reason.starts_with(expected), "{reason}");
     }
 
@@ -389,6 +382,17 @@ mod tests {
         };
         let cases = [
             ("apiVersion: v1\nkind: Model\n", "line 1: apiVersion: is 'v1'"),
+            ("kind: Model\n", "apiVersion: is missing; a manifest has `apiVersion: starling/v1`"),
+            ("apiVersion: starling/v1\n", "kind: is missing; write one of Model, Rollout"),
+            (&with("  versions: { v1: {} }\n"), "spec.versions.v1.artifact: is missing; write `artifact: "),
+            (
+                &with("  versions: { v1: { artefact: a.onnx, artifact: a.onnx } }\n"),
+                "line 5: spec.versions.v1: has both `artifact` and `artefact`",
+            ),
+            (
+                &with("  capture: { keep: 1d, retention: 2d }\n"),
+                "spec.capture: has both `retention` and `keep`",
+            ),
             (
                 "apiVersion: starling/v1\nkind: Rolout\n",
                 "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Automation, Template; did you mean 'Rollout'?",

@@ -30,7 +30,7 @@ use starling_proto::admin::{ListRequest, Model};
 
 use self::manifest::{Manifest, ModelManifest};
 use self::model::ModelForm;
-use self::plan::PlanError;
+use self::plan::{Plan, PlanError};
 pub(super) use self::rollouts::{dry_run as dry_run_rollouts, start as start_rollout};
 use super::connection::admin;
 use super::{CliError, duration, output};
@@ -39,19 +39,19 @@ use super::{CliError, duration, output};
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling apply -f manifests/ --dry-run")]
 pub struct ApplyArgs {
-    /// A manifest file, or a folder of .yaml files; - reads standard input
+    /// A manifest file, a folder of YAML files, or - for standard input. May be repeated
     #[arg(short, long = "filename", value_name = "PATH", required = true)]
     filename: Vec<PathBuf>,
-    /// Show what would change, as a diff, and change nothing
+    /// Show the changes as a diff without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Set weights also where chance would send requests to a version that takes or gives something else
+    /// Split traffic even between versions whose inputs or outputs differ
     #[arg(long)]
     force: bool,
-    /// Also wait until every version in the manifests is ready, routed to or not
+    /// Also wait for versions that get no traffic to become ready
     #[arg(long)]
     wait: bool,
-    /// How long a version may take to become ready
+    /// How long to wait for each version to become ready
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
 }
@@ -126,13 +126,22 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
         ));
     }
     let mut client = admin(server).await?;
-    let mut plans = Vec::with_capacity(models.len());
+    // A manifest without versions may add to a model that another manifest creates.
+    models.sort_by_key(|manifest| !manifest.lists_versions);
+    let mut plans: Vec<(ModelManifest, Option<Model>, Plan)> = Vec::with_capacity(models.len());
     for mut manifest in models {
         let current = current_model(&mut client, &manifest.name).await?;
+        let is_created = plans.iter().any(|(earlier, ..)| earlier.name == manifest.name);
+        if !manifest.lists_versions && current.is_none() && !is_created {
+            return Err(CliError::Local(format!(
+                "model '{}' does not exist, so its manifest needs `spec.versions`, such as `versions: {{ v1: {{ artifact: ./model.onnx }} }}`; `starling get models` lists the existing models",
+                manifest.name
+            )));
+        }
         if let Some(rollout) = rollouts::that_moves_on(server, &rollouts, &manifest).await? {
             manifest.route = None;
             output::print_done(&format!(
-                "model {}: the route is left as it is: rollout {rollout} began with these weights and moves it on; `starling rollout undo {rollout}` goes back",
+                "model {}: the traffic split is left as it is, because rollout {rollout} started from it and has changed it; `starling rollout undo {rollout}` rolls back",
                 manifest.name
             ))?;
         }

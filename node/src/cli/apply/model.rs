@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use starling_control::factors::Factors;
+use starling_control::manifest::aliases::with_aliases;
 use starling_control::record::Capture;
 use starling_control::resources::FieldError;
 use starling_domain::{ModelName, VersionLabel};
@@ -29,20 +30,21 @@ const WHOLE_PPM: u64 = 1_000_000;
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ModelForm {
-    /// Immutable versions by label, pushed in this order.
-    versions: BTreeMap<String, VersionForm>,
-    /// Percentages by version that sum to 100.
+    /// Immutable versions by label, pushed in this order. May be left out if the model exists; then only the
+    /// fields that the manifest has are changed.
+    versions: Option<BTreeMap<String, VersionForm>>,
+    /// The traffic split: percentages by version that sum to 100.
     route: Option<BTreeMap<String, Weight>>,
     /// Requests that get a version of their own, in order.
     rules: Option<Vec<RuleForm>>,
     /// Versions that get copies of requests.
     shadows: Option<Vec<ShadowForm>>,
     fence: Option<Fence>,
-    /// The part of its predictions that is recorded.
+    /// Inference logging.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Capture>")]
     capture: Option<IgnoredAny>,
-    /// Explains answers by the inputs that moved them.
+    /// Feature attributions (SHAP values).
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Factors>")]
     factors: Option<IgnoredAny>,
@@ -52,25 +54,27 @@ pub struct ModelForm {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Placement {
-    /// On how many nodes each version is loaded; every node unless it is said.
+    /// On how many nodes each version is loaded. Default: every node.
     replicas: Option<u32>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schemars(transform = with_aliases)]
 struct VersionForm {
     /// The file or folder of the model, relative to this file.
+    #[serde(alias = "artifact")]
     artefact: String,
     /// Golden samples.
     golden: Option<Vec<String>>,
-    /// Rows as requests will have them, as CSV or JSON, for a Python model that does not say it itself.
+    /// Example input rows as CSV or JSON, for a Python model that has no signature.
     sample: Option<String>,
     batching: Option<Batching>,
     /// Instances per device.
     instances: Option<u32>,
     /// Requests that may wait.
     max_queue: Option<u32>,
-    /// After which a run is ended.
+    /// Time limit for one run of the model.
     max_run_time: Option<Micros>,
     /// Intra-op threads per session.
     threads: Option<u32>,
@@ -83,7 +87,7 @@ struct VersionForm {
     priorities: Option<Priorities>,
     /// How long a request that names no timeout may wait.
     queue_timeout: Option<Micros>,
-    /// Of a Python model: memory for the data of each of its processes.
+    /// Memory limit for each process of a Python model.
     max_memory: Option<Size>,
     /// Responses carry no starling_ parameters.
     quiet: Option<bool>,
@@ -129,14 +133,17 @@ pub fn read(document: &Value, written: &Value, folder: &Path) -> Read<ModelManif
 
 fn manifest(name: String, form: ModelForm, folder: &Path) -> Read<ModelManifest> {
     let version = |(label, form): (String, VersionForm)| at(&label, version(&label, form, folder));
+    let lists_versions = form.versions.is_some();
+    let replicas = form.placement.map(|placement| placement.replicas.unwrap_or(0));
     Ok(ModelManifest {
         name,
-        versions: at("versions", form.versions.into_iter().map(version).collect())?,
+        lists_versions,
+        versions: at("versions", form.versions.into_iter().flatten().map(version).collect())?,
         route: at("route", form.route.map(weights).transpose())?,
         rules: at("rules", form.rules.map(rules).transpose())?,
         shadows: at("shadows", form.shadows.map(shadows).transpose())?,
         fence: form.fence.map(WhenCutOff::from),
-        replicas: form.placement.and_then(|placement| placement.replicas).unwrap_or(0),
+        replicas: replicas.or_else(|| lists_versions.then_some(0)),
     })
 }
 

@@ -106,10 +106,10 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<Plan, P
         steps.push(Step::Push { position, label: desired.label.clone() });
     }
     let current_replicas = current.map_or(0, |model| model.replicas);
-    if current_replicas != manifest.replicas {
+    if let Some(replicas) = manifest.replicas.filter(|replicas| *replicas != current_replicas) {
         // The placement follows the first upload, because a new model does not exist before.
         let after_first_push = usize::from(current.is_none()).min(steps.len());
-        steps.insert(after_first_push, Step::SetPlacement(manifest.replicas));
+        steps.insert(after_first_push, Step::SetPlacement(replicas));
     }
     let current_fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let current_fence = current_fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
@@ -179,6 +179,7 @@ fn configuration(manifest: &ModelManifest, current: Option<&Model>) -> Result<Op
 }
 
 fn kept(manifest: &ModelManifest, current: Option<&Model>) -> Vec<String> {
+    let current = current.filter(|_| manifest.lists_versions);
     let existing = current.map(|model| &model.versions[..]).unwrap_or_default();
     let named = |version: &&Version| manifest.versions.iter().any(|desired| desired.label == version.label);
     existing.iter().filter(|version| !named(version)).map(|version| version.label.clone()).collect()
@@ -249,12 +250,13 @@ mod tests {
         let route = Some(route.collect());
         ModelManifest {
             name: "digits".into(),
+            lists_versions: true,
             versions,
             route,
             rules: None,
             shadows: None,
             fence: None,
-            replicas,
+            replicas: Some(replicas),
         }
     }
 
@@ -273,7 +275,7 @@ mod tests {
         });
         Model {
             name: manifest.name.clone(),
-            replicas: manifest.replicas,
+            replicas: manifest.replicas.unwrap_or(0),
             versions: manifest.versions.iter().enumerate().map(version).collect(),
             route: Some(Route {
                 weights: weights.collect(),
@@ -305,6 +307,15 @@ mod tests {
     fn applying_twice_changes_nothing() {
         let manifest = manifest(vec![desired("v1", b"1")], &[("v1", "100%")], 0);
         assert_eq!(plan(&manifest, Some(&applied(&manifest))).unwrap(), Plan::default());
+    }
+
+    #[test]
+    fn a_manifest_without_versions_leaves_versions_route_and_placement_alone() {
+        let versions = vec![desired("v1", b"1"), desired("v2", b"2")];
+        let current = applied(&manifest(versions, &[("v1", "90%"), ("v2", "10%")], 2));
+        let partial =
+            ModelManifest { lists_versions: false, route: None, replicas: None, ..manifest(vec![], &[], 0) };
+        assert_eq!(plan(&partial, Some(&current)).unwrap(), Plan::default());
     }
 
     #[test]

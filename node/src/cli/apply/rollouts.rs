@@ -161,7 +161,7 @@ fn unchanged_line(known: &Rollout, nothing: &str) -> String {
         return format!("rollout {name}: {nothing}, it is under way");
     }
     format!(
-        "rollout {name}: {nothing}, it is over ({}); `starling rollout start -f FILE --again` runs it anew, and so does another name",
+        "rollout {name}: {nothing}, it has finished ({}); to run it again, rename it or use `starling rollout start -f FILE --again`",
         ending_words(known.ending())
     )
 }
@@ -206,7 +206,7 @@ mod tests {
             |ending: RolloutEnding| Rollout { name: "r".into(), ending: ending.into(), ..Rollout::default() };
         assert_eq!(
             unchanged_line(&known(RolloutEnding::RolledBack), "nothing changed"),
-            "rollout r: nothing changed, it is over (rolled back); `starling rollout start -f FILE --again` runs it anew, and so does another name"
+            "rollout r: nothing changed, it has finished (rolled back); to run it again, rename it or use `starling rollout start -f FILE --again`"
         );
         assert_eq!(
             unchanged_line(&known(RolloutEnding::None), "nothing would change"),

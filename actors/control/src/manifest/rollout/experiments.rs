@@ -9,6 +9,7 @@ use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, Correction, Experiment, Millis, Reward, StopRule, Strategy,
 };
 
+use super::super::aliases::with_aliases;
 use super::super::reader::{Read, present};
 use super::super::values::{
     Count, Decimal, Portion, Probability, Text, Word, Words, at, each, millis, parse, portion_or_all,
@@ -23,21 +24,23 @@ use crate::resources::FieldError;
 /// The weights are fixed, and the better arm wins.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schemars(transform = with_aliases)]
 pub struct AbTest {
     arms: Arms,
     /// The reward that decides.
     metric: Option<RewardForm>,
-    /// How often the test may be wrong; 5% unless it is said.
+    /// Significance level. Default: 5%.
     alpha: Option<Probability>,
-    /// How that is kept with several arms; holm unless it is said.
+    /// Correction for comparing several arms. Default: holm.
     correction: Option<Word<Correction>>,
     /// Whether the winner gets everything by itself, or a person decides.
     decide: Option<Decide>,
-    /// Of the traffic; the rest gets the stable version.
+    /// Share of the traffic that takes part. The rest goes to the stable version.
+    #[serde(alias = "enrollment")]
     enrolment: Option<Portion>,
-    /// How many rewards every arm needs before a decision; 100 unless it is said.
+    /// How many rewards every arm needs before a decision. Default: 100.
     min_rewards: Option<Count>,
-    /// After which the test ends without a winner; 14d unless it is said.
+    /// After which the test ends without a winner. Default: 14d.
     max_duration: Option<Lasting>,
     /// Metrics that must not get worse.
     guardrails: Option<Vec<GuardrailForm>>,
@@ -63,19 +66,21 @@ enum Decide {
 /// The weights follow the rewards.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schemars(transform = with_aliases)]
 pub struct BanditForm {
     arms: Arms,
-    /// How weights follow rewards; thompson unless it is said.
+    /// How weights follow rewards. Default: thompson.
     policy: Option<Policy>,
     /// The reward that the arms are judged by.
     reward: Option<RewardForm>,
-    /// No arm gets less; 1% unless it is said.
+    /// No arm gets less. Default: 1%.
     floor: Option<Portion>,
     /// After which a reward counts half.
     half_life: Option<Lasting>,
-    /// Shortest time between two changes of the weights; 10s unless it is said.
+    /// Shortest time between two changes of the weights. Default: 10s.
     publish_every: Option<Lasting>,
-    /// Of the traffic; the rest gets the stable version.
+    /// Share of the traffic that takes part. The rest goes to the stable version.
+    #[serde(alias = "enrollment")]
     enrolment: Option<Portion>,
     /// When the best arm gets everything.
     #[serde(default, deserialize_with = "present")]
@@ -91,16 +96,16 @@ enum Policy {
     Thompson {},
     /// The best arm so far, and sometimes a random one.
     EpsilonGreedy {
-        /// How often a random one at the start; 10% unless it is said.
+        /// How often a random one at the start. Default: 10%.
         epsilon: Option<Probability>,
-        /// Rewards after which that has halved; 1000 unless it is said.
+        /// Rewards after which that has halved. Default: 1000.
         half_after: Option<Count>,
     },
     /// By upper confidence bounds.
     Ucb1 {},
     /// Thompson with a challenger.
     TopTwoThompson {
-        /// How often the leader is taken; 50% unless it is said.
+        /// How often the leader is taken. Default: 50%.
         leader: Option<Probability>,
     },
 }
@@ -109,9 +114,9 @@ enum Policy {
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Stop {
-    /// That it is the best; 95% unless it is said.
+    /// That it is the best. Default: 95%.
     probability_best: Option<Probability>,
-    /// In every arm; 100 unless it is said.
+    /// In every arm. Default: 100.
     min_rewards: Option<Count>,
     /// Per decision, if it is not the best.
     expected_loss: Option<Decimal>,
@@ -131,7 +136,7 @@ enum Arms {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct ListedArm {
-    /// The version's unless it is said.
+    /// Default: the label of the version.
     name: Option<Text>,
     /// A label or an ordinal.
     version: Text,

@@ -33,9 +33,9 @@ macro_rules! gate {
         pub struct $name {
             $(#[$doc])*
             $limit: $value,
-            /// With fewer samples the gate does not decide; 100 unless it is said.
+            /// With fewer samples the gate does not decide. Default: 100.
             min_samples: Option<Count>,
-            /// How often the gate may be wrong; 5% unless it is said.
+            /// How often the gate may be wrong. Default: 5%.
             alpha: Option<Probability>,
             /// How far back it looks, such as 5m; or stage.
             window: Option<Window>,
@@ -64,9 +64,9 @@ gate! {
 pub struct Worse {
     /// In the unit of the reward.
     max_drop: Decimal,
-    /// With fewer rewards the gate does not decide; 100 unless it is said.
+    /// With fewer rewards the gate does not decide. Default: 100.
     min_samples: Option<Count>,
-    /// How often the gate may be wrong; 5% unless it is said.
+    /// How often the gate may be wrong. Default: 5%.
     alpha: Option<Probability>,
 }
 

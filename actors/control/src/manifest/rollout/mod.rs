@@ -35,30 +35,30 @@ pub struct RolloutManifest {
     pub fence: Option<WhenCutOff>,
 }
 
-/// How a route gets from one version to another.
+/// How the traffic of a model moves from one version to another.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct RolloutForm {
-    /// Whose route.
+    /// The model whose traffic is shifted.
     model: Text<ModelName>,
-    /// The stable version, as a label or an ordinal; the one that has the whole route unless it is said.
+    /// The stable version, as a label or an ordinal. Default: the one that has the whole route.
     from: Option<Text<VersionRef>>,
     /// The candidate of blueGreen, canary and shadow, as a label or an ordinal.
     to: Option<Text<VersionRef>>,
     strategy: StrategyForm,
     /// Conditions that must hold in every stage.
     gates: Option<Vec<GateForm>>,
-    /// When a gate fails; rollback unless it is said.
+    /// What to do when a gate fails. Default: rollback.
     on_failure: Option<Word<OnFailure>>,
-    /// When gates cannot tell; hold unless it is said.
+    /// What to do when gates stay inconclusive. Default: hold.
     on_inconclusive: Option<Word<OnInconclusive>>,
-    /// How long gates may be unable to tell; 1h unless it is said.
+    /// How long gates may stay inconclusive. Default: 1h.
     inconclusive_after: Option<Lasting>,
     /// A request that the candidate fails is answered by the stable version.
     retry_on_stable: Option<bool>,
-    /// How often the leader looks; 5s unless it is said.
+    /// How often the gates are evaluated. Default: 5s.
     interval: Option<Lasting>,
-    /// Contacts that are told of promotion, rollback, hold and arms that are taken out.
+    /// Contacts to notify of a promotion, a rollback, a hold or a removed arm.
     #[schemars(extend("maxItems" = 8))]
     notify: Option<Vec<Notify>>,
     fence: Option<Fence>,

@@ -84,7 +84,7 @@ with_reward! {
         metric: Text<MetricName>,
         /// How much worse it may get: a percentage of the mean of the control, or a number.
         max_drop: Shortfall,
-        /// How often the verdict may be wrong; 5% unless it is said.
+        /// How often the verdict may be wrong. Default: 5%.
         alpha: Option<Probability>,
     }
 }
@@ -107,7 +107,7 @@ struct Bounds {
 #[serde(deny_unknown_fields)]
 struct Missing {
     after: Lasting,
-    /// 0 unless it is said.
+    /// Default: 0.
     value: Option<Decimal>,
 }
 

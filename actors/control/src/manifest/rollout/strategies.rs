@@ -22,9 +22,9 @@ pub struct BlueGreen {
     validate: Option<BeforeTraffic>,
     /// Weights of green; they grow and end with 100.
     steps: Option<Vec<Portion>>,
-    /// How long each stands; 5m unless it is said.
+    /// How long each stands. Default: 5m.
     every: Option<Lasting>,
-    /// How long blue stays loaded; 1h unless it is said.
+    /// How long blue stays loaded. Default: 1h.
     keep_blue_warm: Option<Lasting>,
 }
 
@@ -53,9 +53,9 @@ macro_rules! copies {
         #[derive(Debug, Default, Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields, rename_all = "camelCase")]
         pub struct $name {
-            /// How long copies are compared; 10m unless it is said.
+            /// How long copies are compared. Default: 10m.
             $hold: Option<Lasting>,
-            /// How many must be compared; 1000 unless it is said.
+            /// How many must be compared. Default: 1000.
             min_requests: Option<Count>,
             /// The part of the requests that is copied.
             portion: Option<Portion>,
