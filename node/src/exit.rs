@@ -1,4 +1,4 @@
-//! Exit codes of `starling`, documented in docs/cli.md.
+//! Exit codes of `starling`, documented in docs/reference/cli-conventions.md.
 
 /// The command failed; the reason is on stderr.
 pub const FAILED: u8 = 1;

@@ -48,7 +48,7 @@ pub fn fence(when_cut_off: WhenCutOff) -> String {
     let does = match when_cut_off {
         WhenCutOff::NoFence => return "no fence".to_owned(),
         WhenCutOff::Freeze => "goes on with the weights that it knows",
-        WhenCutOff::StableOnly => "sends everybody to the stable version",
+        WhenCutOff::StableOnly => "sends all requests to the stable version",
         WhenCutOff::Refuse => "refuses",
     };
     format!("a fence: a node that is cut off {does}")

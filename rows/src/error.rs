@@ -58,7 +58,7 @@ pub enum RowsError {
     #[error("the model failed: {0}")]
     Model(String),
     /// The record has no tables yet.
-    #[error("nothing is recorded yet: `capture: {{}}` in a Model's spec begins it")]
+    #[error("the inference log is empty; `capture: {{}}` in a Model's spec turns logging on")]
     NothingRecorded,
     /// The reader of the output is gone.
     #[error("nobody reads the answers any more")]

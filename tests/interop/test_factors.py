@@ -110,7 +110,7 @@ class Factors(unittest.TestCase):
         decision, told = self.explained(node, person([50], [3]), factors=True)
         self.assertEqual(told["without"], ["age"])
         self.assertEqual({factor["input"] for factor in told["rows"][0]["factors"]} - {"visits"}, set())
-        with self.assertRaisesRegex(AssertionError, "needs the input 'age', and `capture` keeps it out of the record"):
+        with self.assertRaisesRegex(AssertionError, "needs the input 'age', and `capture` keeps it out of the inference log"):
             node.run("explain", decision, "--factors")
 
     def test_factors_of_large_numbers_fit_the_page(self):

@@ -79,7 +79,7 @@ class Embeddings(unittest.TestCase):
 
     def test_a_key_is_a_token_with_its_role(self):
         viewer = node.run("token", "create", "reader", "--role", "viewer").strip()
-        with self.assertRaisesRegex(openai.PermissionDeniedError, "takes the role predictor"):
+        with self.assertRaisesRegex(openai.PermissionDeniedError, "requires the role predictor"):
             client.with_options(api_key=viewer).embeddings.create(model="search", input="a")
 
 

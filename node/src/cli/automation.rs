@@ -13,32 +13,32 @@ const COLUMNS: &[&str] = &["began", "cause", "version", "state", "because"];
 
 #[derive(Debug, Subcommand)]
 pub enum AutomationCommand {
-    /// Start a run now, also of what has ended before
+    /// Start a run now, even for a model version that an earlier run has handled
     #[command(after_help = "\
 Examples:
   starling automation run champion --dry-run
   starling automation run champion")]
     Run {
-        /// Its name
+        /// Name of the automation
         name: String,
-        /// Ask the source, say what a run would do, and change nothing
+        /// Check the source and show what a run would do, without starting one
         #[arg(long)]
         dry_run: bool,
     },
-    /// Let it do nothing until it is resumed; a rollout that it has started goes on
+    /// Pause an automation. A rollout that it has started continues
     Pause {
-        /// Its name
+        /// Name of the automation
         name: String,
     },
-    /// Let it go on
+    /// Resume a paused automation
     Resume {
-        /// Its name
+        /// Name of the automation
         name: String,
     },
-    /// Show its last runs, what has started them, and how they ended
+    /// Show the recent runs, with their triggers and results
     #[command(after_help = "Example: starling automation history champion")]
     History {
-        /// Its name
+        /// Name of the automation
         name: String,
     },
 }

@@ -18,21 +18,23 @@ use super::{CliError, get};
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the leader, the voters and how far the log is
+    /// Show the leader, the voters and the position of the Raft log. Works without a quorum
     Status(OutputArgs),
-    /// Compare the state digests of all nodes at one log index; exit code 1 if they differ
+    /// Check that all nodes have the same state. Exits with 1 if they differ
     Verify(VerifyArgs),
-    /// Keep state, history and all model files in one file, for `starling serve --restore FILE`
+    /// Write the state, the event history and all model files to one file, for `starling serve --restore
+    /// FILE`
     #[command(after_help = "Example: starling cluster backup cluster.tar")]
     Backup {
-        /// The file to write. Only its owner can read it
+        /// The backup file to write. Only its owner can read it
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// Read the model files of every node too; what is damaged is fetched anew from another node. Exit code 1 if any was
+    /// Also check the model files on every node. A damaged file is fetched again from another node, and the
+    /// exit code is 1
     #[arg(long)]
     deep: bool,
     #[command(flatten)]
@@ -42,7 +44,7 @@ pub struct VerifyArgs {
 /// How to show it.
 #[derive(Debug, Args)]
 pub struct OutputArgs {
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -108,7 +110,7 @@ async fn other_problems(server: &str) -> String {
         Ok(0) => "none".to_owned(),
         Ok(1) => "one thing is wrong: see `starling status`".to_owned(),
         Ok(count) => format!("{count} things are wrong: see `starling status`"),
-        Err(error) => format!("cannot tell: {error}"),
+        Err(error) => format!("unknown: {error}"),
     }
 }
 

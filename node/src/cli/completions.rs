@@ -8,7 +8,7 @@ use super::{Cli, CliError, output};
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling completions bash > /etc/bash_completion.d/starling")]
 pub struct CompletionsArgs {
-    /// The shell to write for
+    /// The shell that will load the script
     shell: Shell,
 }
 

@@ -103,7 +103,7 @@ pub async fn connect_with(server: &str, credentials: &Credentials) -> Result<Cha
     let token = credentials.token.as_ref().filter(|_| private.is_some() || is_here(&host));
     if token.is_none() && credentials.is_said {
         return Err(CliError::Local(format!(
-            "a token is shown under TLS only: name the server {HTTPS}{dialled}"
+            "a token is sent only over TLS: give the server as {HTTPS}{dialled}"
         )));
     }
     let shown = token.map(|token| format!("Bearer {token}").parse()).transpose();
@@ -129,7 +129,7 @@ pub async fn connect_with(server: &str, credentials: &Credentials) -> Result<Cha
             ))
         }
         reason if reason.contains("certificate") => CliError::Local(format!(
-            "{dialled} shows a certificate that nobody here trusts ({reason}): name its authority with `starling login {HTTPS}{dialled} --ca FILE`, or in STARLING_CA; that of a cluster is what `starling secret certificate` prints on a node, and changes with its secret"
+            "{dialled} has a certificate that this machine does not trust ({reason}): name its authority with `starling login {HTTPS}{dialled} --ca FILE`, or in STARLING_CA; that of a cluster is what `starling secret certificate` prints on a node, and changes with its secret"
         )),
         reason => CliError::Unreachable { server: dialled.clone(), reason },
     };

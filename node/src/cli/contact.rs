@@ -8,10 +8,10 @@ use super::{CliError, output};
 
 #[derive(Debug, Subcommand)]
 pub enum ContactCommand {
-    /// Tell it, from the node of --server, that nothing is the matter
+    /// Send a test notification from the node that --server names
     #[command(after_help = "Example: starling contact test ops")]
     Test {
-        /// Its name
+        /// Name of the contact
         name: String,
     },
 }
@@ -21,9 +21,10 @@ pub async fn run(server: &str, command: ContactCommand) -> Result<(), CliError> 
     let request = TestContactRequest { name: name.clone() };
     let answer = resources(server).await?.test_contact(request).await?.into_inner();
     match answer.problem.as_str() {
-        "" => output::print_done(&format!("contact {name}: told by node {}", answer.node_id)),
-        problem => {
-            Err(CliError::No(format!("contact {name} was not told by node {}: {problem}", answer.node_id)))
-        }
+        "" => output::print_done(&format!("contact {name}: notified by node {}", answer.node_id)),
+        problem => Err(CliError::No(format!(
+            "contact {name} was not notified by node {}: {problem}",
+            answer.node_id
+        ))),
     }
 }

@@ -15,7 +15,7 @@ const COLUMNS: &[&str] = &[
     "decision",
     "model",
     "version",
-    "epoch",
+    "revision",
     "propensity",
     "rollout",
     "arm",

@@ -19,32 +19,32 @@ Examples:
   starling events --newest 20 --about model/digits
   starling events --follow")]
 pub struct EventsArgs {
-    /// First log index wanted
+    /// Start at this index of the Raft log
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     from: u64,
-    /// Go on as events happen, until interrupted
+    /// Keep printing new events until interrupted
     #[arg(short, long)]
     follow: bool,
-    /// About so many, the newest first, in words
+    /// Describe about this many events in plain words, newest first
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     #[arg(conflicts_with_all = ["from", "follow", "class"])]
     newest: u32,
-    /// With --newest: only those before this log index
+    /// With --newest: only events before this index of the Raft log
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true, requires = "newest")]
     before: u64,
-    /// Only those about this, such as model/digits, rollout/digits-v2, job/nightly or node/1003
+    /// Only events about this resource, such as model/digits, rollout/digits-v2, job/nightly or node/1003
     #[arg(long, value_name = "KIND/NAME", default_value = "", hide_default_value = true)]
     about: String,
-    /// Only those by a person or node with this text in the name, such as token:ci
+    /// Only events caused by a user or node whose name contains this text, such as token:ci
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     by: String,
-    /// Only those with this text in their own name, such as RouteSet or Rollout
+    /// Only events whose type contains this text, such as RouteSet or Rollout
     #[arg(long, default_value = "", hide_default_value = true)]
     kind: String,
-    /// Only these: who changed what, or the sums of rewards that nodes send
+    /// Only changes (audit), or only the reward totals that nodes report (telemetry)
     #[arg(long, value_enum)]
     class: Option<EventClass>,
-    /// How to show them; json is one object per line
+    /// Output format. JSON has one object per line
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }

@@ -14,28 +14,28 @@ use super::output::{self, OutputFormat};
     after_help = "Examples:\n  starling explain AekHAQIEKgAA5-0t8w\n  starling explain AekHAQIEKgAA5-0t8w --factors\n  starling explain --model digits --key user-7 --metadata x-country=de"
 )]
 pub struct ExplainArgs {
-    /// The id that a response carried as starling_decision
+    /// The prediction id, from the response parameter starling_decision
     #[arg(required_unless_present = "key", conflicts_with_all = ["key", "model", "at", "parameter", "metadata"])]
     decision: Option<String>,
-    /// Show instead which inputs moved the answer, from the record
+    /// Show the feature attributions (SHAP values) of the logged prediction instead of its routing
     #[arg(long, conflicts_with = "key")]
     factors: bool,
-    /// A routing key instead: what would it get?
+    /// Show which version a request with this routing key would get
     #[arg(long, value_name = "KEY", requires = "model")]
     key: Option<String>,
-    /// Of which model
+    /// With --key: name of the model
     #[arg(long, value_name = "MODEL", requires = "key")]
     model: Option<String>,
-    /// By the route as it was at this log index, instead of now
+    /// With --key: use the traffic split as it was at this route revision (Raft log index)
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     at: u64,
-    /// A request parameter, for rules that ask for it; may be repeated
+    /// With --key: a request parameter for routing rules to match. May be repeated
     #[arg(long, value_name = "NAME=TEXT", value_parser = parse_pair)]
     parameter: Vec<(String, String)>,
-    /// Metadata or a header, for rules that ask for it; may be repeated
+    /// With --key: an HTTP header or gRPC metadata for routing rules to match. May be repeated
     #[arg(long, value_name = "NAME=TEXT", value_parser = parse_pair)]
     metadata: Vec<(String, String)>,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -75,9 +75,10 @@ fn lines(answer: &Explanation) -> Vec<String> {
 fn headline(answer: &Explanation) -> String {
     let Explanation { model, version, epoch, propensity, .. } = answer;
     if version.is_empty() {
-        return format!("model {model}: the version that the request named, at epoch {epoch}");
+        return format!("model {model}: the version that the request named, at route revision {epoch}");
     }
-    let mut line = format!("model {model}: version {version} at epoch {epoch}, propensity {propensity}");
+    let mut line =
+        format!("model {model}: version {version} at route revision {epoch}, propensity {propensity}");
     if !answer.rollout.is_empty() {
         line.push_str(&format!(", rollout {}", answer.rollout));
     }
@@ -109,7 +110,7 @@ mod tests {
         assert_eq!(
             lines(&answer),
             [
-                "model digits: version v2 at epoch 12, propensity 0.2, rollout ab, arm treatment",
+                "model digits: version v2 at route revision 12, propensity 0.2, rollout ab, arm treatment",
                 "  1. first",
                 "  2. second"
             ]

@@ -15,17 +15,19 @@ use super::output::{self, OutputFormat};
 /// Of which model.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Recorded requests are asked again, and the mean of their factors is shown: see
-`factors` in a Model's manifest.
+Replays requests from the inference log and averages the size of their SHAP
+values. The model's manifest needs `capture` and `factors`.
+
 Examples:
   starling factors churn
   starling factors churn v1 v2")]
 pub struct FactorsArgs {
+    /// Name of the model
     model: String,
-    /// One version, or two that are compared [default: the one with the most traffic]
+    /// One version, or two to compare [default: the version with the most traffic]
     #[arg(num_args = 0..=2)]
     versions: Vec<String>,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -74,13 +76,16 @@ pub async fn of_decision(server: &str, decision: String, format: OutputFormat) -
 fn lines(answer: &DecisionFactorsResponse) -> Vec<String> {
     let factors = answer.factors.clone().unwrap_or_default();
     let mut lines = vec![format!("model {}: version {}", answer.model, answer.version)];
-    for row in &factors.rows {
+    for (number, row) in (1_usize..).zip(&factors.rows) {
+        if factors.rows.len() > 1 {
+            lines.extend([String::new(), format!("row {number} of {}", factors.rows.len())]);
+        }
         lines.extend(of_row(row));
     }
     if !factors.without.is_empty() {
         lines.push(without(&factors.without));
     }
-    lines.push(format!("compared with background {}", factors.background));
+    lines.push(format!("background data: {}", factors.background));
     lines
 }
 
@@ -93,16 +98,16 @@ fn of_row(row: &RowFactors) -> Vec<String> {
         _ => "",
     };
     let named = factors.iter().map(|factor| vec![factor.input.clone(), format!("{:+.4}", factor.value)]);
-    let beside = [("the others", *others), ("usual answer", *base)];
+    let beside = [("other inputs", *others), ("base value", *base)];
     let beside = beside.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
     let mut lines = vec![format!("{output}{on_scale} is {sum:.4}")];
-    lines.extend(output::table_lines(&["factor", "moved it by"], named.chain(beside).collect()));
+    lines.extend(output::table_lines(&["input", "shap value"], named.chain(beside).collect()));
     lines.extend(error.map(|error| format!("each is exact to about {error:.4}")));
     lines
 }
 
 fn without(inputs: &[String]) -> String {
-    format!("without a factor, because `capture` keeps them out of the record: {}", inputs.join(", "))
+    format!("no SHAP value, because `capture` keeps them out of the inference log: {}", inputs.join(", "))
 }
 
 #[cfg(test)]
@@ -138,15 +143,23 @@ mod tests {
             [
                 "model churn: version v2",
                 "probabilities[2] (log-odds) is 0.0000",
-                "FACTOR         MOVED IT BY",
+                "INPUT          SHAP VALUE",
                 "late_payments  +0.7500",
                 "debt_ratio     -0.5000",
-                "the others     +0.2500",
-                "usual answer   -0.5000",
-                "without a factor, because `capture` keeps them out of the record: ssn",
-                "compared with background ab12",
+                "other inputs   +0.2500",
+                "base value     -0.5000",
+                "no SHAP value, because `capture` keeps them out of the inference log: ssn",
+                "background data: ab12",
             ]
         );
+    }
+
+    #[test]
+    fn the_rows_of_a_request_are_numbered() {
+        let factors = AnswerFactors { rows: vec![RowFactors::default(); 2], ..AnswerFactors::default() };
+        let lines = lines(&DecisionFactorsResponse { factors: Some(factors), ..Default::default() });
+        let numbers: Vec<&String> = lines.iter().filter(|line| line.starts_with("row ")).collect();
+        assert_eq!(numbers, ["row 1 of 2", "row 2 of 2"]);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub enum CliError {
     },
     /// The connection broke while the node was working on the request.
     #[error(
-        "the connection to the node was lost before it had answered: {0}; it may have done what was asked: look with `starling get`, then try again"
+        "the connection to the node was lost before it had answered: {0}; the request may have been carried out: check with `starling get`, then try again"
     )]
     Lost(String),
     /// The node answered with an error.

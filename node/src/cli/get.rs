@@ -1,10 +1,11 @@
 //! `starling get`: lists models, nodes, routes and everything else in the cluster.
 
-use clap::Args;
-use starling_proto::admin::{ListRequest, Model, Node, Route, Version, VersionTraffic};
+use clap::{Args, ValueEnum};
+use starling_node::rollout_words;
+use starling_proto::admin::{ListRequest, ListRolloutsRequest, Model, Node, Route, Version, VersionTraffic};
 
 use super::CliError;
-use super::connection::admin;
+use super::connection::{admin, rollouts};
 use super::decisions;
 use super::listing::{self, Listing};
 use super::output::{self, OutputFormat};
@@ -16,47 +17,75 @@ pub(super) use super::percent::percent;
 pub(super) use super::route_words::weights;
 
 #[derive(Debug, Args)]
-#[command(after_help = "Example: starling get versions digits -o json")]
+#[command(after_help = "\
+Examples:
+  starling get models
+  starling get versions digits -o json
+  starling get alerts -o name")]
 pub struct GetArgs {
-    /// Kind of the things to list
+    /// Kind of resource to list. The singular and KIND/NAME work too
     #[arg(value_parser = listing::any())]
     what: Listing,
-    /// Of this model only; of contacts and the like, this one
+    /// Only this resource. For versions, routes, rollouts and decisions, the name of their model
     #[arg(value_name = "NAME")]
     name: Option<String>,
-    /// Of decisions: only this one, by the id that its response carried
+    /// For decisions: only the one with this prediction id
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     decision: String,
-    /// Of decisions: the newest so many
+    /// For decisions: how many of the newest to list
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: u32,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: OutputFormat,
-    /// Answer from the node's own state, without asking a quorum
+    output: ListFormat,
+    /// Read the node's local state without a quorum. It may be out of date
     #[arg(long)]
     stale: bool,
-    /// Of contacts and the like: go on showing what happens to them
+    /// Keep printing changes. For contacts and the kinds listed after them
     #[arg(short, long)]
     watch: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, ValueEnum)]
+enum ListFormat {
+    /// A table
+    #[default]
+    Table,
+    /// A table with more columns
+    Wide,
+    /// One JSON document
+    Json,
+    /// One YAML document
+    Yaml,
+    /// KIND/NAME on each line, as `describe` takes it
+    Name,
 }
 
 pub async fn run(server: &str, args: GetArgs) -> Result<(), CliError> {
     if matches!(args.what, Listing::Nodes) && args.name.is_some() {
         return Err(CliError::Local("nodes do not belong to a model; try `starling get nodes`".into()));
     }
+    let format = match args.output {
+        ListFormat::Table => OutputFormat::Table,
+        ListFormat::Wide => OutputFormat::Wide,
+        ListFormat::Json => OutputFormat::Json,
+        ListFormat::Yaml => OutputFormat::Yaml,
+        ListFormat::Name => {
+            return names(server, args).await?.iter().try_for_each(|it| output::print_line(it));
+        }
+    };
     if let Listing::Resources(kind) = args.what {
-        resource::list(server, kind, args.name.clone(), args.output, args.stale).await?;
+        resource::list(server, kind, args.name.clone(), format, args.stale).await?;
         return if args.watch { resource::watch(server, kind, args.name).await } else { Ok(()) };
     }
     if args.watch {
         return Err(CliError::Local(
-            "--watch is for what manifests declare; `starling events --follow` shows all".into(),
+            "--watch is for resources such as alerts and jobs; `starling events --follow` shows all changes"
+                .into(),
         ));
     }
     let mut client = admin(server).await?;
     let request = ListRequest { model: args.name.unwrap_or_default(), stale: args.stale };
-    let format = args.output;
     match args.what {
         Listing::Models => {
             let answer = client.list_models(request).await?.into_inner();
@@ -99,6 +128,47 @@ pub async fn run(server: &str, args: GetArgs) -> Result<(), CliError> {
         // Resources were listed above.
         Listing::Resources(_) => Ok(()),
     }
+}
+
+/// Returns the lines of `-o name`.
+async fn names(server: &str, args: GetArgs) -> Result<Vec<String>, CliError> {
+    let GetArgs { what, name, stale, watch, .. } = args;
+    if watch {
+        return Err(CliError::Local("-o name cannot be used with --watch".into()));
+    }
+    let request = ListRequest { model: name.clone().unwrap_or_default(), stale };
+    Ok(match what {
+        Listing::Models => {
+            let models = admin(server).await?.list_models(request).await?.into_inner().models;
+            models.iter().map(|model| format!("model/{}", model.name)).collect()
+        }
+        Listing::Versions => {
+            let versions = admin(server).await?.list_versions(request).await?.into_inner().versions;
+            versions.iter().map(|version| format!("version/{}/{}", version.model, version.label)).collect()
+        }
+        Listing::Nodes => {
+            let nodes = admin(server).await?.list_nodes(request).await?.into_inner().nodes;
+            nodes.iter().map(|node| format!("node/{}", node.node_id)).collect()
+        }
+        Listing::Routes => {
+            let routes = admin(server).await?.list_routes(request).await?.into_inner().routes;
+            routes.iter().map(|route| format!("route/{}", route.model)).collect()
+        }
+        Listing::Rollouts => {
+            let request = ListRolloutsRequest { model: request.model, stale };
+            let found = rollouts(server).await?.list_rollouts(request).await?.into_inner().rollouts;
+            found.iter().map(|rollout| format!("rollout/{}", rollout.name)).collect()
+        }
+        Listing::Resources(kind) => {
+            let found = resource::one_or_all(server, kind, name, stale).await?;
+            found.iter().map(|one| format!("{}/{}", kind.name.to_lowercase(), one.name)).collect()
+        }
+        Listing::Decisions => {
+            return Err(CliError::Local(
+                "decisions have no names; -o json shows their prediction ids".into(),
+            ));
+        }
+    })
 }
 
 const MODEL_COLUMNS: &[&str] = &["model", "versions", "route", "replicas"];
@@ -165,7 +235,7 @@ pub fn node_rows(nodes: &[Node]) -> Vec<Vec<String>> {
 fn node_row(node: &Node, wide: bool) -> Vec<String> {
     let role = if node.leader { "leader" } else { &node.role };
     let state = match (node.alive, node.draining) {
-        (false, _) => "silent",
+        (false, _) => "unreachable",
         (true, true) => "draining",
         (true, false) => "alive",
     };
@@ -190,20 +260,20 @@ fn node_row(node: &Node, wide: bool) -> Vec<String> {
 }
 
 const ROUTE_COLUMNS: &[&str] =
-    &["model", "version", "weight", "requests", "errors", "wrong input", "turned away", "p99"];
+    &["model", "version", "weight", "requests", "errors", "wrong input", "rejected", "p99"];
 
 const ROUTE_COLUMNS_WIDE: &[&str] = &[
     "model",
-    "epoch",
+    "revision",
     "version",
     "weight",
     "requests",
     "errors",
     "wrong input",
-    "turned away",
+    "rejected",
     "p50",
     "p99",
-    "at epoch",
+    "at revision",
     "owner",
 ];
 
@@ -285,8 +355,34 @@ fn print_beside_weights(routes: &[Route]) -> Result<(), CliError> {
         for line in route_words::lines(route) {
             output::print_line(&format!("{}: {line}", route.model))?;
         }
+        for line in agreement_lines(route) {
+            output::print_line(&format!("{}: {line}", route.model))?;
+        }
+        if route.traffic.iter().any(|traffic| traffic.errors > 0) {
+            let model = &route.model;
+            output::print_line(&format!(
+                "{model}: `starling describe model {model}` shows why requests failed"
+            ))?;
+        }
     }
     Ok(())
+}
+
+/// Says for each shadow how often its response was the same as the live one.
+fn agreement_lines(route: &Route) -> Vec<String> {
+    let line = |version: &str| {
+        let of_version = route.shadow_traffic.iter().filter(|traffic| traffic.version == version);
+        let (agreed, compared, errors) = of_version.fold((0, 0, 0), |(agreed, compared, errors), traffic| {
+            (agreed + traffic.agreed, compared + traffic.compared, errors + traffic.errors)
+        });
+        let failed = if errors > 0 { format!("; {errors} failed") } else { String::new() };
+        if compared == 0 {
+            return format!("shadow {version} has no compared responses yet{failed}");
+        }
+        let share = rollout_words::rate(agreed as f64 / compared as f64);
+        format!("shadow {version} agrees with the live version on {share} of {compared} requests{failed}")
+    };
+    route.shadows.iter().map(|shadow| line(&shadow.version)).collect()
 }
 
 /// Names the rollout that owns the weights.
@@ -306,7 +402,7 @@ fn joined(ids: &[u64]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use starling_proto::admin::{NodeLoad, WeightedVersion};
+    use starling_proto::admin::{NodeLoad, RouteShadow, ShadowTraffic, WeightedVersion};
 
     use super::super::output::table_lines;
     use super::*;
@@ -323,6 +419,30 @@ mod tests {
         assert_eq!(NODE_COLUMNS_WIDE[9..].join(" "), "cpu memory disk free gpu gpu memory requests/s");
         assert_eq!(row(Some(load)), "25% - 4% - - 12.3");
         assert_eq!(row(None), "- - - - - -");
+    }
+
+    #[test]
+    fn a_shadow_is_shown_with_its_agreement() {
+        let shadow = |version: &str| RouteShadow { version: version.into(), ..RouteShadow::default() };
+        let copies = |agreed, errors| ShadowTraffic {
+            version: "v2".into(),
+            compared: 100,
+            agreed,
+            errors,
+            ..ShadowTraffic::default()
+        };
+        let route = Route {
+            shadows: vec![shadow("v2"), shadow("v3")],
+            shadow_traffic: vec![copies(90, 0), copies(93, 2)],
+            ..Route::default()
+        };
+        assert_eq!(
+            agreement_lines(&route),
+            [
+                "shadow v2 agrees with the live version on 91.5% of 200 requests; 2 failed",
+                "shadow v3 has no compared responses yet",
+            ]
+        );
     }
 
     #[test]
@@ -346,9 +466,9 @@ mod tests {
         assert_eq!(
             table_lines(ROUTE_COLUMNS, route_rows(&route)),
             [
-                "MODEL   VERSION  WEIGHT  REQUESTS  ERRORS  WRONG INPUT  TURNED AWAY  P99",
-                "digits  v1       90%     150       2       4            0            900 µs",
-                "digits  v2       10%     0         0       0            0            -",
+                "MODEL   VERSION  WEIGHT  REQUESTS  ERRORS  WRONG INPUT  REJECTED  P99",
+                "digits  v1       90%     150       2       4            0         900 µs",
+                "digits  v2       10%     0         0       0            0         -",
             ]
         );
     }

@@ -19,18 +19,18 @@ use super::{CliError, output};
     after_help = "Example: starling model golden digits --input seven.json > golden/seven.json"
 )]
 pub struct GoldenArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// A JSON file, as `starling predict` takes it; - reads standard input
+    /// A JSON file in a format of `starling predict`, or - for standard input
     #[arg(short, long, value_name = "FILE")]
     input: PathBuf,
-    /// This version (label or ordinal) instead of what the route chooses
+    /// Use this version, by label or number, instead of the traffic split
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
-    /// Allowed difference, as a part of each expected number
+    /// Relative tolerance for each expected number
     #[arg(long, default_value_t = 1e-5)]
     rtol: f64,
-    /// Allowed difference besides
+    /// Absolute tolerance, added to the relative one
     #[arg(long, default_value_t = 0.0)]
     atol: f64,
 }

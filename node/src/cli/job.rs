@@ -17,25 +17,25 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
-    /// Start a run now
+    /// Start a run of a job now
     #[command(after_help = "Example: starling job run nightly-churn --wait")]
     Run {
-        /// Its name
+        /// Name of the job
         name: String,
-        /// Show how far it is, until it is over
+        /// Show the progress until the run finishes
         #[arg(long)]
         wait: bool,
     },
-    /// End the run that goes on; nothing of it is shown
+    /// Cancel the current run. Its partial output is not published
     Cancel {
-        /// Its name
+        /// Name of the job
         name: String,
     },
-    /// Take up the last run where it failed or was cancelled; what is scored stays so
+    /// Continue the last run from where it failed or was cancelled, without scoring finished parts again
     Resume {
-        /// Its name
+        /// Name of the job
         name: String,
-        /// Show how far it is, until it is over
+        /// Show the progress until the run finishes
         #[arg(long)]
         wait: bool,
     },

@@ -1,5 +1,7 @@
 //! Words for everything that can be listed and described, including all kinds of resources.
 
+use std::ffi::OsString;
+
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use starling_control::resources::{KINDS, KnownKind};
 
@@ -24,28 +26,72 @@ const WORDS: &[(&str, &str, Listing)] = &[
     ("decisions", "decision", Listing::Decisions),
 ];
 
+/// Commands that take a kind and a name.
+const TAKE_A_KIND: [&str; 3] = ["get", "describe", "delete"];
+
 /// Accepts each word in the plural or the singular.
 pub fn any() -> impl TypedValueParser<Value = Listing> {
-    let words = WORDS.iter().map(|(several, one, _)| PossibleValue::new(*several).alias(*one));
-    PossibleValuesParser::new(words.chain(KINDS.iter().map(possible)).collect::<Vec<_>>()).map(|word| {
-        let known = WORDS.iter().find(|(several, one, _)| [several, one].contains(&&word.as_str()));
-        match known {
-            Some((_, _, listing)) => *listing,
-            None => Listing::Resources(kind(&word)),
-        }
-    })
+    resources_and(WORDS)
 }
 
-/// Accepts only the kinds that people declare in documents.
-pub fn of_resources() -> impl TypedValueParser<Value = &'static KnownKind> {
-    PossibleValuesParser::new(KINDS.iter().map(possible).collect::<Vec<_>>()).map(|word| kind(&word))
+/// Accepts models, and the kinds that people declare in documents.
+pub fn deletable() -> impl TypedValueParser<Value = Listing> {
+    resources_and(&WORDS[..1])
+}
+
+fn resources_and(words: &[(&'static str, &'static str, Listing)]) -> impl TypedValueParser<Value = Listing> {
+    let words = words.iter().map(|(several, one, _)| PossibleValue::new(*several).alias(*one));
+    PossibleValuesParser::new(words.chain(KINDS.iter().map(possible)).collect::<Vec<_>>())
+        .try_map(|word| called(&word).ok_or("it is not a known kind"))
+}
+
+fn called(word: &str) -> Option<Listing> {
+    let known = WORDS.iter().find(|(several, one, _)| [*several, *one].contains(&word));
+    known.map(|(_, _, listing)| *listing).or_else(|| KnownKind::called(word).map(Listing::Resources))
+}
+
+/// Turns `describe model/churn` into `describe model churn`. The first word is the name of the program.
+pub fn with_kind_and_name_apart(mut words: Vec<OsString>) -> Vec<OsString> {
+    let is_operand = |index: &usize| {
+        let follows_flag = ["--server", "-o", "--output"].iter().any(|flag| words[index - 1] == *flag);
+        !follows_flag && !words[*index].as_encoded_bytes().starts_with(b"-")
+    };
+    let operands: Vec<usize> = (1..words.len()).filter(is_operand).take(2).collect();
+    if let [command, index] = operands[..]
+        && TAKE_A_KIND.iter().any(|name| words[command] == *name)
+        && let Some((kind, name)) = words[index].to_str().and_then(|word| word.split_once('/'))
+        && !name.is_empty()
+        && !name.starts_with('-')
+    {
+        let (kind, name) = (OsString::from(kind), OsString::from(name));
+        words[index] = kind;
+        words.insert(index + 1, name);
+    }
+    words
 }
 
 fn possible(kind: &'static KnownKind) -> PossibleValue {
     PossibleValue::new(kind.plural).alias(kind.name.to_lowercase())
 }
 
-/// The parser accepts only known words, so the fallback is never used.
-fn kind(word: &str) -> &'static KnownKind {
-    KnownKind::called(word).unwrap_or(&KINDS[0])
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kind_and_a_name_may_be_written_with_a_slash() {
+        for (typed, read) in [
+            ("starling describe model/churn", "starling describe model churn"),
+            ("starling describe version/churn/v2", "starling describe version churn/v2"),
+            (
+                "starling --server https://a:1/ get -o json job/x",
+                "starling --server https://a:1/ get -o json job x",
+            ),
+            ("starling describe version churn/v2", "starling describe version churn/v2"),
+            ("starling ci model/churn.onnx", "starling ci model/churn.onnx"),
+        ] {
+            let words = with_kind_and_name_apart(typed.split(' ').map(OsString::from).collect());
+            assert_eq!(words, read.split(' ').collect::<Vec<_>>());
+        }
+    }
 }

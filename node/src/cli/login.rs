@@ -21,11 +21,13 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 Examples:
   starling login https://10.0.0.1:8001 < token
   starling login https://10.0.0.1:8001
-Without a token, the cluster's secret must be readable on this machine.")]
+
+The token is read from standard input. Without a token, the cluster secret must
+be readable on this machine.")]
 pub struct LoginArgs {
     /// Any node, as https://HOST:GRPC_PORT
     server: String,
-    /// The certificate of the authority that certifies the nodes, as PEM: `starling secret certificate` prints it
+    /// PEM file with the CA certificate of the cluster, which `starling secret certificate` prints
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
 }

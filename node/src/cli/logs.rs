@@ -12,25 +12,25 @@ use super::{CliError, duration, output};
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling logs --node 1003 --model digits --since 10m --follow")]
 pub struct LogsArgs {
-    /// The node's id; without it, that of --server
+    /// Id of the node [default: the node that --server names]
     #[arg(long, value_name = "ID")]
     node: Option<u64>,
-    /// The lines of all nodes by their time, each after the id of its node
+    /// Merge the lines of all nodes by time, each with the id of its node
     #[arg(long, conflicts_with = "node")]
     all_nodes: bool,
     /// Only lines that name this model
     #[arg(long, default_value = "", hide_default_value = true)]
     model: String,
-    /// Only lines of this level or a graver one, such as warn
+    /// Only lines of this level or a more severe one, such as warn
     #[arg(long, default_value = "", hide_default_value = true)]
     level: String,
-    /// Only lines that are no older, such as 10m
+    /// Only lines newer than this, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = duration::wait)]
     since: Option<Duration>,
-    /// The newest so many; 0: all that are kept
+    /// How many of the newest lines to show, or 0 for all. A node keeps 10,000 lines or 4 MiB
     #[arg(long, value_name = "COUNT", default_value_t = 200)]
     lines: u32,
-    /// Go on with what comes
+    /// Keep printing new lines until interrupted
     #[arg(short, long)]
     follow: bool,
 }

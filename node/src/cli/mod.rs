@@ -27,6 +27,7 @@ mod failure;
 mod feedback;
 mod get;
 mod golden;
+mod help_groups;
 mod import_triton;
 mod interruption;
 mod job;
@@ -44,6 +45,8 @@ mod pull;
 mod push_from;
 mod query;
 mod records;
+#[cfg(all(test, feature = "tables"))]
+mod reference_page;
 mod request_file;
 mod resource;
 mod rollout;
@@ -68,7 +71,7 @@ mod word;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use starling_control::duration;
 
 use crate::allocator;
@@ -87,11 +90,12 @@ pub use failure::CliError;
     name = "starling",
     version,
     about = "Serve machine-learning models on a cluster of equal peers",
-    after_help = EXIT_CODES,
-    disable_help_subcommand = true
+    after_help = EXIT_CODES
 )]
 pub struct Cli {
-    /// Any node of the cluster, as HOST, HOST:GRPC_PORT or https://HOST:GRPC_PORT; of several with commas between, the first that answers [default: those of `starling login`, else localhost:8001]
+    /// Any node of the cluster, as HOST, HOST:GRPC_PORT or https://HOST:GRPC_PORT. With a comma-separated
+    /// list, the first node that responds is used [default: the nodes saved by `starling login`, else
+    /// localhost:8001]
     #[arg(long, global = true, env = "STARLING_SERVER")]
     server: Option<String>,
 
@@ -101,28 +105,28 @@ pub struct Cli {
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  the answer is no (a verification failed, a prediction failed)
-  2  wrong usage, configuration or local file
-  3  the node or a quorum cannot be reached; trying again may help
-  4  no such model, version, node or rollout
-  5  refused by the cluster
-  6  not finished in time
-  7  a rollout was rolled back, aborted or undone
-  8  a rollout is held or paused: a person has to decide
+  0    success
+  1    a check, a verification or a prediction failed
+  2    invalid usage, configuration or local file
+  3    the node or a quorum is unreachable; a retry may help
+  4    no such model, version, node or rollout
+  5    rejected by the cluster
+  6    timed out
+  7    a rollout was rolled back, aborted or undone
+  8    a rollout is held or paused, and needs a person's decision
   130  interrupted
-  141  whoever read the answer has gone, as `| head` does";
+  141  the output was closed early, as by `| head`";
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    /// Run a node
+    /// Start a node
     Serve(Box<serve::ServeArgs>),
-    /// Push, pull and delete models
+    /// Push, pull, import and delete model versions
     #[command(subcommand)]
     Model(model::ModelCommand),
-    /// Ask a model for a prediction
+    /// Send one inference request to a model
     Predict(predict::PredictArgs),
-    /// Score the rows of files with a model: Parquet, CSV, JSON lines
+    /// Run batch inference on files, databases or Kafka topics
     Run(Box<run::RunArgs>),
     /// Do what a node asks for, for a job
     #[command(hide = true)]
@@ -133,82 +137,84 @@ enum CliCommand {
     /// The same, to explain recorded answers
     #[command(hide = true)]
     ExplainWork,
-    /// Ask in SQL what models were asked and answered
+    /// Query the inference log with SQL
     Query(query::QueryArgs),
-    /// Ask two versions what was really asked, and show how they differ
+    /// Replay logged requests on two versions and compare them
     Compare(run::compare::CompareArgs),
-    /// Judge a model before it is pushed, for continuous integration
+    /// Test a model in CI before you push it
     Ci(Box<run::ci::CiArgs>),
-    /// Show which inputs and outputs of a model are not what they were
+    /// Detect drift in the inputs and outputs of a model
     Drift(run::drift::DriftArgs),
-    /// Take somebody's rows out of the record of predictions
+    /// Erase rows from the inference log, as for a GDPR request
     Forget(query::ForgetArgs),
-    /// Measure how fast a server of the protocol answers, any server
+    /// Load-test any Open Inference Protocol server
     Bench(Box<bench::BenchArgs>),
-    /// List models, versions, nodes, routes, rollouts, recent decisions or what was declared
+    /// List models, versions, nodes, rollouts and other resources
     Get(get::GetArgs),
-    /// Show everything about one thing: what a model takes, why a version is missing
+    /// Show the details of a model or another resource
     Describe(describe::DescribeArgs),
-    /// Delete what a manifest declared
+    /// Delete a model, or a resource such as an alert or a job
     Delete(resource::DeleteArgs),
-    /// Try an alert, silence it, or read what it did
+    /// Test or silence an alert, or show its history
     #[command(subcommand)]
     Alert(alert::AlertCommand),
-    /// Start runs of jobs, end them, take them up again
+    /// Start, cancel or resume a batch inference job
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// Start runs of automations, pause them, or read what they did
+    /// Run, pause or inspect automatic releases from a registry
     #[command(subcommand)]
     Automation(automation::AutomationCommand),
-    /// Try whoever is told of rollouts and alerts
+    /// Test a notification channel
     #[command(subcommand)]
     Contact(contact::ContactCommand),
-    /// Say what became known about a prediction
+    /// Send ground truth or a reward for a prediction
     Feedback(feedback::FeedbackArgs),
-    /// Choose which versions answer
+    /// Set or show the traffic split between a model's versions
     #[command(subcommand)]
     Route(route::RouteCommand),
-    /// Start, watch and steer rollouts
+    /// Manage canary, blue/green, shadow, A/B and bandit rollouts
     #[command(subcommand, after_help = rollout::EXAMPLES)]
     Rollout(Box<rollout::RolloutCommand>),
-    /// Show what is wrong now, on one screen
+    /// Show the current problems of the cluster
     Status(status::StatusArgs),
-    /// Open the pages of a node in a browser, signed in
+    /// Open the web UI in a browser, signed in
     Ui(ui::UiArgs),
-    /// Read the newest lines that a node has logged
+    /// Show the recent log lines of a node
     Logs(logs::LogsArgs),
     /// Drain, undrain or remove a node
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Look at the cluster as a whole
+    /// Show the Raft status, verify or back up the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Read the event history
+    /// Show the audit log: who changed what, and when
     Events(events::EventsArgs),
-    /// Say why a request got its version, or what a key would get
+    /// Explain a prediction: its routing, or its SHAP values
     Explain(Box<explain::ExplainArgs>),
-    /// Show which inputs matter most to the answers of a model
+    /// Show the feature importance of a model (mean SHAP values)
     Factors(factors::FactorsArgs),
-    /// Make the cluster what manifests say
+    /// Create or update resources from YAML manifests
     Apply(apply::ApplyArgs),
-    /// Keep server, token and certificate for this user
+    /// Save a cluster's address, token and certificate
     Login(login::LoginArgs),
-    /// Make tokens for people and programs
+    /// Create access tokens with a role (RBAC)
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Make the cluster's secret, or show it to the next machine
+    /// Create or print the cluster secret and certificate
     #[command(subcommand)]
     Secret(secret::SecretCommand),
     /// Print the JSON Schema of manifests, for editors
     Schema(schema::SchemaArgs),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completions(completions::CompletionsArgs),
 }
 
 impl Cli {
     /// Parses the command line. Ends the process if it is invalid.
     pub fn typed() -> Self {
-        Self::try_parse().unwrap_or_else(|error| {
+        let words = listing::with_kind_and_name_apart(std::env::args_os().collect());
+        let matches = help_groups::with_groups(Self::command()).try_get_matches_from(words);
+        matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_else(|error| {
             let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
             other_tools::with_ours(error, &Self::command(), typed).exit()
         })

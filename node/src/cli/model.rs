@@ -41,7 +41,7 @@ pub enum ModelCommand {
     Push(Box<PushArgs>),
     /// Download a version as it was pushed
     Pull(PullArgs),
-    /// Ask a model once and print what came as a golden sample, for --golden
+    /// Send a request and print it with its response as a golden sample (smoke test) for --golden
     Golden(GoldenArgs),
     /// Push the ONNX models of a Triton model repository
     ImportTriton(ImportTritonArgs),
@@ -52,9 +52,11 @@ pub enum ModelCommand {
 /// The file and how it is run.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A folder has model.onnx with its external data, or model.py, or what MLflow has
-logged, or a model for texts as Hugging Face has it. Files of XGBoost, LightGBM,
-CatBoost and joblib go as they are.
+A file may be ONNX, XGBoost, LightGBM, CatBoost or joblib. A folder may hold
+model.onnx with its external data, model.py, an MLflow model, or a text model
+from Hugging Face. The first version of a model gets all traffic; a later one
+gets none until you route traffic to it.
+
 Examples:
   starling model push digits ./digits-v1.onnx --label v1
   starling model push churn ./churn/
@@ -63,44 +65,46 @@ Examples:
   starling model push churn --from mlflow:churn@champion
   starling model push search --from hf:Xenova/all-MiniLM-L6-v2@main")]
 pub struct PushArgs {
-    /// The model; made if it does not exist
+    /// Name of the model. It is created if it does not exist
     model: String,
-    /// The file or folder of the model; golden/*.json in a folder are golden samples
+    /// The model file or folder. In a folder, golden/*.json are golden samples
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
-    /// Where to fetch the model instead: mlflow:MODEL@ALIAS, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…,
-    /// az://… or https://…
+    /// Fetch the model from MLflow, Hugging Face, object storage or a web server: mlflow:MODEL@ALIAS,
+    /// hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…
     #[arg(long, value_name = "SOURCE", conflicts_with = "file", value_parser = Source::parse)]
     from: Option<Source>,
-    /// With --from: let a Python model from Hugging Face or a web server run its code on the nodes
+    /// With --from: allow a Python model from Hugging Face or a web server to run its code on the nodes
     #[arg(long, requires = "from")]
     trust_code: bool,
-    /// A request with the answer it must get, as JSON; tried at every load. May be repeated
+    /// A golden sample: a JSON request with its expected response, run as a smoke test at every load. May be
+    /// repeated
     #[arg(long, value_name = "FILE")]
     golden: Vec<PathBuf>,
     #[command(flatten)]
     texts: TextSettingsArgs,
-    /// Rows as requests will have them, as CSV or JSON, for a Python model that does not say it itself
+    /// Example input rows as CSV or JSON, for a Python model that has no signature
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
-    /// Name of this version; default: v and its ordinal, or with --from its name there, such as mlflow-2
+    /// Name of the new version [default: v1, v2 and so on; with --from, a name from the source, such as
+    /// mlflow-2]
     #[arg(long)]
     label: Option<String>,
     #[command(flatten)]
     settings: SettingsArgs,
-    /// Do not wait until the version is loaded where it should be
+    /// Do not wait for the nodes to load the version
     #[arg(long)]
     no_wait: bool,
-    /// How long to wait for that
+    /// How long to wait for the version to become ready
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
 }
 
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// Only this version, by label or ordinal
+    /// Delete only this version, by label or number. It must not be in the route
     #[arg(long)]
     version: Option<String>,
 }
@@ -220,6 +224,16 @@ pub async fn say_who_answers(
     let models = client.list_models(request).await?.into_inner().models;
     let said = models.iter().find(|known| known.name == model).and_then(|model| who_answers(model, label));
     said.map_or(Ok(()), |said| output::print_done(&said))
+}
+
+/// Deletes a model with all its versions, for `starling delete model`.
+pub async fn delete_whole(server: &str, model: String, dry_run: bool) -> Result<(), CliError> {
+    if !dry_run {
+        return delete(server, DeleteArgs { model, version: None }).await;
+    }
+    let request = ListRequest { model: model.clone(), stale: false };
+    admin(server).await?.list_models(request).await?;
+    output::print_done(&format!("{model} would be deleted"))
 }
 
 async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {

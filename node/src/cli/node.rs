@@ -8,17 +8,17 @@ use super::{CliError, output};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Move routing, work and leadership away; the node keeps its seat
+    /// Move traffic, jobs and leadership off a node. It stays a member of the cluster
     Drain(NodeArgs),
-    /// Give work back to a drained node
+    /// Let a drained node take work again
     Undrain(NodeArgs),
-    /// Take a node out for good; its id is never used again
+    /// Remove a node permanently. Its id is never reused
     Remove(NodeArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// Its id, as `starling get nodes` shows it
+    /// Id of the node, from `starling get nodes`
     node_id: u64,
 }
 

@@ -8,7 +8,6 @@ use clap::{Command, Error};
 type Row = (&'static str, &'static [&'static str], &'static str);
 
 const ROWS: &[Row] = &[
-    ("", &["help"], "starling --help"),
     ("", &["version"], "starling --version"),
     ("", &["logout"], "rm ~/.config/starling/login.json"),
     ("", &["config", "use"], "starling login URL"),
@@ -29,6 +28,8 @@ const ROWS: &[Row] = &[
     ("", &["pull", "save", "export", "download"], "starling model pull MODEL"),
     ("", &["rm", "rmi", "remove"], "starling model delete MODEL"),
     ("", &["infer"], "starling predict MODEL --input FILE"),
+    ("", &["evaluate", "eval", "test", "validate"], "starling ci FILE --labels FILE"),
+    ("", &["score", "batch"], "starling run MODEL --from FILE --to FILE"),
     ("", &["sql"], "starling query SQL"),
     ("", &["undo", "rollback"], "starling rollout undo NAME"),
     ("", &["promote"], "starling rollout promote NAME"),
@@ -106,7 +107,6 @@ const ROWS: &[Row] = &[
     ("get", &["secret", "secrets"], "starling secret show"),
     ("get", &["users", "roles"], "starling get tokens"),
     ("describe", &["cluster"], "starling cluster status"),
-    ("delete", &["model", "models"], "starling model delete MODEL"),
     ("delete", &["version", "versions"], "starling model delete MODEL --version VERSION"),
     ("delete", &["node", "nodes"], "starling node remove ID"),
     ("delete", &["rollout", "rollouts"], "starling rollout abort NAME"),
@@ -167,7 +167,8 @@ mod tests {
             ("token list", "tip: `starling get tokens` does that"),
             ("logout", "tip: `rm ~/.config/starling/login.json` does that"),
             ("--server a:1 node ls -o json", "tip: `starling get nodes` does that"),
-            ("delete model digits", "tip: `starling model delete MODEL` does that"),
+            ("delete version digits", "tip: `starling model delete MODEL --version VERSION` does that"),
+            ("evaluate churn", "tip: `starling ci FILE --labels FILE` does that"),
         ] {
             let refusal = refusal(typed);
             assert!(refusal.contains(tip), "{typed}: {refusal}");

@@ -21,10 +21,10 @@ const SHORTENED_CHARACTERS_MIN: usize = 12;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// Columns, for people
+    /// A table
     #[default]
     Table,
-    /// More columns, where there are more
+    /// A table with more columns
     Wide,
     /// One JSON document
     Json,

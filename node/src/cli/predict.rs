@@ -23,32 +23,33 @@ use super::{CliError, table_request};
     disable_version_flag = true,
     group(ArgGroup::new("asked").args(["input", "text"]).required(true)),
     after_help = "\
-The input file is JSON: an object with a value for each input, a list of such
-objects or one on each line; or an object with one list per input; or the values
-of the only input as nested lists; or a request of the Open Inference Protocol,
-which is sent as it is written: shapes, outputs, id and parameters. It may also
-be a table of some rows, CSV or Parquet; `starling run` scores many.
+A JSON file holds one of these: an object with a value for each input; a list of
+such objects, or one on each line; an object with a list for each input; nested
+lists for a model with one input; or an Open Inference Protocol request, which
+is sent unchanged. A CSV or Parquet file may have up to 1000 rows; use
+`starling run` for more.
+
 Examples:
   echo '{\"tenure\": 12, \"contract\": \"month\"}' | starling predict churn --input -
   echo '[[5.1, 3.5, 1.4, 0.2]]' | starling predict iris --input -
   starling predict search --text 'where is my order?'"
 )]
 pub struct PredictArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// A file of JSON, CSV or Parquet; - reads JSON from standard input
+    /// A JSON, CSV or Parquet file with the inputs, or - for JSON on standard input
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
-    /// A text for a model that reads texts, instead of a file. May be repeated
+    /// A string to send to a text model, instead of a file. May be repeated
     #[arg(long, allow_hyphen_values = true)]
     text: Vec<String>,
-    /// This version (label or ordinal) instead of what the route chooses
+    /// Use this version, by label or number, instead of the traffic split
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
-    /// Same key, same version: who or what the prediction is for
+    /// Routing key, such as a user id. Requests with the same key get the same version
     #[arg(long)]
     key: Option<String>,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value = "json")]
     output: OutputFormat,
 }

@@ -22,12 +22,13 @@ use super::{CliError, output};
     after_help = "Example: starling model pull digits --version v2 --to digits-v2.onnx"
 )]
 pub struct PullArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// This version, by label or ordinal, instead of the one with the most traffic
+    /// The version, by label or number [default: the version with the most traffic]
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
-    /// The file to write; a folder that was pushed comes as a tar [default: MODEL-VERSION.onnx]
+    /// The file to write. A model that was pushed as a folder is written as a tar archive [default:
+    /// MODEL-VERSION.onnx]
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
 }

@@ -38,7 +38,9 @@ pub async fn newest(source: &Source) -> Result<Found, CliError> {
 
 pub async fn fetch(source: &Source, found: &Found) -> Result<Fetched, CliError> {
     let folder = tempfile::tempdir();
-    let folder = folder.map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
+    let folder = folder.map_err(|error| {
+        CliError::Local(format!("the model cannot be stored in the temporary folder: {error}"))
+    })?;
     output::remark(&format!("fetching {}", found.source));
     let path = source.fetch(found, &model_sources::access()?, folder.path()).await?;
     Ok(Fetched { path, _folder: folder })

@@ -14,28 +14,29 @@ use super::word::word;
 use super::{CliError, output};
 
 const EXAMPLES: &str = "\
-Each model has a table of its name, with columns such as time, decision,
-version, latency_us, inputs, outputs and parameters; `predictions` has what all
-models have in common.
+Each model with inference logging (`capture`) has a table of its name, with
+columns such as time, decision, version, latency_us, inputs, outputs and
+parameters. The table `predictions` has the common columns of all models.
+
 Examples:
   starling query 'SELECT model, count(*) FROM predictions GROUP BY model'
   starling query 'SELECT version, avg(latency_us) FROM churn GROUP BY version'
-  starling query 'SELECT inputs.* FROM churn' -o parquet > asked.parquet";
+  starling query 'SELECT inputs.* FROM churn' -o parquet > inputs.parquet";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct QueryArgs {
-    /// One SELECT
+    /// One SELECT statement
     sql: String,
-    /// How to write the answer
+    /// Output format. A table shows the first 1000 rows
     #[arg(short, long, default_value = "table", value_parser = word::<AnswerFormat>([
-        PossibleValue::new("table").help("For people: the first 1000 rows"),
+        PossibleValue::new("table").help("A table of the first 1000 rows"),
         PossibleValue::new("json").help("An array of objects"),
-        PossibleValue::new("csv").help("With a line of names"),
-        PossibleValue::new("parquet").help("With types"),
+        PossibleValue::new("csv").help("CSV with a header line"),
+        PossibleValue::new("parquet").help("A Parquet file"),
     ]))]
     output: AnswerFormat,
-    /// How long the answer may take, at most 10m
+    /// Time limit for the query, at most 10m
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration::wait)]
     timeout: Duration,
 }
@@ -80,8 +81,9 @@ pub(super) async fn ask(
 }
 
 const FORGETTING: &str = "\
-`NAME = VALUE` and `NAME IN (VALUE, …)`, also with AND and OR, find values that
-were recorded as hashes or in other types as well.
+Conditions of the form `NAME = VALUE` and `NAME IN (VALUE, …)`, also joined by
+AND and OR, match values that were logged as hashes or with another type too.
+
 Example: starling forget churn --where \"inputs.customer_id = 'c-17'\"";
 const OUT_OF_REACH: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, exports and topics";
 
@@ -89,9 +91,9 @@ const OUT_OF_REACH: &str = "not searched: versions and unfinished uploads that a
 #[derive(Debug, Args)]
 #[command(after_help = FORGETTING)]
 pub struct ForgetArgs {
-    /// The model whose record it is
+    /// Name of the model
     model: String,
-    /// Rows for which this SQL condition holds
+    /// Erase the rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]
     r#where: String,
 }
@@ -100,7 +102,7 @@ pub struct ForgetArgs {
 pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     let request = ForgetRequest { model: args.model.clone(), condition: args.r#where };
     let rows = admin(server).await?.forget(request).await?.into_inner().rows;
-    output::print_done(&format!("record of {}: {rows} rows are gone for good", args.model))?;
+    output::print_done(&format!("inference log of {}: {rows} rows were erased", args.model))?;
     output::remark(OUT_OF_REACH);
     Ok(())
 }

@@ -10,8 +10,9 @@ use starling_proto::admin::{
 };
 
 use super::connection::{connect, new_request_id};
+use super::listing::{self, Listing};
 use super::output::{self, OutputFormat};
-use super::{CliError, listing};
+use super::{CliError, model};
 use crate::cli::connection::Channel;
 
 const COLUMNS: &[&str] = &["name", "is", "state", "since"];
@@ -21,14 +22,17 @@ const IS: usize = 1;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Args)]
-#[command(after_help = "Example: starling delete contact ops")]
+#[command(after_help = "\
+Examples:
+  starling delete contact ops
+  starling delete model/digits")]
 pub struct DeleteArgs {
-    /// Its kind
-    #[arg(value_parser = listing::of_resources())]
-    kind: &'static KnownKind,
-    /// Its name
+    /// Kind of resource. The singular and KIND/NAME work too. A model is deleted with all its versions
+    #[arg(value_parser = listing::deletable())]
+    kind: Listing,
+    /// Name of the resource
     name: String,
-    /// Look for it, and change nothing
+    /// Only check that the resource exists
     #[arg(long)]
     dry_run: bool,
 }
@@ -39,6 +43,7 @@ pub async fn resources(server: &str) -> Result<ResourcesClient<Channel>, CliErro
 
 pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
     let DeleteArgs { kind, name, dry_run } = args;
+    let Listing::Resources(kind) = kind else { return model::delete_whole(server, name, dry_run).await };
     let what = format!("{} {name}", kind.name.to_lowercase());
     let request = DeleteResourceRequest {
         kind: kind.name.to_owned(),
@@ -59,19 +64,11 @@ pub async fn list(
     format: OutputFormat,
     stale: bool,
 ) -> Result<(), CliError> {
-    let mut client = resources(server).await?;
-    let kind = kind.name.to_owned();
-    let found = match name {
-        Some(name) => {
-            let request = GetResourceRequest { kind, name, stale };
-            let one = client.get_resource(request).await?.into_inner();
-            if let OutputFormat::Json | OutputFormat::Yaml = format {
-                return output::print_document(format, &document(&one));
-            }
-            vec![one]
-        }
-        None => all(&mut client, kind, stale).await?,
-    };
+    let is_one = name.is_some();
+    let found = one_or_all(server, kind, name, stale).await?;
+    if let (true, [one], OutputFormat::Json | OutputFormat::Yaml) = (is_one, &found[..], format) {
+        return output::print_document(format, &document(one));
+    }
     match format {
         // Prints one document after the other, as `apply` accepts them.
         OutputFormat::Yaml => {
@@ -89,6 +86,22 @@ pub async fn list(
             }
             output::print_broken(&output::lines_with_reasons(COLUMNS, rows, &reasons))
         }
+    }
+}
+
+/// Reads the resource of this name, or all of the kind if there is no name.
+pub async fn one_or_all(
+    server: &str,
+    kind: &KnownKind,
+    name: Option<String>,
+    stale: bool,
+) -> Result<Vec<Resource>, CliError> {
+    let (mut client, kind) = (resources(server).await?, kind.name.to_owned());
+    match name {
+        Some(name) => {
+            Ok(vec![client.get_resource(GetResourceRequest { kind, name, stale }).await?.into_inner()])
+        }
+        None => all(&mut client, kind, stale).await,
     }
 }
 
@@ -121,7 +134,7 @@ pub async fn watch(server: &str, kind: &KnownKind, name: Option<String>) -> Resu
     let mut changes = client.watch_resources(request).await?.into_inner();
     while let Some(change) = changes.message().await? {
         let happened = match change.happened.as_str() {
-            "put" => "declared".to_owned(),
+            "put" => "applied".to_owned(),
             "status" => state(&parsed(&change.json)),
             "detail" => format!("{}: {}", change.about, state(&parsed(&change.json))),
             other => other.to_owned(),

@@ -20,11 +20,11 @@ use crate::cli::connection::Channel;
 
 #[derive(Debug, Subcommand)]
 pub enum RouteCommand {
-    /// Set the weights of a model's versions
+    /// Split the traffic of a model between its versions
     Set(SetArgs),
-    /// Show weights, rules and shadows
+    /// Show the traffic split, routing rules and shadows of a model
     Show(ShowArgs),
-    /// Have switches in force on all nodes or on none
+    /// Make traffic switches atomic: they take effect on all nodes or on none
     Fence(FenceArgs),
 }
 
@@ -32,37 +32,37 @@ pub enum RouteCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling route fence digits refuse")]
 pub struct FenceArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// Answer of a node while it is cut off from the cluster; `off` takes the fence away
+    /// What a node does while it is cut off from the cluster
     #[arg(value_enum, value_name = "WHEN_CUT_OFF", default_value_t)]
     fence: FenceWord,
-    /// How long to wait until every node knows
+    /// How long to wait for the change to reach every node
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy, Default, ValueEnum)]
 enum FenceWord {
-    /// Go on with the weights that it knows
+    /// Keep the last known traffic split
     #[default]
     Freeze,
-    /// Send everybody to the stable version
+    /// Send all requests to the stable version
     #[value(alias = "stableOnly")]
     StableOnly,
-    /// Refuse
+    /// Reject requests
     Refuse,
-    /// No fence
+    /// Turn atomic switches off
     Off,
 }
 
 /// Whose route.
 #[derive(Debug, Args)]
-#[command(after_help = "Rules and shadows are set by `starling apply`; see docs/routes.md")]
+#[command(after_help = "Rules and shadows are set in a Model manifest, with `starling apply`.")]
 pub struct ShowArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// How to show it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -71,18 +71,18 @@ pub struct ShowArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling route set digits v1=90 v2=10")]
 pub struct SetArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// VERSION=PERCENT, by label or ordinal; they sum to 100
+    /// The share of each version, by label or number. The shares must sum to 100
     #[arg(required = true, value_name = "VERSION=PERCENT", value_parser = parse_weight)]
     weights: Vec<(String, Percent)>,
-    /// Refuse if the route is not at this epoch any more
+    /// Fail if the route is no longer at this revision (`epoch` in JSON)
     #[arg(long, value_name = "EPOCH", default_value_t = 0, hide_default_value = true)]
     expected_epoch: u64,
-    /// Also where chance would send requests to a version that takes or gives something else
+    /// Split traffic even between versions whose inputs or outputs differ
     #[arg(long)]
     force: bool,
-    /// Behind a fence: how long to wait until the weights are in force on every node
+    /// With a fence: how long to wait for the switch to take effect on every node
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
 }
@@ -114,7 +114,7 @@ async fn show(server: &str, args: ShowArgs) -> Result<(), CliError> {
     if !matches!(args.output, OutputFormat::Table | OutputFormat::Wide) {
         return output::print_document(args.output, &route);
     }
-    let mut lines = vec![format!("route of {} (epoch {}):", args.model, route.epoch)];
+    let mut lines = vec![format!("route of {} (revision {}):", args.model, route.epoch)];
     lines.extend(route_words::lines(&route).into_iter().map(|line| format!("  {line}")));
     lines.push(format!("  weights {}", weights_shown(&route.weights)));
     if !route.owner.is_empty() {
@@ -143,7 +143,7 @@ async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
     say_notice(&model, &answer);
     let shown = shown.join(" ");
     if answer.changed {
-        return output::print_done(&format!("route of {model} is {shown} (epoch {})", answer.log_index));
+        return output::print_done(&format!("route of {model} is {shown} (revision {})", answer.log_index));
     }
     output::print_done(&format!("route of {model} already was {shown}"))
 }

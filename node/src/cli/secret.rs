@@ -11,16 +11,16 @@ use starling_node::serve::tls::write_secret;
 
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
-    /// Make one, for nodes that are to meet by --bootstrap-expect or for one that takes the place of another
+    /// Generate a cluster secret, for nodes that start with --bootstrap-expect or to replace the current one
     #[command(after_help = "Example: starling secret new secret")]
     New {
-        /// A file that only its owner can read. Left out: it is printed
+        /// The file to write. Only its owner can read it [default: standard output]
         file: Option<PathBuf>,
     },
-    /// Print that of this machine's node, for the next machine
+    /// Print the secret of the node on this machine, to copy it to a new node
     #[command(after_help = "Example: starling secret show | ssh 10.0.0.2 'umask 077; cat > secret'")]
     Show,
-    /// Print the certificate by which clients know the nodes, for `curl --cacert` and others
+    /// Print the CA certificate of the cluster, for clients such as `curl --cacert`
     #[command(after_help = "Example: starling secret certificate > cluster.pem")]
     Certificate,
 }

@@ -18,11 +18,11 @@ const DEFAULT: &str = "default";
 
 #[derive(Debug, Default, Args)]
 pub struct TextSettingsArgs {
-    /// How the vector of a text is made of its tokens, if the folder does not say it
+    /// For a text model: how token embeddings are pooled, if its folder does not specify it
     #[arg(long, value_parser = PossibleValuesParser::new(["mean", "cls", "max", "lasttoken"]))]
     pub pooling: Option<String>,
-    /// A prompt for texts whose request has this prompt_name, such as query='query: '; default=…
-    /// is for the others. May be repeated
+    /// For a text model: a prefix for requests with this prompt_name, such as query='query: '. The name
+    /// `default` applies to all other requests. May be repeated
     #[arg(long, value_name = "NAME=TEXT", value_parser = prompt)]
     pub prompt: Vec<(String, String)>,
 }

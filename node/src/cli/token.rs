@@ -17,7 +17,7 @@ const ROLES: [&str; 4] = ["viewer", "predictor", "deployer", "admin"];
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Make one, and print it: it is shown only now
+    /// Create a token and print it. It cannot be shown again
     #[command(after_help = "\
 Examples:
   starling token create ci --role deployer --expires 90d > token
@@ -26,31 +26,31 @@ Examples:
   starling get tokens
   starling delete token ci
 
-Each role may also do what those before it may:
-  viewer     sees names, states and counts
-  predictor  asks models, and says what became of their answers
-  deployer   brings models, decides who answers, and sees what was asked
-  admin      changes the cluster itself")]
+Each role includes the ones above it:
+  viewer     reads names, states and metrics
+  predictor  sends inference requests and feedback
+  deployer   pushes models, changes traffic, and reads the inference log
+  admin      manages the cluster")]
     Create(CreateArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Its name, by which events call whoever shows it
+    /// Name of the token, which identifies its user in the audit log
     name: String,
-    /// Role that it gives
+    /// The role that the token grants
     #[arg(long, value_parser = PossibleValuesParser::new(ROLES))]
     role: String,
-    /// Only about models that are called so; `*` stands for anything
+    /// Restrict the token to these models. `*` is a wildcard
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     models: Vec<String>,
-    /// For how long, such as 90d; without it, until it is deleted
+    /// Lifetime of the token, such as 90d [default: until it is deleted]
     #[arg(long, value_name = "DURATION", value_parser = duration::wait)]
     expires: Option<Duration>,
-    /// More requests in a second are refused, by each node for itself
+    /// Rate limit, which each node enforces separately
     #[arg(long, value_name = "NUMBER")]
     requests_per_second: Option<u32>,
-    /// Also push models that are code, such as those of Python. Such a token equals an administrator's
+    /// Allow pushing models that contain code, such as Python models. This is as powerful as the admin role
     #[arg(long)]
     code: bool,
 }
@@ -98,7 +98,7 @@ pub async fn run(server: &str, command: TokenCommand) -> Result<(), CliError> {
         ));
     }
     output::remark(&format!(
-        "token {name}: {role}; it is shown only now, and `starling delete token {name}` ends it"
+        "token {name}: {role}; it is shown only now, and `starling delete token {name}` revokes it"
     ));
     output::print_line(&token)
 }

@@ -17,7 +17,7 @@ use door::Door;
 
 #[derive(Debug, Args)]
 pub struct UiArgs {
-    /// Print the address, and open no browser
+    /// Print the sign-in address without opening a browser
     #[arg(long)]
     no_browser: bool,
 }
@@ -26,7 +26,7 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
     let (server, channel) = connect_to_any(server).await?;
     let page = AdminClient::new(channel).open_page(OpenPageRequest {}).await?.into_inner();
     let at = pages_at(&server, &page.rest_address)
-        .ok_or_else(|| CliError::Local(format!("{server} does not say where its pages are")))?;
+        .ok_or_else(|| CliError::Local(format!("{server} does not report the address of its web UI")))?;
     if let Some(address) = direct_address(&server, &at, &page) {
         show(&address, args)?;
         if !page.code.is_empty() {
@@ -37,7 +37,7 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
     let door = Door::open(at, &Credentials::of(&server)?).await?;
     show(&door.first_address(), args)?;
     output::remark(
-        "browsers distrust the certificate of this cluster, so the pages are passed on from here; the address signs one browser in, and Ctrl-C ends it",
+        "browsers do not trust the certificate of this cluster, so this command proxies the web UI until Ctrl-C; the address signs one browser in",
     );
     door.serve().await
 }

@@ -101,7 +101,7 @@ pub(crate) enum Refusal {
     #[error("the signature X-Hub-Signature-256 does not fit the body and the secret of this automation")]
     WrongSignature,
     /// The caller exceeds the rate limit of its token.
-    #[error("this token asks more often than its requestsPerSecond allows; try again later")]
+    #[error("this token has exceeded its rate limit (requestsPerSecond); try again later")]
     TooFast {
         /// Time after which the next request is allowed.
         retry_after: Duration,
@@ -113,7 +113,7 @@ pub(crate) enum Refusal {
     )]
     OtherSite,
     /// The caller is known, but its role is too small.
-    #[error("this takes the role {least}, and you have the role {given}")]
+    #[error("this requires the role {least}, and you have the role {given}")]
     RoleTooSmall {
         /// Role of the caller.
         given: Role,
@@ -122,7 +122,7 @@ pub(crate) enum Refusal {
     },
     /// The role of a caller that comes through a proxy is too small.
     #[error(
-        "this takes the role {least}: a proxy's clients and other services of this machine only ask models here; show a token, or ask by the address localhost as yourself"
+        "this requires the role {least}: without a token, a proxy's clients and other services of this machine may only send inference requests; authenticate with a token, or connect to localhost as yourself"
     )]
     Proxied {
         /// Smallest role that may use the endpoint.
@@ -677,6 +677,6 @@ mod tests {
         assert_eq!(check(Role::Deployer, Role::Predictor), Ok(()));
         assert_eq!(check(Role::Deployer, Role::Deployer), Ok(()));
         let refused = check(Role::Viewer, Role::Predictor).unwrap_err();
-        assert_eq!(refused.to_string(), "this takes the role predictor, and you have the role viewer");
+        assert_eq!(refused.to_string(), "this requires the role predictor, and you have the role viewer");
     }
 }

@@ -48,7 +48,19 @@ impl Mapping {
             Feed::Default => format!("{} from its default", input.name),
             _ => format!("{} from {}", input.name, listed(feed.columns().iter().map(String::as_str))),
         };
-        inputs.iter().zip(&self.feeds).map(words).collect::<Vec<_>>().join("; ")
+        let has_own_column = |(input, feed): &(&TensorSpec, &Feed)| match feed {
+            Feed::Column(column) => *column == input.name,
+            Feed::Columns(_) | Feed::Default => false,
+        };
+        let (same, others): (Vec<_>, Vec<_>) = inputs.iter().zip(&self.feeds).partition(has_own_column);
+        let same = match same.as_slice() {
+            [] => None,
+            [(input, _)] => Some(format!("the column {}", input.name)),
+            several => {
+                Some(format!("the columns {}", listed(several.iter().map(|(it, _)| it.name.as_str()))))
+            }
+        };
+        same.into_iter().chain(others.into_iter().map(words)).collect::<Vec<_>>().join("; ")
     }
 
     /// The columns that feed the model, each once.
@@ -405,6 +417,17 @@ mod tests {
         let feeds = [Feed::Column("Tenure".into()), Feed::Column("Monthly Charges".into()), Feed::Default];
         assert_eq!(mapping.feeds, feeds);
         assert_eq!(mapping.kept, ["customer_id", "Tenure", "Monthly Charges", "contract"]);
+    }
+
+    #[test]
+    fn an_input_that_has_a_column_of_its_name_is_named_once() {
+        let inputs =
+            ["customer_id", "Tenure", "monthly_charges"].map(|name| input(name, Element::Fp32, &[-1, 1]));
+        let mapping = plan(&customers(), &inputs, &Wishes::default(), Rows::OfTable).unwrap();
+        assert_eq!(
+            mapping.in_words(&inputs),
+            "the columns customer_id, Tenure; monthly_charges from Monthly Charges"
+        );
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl Kind for Factors {
         }
         if self.background.trim().is_empty() {
             let problem =
-                "is empty and must be a query on the record, such as SELECT * FROM churn".to_owned();
+                "is empty and must be a query on the inference log, such as SELECT * FROM churn".to_owned();
             return Err(FieldError::new("spec.background", problem));
         }
         let mut grouped = BTreeSet::new();
@@ -82,7 +82,7 @@ impl Kind for Factors {
     }
 
     fn summary(&self) -> String {
-        format!("{} of {}", self.top, self.background)
+        format!("top {} SHAP values; background data: {}", self.top, self.background)
     }
 }
 
@@ -98,12 +98,15 @@ mod tests {
         let read = |spec: serde_json::Value| serde_json::from_value::<Factors>(spec).unwrap();
         let all = "SELECT * FROM churn";
         let usual = read(json!({ "background": all }));
-        assert_eq!((usual.check(), usual.summary()), (Ok(()), "4 of SELECT * FROM churn".to_owned()));
+        assert_eq!(
+            (usual.check(), usual.summary()),
+            (Ok(()), "top 4 SHAP values; background data: SELECT * FROM churn".to_owned())
+        );
         for (spec, refusal) in [
             (json!({ "top": 0, "background": all }), "spec.top: is 0 and must be from 1 to 100"),
             (
                 json!({ "background": " " }),
-                "spec.background: is empty and must be a query on the record, such as SELECT * FROM churn",
+                "spec.background: is empty and must be a query on the inference log, such as SELECT * FROM churn",
             ),
             (
                 json!({ "background": all, "groups": { "address": [] } }),

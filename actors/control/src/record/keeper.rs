@@ -95,10 +95,10 @@ pub enum RecordError {
     #[error("{0}")]
     NothingRecorded(String),
     /// The disk, the bucket or the process failed.
-    #[error("the record cannot be read or written now: {0}")]
+    #[error("the inference log cannot be read or written now: {0}")]
     Failed(String),
     /// The process crashed during the work.
-    #[error("this was too much for the process that works on the record: {0}")]
+    #[error("this was too much for the process that works on the inference log: {0}")]
     Died(String),
 }
 

@@ -45,78 +45,84 @@ Examples:
   starling bench digits --rate 500,1000,2000 --plot digits.svg
   starling bench digits --server localhost:8000 --protocol rest-binary
 
-With --clients each client sends when its last request is answered. With --rate
-requests are sent at that rate whatever the server does, and latency counts from
-when a request was meant to be sent: that is what users feel when a server falls
-behind. Any server of the protocol will do: Triton, KServe, Seldon, Starling;
-for REST name its REST port, for TLS https://HOST:PORT. It is shown the token
-that `starling login` or STARLING_TOKEN has for it. Ctrl-C ends a run early and
-shows what was measured."
+With --clients, each client sends its next request when it has the response
+(closed loop). With --rate, requests are sent on schedule even if the server
+falls behind (open loop), and latency counts from the scheduled time.
+
+The server may be Starling, Triton, KServe or Seldon. For REST, give its REST
+port; for TLS, https://HOST:PORT. The token from `starling login` is sent only
+to that cluster; STARLING_TOKEN is sent to any server that you name. Ctrl-C ends
+a run early and shows the results so far. The exit code is 1 if no request
+succeeded."
 )]
 pub struct BenchArgs {
-    /// The model
+    /// Name of the model
     model: String,
-    /// This version instead of what the server chooses
+    /// Send the requests to this version [default: the server chooses]
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
-    /// How to talk to the server
+    /// Protocol of the requests
     #[arg(long, value_enum, default_value_t = ProtocolArg::Grpc)]
     protocol: ProtocolArg,
-    /// Clients at once; several counts are measured one after the other [default: 1,4,16,64]
+    /// Number of concurrent clients. Each number in a comma-separated list is measured in turn [default:
+    /// 1,4,16,64]
     #[arg(long, value_name = "COUNT", value_delimiter = ',', conflicts_with = "rate")]
     clients: Vec<usize>,
-    /// Requests per second; several rates are measured one after the other
+    /// Requests per second. Each rate in a comma-separated list is measured in turn
     #[arg(long, value_name = "RATE", value_delimiter = ',', allow_negative_numbers = true)]
     rate: Vec<f64>,
-    /// How requests of a rate are spread
+    /// With --rate: how requests are spaced in time
     #[arg(long, value_enum, default_value_t = SpacingArg::Poisson, requires = "rate")]
     spacing: SpacingArg,
-    /// How long each measurement takes
+    /// Length of each measurement
     #[arg(long, value_parser = duration, default_value = "10s")]
     duration: Duration,
-    /// End each measurement after so many answers instead, or so many failures
+    /// End each measurement after this many responses, or this many failures
     #[arg(long, value_name = "COUNT", conflicts_with = "duration")]
     requests: Option<u64>,
-    /// Sent before each measurement and not counted
+    /// Length of the warm-up before each measurement, which is not counted
     #[arg(long, value_parser = duration, default_value = "1s")]
     warm_up: Duration,
-    /// A request that takes longer has failed
+    /// Count a request as failed if it takes longer than this
     #[arg(long, value_parser = duration, default_value = "10s")]
     timeout: Duration,
-    /// Tell the server the timeout as well, as grpc-timeout
+    /// Send the timeout to the server as grpc-timeout
     #[arg(long)]
     deadline: bool,
     /// Rows per request
     #[arg(long, value_name = "ROWS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     batch: u32,
-    /// The whole shape of an input with further free axes, such as ids=1,128
+    /// Full shape of an input that has several dynamic axes, such as ids=1,128
     #[arg(long, value_name = "INPUT=AXES", value_parser = shape, conflicts_with = "input")]
     shape: Vec<(String, Vec<i64>)>,
-    /// Send this instead of random values: a JSON file as for `predict`; a request of the protocol goes as it is written
+    /// Send this JSON file, in a format of `starling predict`, instead of random values. If the server
+    /// reports no model metadata, it must be a complete Open Inference Protocol request
     #[arg(short, long, value_name = "FILE", conflicts_with = "batch")]
     input: Option<PathBuf>,
-    /// Send this header with each request, over gRPC as metadata; `host=…` for ingresses that go by it
+    /// Add an HTTP header or gRPC metadata to each request. Use `host=NAME` for an ingress that routes by
+    /// host
     #[arg(long, value_name = "NAME=VALUE")]
     header: Vec<String>,
-    /// Trust the certificates in this PEM file instead of those that the machine trusts, for https://HOST:PORT
+    /// For TLS: trust the certificates in this PEM file instead of the system's
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// gRPC connections [default: one per client; 16 with --rate]
+    /// Number of gRPC connections [default: one per client, or 16 with --rate]
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     connections: usize,
-    /// Requests in flight at most, with --rate; further ones are sent late
+    /// With --rate: maximum number of requests in flight. Further requests are sent late
     #[arg(long, value_name = "COUNT", default_value_t = IN_FLIGHT_DEFAULT, requires = "rate")]
     in_flight: usize,
-    /// Send what is due within so long together, and wake up less often, where this machine also runs the server; latency counts from when each was due
+    /// With --rate: send the requests that are due within this time together, to leave more CPU to a server
+    /// on the same machine
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0s", requires = "rate")]
     gather: Duration,
-    /// Threads that make the load [default: one per core]
+    /// Number of threads that generate the load [default: one per core]
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     threads: usize,
-    /// Draw latency, throughput and time line into this SVG file
+    /// Plot latency against throughput, and both over time, in this SVG file
     #[arg(long, value_name = "FILE", value_parser = svg_file)]
     plot: Option<PathBuf>,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -133,7 +139,7 @@ enum ProtocolArg {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum SpacingArg {
-    /// As independent users come
+    /// Random gaps, as with independent users
     Poisson,
     /// Equal gaps
     Constant,

@@ -21,22 +21,23 @@ use super::{CliError, resource, rollout};
 Examples:
   starling describe model digits
   starling describe model digits --example | starling predict digits --input -
-  starling describe model digits -o json    # with the numbers of its plots
+  starling describe model digits -o json    # includes the data of the plots
   starling describe version digits v2
+  starling describe rollout/digits-v2
   starling describe job nightly-churn
   starling describe contact ops")]
 pub struct DescribeArgs {
-    /// Kind of the thing
+    /// Kind of resource. The singular and KIND/NAME work too
     #[arg(value_parser = listing::any())]
     what: Listing,
-    /// Its name; of a node, its id
+    /// Name of the resource. For a node, its id; for a version, the name of its model
     name: String,
-    /// Of a version: its label or ordinal
+    /// For a version: its label or number
     version: Option<String>,
-    /// Of a model or version: print a request that it takes, and nothing else
+    /// For a model or version: print only an example request
     #[arg(long)]
     example: bool,
-    /// How to show it: as a document, of models, versions and what manifests declare
+    /// Output format. Not available for nodes and rollouts
     #[arg(short, long, value_enum)]
     output: Option<OutputFormat>,
 }
@@ -62,7 +63,7 @@ pub async fn run(server: &str, args: DescribeArgs) -> Result<(), CliError> {
         Listing::Nodes => node::describe(server, &name).await,
         Listing::Rollouts => rollout::describe(server, name).await,
         Listing::Decisions => {
-            Err(CliError::Local(format!("`starling explain {name}` says why a decision was made")))
+            Err(CliError::Local(format!("`starling explain {name}` shows how that request was routed")))
         }
         Listing::Resources(kind) if kind.name == Job::NAME && output.is_none() => {
             job::describe(server, name).await

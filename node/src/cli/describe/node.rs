@@ -26,7 +26,7 @@ pub async fn describe(server: &str, id: &str) -> Result<(), CliError> {
 
 fn lines(node: &Node, versions: &[Version]) -> Vec<String> {
     let state = match (node.alive, node.draining) {
-        (false, _) => "silent: nobody hears it",
+        (false, _) => "unreachable",
         (true, true) => "draining: it gets no work",
         (true, false) => "alive",
     };

@@ -31,19 +31,24 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A line: {\"decision\": \"AQEB…\", \"value\": 1.5}; or \"label\": \"cat\"; or \"flag\": true.
-May also have \"metric\", \"unit\", \"retract\": true and
-\"observed_at\": \"2026-11-25T12:00:00Z\".
-Exit codes: 0 all of it was taken; 1 some lines were not (each is told);
-2 the file cannot be read; 3 no node took it within --timeout. Sending a
-file again is harmless.")]
+Each line has a prediction id and one of \"value\", \"label\" and \"flag\":
+  {\"decision\": \"AQEB…\", \"value\": 1.5}
+A line may also have \"metric\", \"unit\", \"retract\": true and
+\"observed_at\": \"2026-11-25T12:00:00Z\". An experiment counts repeated feedback
+only once.
+
+Exit codes:
+  0  all lines were accepted
+  1  some lines were rejected; each is reported
+  2  the file cannot be read
+  3  no node accepted the feedback within --timeout")]
 pub struct ImportArgs {
-    /// The file; - reads stdin
+    /// A JSON Lines file, or - for standard input
     file: String,
-    /// How long a part is sent again while nodes cannot take it
+    /// How long to retry a batch while the cluster cannot accept it
     #[arg(long, default_value = "60s", value_parser = duration)]
     timeout: Duration,
-    /// Wait until each part is committed by a majority
+    /// Wait until a majority of the nodes has committed each batch
     #[arg(long)]
     wait: bool,
 }

@@ -17,9 +17,9 @@ Examples:
   starling feedback AQEBAwUBAAGf --metric basket --value 31.9
   starling feedback import labels.ndjson
 
-A decision's id is the response parameter starling_decision. A decision is
-rewarded once by each metric: sending the same again changes nothing.
-Exit code 1: it was not taken, or not credited any more.";
+An experiment counts one reward for each prediction and metric, and ignores
+further ones. The exit code is 1 if the feedback was rejected or came too late
+to count.";
 
 /// About one decision, or a file about many.
 #[derive(Debug, Args)]
@@ -27,18 +27,18 @@ Exit code 1: it was not taken, or not credited any more.";
 pub struct FeedbackArgs {
     #[command(subcommand)]
     command: Option<FeedbackCommand>,
-    /// The decision's id
+    /// The prediction id, from the response parameter starling_decision
     #[arg(required = true, value_name = "DECISION")]
     decision: Option<String>,
     #[command(flatten)]
     said: SaidArgs,
-    /// The guardrail's metric that it is of; left out: the reward that decides
+    /// The guardrail metric that the value belongs to [default: the experiment's primary metric]
     #[arg(long, default_value = "", hide_default_value = true)]
     metric: String,
-    /// Whose behaviour it is, where that is not the routing key
+    /// The user or other experiment unit, if it is not the routing key
     #[arg(long, default_value = "", hide_default_value = true)]
     unit: String,
-    /// Wait until it is committed by a majority
+    /// Wait until a majority of the nodes has committed the feedback
     #[arg(long)]
     wait: bool,
 }
@@ -52,19 +52,19 @@ enum FeedbackCommand {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct SaidArgs {
-    /// A number, such as an amount
+    /// A numeric outcome, such as an order value
     #[arg(long, allow_negative_numbers = true)]
     value: Option<f64>,
-    /// A word; what it counts for is said by the rollout
+    /// A class label. In an experiment, the rollout's `labels` give its reward
     #[arg(long)]
     label: Option<String>,
-    /// It counts 1
+    /// A success, with the value 1
     #[arg(long)]
     success: bool,
-    /// It counts 0
+    /// A failure, with the value 0
     #[arg(long)]
     failure: bool,
-    /// Take the decision's reward back
+    /// Retract the feedback that was sent for this prediction
     #[arg(long)]
     retract: bool,
 }

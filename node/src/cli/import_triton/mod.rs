@@ -27,12 +27,12 @@ const WHOLE_PPM: u32 = 1_000_000;
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling model import-triton ./model_repository --dry-run")]
 pub struct ImportTritonArgs {
-    /// A folder with one folder per model: config.pbtxt, and 1/model.onnx, 2/model.onnx …
+    /// The model repository: one folder per model, with config.pbtxt, 1/model.onnx and so on
     folder: PathBuf,
-    /// Say what would be pushed, and push nothing
+    /// Show what would be pushed, without pushing it
     #[arg(long)]
     dry_run: bool,
-    /// How long a version may take to become ready
+    /// How long to wait for each version to become ready
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
 }

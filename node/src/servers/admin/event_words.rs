@@ -228,7 +228,7 @@ fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String
 
 fn of_resource(event: &ResourceEvent) -> String {
     match event {
-        ResourceEvent::ResourcePut { key, .. } => format!("{} was declared", named(key, ' ')),
+        ResourceEvent::ResourcePut { key, .. } => format!("{} was applied", named(key, ' ')),
         ResourceEvent::ResourceStatusesSet { statuses } => {
             let status =
                 |update: &StatusUpdate| format!("{}: {}", named(&update.key, ' '), state(&update.status));
@@ -295,7 +295,7 @@ fn count(count: usize, one: &str) -> String {
 /// Returns a text such as `v4 gets 90%, v5 10%`.
 fn get(weights: &Weights, gets: &str, label: &dyn Fn(Ordinal) -> String) -> String {
     let Some(((first, weight), others)) = weights.split_first() else {
-        return "no version is asked".to_owned();
+        return "no version gets traffic".to_owned();
     };
     let first = format!("{} {gets} {}", label(*first), percent(*weight));
     let others = others.iter().map(|(ordinal, weight)| format!("{} {}", label(*ordinal), percent(*weight)));
@@ -554,7 +554,7 @@ mod tests {
         vec![
             of(
                 ResourceEvent::ResourcePut { key: key("Job", "nightly"), document: "{}".into() },
-                "job nightly was declared",
+                "job nightly was applied",
             ),
             of(
                 ResourceEvent::ResourceStatusesSet { statuses: vec![status] },

@@ -52,7 +52,7 @@ pub(super) async fn of_decision(
     let answered_by = rows.cases(Vec::new()).await.map_err(status)?.versions.into_iter().next();
     let label = answered_by.ok_or_else(|| {
         Status::not_found(
-            "the record has no answer of this decision: only a model with a `capture` is recorded",
+            "this prediction is not in the inference log; only the predictions of a model with `capture` are logged",
         )
     })?;
     let version = model.versions.values().find(|version| version.label.as_str() == label);
@@ -164,14 +164,14 @@ async fn asked_again(
     let required = version.signature.inputs.iter().filter(|spec| !spec.optional);
     if let Some(lost) = required.map(|spec| spec.name.as_str()).find(|name| !is_recorded(name)) {
         return Err(Status::failed_precondition(format!(
-            "the model needs the input '{lost}', and `capture` keeps it out of the record; ask for `factors` with the prediction"
+            "the model needs the input '{lost}', and `capture` keeps it out of the inference log; request `factors` with the prediction"
         )));
     }
     let cases = rows.cases(inputs).await.map_err(status)?;
     match cases.inputs {
         Some(request) if !cases.decisions.is_empty() => Ok((request, cases.decisions.len() as u32)),
         _ => Err(Status::failed_precondition(match cases.unfit.as_str() {
-            "" => format!("the record has no answers of model '{}'", model.name),
+            "" => format!("the inference log has no predictions of model '{}'", model.name),
             why => format!("what was recorded does not fit version {}: {why}", version.label),
         })),
     }
@@ -193,11 +193,11 @@ async fn explained(
         |error: &dyn std::fmt::Display| Status::unavailable(format!("the model cannot be read: {error}"));
     let model = model.map_err(|panic| failed(&panic))?.map_err(|error| failed(&error))?;
     let VersionBackground { factors, sha256, inputs } = background;
-    let python = node.onnx.python().cloned().map(|python| PythonSettings {
-        devices: vec![Device::Cpu],
-        max_memory_bytes: version.settings.max_memory_bytes,
-        ..python
-    });
+    let python = node
+        .onnx
+        .python()
+        .cloned()
+        .map(|python| PythonSettings { devices: vec![Device::Cpu], ..python.for_version(&version.settings) });
     let question = Question {
         model,
         request,

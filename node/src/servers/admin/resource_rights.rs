@@ -117,7 +117,7 @@ mod tests {
             assert_eq!(refused.code(), Code::PermissionDenied);
             assert_eq!(
                 refused.message(),
-                "this takes the role admin, and you have the role deployer",
+                "this requires the role admin, and you have the role deployer",
                 "{kind}"
             );
             assert!(written(Role::Admin, kind).is_ok(), "{kind}");
