@@ -8,6 +8,7 @@ mod joined_tables;
 mod layout;
 pub mod query;
 mod requests;
+mod shadowed;
 pub mod table;
 mod wildcards;
 

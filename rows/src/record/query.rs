@@ -28,6 +28,7 @@ use futures::StreamExt;
 use super::joined_tables::JoinedTables;
 use super::layout;
 use super::requests::Rows;
+use super::shadowed;
 use super::table::Table;
 use super::wildcards;
 use crate::RowsError;
@@ -38,6 +39,8 @@ use crate::unknown_names;
 
 /// Table with the columns that all models share.
 const PREDICTIONS: &str = "predictions";
+/// Tables that are not those of a model.
+const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
 const COMMON: [&str; 16] = [
     "time",
     "decision",
@@ -121,6 +124,8 @@ pub async fn answer(
     let dialect = state.config().options().sql_parser.dialect;
     let mut statement = state.sql_to_statement(sql, &dialect)?;
     if let Statement::Statement(statement) = &mut statement {
+        let is_model = |name: &&str| recordings.iter().any(|recording| recording.model == *name);
+        shadowed::resolve(statement.as_mut(), BUILT_IN.into_iter().filter(is_model).collect());
         wildcards::write_out(statement.as_mut(), &schemas);
     }
     let plan = state.statement_to_plan(statement).await.map_err(|error| {
@@ -162,7 +167,7 @@ fn no_table(name: &str, context: &SessionContext) -> RowsError {
         .unwrap_or_default();
     known.sort();
     RowsError::Refused(format!(
-        "table '{name}' is not found; there are {}. A model has one once it is recorded: `capture: {{}}` in its spec begins it",
+        "table '{name}' is not found; there are {}. A model has a table once its predictions are logged; `capture: {{}}` in its spec turns logging on",
         known.join(", ")
     ))
 }
@@ -200,6 +205,11 @@ async fn with_tables(
             None => of_model,
             Some(others) => of_model.union(others)?,
         });
+        if BUILT_IN.contains(&model.as_str()) {
+            let name = shadowed::second_name(model);
+            context.register_table(quoted(&name), Arc::clone(&table))?;
+            schemas.insert(name, Arc::clone(&schema));
+        }
         context.register_table(quoted(model), table)?;
         schemas.insert(model.clone(), schema);
     }
@@ -210,7 +220,7 @@ async fn with_tables(
     Ok((context, schemas))
 }
 
-/// Replaces the table of a model that has the same name. That table cannot be queried.
+/// Replaces the table of a model that has the same name. That table keeps its second name.
 fn add(context: &SessionContext, name: &str, table: Arc<dyn TableProvider>) -> Result<(), RowsError> {
     context.deregister_table(name)?;
     context.register_table(name, table)?;

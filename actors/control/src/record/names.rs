@@ -4,6 +4,9 @@
 
 use std::collections::HashSet;
 
+/// SQL tables that are not those of a model. A model with one of these names is queried in double quotes.
+pub const BUILT_IN_TABLES: [&str; 4] = ["predictions", "feedback", "shadows", "events"];
+
 /// How well a name matches the declared one. The best match is the greatest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Likeness {
