@@ -40,11 +40,20 @@ impl Answers {
             match answer {
                 Some(heard) if heard.state == Ending::Told => {}
                 Some(heard) => not_told.push(format!("{name} ({})", heard.why)),
-                None if declared.contains(&name) => not_told.push(format!("{name} (no answer is recorded)")),
+                None if declared.contains(&name) => not_told.push(format!("{name} (no result was recorded)")),
                 None => not_told.push(format!("{name} (there is no such contact)")),
             }
         }
         (told, not_told)
+    }
+}
+
+/// The name that people see for the stored state of an alert's subject.
+pub fn state_in_words(state: &str) -> &str {
+    match state {
+        "clearing" => "resolving",
+        "over" => "resolved",
+        other => other,
     }
 }
 
@@ -83,7 +92,7 @@ mod tests {
             heard("works", 9, "notTold", "no answer within 20s"),
             heard("works", 9, "told", ""),
             heard("refuses", 9, "notTold", "it answered with 403 Forbidden"),
-            heard("list", 9, "partlyTold", "gone@example.org was not told: 550"),
+            heard("list", 9, "partlyTold", "gone@example.org was not notified: 550"),
             heard("silent", 8, "told", ""),
         ]);
         let declared = ["works", "refuses", "list", "silent"].map(str::to_owned).into();
@@ -93,8 +102,8 @@ mod tests {
             not_told,
             [
                 "refuses (it answered with 403 Forbidden)",
-                "list (gone@example.org was not told: 550)",
-                "silent (no answer is recorded)",
+                "list (gone@example.org was not notified: 550)",
+                "silent (no result was recorded)",
                 "typo (there is no such contact)",
             ]
         );

@@ -205,7 +205,7 @@ class ContactsTest(unittest.TestCase):
 
         [(_, slack)] = eventually("slack is told", lambda: self.stand_in.of("/alerts/channel"))
         self.assertEqual(slack_refuses(slack), "")
-        self.assertRegex(slack["text"], r"^Alert full: node 1000: memory is [\d.]+% \(above 0%\)$")
+        self.assertRegex(slack["text"], r"^Alert full: node 1000: memory is [\d.]+% \(threshold: above 0%\)$")
         [(_, incident)] = eventually("pagerduty is told", lambda: pager.of("/v2/enqueue"))
         self.assertEqual(incident["payload"]["severity"], "critical")
         self.assertEqual(incident["links"][0]["href"], "https://wiki.example/full")
@@ -243,7 +243,7 @@ class ContactsTest(unittest.TestCase):
             ((404, {}, "no /bad/hush here"), "it answered with 404 Not Found: no … here"),
             ((302, {"location": f"{self.stand_in.url}/private"}, ""), "it answered with 302 Found"),
             ("nonsense", "invalid HTTP"),
-            ("never", "it took the message, and gave no answer within 20s"),
+            ("never", "it accepted the notification but did not respond within 20s"),
         ]:
             (self.folder / "bad").write_text(f"{self.stand_in.url}/bad/hush")
             self.declare("bad", {"slack": {"url": {"file": f"{self.folder}/bad"}}})
@@ -263,7 +263,7 @@ class ContactsTest(unittest.TestCase):
         (self.folder / "bad").unlink()
         self.assertEqual(self.try_contact("bad")[0], 1)
         eventually("it is missed", lambda: self.state_of("bad")["state"] == "secretMissing")
-        self.assertIn("node 1000, which leads: ", self.state_of("bad")["reason"])
+        self.assertIn("node 1000, the leader: ", self.state_of("bad")["reason"])
         (self.folder / "bad").write_text(f"{self.stand_in.url}/bad/hush")
         # Whatever is declared has the leader look.
         self.declare("beside", {"alertmanager": {"url": "http://127.0.0.1:9"}})
@@ -294,13 +294,13 @@ class ContactsTest(unittest.TestCase):
         manifest = self.folder / "quiet.yaml"
         manifest.write_text("# Nobody counts these ten minutes yet.\n" + json.dumps(alert))
         said = self.node.run("alert", "test", "--file", manifest)
-        self.assertRegex(said, r"model digits +yes +requestRate is [\d.]+/(s|min) over 10m \(below 100/s\)")
+        self.assertRegex(said, r"model digits +yes +requestRate is [\d.]+/(s|min) over 10m \(threshold: below 100/s\)")
 
     def test_mail_goes_over_tls_to_who_is_trusted_and_to_nobody_else(self):
         port = self.encrypted_mail.server_address[1]
         mail = {"from": "starling@example.org", "to": ["ops@example.org"]}
         self.declare("tls", {"email": {"server": f"localhost:{port}"} | mail})
-        self.assertEqual(self.try_contact("tls"), (0, "contact tls: told by node 1000\n"))
+        self.assertEqual(self.try_contact("tls"), (0, "contact tls: notified by node 1000\n"))
         self.assertEqual(len(self.encrypted_mail.mails), 1)
         self.declare("tls", {"email": {"server": f"127.0.0.1:{port}"} | mail})
         code, said = self.try_contact("tls")

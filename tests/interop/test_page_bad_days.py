@@ -204,7 +204,7 @@ class ManyThings(unittest.TestCase):
             crowded.run("route", "set", "many", f"{label}=100")
         page = self.visit("models/many?page=6")
         expect(page.locator("#version-v1 time")).to_be_visible()
-        expect(page.locator(".lead")).to_contain_text(re.compile("v1 answers all requests since .*, before that v2 did"))
+        expect(page.locator(".lead")).to_contain_text(re.compile("v1 has served all requests since .*; previously v2"))
 
 
 class DyingLeadersAndWrongClocks(unittest.TestCase):
@@ -323,7 +323,7 @@ class DyingLeadersAndWrongClocks(unittest.TestCase):
         with mock.patch.dict(os.environ, self.clocks[self.nodes.index(late)]):
             late.run("alert", "silence", "busy", "--for", "1h", "--only", "model eta")
         alert = self.leader.ask("GET", "/ui/alerts/busy")[2].decode()
-        self.assertEqual(alert.count("Nobody is told of busy"), 2)
+        self.assertEqual(alert.count("No notifications of busy"), 2)
 
 
 if __name__ == "__main__":

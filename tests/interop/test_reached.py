@@ -105,11 +105,11 @@ class ReachedTest(unittest.TestCase):
         # Who has the mail does not get it again with the one that the server took later.
         eventually("all are told", lambda: len(mail.mails) == 2)
         self.assertEqual([to for to, _ in mail.mails], [["first@example.org", "last@example.org"], ["busy@example.org"]])
-        reason = "gone@example.org was not told: permanent error (550): 5.1.1 User unknown; all others were told"
+        reason = "gone@example.org was not notified: permanent error (550): 5.1.1 User unknown; all others were notified"
         eventually("its status names who is gone", lambda: self.status(node, "list").get("reason") == reason)
         self.assertEqual(self.status(node, "list")["state"], "failing")
         history = node.run("alert", "history", "full")
-        self.assertRegex(history, r"firing +list +list \(gone@example.org was not told: ")
+        self.assertRegex(history, r"firing +list +list \(gone@example.org was not notified: ")
 
     def test_a_contact_reads_the_name_that_people_gave_the_cluster(self):
         node = self.start(HOOK=f"{self.receiver.url}/hook", SLACK=f"{self.receiver.url}/slack")
@@ -147,7 +147,7 @@ class ReachedTest(unittest.TestCase):
             self.assertEqual(self.status(leader, "ops")["state"], state)
 
         missed = eventually("it is missed", lambda: self.status(leader, "half").get("reason"), 60)
-        self.assertRegex(missed, r"^node \d+, which may lead next: the variable OTHER is not set")
+        self.assertRegex(missed, r"^node \d+, which may become the leader: the variable OTHER is not set")
         self.assertEqual(self.status(leader, "half")["state"], "secretMissing")
 
     def test_history_and_status_say_who_was_not_told(self):
@@ -166,7 +166,7 @@ class ReachedTest(unittest.TestCase):
         told = r"firing +works +refuses \(it answered with 403 Forbidden\); typo \(there is no such contact\)"
         eventually("it says so", lambda: re.search(told, node.run("alert", "history", "full")))
         status = node.run("status", "-o", "wide")
-        self.assertRegex(status, r"alert unheard +starling describe alert unheard\s+it reaches nobody: there is no contact 'typo'")
+        self.assertRegex(status, r"alert unheard +starling describe alert unheard\s+nobody is notified: there is no contact 'typo'")
         self.assertRegex(status, r"alert full +starling describe alert full\s+there is no contact 'typo'")
 
 

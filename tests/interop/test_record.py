@@ -185,7 +185,7 @@ class Record(unittest.TestCase):
         for name, count in (("grace", 4), ("bob", 3)):
             decision = next(iter(self.ask(count, parameters={"customer": name})))
             self.node.run("feedback", decision, "--label", f"of {name}")
-        self.assertIn("4 rows are gone for good", self.node.run("forget", "digits", "--where", "parameters.customer = 'grace'"))
+        self.assertIn("4 rows were erased", self.node.run("forget", "digits", "--where", "parameters.customer = 'grace'"))
         self.assertEqual(self.query("SELECT label FROM feedback"), [{"label": "of bob"}])
         self.assertEqual(self.query("SELECT DISTINCT parameters.customer AS customer FROM digits"), [{"customer": "bob"}])
         command = [BINARY, "--server", self.node.server, "forget", "digit", "--where", "parameters.customer = 'bob'"]
@@ -284,7 +284,7 @@ class Record(unittest.TestCase):
         path.write_text(json.dumps(alert))
         self.node.run("apply", "-f", path)
         fires = eventually("the alert fires", lambda: (said := self.node.run("status", "-o", "wide")) and "drift is" in said and said)
-        self.assertRegex(fires, r"drift is \d+%, of 200 rows: output_label, .* and \d+ more \(above 10%\)")
+        self.assertRegex(fires, r"drift is \d+%, of 200 rows: output_label, .* and \d+ more \(threshold: above 10%\)")
 
     def test_a_row_may_be_large(self):
         model = f"""
@@ -444,7 +444,7 @@ class Cluster(unittest.TestCase):
             self.assertEqual((refused.returncode, "parameters.account has hashed values" in refused.stderr), (5, True), refused.stderr)
             condition = "parameters.customer = 'grace' OR parameters.account = 'a-1'"
             done = subprocess.run([*forget, condition], capture_output=True, text=True, timeout=60)
-            self.assertIn("6 rows are gone for good", done.stdout, done.stderr)
+            self.assertIn("6 rows were erased", done.stdout, done.stderr)
             self.assertIn("disks of removed nodes", done.stderr)
             self.assertEqual(customers(*nodes), {"ada"})
             files = [file for node in nodes for file in (node.data / "record").rglob("*") if file.is_file()]

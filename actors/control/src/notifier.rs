@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use prometheus::{IntCounterVec, Opts, Registry};
-use starling_domain::{Event, EventClass, LogIndex, State};
+use starling_domain::{Event, EventClass, LogIndex, State, WallTime};
 use starling_raft::consensus::{AppliedState, Consensus};
 use starling_raft::flock::{EventReader, Flock};
 use starling_raft::log::history::HistoryRecord;
@@ -17,10 +17,10 @@ use tokio::sync::{Semaphore, watch};
 use crate::contacts::not_told::NotTold;
 use crate::contacts::outbox::{CONTACT, Due, Notification, Outbox, Outcome};
 use crate::contacts::post::{Webhooks, without_secrets};
-use crate::contacts::speaker::Speaker;
 use crate::contacts::{Message, Teller, teams};
 use crate::rollout::notify;
 use crate::rollout::past_plan::History;
+use crate::rollout::waiting::{self, Deferred};
 use crate::{alerts, automations};
 use starling_serving::node_reports::NodeReports;
 use starling_serving::node_reports::notified::{Owed, Told};
@@ -31,6 +31,26 @@ const PAGE: usize = 512;
 const AT_ONCE_MAX: usize = 64;
 /// Pause after an error. Also the longest time between two looks, in case a change was missed.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The leader's report of waiting rollouts is used for this long.
+const REPORTED_WITHIN: Duration = Duration::from_secs(30);
+
+/// All notifications that are still to be sent.
+#[derive(Default)]
+struct Pending {
+    outbox: Outbox,
+    /// These enter the outbox when their rollout waits for a person.
+    deferred: Vec<Deferred>,
+}
+
+impl Pending {
+    /// In the order of the log.
+    fn owed(&self) -> Vec<Owed> {
+        let mut owed = self.outbox.owed();
+        owed.extend(self.deferred.iter().map(|deferred| deferred.owed));
+        owed.sort_unstable();
+        owed
+    }
+}
 
 #[derive(Clone)]
 pub struct Notifier {
@@ -76,17 +96,22 @@ impl Notifier {
     /// Sends one notification at a time to each receiver, so that no receiver waits for another.
     async fn tell_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.learn_what_was_told().await;
-        let mut outbox = self.left_over().await?;
+        let mut pending = self.left_over().await?;
+        let mut checked_deferred = Instant::now();
         let places = Semaphore::new(AT_ONCE_MAX);
         let mut under_way = FuturesUnordered::new();
         while self.consensus.status().is_leader {
-            self.take_news(&mut outbox).await?;
-            for due in outbox.take_due() {
+            self.take_news(&mut pending).await?;
+            if checked_deferred.elapsed() >= LOOK_AGAIN {
+                self.take_deferred(&mut pending);
+                checked_deferred = Instant::now();
+            }
+            for due in pending.outbox.take_due() {
                 under_way.push(self.tell(due, &places));
             }
             tokio::select! {
                 Some((notification, answer)) = under_way.next() => {
-                    self.note(&mut outbox, &notification, &answer);
+                    self.note(&mut pending, &notification, &answer);
                 }
                 changed = applied.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(LOOK_AGAIN) => {}
@@ -96,8 +121,8 @@ impl Notifier {
     }
 
     /// Returns the notifications that the previous leader has not finished.
-    async fn left_over(&self) -> std::io::Result<Outbox> {
-        let (mut outbox, state) = (Outbox::default(), self.consensus.applied().state);
+    async fn left_over(&self) -> std::io::Result<Pending> {
+        let (mut pending, state) = (Pending::default(), self.consensus.applied().state);
         let owed = self.reports.notified.get().owed;
         for entry in owed.chunk_by(|one, next| one.index == next.index) {
             let Some(Owed { index, .. }) = entry.first() else { continue };
@@ -105,15 +130,17 @@ impl Notifier {
             records.retain(|record| record.log_index.get() == *index);
             for notification in of_records(&records, &state, &self.events).await? {
                 if entry.contains(&notification.owed) {
-                    self.add(&mut outbox, notification);
+                    self.add(&mut pending.outbox, notification);
                 }
             }
+            let deferred = waiting::deferred_by(&records, &state, &self.events).await?;
+            pending.deferred.extend(deferred.into_iter().filter(|deferred| entry.contains(&deferred.owed)));
         }
-        Ok(outbox)
+        Ok(pending)
     }
 
     /// Adds the notifications for all events that are applied by now.
-    async fn take_news(&self, outbox: &mut Outbox) -> std::io::Result<()> {
+    async fn take_news(&self, pending: &mut Pending) -> std::io::Result<()> {
         loop {
             let (applied, told) = (self.consensus.applied(), self.reports.notified.get().through);
             if told >= applied.index.get() {
@@ -121,18 +148,34 @@ impl Notifier {
             }
             let page = self.events.read_class(EventClass::Audit, LogIndex::new(told + 1), PAGE).await?;
             for notification in of_records(&page, &applied.state, &self.events).await? {
-                self.add(outbox, notification);
+                self.add(&mut pending.outbox, notification);
             }
+            pending.deferred.extend(waiting::deferred_by(&page, &applied.state, &self.events).await?);
             // If the page has no events, everything that is applied is done.
             let through = page.last().map_or(applied.index, |last| last.log_index);
-            self.reports.notified.advance(Told { through: through.get(), owed: outbox.owed() });
+            self.reports.notified.advance(Told { through: through.get(), owed: pending.owed() });
         }
+    }
+
+    /// Moves the notifications about rollouts that now wait for a person to the outbox.
+    fn take_deferred(&self, pending: &mut Pending) {
+        if pending.deferred.is_empty() {
+            return;
+        }
+        let (applied, reports) = (self.consensus.applied(), self.reports.latest(REPORTED_WITHIN));
+        let rollouts = waiting::reported(&applied.state, &reports);
+        let now = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or_default();
+        let now = WallTime::from_unix_micros(now);
+        for due in waiting::take_due(&mut pending.deferred, (&applied.state, applied.index), &rollouts, now) {
+            self.add(&mut pending.outbox, due);
+        }
+        self.reports.notified.advance(Told { owed: pending.owed(), ..self.reports.notified.get() });
     }
 
     fn add(&self, outbox: &mut Outbox, notification: Notification) {
         let webhook = receiver(&notification.to);
         if !outbox.add(notification, Instant::now()) {
-            tracing::warn!(webhook, "a webhook is not told: too many notifications wait");
+            tracing::warn!(webhook, "a notification was dropped because too many are waiting");
             self.count("given_up", "too_many");
         }
     }
@@ -146,15 +189,15 @@ impl Notifier {
         let answer = match to.strip_prefix(CONTACT) {
             Some(name) => self.teller.tell(name, message, &missed).await,
             None => {
-                let message = Speaker::new(self.consensus.cluster_id(), None).words(message);
+                let message = self.teller.speaker(None).words(message);
                 self.webhooks.post(to, &[], teams::body(&message, to)).await
             }
         };
         (notification, answer)
     }
 
-    fn note(&self, outbox: &mut Outbox, notification: &Notification, answer: &Result<(), NotTold>) {
-        let outcome = outbox.ended(&notification.to, answer, Instant::now());
+    fn note(&self, pending: &mut Pending, notification: &Notification, answer: &Result<(), NotTold>) {
+        let outcome = pending.outbox.ended(&notification.to, answer, Instant::now());
         let (word, will_be_tried_again) = match outcome {
             Outcome::Delivered => ("delivered", false),
             Outcome::Retried => ("retried", true),
@@ -164,10 +207,10 @@ impl Notifier {
         self.count(word, answer.as_ref().err().map_or("", NotTold::reason));
         if let Err(error) = answer {
             let webhook = receiver(&notification.to);
-            tracing::warn!(webhook, id = notification.owed.index, will_be_tried_again, %error, "a webhook was not told");
+            tracing::warn!(webhook, id = notification.owed.index, will_be_tried_again, %error, "a notification was not delivered");
         }
         if outcome != Outcome::Retried {
-            self.reports.notified.advance(Told { owed: outbox.owed(), ..self.reports.notified.get() });
+            self.reports.notified.advance(Told { owed: pending.owed(), ..self.reports.notified.get() });
         }
     }
 

@@ -57,12 +57,12 @@ async fn a_paused_node_is_told_and_its_return_and_both_stand_in_the_history() ->
     };
     cluster.node(paused).pause()?;
     let fires = told("Alert down: ").await?;
-    assert!(fires.contains("nobody hears it"), "{fires}");
+    assert!(fires.contains("the node is unreachable"), "{fires}");
     cluster.node(paused).resume()?;
-    told("Alert down is over: ").await?;
+    told("Alert down is resolved: ").await?;
     let history = starling(&mut cluster, &["alert", "history", "down"]).await?;
     let of_node = history.lines().filter(|line| line.contains(&node));
     let states: Vec<&str> = of_node.filter_map(|line| line.split_whitespace().nth(4)).collect();
-    assert!(states.ends_with(&["firing", "clearing", "over"]), "{history}");
+    assert!(states.ends_with(&["firing", "resolving", "resolved"]), "{history}");
     Ok(())
 }

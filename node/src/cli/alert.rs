@@ -7,61 +7,68 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
+use futures::StreamExt;
 use serde_json::Value;
-use starling_control::alerts::{Alert, Silence, is_meant};
-use starling_control::resources::Kind;
-use starling_proto::admin::{GetResourceRequest, PutResourceRequest, TestAlertRequest, TestContactRequest};
+use starling_control::alerts::{Alert, Silence};
+use starling_control::record::Capture;
+use starling_control::resources::{Document, Kind};
+use starling_proto::admin::{
+    GetResourceRequest, PutResourceRequest, TestAlertRequest, TestAlertResponse, TestContactRequest,
+};
 
 use super::connection::new_request_id;
-use super::resource::{all, resources};
+use super::resource::resources;
 use super::status::leaders_time;
 use super::{CliError, apply, duration, output};
 
+/// Number of documents that are checked at the same time.
+const CHECKED_AT_ONCE_MAX: usize = 32;
+
 #[derive(Debug, Subcommand)]
 pub enum AlertCommand {
-    /// Show what it sees now, and whether it would fire; nobody is told
+    /// Evaluate an alert now and show whether it would fire, without notifying anyone
     #[command(after_help = "\
 Examples:
   starling alert test errors
   starling alert test --file errors.yaml
   starling alert test errors --contacts")]
     Test {
-        /// A declared one
+        /// Name of an existing alert
         #[arg(required_unless_present = "file")]
         name: Option<String>,
-        /// Test the alerts of a manifest, declared or not; - reads standard input
+        /// Test the alerts in a manifest, applied or not; - reads standard input
         #[arg(short, long, conflicts_with = "name")]
         file: Option<PathBuf>,
-        /// Try its contacts as well
+        /// Also send a test notification to the alert's contacts
         #[arg(long)]
         contacts: bool,
     },
-    /// Tell nobody of it for a while; it is judged and shown all the same
+    /// Mute the notifications of an alert for a while; it is still evaluated and shown
     #[command(after_help = "\
 Examples:
   starling alert silence errors --for 2h --comment 'digits moves today'
   starling alert silence errors --for 1d --only 'digits-*'
   starling delete silence errors")]
     Silence {
-        /// Its name; `*` stands for anything
+        /// Name of the alert; `*` matches any text
         name: String,
-        /// For how long
+        /// How long the silence lasts, such as 2h
         #[arg(long = "for", value_name = "DURATION", value_parser = duration::wait)]
         lasts: Duration,
-        /// Only for models, nodes or whatever it is about that are called so
+        /// Silence only the models, nodes or other subjects with this name
         #[arg(long, value_name = "NAME")]
         only: Option<String>,
-        /// Why
+        /// Reason for the silence
         #[arg(long, default_value = "", hide_default_value = true)]
         comment: String,
     },
-    /// Show when it was pending, fired and was over, who was told, and who was not
+    /// Show when alerts were pending, firing and resolved, and which contacts were notified
     #[command(after_help = "Example: starling alert history errors --since 1d")]
     History {
-        /// Its name; without it, of all
+        /// Name of the alert; all alerts if omitted
         #[arg(default_value = "", hide_default_value = true)]
         name: String,
-        /// Only what is no older
+        /// Show only this recent period, such as 1d
         #[arg(long, value_name = "DURATION", value_parser = duration::wait)]
         since: Option<Duration>,
     },
@@ -97,20 +104,24 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
             output::print_done(&format!("alert {}:", said["metadata"]["name"].as_str().unwrap_or_default()))?;
         }
         let request = TestAlertRequest { document: document.clone() };
-        let readings = client.test_alert(request).await?.into_inner().readings;
+        let TestAlertResponse { readings, problem } = client.test_alert(request).await?.into_inner();
+        if !problem.is_empty() {
+            output::print_done(&format!("the alert cannot fire: {problem}"))?;
+        } else if readings.is_empty() {
+            output::print_done("the condition is not met for anything now")?;
+        }
         if readings.is_empty() {
-            output::print_done("there is nothing that it is about now")?;
             continue;
         }
         let row = |reading: starling_proto::admin::test_alert_response::Reading| {
             let holds = match reading.holds {
                 Some(true) => "yes",
                 Some(false) => "no",
-                None => "cannot tell",
+                None => "no data",
             };
             vec![reading.about, holds.to_owned(), reading.says]
         };
-        output::print_table(&["about", "holds", "because"], readings.into_iter().map(row).collect())?;
+        output::print_table(&["about", "condition met", "value"], readings.into_iter().map(row).collect())?;
     }
     let mut failed = Vec::new();
     for name in named.into_iter().filter(|_| contacts) {
@@ -118,11 +129,36 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
         let problem =
             answer.map_or_else(|status| status.message().to_owned(), |told| told.into_inner().problem);
         match problem.as_str() {
-            "" => output::print_done(&format!("contact {name}: told"))?,
-            problem => failed.push(format!("contact {name} was not told: {problem}")),
+            "" => output::print_done(&format!("contact {name}: notified"))?,
+            problem => failed.push(format!("contact {name} was not notified: {problem}")),
         }
     }
     if failed.is_empty() { Ok(()) } else { Err(CliError::No(failed.join("; "))) }
+}
+
+/// Prints the cluster's warnings about applied documents, such as an alert that matches no model. Call it after
+/// all documents are written, because one may provide what another needs.
+pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(), CliError> {
+    let may_warn =
+        |one: &&Document| [Alert::NAME, Silence::NAME, Capture::NAME].contains(&one.key.kind.as_str());
+    if !documents.iter().any(|one| may_warn(&one)) {
+        return Ok(());
+    }
+    let client = resources(server).await?;
+    let checks = documents.iter().filter(may_warn).map(|one| {
+        let (mut client, document) = (client.clone(), one.text.to_string());
+        let request = PutResourceRequest { document, dry_run: true, ..PutResourceRequest::default() };
+        async move { client.put_resource(request).await }
+    });
+    let mut answers = futures::stream::iter(checks).buffered(CHECKED_AT_ONCE_MAX);
+    while let Some(answer) = answers.next().await {
+        // The check is refused for an unchanged document that the caller may not write.
+        let notice = answer.map(|answer| answer.into_inner().notice).unwrap_or_default();
+        if !notice.is_empty() {
+            output::remark(&format!("warning: {notice}"));
+        }
+    }
+    Ok(())
 }
 
 async fn silence(
@@ -142,15 +178,9 @@ async fn silence(
         dry_run: false,
         request_id: new_request_id(),
     };
-    let mut client = resources(server).await?;
-    client.put_resource(request).await?;
-    let known = all(&mut client, "Alert".to_owned(), false).await?;
-    if !known.iter().any(|known| is_meant(alert, &known.name)) {
-        output::remark(&format!(
-            "there is no alert '{alert}' yet; `starling get alerts` lists those that there are"
-        ));
-    }
+    resources(server).await?.put_resource(request).await?;
+    warn_about(server, Document::read(document).ok().as_slice()).await?;
     output::print_done(&format!(
-        "nobody is told of {alert} until {until}; `starling delete silence {name}` ends it"
+        "alert {alert} is silenced until {until}; `starling delete silence {name}` ends the silence"
     ))
 }

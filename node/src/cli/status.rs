@@ -14,19 +14,19 @@ use super::{CliError, duration};
 
 /// Most findings that are shown for each signal. `-o wide` shows all of them in full.
 const SHOWN_MAX: usize = 5;
-const CHARACTERS_MAX: usize = 160;
+const CHARACTERS_MAX: usize = 240;
 
-/// How to show it.
+/// Options of `starling status`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling status --watch")]
 pub struct StatusArgs {
-    /// Go on looking
+    /// Keep refreshing the screen
     #[arg(short, long)]
     watch: bool,
-    /// How often, with --watch
+    /// Refresh interval for --watch
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::wait)]
     interval: Duration,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -103,7 +103,7 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
             reasons.push(String::new());
         }
     }
-    let mut lines = output::lines_with_reasons(&["signal", "about", "shows more"], rows, &reasons);
+    let mut lines = output::lines_with_reasons(&["signal", "about", "details"], rows, &reasons);
     lines.extend([String::new(), traffic]);
     lines
 }
@@ -116,7 +116,7 @@ fn beginning(finding: &Finding, now: i64) -> String {
         let passed = in_words((since - seconds(change.unix_us)).max(0));
         format!(", {passed} after a change: {}", change.words)
     });
-    format!(" (since {}{})", in_words((now - since).max(0)), change.unwrap_or_default())
+    format!(" (for {}{})", in_words((now - since).max(0)), change.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -142,7 +142,7 @@ mod tests {
         let down = Finding {
             signal: "nodeDown".into(),
             about: "node 1003".into(),
-            why: "nobody hears it".into(),
+            why: "the node is unreachable".into(),
             command: "starling describe node 1003".into(),
             since_unix_us: Some(1_000_000_000),
             change: Some(Change {
@@ -157,9 +157,9 @@ mod tests {
         assert_eq!(
             lines(&ill, false, 1_840),
             [
-                "SIGNAL    ABOUT      SHOWS MORE",
+                "SIGNAL    ABOUT      DETAILS",
                 "nodeDown  node 1003  starling describe node 1003",
-                "  nobody hears it (since 14m, 2m after a change: node 1003 is drained: it gets no work)",
+                "  the node is unreachable (for 14m, 2m after a change: node 1003 is drained: it gets no work)",
                 "",
                 "2 of 3 nodes alive, 1 model",
             ]
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(shown.len(), 16);
         assert_eq!(shown[11], "errorRatio       995 more  starling status -o wide");
         assert_eq!(shown[12], "turnedAwayRatio  model m7  c");
-        assert_eq!(shown[13], format!("  {}…", "x".repeat(160)));
+        assert_eq!(shown[13], format!("  {}…", "x".repeat(240)));
         assert_eq!(lines(&answer, true, 0).len(), 2_005);
     }
 }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_control::contacts::speaker::node_url;
 use starling_control::feedback::{FeedbackDesk, NodeCounts, PeerFeedbackService};
 use starling_control::jobs::runner::RunnerConfig;
 use starling_control::record::{PeerRecordService, RecordKeeper};
@@ -196,7 +197,8 @@ async fn join(
     };
     let registry = &node.metrics.registry;
     let deployer = Arc::new(Deployer::new(node));
-    let resources = ResourceDesk::start(&flock, &inference, registry, runner, deployer)
+    let url = node_url(&announcer.addresses.rest, node.settings.insecure);
+    let resources = ResourceDesk::start(&flock, &inference, registry, runner, deployer, url)
         .map_err(|error| error.to_string());
     let rollouts = RolloutDesk::start(&flock, &inference, registry).map_err(|error| error.to_string());
     let record =

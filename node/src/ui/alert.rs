@@ -1,5 +1,7 @@
 //! `/ui/alerts/{alert}`: what an alert fires for, who was told, what it sees now, and how to silence it.
 
+use std::time::Duration;
+
 use axum::Extension;
 use axum::extract::Path;
 use jiff::Timestamp;
@@ -20,9 +22,12 @@ use super::silences::{self, Held};
 use super::table::{Column, Key, Table};
 use super::view::View;
 use super::{declared, documents, subject};
+use crate::told::state_in_words;
 
 /// Most subjects that are listed.
 const SHOWN_MAX: usize = 50;
+/// After this time the page is shown with the recorded values.
+const CURRENT_VALUES_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
 struct Alert {
@@ -57,7 +62,7 @@ const READINGS: Table<'static, Reading> =
 
 const OF_EPISODES: [Column<Episode>; 4] = [
     Column {
-        title: "About",
+        title: "Subject",
         class: "",
         key: |_| Key::Nothing,
         cell: |episode, view| Some(subject::link(&episode.about, view)),
@@ -68,11 +73,11 @@ const OF_EPISODES: [Column<Episode>; 4] = [
         key: |_| Key::Nothing,
         cell: |episode, _| {
             let look = if episode.state == "firing" { Look::Wrong } else { Look::Waits };
-            Some(state(look, &episode.state))
+            Some(state(look, state_in_words(&episode.state)))
         },
     },
     Column {
-        title: "Because",
+        title: "Current value",
         class: "",
         key: |_| Key::Nothing,
         cell: |episode, _| Some(html! { span.long { (episode.why) } }),
@@ -87,7 +92,7 @@ const OF_EPISODES: [Column<Episode>; 4] = [
 
 const OF_READINGS: [Column<Reading>; 3] = [
     Column {
-        title: "About",
+        title: "Subject",
         class: "",
         key: |reading| Key::Text(reading.about.clone()),
         cell: |reading, view| Some(subject::link(&reading.about, view)),
@@ -105,7 +110,7 @@ const OF_READINGS: [Column<Reading>; 3] = [
         },
     },
     Column {
-        title: "Because",
+        title: "Current value",
         class: "",
         key: |_| Key::Nothing,
         cell: |reading, _| Some(html! { span.long { (reading.says) } }),
@@ -114,9 +119,9 @@ const OF_READINGS: [Column<Reading>; 3] = [
 
 fn holds(reading: &Reading) -> &'static str {
     match reading.holds {
-        Some(true) => "holds",
-        Some(false) => "does not hold",
-        None => "cannot tell",
+        Some(true) => "met",
+        Some(false) => "not met",
+        None => "no data",
     }
 }
 
@@ -128,16 +133,29 @@ impl Episode {
 
 async fn gather(ask: &Ask, name: String, now: Timestamp) -> Result<Alert, Status> {
     let question = GetResourceRequest { kind: ALERTS.plural.to_owned(), name, stale: true };
-    let alert = ask.get_resource(question).await?;
-    let (silences, readings, history) = tokio::join!(
+    let alert = ask.get_resource(question.clone()).await?;
+    // Only a read through the leader has the current values.
+    let current = async {
+        let is_needed = !alert.details.is_empty() && !ask.is_cut_off;
+        let asked = is_needed.then(|| ask.get_resource(GetResourceRequest { stale: false, ..question }))?;
+        tokio::time::timeout(CURRENT_VALUES_TIMEOUT, asked).await.ok()?.ok()
+    };
+    let (current, silences, readings, history) = tokio::join!(
+        current,
         silences::gather(ask, &alert.name, now),
         ask.test_alert(alert.document.clone()),
         alert_history::gather(ask, &alert),
     );
+    let recorded =
+        |episode: Episode| Episode { why: format!("unknown (earlier: {})", episode.why), ..episode };
+    let episodes = match current {
+        Some(current) => current.details.iter().filter_map(Episode::of).collect(),
+        None => alert.details.iter().filter_map(Episode::of).map(recorded).collect(),
+    };
     Ok(Alert {
         document: alert.document.clone(),
         spec: declared::spec(&alert.document),
-        episodes: alert.details.iter().filter_map(Episode::of).collect(),
+        episodes,
         resource: Resource::of(alert, ALERTS.plural),
         silences,
         readings: readings.map(|answer| answer.readings),
@@ -161,16 +179,16 @@ fn show(alert: &Alert, view: &View) -> Markup {
         }
         @if !alert.episodes.is_empty() {
             section {
-                (heading("Fires for", &format!("starling describe alert {name}")))
+                (heading("Active", &format!("starling describe alert {name}")))
                 (EPISODES.excerpt(&alert.episodes[..alert.episodes.len().min(SHOWN_MAX)], view))
                 @if alert.episodes.len() > SHOWN_MAX {
-                    p.more.soft { "And for " (alert.episodes.len() - SHOWN_MAX) " more." }
+                    p.more.soft { "And " (alert.episodes.len() - SHOWN_MAX) " more." }
                 }
             }
         }
         (or_why(&alert.silences, |held| silences::list(name, held, view)))
         section {
-            (heading("What it sees now", &format!("starling alert test {name}")))
+            (heading("Current evaluation", &format!("starling alert test {name}")))
             (or_why(&alert.readings, |readings| sees(readings, view)))
         }
         (alert_history::section(name, &alert.history, view))
@@ -182,14 +200,14 @@ fn show(alert: &Alert, view: &View) -> Markup {
 fn tells(spec: &Spec, view: &View) -> Markup {
     html! {
         p {
-            "Severity " (spec.severity.name()) ", tells "
+            "Severity " (spec.severity.name()) ", notifies "
             @if spec.notify.is_empty() { "nobody" }
             @for (place, contact) in spec.notify.iter().enumerate() {
                 @if place > 0 { ", " }
                 a href=(documents::address("contacts", contact, view)) { (contact) }
             }
         }
-        @if let Some(runbook) = &spec.runbook { p.long { "What to do: " (page_of(runbook)) } }
+        @if let Some(runbook) = &spec.runbook { p.long { "Runbook: " (page_of(runbook)) } }
     }
 }
 
@@ -205,7 +223,7 @@ fn page_of(text: &str) -> Markup {
 fn sees(readings: &[Reading], view: &View) -> Markup {
     html! {
         @if readings.is_empty() {
-            p.soft { "There is nothing that it is about now." }
+            p.soft { "The condition is not met for anything now." }
         } @else {
             (READINGS.list(readings, view))
         }
@@ -261,17 +279,17 @@ mod tests {
         let page = shown("https://wiki.example.org/errors?a=<b>&\"", Ok(readings));
         for part in [
             "Condition: errorRatio above 1% over 1m",
-            "Severity critical, tells ",
+            "Severity critical, notifies ",
             ">oncall</a>",
             "<a href=\"https://wiki.example.org/errors?a=&lt;b&gt;&amp;&quot;\">",
             "<a class=\"long\" href=\"../models/%3Cb%3E%26%22\">model &lt;b&gt;&amp;&quot;</a>",
             "errorRatio is 2% &lt;b&gt;&amp;&quot;",
             ">14:18</time>",
-            "holds</span>",
-            "cannot tell",
+            "met</span>",
+            "no data",
             "model &lt;i&gt;",
-            "It has not fired.",
-            "Tell nobody of errors for a while?",
+            "This alert has not fired yet.",
+            "Silence alert errors?",
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
@@ -282,8 +300,8 @@ mod tests {
     fn only_addresses_of_pages_become_links_and_a_missing_answer_leaves_the_rest() {
         for runbook in ["javascript:alert(1)", "data:text/html,x", "//example.org", "call Ann"] {
             let page = shown(runbook, Err(Status::unavailable("there is no <b>leader")));
-            assert!(page.contains(&format!("What to do: {runbook}<")), "{page}");
-            assert!(page.contains("there is no &lt;b&gt;leader") && page.contains("As declared"), "{page}");
+            assert!(page.contains(&format!("Runbook: {runbook}<")), "{page}");
+            assert!(page.contains("there is no &lt;b&gt;leader") && page.contains("Manifest"), "{page}");
         }
         assert!(shown("HTTP://wiki", Ok(Vec::new())).contains("<a href=\"HTTP://wiki\">"));
     }

@@ -18,7 +18,7 @@ use super::section::or_why;
 use super::subject;
 use super::table::{Column, Key, Table};
 use super::view::View;
-use crate::told::Answers;
+use crate::told::{Answers, state_in_words};
 
 /// Most changes of the alert that are read.
 const CHANGES_MAX: u32 = 50;
@@ -74,19 +74,19 @@ const COLUMNS: [Column<Happened>; 6] = [
         cell: |happened, _| Some(html! { (happened.state) }),
     },
     Column {
-        title: "About",
+        title: "Subject",
         class: "",
         key: |_| Key::Nothing,
         cell: |happened, view| Some(subject::link(&happened.about, view)),
     },
     Column {
-        title: "Because",
+        title: "Value at the time",
         class: "wide",
         key: |_| Key::Nothing,
         cell: |happened, _| Some(html! { span.long { (happened.why) } }),
     },
     Column {
-        title: "Told",
+        title: "Notified",
         class: "",
         key: |_| Key::Nothing,
         cell: |happened, _| {
@@ -94,7 +94,7 @@ const COLUMNS: [Column<Happened>; 6] = [
         },
     },
     Column {
-        title: "Not told",
+        title: "Not notified",
         class: "",
         key: |_| Key::Nothing,
         cell: |happened, _| {
@@ -128,7 +128,7 @@ impl Happened {
             id: format!("{}-{}", change.log_index, change.about),
             at: at(change),
             about: change.about.clone(),
-            state: text("state"),
+            state: state_in_words(&text("state")).to_owned(),
             why: text("why"),
             told,
             not_told,
@@ -208,7 +208,7 @@ pub(super) fn section(alert: &str, history: &Result<History, Status>, view: &Vie
     let shown = |history: &History| {
         html! {
             @if history.is_empty() {
-                p.soft { "It has not fired." }
+                p.soft { "This alert has not fired yet." }
             } @else {
                 (TABLE.excerpt(history, view))
             }
@@ -216,7 +216,7 @@ pub(super) fn section(alert: &str, history: &Result<History, Status>, view: &Vie
     };
     html! {
         section {
-            (heading("What happened", &format!("starling alert history {alert}")))
+            (heading("History", &format!("starling alert history {alert}")))
             (or_why(history, shown))
         }
     }

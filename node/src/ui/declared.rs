@@ -13,8 +13,8 @@ pub(super) fn section(plural: &str, name: &str, document: &str, view: &View) -> 
     html! {
         section {
             header {
-                h2 { "As declared" }
-                nav.choice aria-label="Form of the document" {
+                h2 { "Manifest" }
+                nav.choice aria-label="Format of the manifest" {
                     @for (value, known, words) in [("", "yaml", "YAML"), ("json", "json", "JSON")] {
                         a href=(view.with("as", value)) aria-current=[(form == known).then_some("true")] {
                             (words)

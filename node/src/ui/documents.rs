@@ -41,13 +41,13 @@ const COLUMNS: [Column<Declared>; 4] = [
         },
     },
     Column {
-        title: "Says",
+        title: "Summary",
         class: "wide",
         key: |_| Key::Nothing,
         cell: |(resource, _), _| Some(html! { span.long { (resource.summary) } }),
     },
     Column {
-        title: "Document",
+        title: "Manifest",
         class: "",
         key: |_| Key::Nothing,
         cell: |(_, document), _| {
@@ -57,7 +57,7 @@ const COLUMNS: [Column<Declared>; 4] = [
 ];
 
 /// Whether each resource of the kind has a page of its own.
-fn has_pages(plural: &str) -> bool {
+pub(super) fn has_pages(plural: &str) -> bool {
     [JOBS.plural, ALERTS.plural].contains(&plural)
 }
 
@@ -66,16 +66,17 @@ pub(super) fn address(plural: &str, name: &str, view: &View) -> String {
     format!("{}?filter={}", view.link(&["resources", plural]), encoded(name))
 }
 
-/// Links to the lists of all kinds.
+/// Address of the list of a kind.
+pub(super) fn list_address(plural: &str, view: &View) -> String {
+    if has_pages(plural) { view.link(&[plural]) } else { view.link(&["resources", plural]) }
+}
+
+/// Tabs for the lists of all kinds. They stand above a list, which may be long.
 pub(super) fn kinds(shown: &str, view: &View) -> Markup {
-    let address = |plural: &str| match has_pages(plural) {
-        true => view.link(&[plural]),
-        false => view.link(&["resources", plural]),
-    };
     html! {
-        nav.choice.after aria-label="What people declared" {
+        nav.choice.after aria-label="Kinds of resources" {
             @for kind in KINDS {
-                a href=(address(kind.plural)) aria-current=[(kind.plural == shown).then_some("page")] {
+                a href=(list_address(kind.plural, view)) aria-current=[(kind.plural == shown).then_some("page")] {
                     (title(kind.plural))
                 }
             }
@@ -97,7 +98,7 @@ fn show(kind: &KnownKind, declared: &[Declared], view: &View) -> Markup {
     };
     html! {
         div.lead {
-            div { h1 { (title(kind.plural)) } }
+            div { h1 { (title(kind.plural)) } (kinds(kind.plural, view)) }
             (command(&format!("starling get {}", kind.plural)))
         }
         @if declared.is_empty() {
@@ -105,7 +106,6 @@ fn show(kind: &KnownKind, declared: &[Declared], view: &View) -> Markup {
         } @else {
             (TABLE.list(declared, view))
         }
-        (kinds(kind.plural, view))
     }
 }
 

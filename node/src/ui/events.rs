@@ -59,7 +59,7 @@ fn show(events: &Events, view: &View) -> Markup {
     let Events { records, problem } = events;
     html! {
         div.lead {
-            div { h1 { "Events" } p { "Who changed what" } }
+            div { h1 { "Events" } p { "The audit log: who changed what, and when" } }
             (command("starling events --newest 50"))
         }
         form {
@@ -80,7 +80,7 @@ fn show(events: &Events, view: &View) -> Markup {
                 tbody { @for record in records { (row(record, view)) } }
             }
         } @else if problem.is_none() {
-            p.more.soft { "No event is like that." }
+            p.more.soft { "No events match." }
         }
         p.more {
             @if !view.parameter("page").is_empty() { a href=(view.with("page", "")) { "Newest" } " " }

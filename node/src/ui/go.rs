@@ -2,22 +2,24 @@
 
 use axum::Extension;
 use axum::response::{IntoResponse, Redirect, Response};
+use futures::future::join_all;
 use maud::{Markup, html};
+use starling_control::resources::{KINDS, KnownKind};
 use starling_domain::decision::Decision;
 use starling_proto::admin::ListRequest;
 
 use super::ask::Ask;
 use super::frame::Visit;
-use super::resources::{ALERTS, JOBS};
 use super::view::View;
-use super::{layout, nodes, resources, rollouts, subject};
+use super::{documents, layout, nodes, rollouts, subject};
 
 /// Most names that are listed.
 const SHOWN_MAX: usize = 50;
 
 /// Section of the pages that are about no single thing.
 const PAGE: &str = "page";
-const PAGES: [&str; 8] = ["models", "rollouts", "jobs", "alerts", "nodes", "events", "logs", "query"];
+/// Pages besides the list of each kind of resources.
+const PAGES: [&str; 6] = ["models", "rollouts", "nodes", "events", "logs", "query"];
 
 /// Section and name of a page.
 type Destination = (&'static str, String);
@@ -25,24 +27,28 @@ type Destination = (&'static str, String);
 /// All places, without those whose list is missing now.
 async fn gather(ask: &Ask) -> Vec<Destination> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
-    let (models, nodes, rollouts, jobs, alerts) = tokio::join!(
-        ask.list_models(known),
-        nodes::gather(ask),
-        rollouts::gather(ask),
-        resources::gather(ask, &JOBS),
-        resources::gather(ask, &ALERTS),
-    );
+    let resources = join_all(KINDS.iter().map(|kind| ask.all_resources(kind.name)));
+    let (models, nodes, rollouts, resources) =
+        tokio::join!(ask.list_models(known), nodes::gather(ask), rollouts::gather(ask), resources,);
     let models = models.unwrap_or_default().models.into_iter().map(|model| ("models", model.name));
     let rollouts = rollouts.into_iter().flatten().map(|rollout| ("rollouts", rollout.name));
-    let resources = jobs.into_iter().chain(alerts).flatten().map(|resource| (resource.plural, resource.name));
+    let resources = KINDS
+        .iter()
+        .zip(resources)
+        .flat_map(|(kind, all)| all.into_iter().flatten().map(move |resource| (kind.plural, resource.name)));
     let nodes = nodes.into_iter().flatten().map(|node| ("nodes", node.id));
-    let pages = PAGES.map(|page| (PAGE, page.to_owned()));
+    let pages =
+        PAGES.into_iter().chain(KINDS.iter().map(|kind| kind.plural)).map(|page| (PAGE, page.to_owned()));
     models.chain(rollouts).chain(resources).chain(nodes).chain(pages).collect()
 }
 
 fn address(place: &Destination, view: &View) -> String {
     match place {
+        (PAGE, page) if KnownKind::called(page).is_some() => documents::list_address(page, view),
         (PAGE, page) => view.link(&[page]),
+        (section, name) if KnownKind::called(section).is_some() && !documents::has_pages(section) => {
+            documents::address(section, name, view)
+        }
         (section, name) => view.link(&[section, name]),
     }
 }
@@ -50,12 +56,16 @@ fn address(place: &Destination, view: &View) -> String {
 /// Places with the text in their names. A single one is where the text leads, and so is the only one that is
 /// called exactly so, or with its kind, such as `model/eta`.
 fn found(mut places: Vec<Destination>, text: &str) -> Vec<Destination> {
-    let named = subject::place(text).map(|(section, name)| (section, name.to_owned()));
+    let of_kind =
+        || text.split_once(['/', ' ']).and_then(|(kind, name)| Some((KnownKind::called(kind)?.plural, name)));
+    let named = subject::place(text).or_else(of_kind).map(|(section, name)| (section, name.to_owned()));
     if let Some(place) = named.filter(|place| places.contains(place)) {
         return vec![place];
     }
     let text = text.to_lowercase();
-    let is_called_so = |place: &&Destination| place.1.to_lowercase() == text;
+    // These are named after their model or alert, which is the better destination.
+    let is_attached = |section: &str| ["captures", "factors", "silences"].contains(&section);
+    let is_called_so = |place: &&Destination| !is_attached(place.0) && place.1.to_lowercase() == text;
     if places.iter().filter(is_called_so).count() == 1 {
         places.retain(|place| is_called_so(&place));
     } else {
@@ -68,8 +78,8 @@ fn show(text: &str, places: &[Destination], view: &View) -> Markup {
     html! {
         div.lead { div {
             h1 {
-                @if places.is_empty() { "Nothing has" } @else { (places.len()) " have" }
-                " “" (text) "” in the name"
+                @if places.is_empty() { "No results" } @else { (places.len()) " results" }
+                " for “" (text) "”"
             }
         } }
         ul.plain {
@@ -110,6 +120,22 @@ mod tests {
         }
         for text in ["alert eta-2", "alert/eta-2"] {
             assert_eq!(found(places(), text), [("alerts", "eta-2".to_owned())]);
+        }
+    }
+
+    #[test]
+    fn every_kind_is_found_and_a_model_wins_over_its_capture() {
+        let places = [("models", "eta"), ("captures", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
+        let places = places.map(|(section, name)| (section, name.to_owned())).to_vec();
+        let view = View::of_test("/ui/go?q=x", Role::Viewer);
+        for (text, expected) in [
+            ("eta", "./models/eta"),
+            ("capture/eta", "./resources/captures?filter=eta"),
+            ("oncall", "./resources/contacts?filter=oncall"),
+            ("tokens", "./resources/tokens"),
+        ] {
+            let found = found(places.clone(), text);
+            assert_eq!(found.iter().map(|place| address(place, &view)).collect::<Vec<_>>(), [expected]);
         }
     }
 

@@ -26,10 +26,10 @@ const CHARACTERS_MAX: usize = 2_000;
 const LEVELS: [(&str, &str); 6] = [
     ("", "all"),
     ("error", "errors"),
-    ("warn", "warnings, and errors"),
-    ("info", "info, and graver"),
-    ("debug", "debug, and graver"),
-    ("trace", "trace, and graver"),
+    ("warn", "warnings and errors"),
+    ("info", "info and above"),
+    ("debug", "debug and above"),
+    ("trace", "trace and above"),
 ];
 
 #[derive(Debug, Default)]
@@ -175,7 +175,7 @@ fn lines(log: &Log, is_of_all: bool, view: &View) -> Markup {
     html! {
         @for (node_id, why) in &log.silent { p.wait { "Node " (node_id) " is missing: " (why) } }
         @if log.lines.is_empty() {
-            p.more.soft { "No line is like that. Each node keeps its newest 10\u{202f}000." }
+            p.more.soft { "No lines match. Each node keeps its newest 10\u{202f}000 lines." }
         } @else {
             table.after {
                 thead { tr {

@@ -61,7 +61,7 @@ const COLUMNS: [Column<Held>; 3] = [
         },
     },
     Column {
-        title: "Why",
+        title: "Reason",
         class: "",
         key: |_| Key::Nothing,
         cell: |held, _| {
@@ -74,7 +74,7 @@ const COLUMNS: [Column<Held>; 3] = [
 fn word(held: &Held) -> (Option<Look>, &'static str) {
     match held.missing.as_deref() {
         None => (None, "loaded"),
-        Some("") => (Some(Look::Moves), "on its way"),
+        Some("") => (Some(Look::Moves), "loading"),
         Some(_) => (Some(Look::Wrong), "missing"),
     }
 }
@@ -96,7 +96,7 @@ async fn gather(ask: &Ask, view: &View, node_id: u64) -> Result<NodePage, Status
     let known = ListRequest { stale: true, ..ListRequest::default() };
     let node = ask.list_nodes(known.clone()).await?.nodes.into_iter().find(|node| node.node_id == node_id);
     let node =
-        node.ok_or_else(|| Status::not_found(format!("Node {node_id} is no member of the cluster")))?;
+        node.ok_or_else(|| Status::not_found(format!("Node {node_id} is not a member of the cluster")))?;
     let (about, span_s) = (Some(About::NodeId(node_id)), Span::of(view).seconds);
     let series = SeriesRequest { about, span_s, ..SeriesRequest::default() };
     let (series, versions, log) =
@@ -108,9 +108,9 @@ async fn gather(ask: &Ask, view: &View, node_id: u64) -> Result<NodePage, Status
 fn show(page: &NodePage, view: &View) -> Markup {
     let NodePage { node, address, series, held, log } = page;
     let role = match (node.leads, node.votes) {
-        (true, _) => "leads",
-        (false, true) => "votes",
-        (false, false) => "does not vote",
+        (true, _) => "Leader",
+        (false, true) => "Voting member",
+        (false, false) => "Non-voting member",
     };
     html! {
         div.lead {
@@ -118,7 +118,7 @@ fn show(page: &NodePage, view: &View) -> Markup {
                 p.way { a href=(view.link(&["nodes"])) { "Nodes" } " /" }
                 h1 { "Node " (node.id) }
                 p { (shown_state(node)) }
-                p { "It " (role) ", runs Starling " (node.version) ", and others reach it at " (address) }
+                p { (role) ", Starling " (node.version) ", peer address " (address) }
             }
             div.actions { (drain_or_undrain(node, view).offer(view)) (remove_action(node, view).offer(view)) }
         }
@@ -134,7 +134,7 @@ fn show(page: &NodePage, view: &View) -> Markup {
             (heading("Versions", "starling get versions"))
             (or_why(held, |held| html! {
                 @if held.is_empty() {
-                    p.soft { "It has no versions, and should have none." }
+                    p.soft { "No model versions are placed on this node." }
                 } @else {
                     (VERSIONS.list(held, view))
                 }
@@ -153,7 +153,7 @@ fn show(page: &NodePage, view: &View) -> Markup {
 fn plots(node: &str, series: &SeriesResponse, view: &View) -> Markup {
     html! {
         @if !series.missing.is_empty() {
-            p.wait { "The node did not say what it counted." }
+            p.wait { "The node did not report its metrics." }
         }
         div.plots { @for line in &series.lines { (plot(node, line, series, view)) } }
     }
@@ -187,8 +187,8 @@ fn remove_action(node: &Node, view: &View) -> Action<'static> {
         to: view.link(&["nodes", id, "remove"]),
         button: "Remove",
         class: "risky",
-        question: format!("Take node {id} out of the cluster for good?"),
-        follows: "It ends, and comes back only with an empty data directory. Drain it first if it has work.",
+        question: format!("Remove node {id} from the cluster permanently?"),
+        follows: "The node stops, and can rejoin only with an empty data directory. Drain it first if it serves traffic.",
         command: format!("starling node remove {id}"),
         seen: None,
     }
@@ -273,7 +273,7 @@ mod tests {
             "aria-label=\"requestRate of node 7: now 96.5\"",
             "<a href=\"?span=6h\" aria-current=\"true\">6 h</a>",
             "no room for &lt;b&gt;&amp;&quot;",
-            "on its way</span>",
+            "loading</span>",
             "action=\"../nodes/7/drain\"",
             "action=\"../nodes/7/remove\"",
         ] {
@@ -293,7 +293,7 @@ mod tests {
         };
         let page = shown(&silent, Role::Viewer);
         for part in
-            ["no &lt;answer&gt;", "this takes the role deployer", "eta v4", "Remove takes the role admin."]
+            ["no &lt;answer&gt;", "this takes the role deployer", "eta v4", "Remove requires the role admin."]
         {
             assert!(page.contains(part), "{part}: {page}");
         }

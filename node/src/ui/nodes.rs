@@ -86,7 +86,7 @@ const COLUMNS: [Column<Node>; 9] = [
         cell: |node, _| Some(html! { (node.version) }),
     },
     Column {
-        title: "Work",
+        title: "Actions",
         class: "wide",
         key: |_| Key::Nothing,
         // The overview shows no buttons.
@@ -118,16 +118,16 @@ impl From<admin::Node> for Node {
 
 fn name(node: &Node, view: &View) -> Markup {
     let role = match (node.leads, node.votes) {
-        (true, _) => " leads",
+        (true, _) => " leader",
         (false, true) => "",
-        (false, false) => " does not vote",
+        (false, false) => " non-voting",
     };
     html! { a href=(view.link(&["nodes", &node.id])) { (node.id) } span.soft { (role) } }
 }
 
 fn word(node: &Node) -> (Option<Look>, &'static str) {
     match (node.is_alive, node.is_draining) {
-        (false, _) => (Some(Look::Wrong), "silent"),
+        (false, _) => (Some(Look::Wrong), "unreachable"),
         (true, true) => (Some(Look::Waits), "draining"),
         (true, false) => (None, "alive"),
     }
@@ -149,14 +149,14 @@ pub(super) fn drain_or_undrain(node: &Node, view: &View) -> Action<'static> {
             "drain",
             "DrainNode",
             "Drain",
-            format!("Take work away from node {id}?"),
-            "Other nodes take over its requests, and leadership if it has it. It keeps its vote.",
+            format!("Drain node {id}?"),
+            "Other nodes take over its requests and, if it is the leader, the leadership. It keeps its vote.",
         ),
         true => (
             "undrain",
             "UndrainNode",
-            "Give work back",
-            format!("Give node {id} work again?"),
+            "Undrain",
+            format!("Undrain node {id}?"),
             "It gets requests as soon as it has loaded its versions.",
         ),
     };
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn others_see_who_may() {
         let page = shown(Role::Deployer);
-        assert!(page.contains("Drain takes the role admin.") && !page.contains("<button type"), "{page}");
+        assert!(page.contains("Drain requires the role admin.") && !page.contains("<button type"), "{page}");
     }
 
     #[test]

@@ -58,7 +58,7 @@ async fn gather(ask: &Ask) -> Result<Overview, Status> {
     );
     let nodes = nodes?;
     let mut missing = Vec::new();
-    let events = or_missing(&mut missing, "what changed", events);
+    let events = or_missing(&mut missing, "recent changes", events);
     let routes = or_missing(&mut missing, "the models", routes);
     let rollouts = or_missing(&mut missing, "rollouts", rollouts);
     let jobs = or_missing(&mut missing, "jobs", jobs);
@@ -102,11 +102,11 @@ fn is_news(event: &EventRecord) -> bool {
 /// The one sentence that says how the cluster is.
 fn verdict(overview: &Overview) -> String {
     match (overview.findings.len(), overview.models_count) {
-        _ if overview.problem.is_some() => "Nobody can tell what is wrong".to_owned(),
-        (0, 0) => "Nothing is wrong, and nothing is here yet".to_owned(),
+        _ if overview.problem.is_some() => "The state of the cluster is unknown".to_owned(),
+        (0, 0) => "Nothing is wrong, and there are no models yet".to_owned(),
         (0, _) => "Nothing is wrong".to_owned(),
-        (1, _) => "1 thing needs a look".to_owned(),
-        (several, _) => format!("{several} things need a look"),
+        (1, _) => "1 item needs attention".to_owned(),
+        (several, _) => format!("{several} items need attention"),
     }
 }
 
@@ -124,7 +124,7 @@ fn show(overview: &Overview, view: &View) -> Markup {
                     @if let Some(rate) = overview.per_second { ", " (number(rate)) " requests per second" }
                 }
                 @if let Some(problem) = &overview.problem { p.long { (problem) } }
-                @for missing in &overview.missing { p.long { "Not known: " (missing) } }
+                @for missing in &overview.missing { p.long { "Could not load " (missing) } }
             }
             (command("starling status"))
         }
@@ -151,13 +151,14 @@ fn look(finding: &Finding) -> (Look, &'static str) {
         "alert" if finding.why.starts_with("pending") => (Look::Waits, "pending"),
         "alert" if finding.severity == "info" => (Look::Waits, "firing"),
         "alert" => (Look::Wrong, "firing"),
-        "nodeDown" => (Look::Wrong, "silent"),
-        "quorumLost" => (Look::Wrong, "cut off"),
-        "rolloutHeld" => (Look::Waits, "waits"),
+        "nodeDown" => (Look::Wrong, "down"),
+        "quorumLost" => (Look::Wrong, "no quorum"),
+        "rolloutHeld" => (Look::Waits, "waiting"),
+        "alertCannotFire" => (Look::Waits, "inactive"),
         "diskFree" | "memory" => (Look::Full, "full"),
-        "tokenExpiring" => (Look::Waits, "expires"),
+        "tokenExpiring" => (Look::Waits, "expiring"),
         "jobLate" => (Look::Waits, "late"),
-        _ => (Look::Wrong, "fails"),
+        _ => (Look::Wrong, "failing"),
     }
 }
 
@@ -207,11 +208,11 @@ fn parts(overview: &Overview, view: &View) -> Markup {
                 aside {
                     @if has_news {
                         section {
-                            (heading("What changed", "starling events --newest 20"))
+                            (heading("Recent changes", "starling events --newest 20"))
                             (news(&overview.changes, view))
                         }
                     }
-                    @if is_busy { section { header { h2 { "Under way" } } (under_way(overview, view)) } }
+                    @if is_busy { section { header { h2 { "In progress" } } (under_way(overview, view)) } }
                 }
             }
             div {
@@ -284,25 +285,25 @@ fn first_steps(nodes: usize) -> Markup {
     html! {
         ol.begin {
             li {
-                h2 { "Bring a model" }
+                h2 { "Push a model" }
                 p { "Any ONNX file, such as one exported from scikit-learn or Hugging Face." }
                 (command("starling model push digits digits-v1.onnx"))
             }
             li {
-                h2 { "Ask it" }
-                p { "From any client of the Open Inference Protocol. This shows how a request looks." }
+                h2 { "Send a request" }
+                p { "Use any client of the Open Inference Protocol. This command shows an example request." }
                 (command("starling describe model digits"))
             }
             @if nodes < 3 {
                 li {
-                    h2 { "Let more nodes join" }
-                    p { "Three survive the loss of one." }
+                    h2 { "Add more nodes" }
+                    p { "A cluster of three nodes survives the loss of one." }
                     (command("starling serve --host 10.0.0.2 --secret-file secret --join 10.0.0.1:8003"))
                 }
             }
             li {
-                h2 { "Be told when it fails" }
-                p { "An alert names a signal, a limit and who is told." }
+                h2 { "Set up alerts" }
+                p { "An alert has a metric, a threshold and contacts to notify." }
                 (command("starling apply -f alerts.yaml"))
             }
         }
@@ -339,7 +340,7 @@ mod tests {
             kind: kind.into(),
             name: name.into(),
             why: "errorRatio is 2%".into(),
-            command: "starling get routes eta".into(),
+            command: "starling describe model eta".into(),
             severity: "warning".into(),
             ..Finding::default()
         }
@@ -359,7 +360,7 @@ mod tests {
         let findings = vec![alert, found("versionNotServed", "version", "eta v5")];
         let page = shown(&Overview { findings, models_count: 1, ..Overview::default() });
         for part in [
-            "<h1>2 things need a look</h1>",
+            "<h1>2 items need attention</h1>",
             "<a class=\"long\" href=\"./alerts/errors\">alert errors</a> for ",
             "<a class=\"long\" href=\"./models/%3Cb%3E%26%22\">model &lt;b&gt;&amp;&quot;</a>",
             "<p class=\"soft long\">2 min before it began: eta: v5 gets 100%, &lt;b&gt;&amp;&quot;</p>",
@@ -409,19 +410,22 @@ mod tests {
             ..Overview::default()
         };
         let page = shown(&overview);
-        for part in
-            ["Nobody can tell what is wrong", "there is no leader", "Not known: jobs: &lt;b&gt;", "1001</a>"]
-        {
+        for part in [
+            "The state of the cluster is unknown",
+            "there is no leader",
+            "Could not load jobs: &lt;b&gt;",
+            "1001</a>",
+        ] {
             assert!(page.contains(part), "{part}: {page}");
         }
-        assert!(!page.contains("Bring a model"), "{page}");
+        assert!(!page.contains("Push a model"), "{page}");
     }
 
     #[test]
     fn an_empty_cluster_shows_the_first_steps() {
         let overview = Overview { nodes: vec![Node::default()], ..Overview::default() };
         let page = shown(&overview);
-        assert!(page.contains("nothing is here yet") && page.contains("Let more nodes join"), "{page}");
-        assert!(!shown(&Overview { models_count: 1, ..overview }).contains("Bring a model"));
+        assert!(page.contains("no models yet") && page.contains("Add more nodes"), "{page}");
+        assert!(!shown(&Overview { models_count: 1, ..overview }).contains("Push a model"));
     }
 }

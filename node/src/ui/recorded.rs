@@ -21,13 +21,13 @@ pub(super) async fn rows(ask: &Ask, sql: String) -> Result<Vec<Row>, Status> {
         let Some(Part::Chunk(chunk)) = part?.part else { continue };
         if answer.len() + chunk.len() > ANSWER_BYTES_MAX {
             return Err(Status::resource_exhausted(
-                "the answer is too large for a page; ask by `starling query`",
+                "the result is too large for the web UI; use `starling query`",
             ));
         }
         answer.extend_from_slice(&chunk);
     }
     serde_json::from_slice(&answer)
-        .map_err(|error| Status::internal(format!("the answer cannot be read: {error}")))
+        .map_err(|error| Status::internal(format!("the result cannot be read: {error}")))
 }
 
 /// A name as SQL has it.

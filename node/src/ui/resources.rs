@@ -31,14 +31,20 @@ pub(super) const JOBS: Kind = Kind {
     name: "Job",
     plural: "jobs",
     title: "Jobs",
-    none: ("A job scores files, tables or topics with a model.", "starling apply -f job.yaml"),
+    none: (
+        "There are no jobs yet. A job runs batch inference on files, tables or Kafka topics.",
+        "starling apply -f job.yaml",
+    ),
 };
 
 pub(super) const ALERTS: Kind = Kind {
     name: "Alert",
     plural: "alerts",
     title: "Alerts",
-    none: ("An alert names a signal, a limit and who is told.", "starling apply -f alerts.yaml"),
+    none: (
+        "There are no alerts yet. An alert has a metric, a threshold and contacts to notify.",
+        "starling apply -f alerts.yaml",
+    ),
 };
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -82,7 +88,7 @@ const COLUMNS: [Column<Resource>; 6] = [
         cell: |resource, _| Some(shown_state(resource)),
     },
     Column {
-        title: "Says",
+        title: "Summary",
         class: "wide",
         key: |_| Key::Nothing,
         cell: |resource, _| Some(html! { span.long { (resource.summary) } }),
@@ -143,6 +149,10 @@ pub(super) fn shown_state(resource: &Resource) -> Markup {
         _ if resource.is_going => Some((Look::Waits, "being deleted")),
         "firing" | "failed" | "failing" | "expired" => Some((Look::Wrong, word.as_str())),
         "pending" | "waiting" | "paused" | "expiring" => Some((Look::Waits, word.as_str())),
+        "noData" => Some((Look::Waits, "no data")),
+        "noMatch" => Some((Look::Wrong, "matches nothing")),
+        "noContact" => Some((Look::Wrong, "contact unreachable")),
+        "secretMissing" => Some((Look::Wrong, "secret missing")),
         "running" => Some((Look::Moves, word.as_str())),
         _ => None,
     };
@@ -160,7 +170,7 @@ pub(super) async fn gather(ask: &Ask, kind: &Kind) -> Result<Vec<Resource>, Stat
 fn show(kind: &Kind, resources: &[Resource], view: &View) -> Markup {
     html! {
         div.lead {
-            div { h1 { (kind.title) } }
+            div { h1 { (kind.title) } (documents::kinds(kind.plural, view)) }
             (command(&format!("starling get {}", kind.plural)))
         }
         @if resources.is_empty() {
@@ -168,7 +178,6 @@ fn show(kind: &Kind, resources: &[Resource], view: &View) -> Markup {
         } @else {
             (TABLE.list(resources, view))
         }
-        (documents::kinds(kind.plural, view))
     }
 }
 

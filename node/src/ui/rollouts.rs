@@ -1,10 +1,13 @@
 //! `/ui/rollouts`: all rollouts, with how far they are.
 
+use std::collections::HashMap;
+
 use axum::Extension;
 use jiff::Timestamp;
 use maud::{Markup, html};
+use starling_control::alerts::Signal;
 use starling_proto::admin::rollout_spec::Strategy;
-use starling_proto::admin::{self, ListRolloutsRequest, RolloutEnding, RolloutPhase};
+use starling_proto::admin::{self, Finding, ListRolloutsRequest, RolloutEnding, RolloutPhase};
 use tonic::Status;
 
 use super::ask::Ask;
@@ -27,6 +30,8 @@ pub(super) struct Rollout {
     pub(super) stage: u32,
     pub(super) stages: u32,
     pub(super) started: Option<Timestamp>,
+    /// True if it is running, but waits for approval or has a winner that a person must promote.
+    pub(super) needs_person: bool,
 }
 
 const TABLE: Table<'static, Rollout> =
@@ -55,7 +60,7 @@ const COLUMNS: [Column<Rollout>; 6] = [
         },
     },
     Column {
-        title: "Kind",
+        title: "Strategy",
         class: "wide",
         key: |rollout| Key::Text(rollout.kind.to_owned()),
         cell: |rollout, _| Some(html! { (rollout.kind) }),
@@ -81,6 +86,7 @@ impl Rollout {
 
     fn word(&self) -> (Option<Look>, &'static str) {
         match (self.phase, self.ending) {
+            (RolloutPhase::Running, _) if self.needs_person => (Some(Look::Waits), "needs a decision"),
             (RolloutPhase::Running, _) => (Some(Look::Moves), "running"),
             (RolloutPhase::Paused, _) => (Some(Look::Waits), "paused"),
             (RolloutPhase::Held, _) => (Some(Look::Waits), "waits for a person"),
@@ -122,6 +128,7 @@ impl From<admin::Rollout> for Rollout {
             stage: rollout.stage + 1,
             stages: rollout.stages.len() as u32,
             started: moment(rollout.started_unix_us),
+            needs_person: false,
         }
     }
 }
@@ -140,6 +147,18 @@ pub(super) async fn gather(ask: &Ask) -> Result<Vec<Rollout>, Status> {
     Ok(rollouts)
 }
 
+/// Marks the running rollouts that wait for a person, which only the leader knows.
+fn mark_waiting(rollouts: &mut [Rollout], findings: &[Finding]) {
+    let waiting = findings.iter().filter(|finding| finding.signal == Signal::RolloutHeld.name());
+    let waiting: HashMap<&str, &String> =
+        waiting.map(|finding| (finding.name.as_str(), &finding.why)).collect();
+    for rollout in rollouts.iter_mut().filter(|rollout| rollout.phase == RolloutPhase::Running) {
+        if let Some(why) = waiting.get(rollout.name.as_str()) {
+            (rollout.needs_person, rollout.why) = (true, (*why).clone());
+        }
+    }
+}
+
 fn show(rollouts: &[Rollout], view: &View) -> Markup {
     html! {
         div.lead {
@@ -147,7 +166,7 @@ fn show(rollouts: &[Rollout], view: &View) -> Markup {
             (command("starling get rollouts"))
         }
         @if rollouts.is_empty() {
-            (nothing("No rollout has changed a route yet.", "starling rollout start -f rollout.yaml"))
+            (nothing("There are no rollouts yet.", "starling rollout start -f rollout.yaml"))
         } @else {
             (TABLE.list(rollouts, view))
         }
@@ -155,7 +174,11 @@ fn show(rollouts: &[Rollout], view: &View) -> Markup {
 }
 
 pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let rollouts = gather(&visit.ask).await?;
+    let (rollouts, overview) = tokio::join!(gather(&visit.ask), visit.ask.overview());
+    let mut rollouts = rollouts?;
+    if let Ok(overview) = overview {
+        mark_waiting(&mut rollouts, &overview.findings);
+    }
     visit.page("Rollouts", &show(&rollouts, &visit.view))
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn page(
         _ if is_link(&headers) => "A link cannot sign you in. Paste its address, or run `starling ui`.",
         _ => match node.page_codes.take(code) {
             Some(sealed) => return signed_in(&sealed, &peer, back),
-            None => "This address works once, and for a minute. Run `starling ui` again.",
+            None => "This link works only once and expires after a minute. Run `starling ui` again.",
         },
     };
     layout::page(view, "Sign in", false, &show(back, refusal)).into_response()
@@ -102,7 +102,7 @@ fn back_to(back: &str) -> Redirect {
 fn show(back: &str, refusal: &str) -> Markup {
     html! {
         form.sign method="post" {
-            h1 { "Who are you?" }
+            h1 { "Sign in to Starling" }
             @if !refusal.is_empty() { p.wrong role="alert" { (refusal) } }
             input type="hidden" name="back" value=(back);
             // Browsers keep a password by the name that stands beside it.
@@ -112,9 +112,9 @@ fn show(back: &str, refusal: &str) -> Markup {
                 input type="password" name="token" autocomplete="current-password" required autofocus;
             }
             p.after.actions { button.main { "Sign in" } }
-            p.after.soft.small { "If the command line is signed in, this opens the pages without a token:" }
+            p.after.soft.small { "If the command line is signed in, this command opens the web UI without a token:" }
             (command("starling ui"))
-            p.after.soft.small { "An administrator makes a token that may look and change nothing:" }
+            p.after.soft.small { "An administrator can create a read-only token:" }
             (command("starling token create dashboard --role viewer"))
         }
     }

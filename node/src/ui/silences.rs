@@ -45,10 +45,10 @@ impl Held {
             id: format!("end-{name}"),
             call: "DeleteResource",
             to: view.link(&["alerts", alert, "silences", name, "end"]),
-            button: "End it",
+            button: "End silence",
             class: "",
-            question: format!("Tell people of {} again?", silence.alert),
-            follows: "They are told at once of what fires already.",
+            question: format!("End the silence of {}?", silence.alert),
+            follows: "If the alert is firing, its contacts are notified at once.",
             command: format!("starling delete silence {name}"),
             seen: Some(("uid", *uid)),
         }
@@ -72,7 +72,7 @@ pub(super) fn list(alert: &str, silences: &[Held], view: &View) -> Markup {
                         li id=(format!("silence-{}", held.name)) {
                             div {
                                 span.long {
-                                    "Nobody is told of " (held.silence.alert)
+                                    "No notifications of " (held.silence.alert)
                                     @if let Some(only) = &held.silence.only { " for " (only) }
                                     " until " (view.time(held.until))
                                     @if !held.silence.comment.is_empty() { ": " (held.silence.comment) }
@@ -96,21 +96,21 @@ pub(super) fn offer<'a>(alert: &str, subjects: impl Iterator<Item = &'a str>, vi
         to: view.link(&["alerts", alert, "silence"]),
         button: "Silence",
         class: "main",
-        question: format!("Tell nobody of {alert} for a while?"),
-        follows: "It is judged and shown all the same.",
+        question: format!("Silence alert {alert}?"),
+        follows: "It sends no notifications, but is still evaluated and shown.",
         command: format!("starling alert silence {alert} --for 1h"),
         seen: None,
     };
     let fields = html! {
         div.fields {
             label {
-                "For"
+                "Duration"
                 select name="lasts" { @for (value, words) in LASTING { option value=(value) { (words) } } }
             }
             label { "Only for" input name="only" list="subjects" placeholder="everything"; }
         }
         datalist id="subjects" { @for subject in subjects { option value=(subject) {} } }
-        p { label { "Why" input name="comment"; } }
+        p { label { "Comment" input name="comment"; } }
     };
     action.offer_with(&fields, view)
 }
@@ -208,6 +208,6 @@ mod tests {
             assert!(page.contains(part), "{part}: {page}");
         }
         let page = shown(Role::Viewer);
-        assert!(page.contains("Silence takes the role deployer.") && !page.contains("<form"), "{page}");
+        assert!(page.contains("Silence requires the role deployer.") && !page.contains("<form"), "{page}");
     }
 }

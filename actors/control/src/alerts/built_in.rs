@@ -4,18 +4,21 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use starling_domain::State;
+use starling_domain::rollouts::RolloutPhase;
 use starling_proto::admin::Finding;
 
 use super::began::{began, unix_micros};
 use super::condition::{Condition, When};
+use super::current::Current;
 use super::episode::{Episode, Stage};
 use super::judge::{Seen, listed};
 use super::readings::{Sight, name_of};
 use super::signal::Unit;
+use super::status::Status;
 use super::{Alert, Signal, unreachable};
 use crate::contacts::message::Severity;
 use crate::resources::all_of;
-use crate::resources::document::spec_of;
 
 /// Returns the conditions in the order in which they are shown.
 fn built_in() -> Vec<Condition> {
@@ -53,6 +56,7 @@ pub fn findings(sight: &mut Sight<'_>) -> Vec<Finding> {
                 let (why, command) = (seen.in_words(&condition, place), command_for(signal, &reading.about));
                 findings.push(Finding {
                     since_unix_us: began(sight, signal, reading.name()),
+                    severity: severity(sight.state, signal, reading.name()).name().to_owned(),
                     ..with_numbers(
                         found(name, reading.about.to_string(), why, command),
                         &condition,
@@ -65,7 +69,27 @@ pub fn findings(sight: &mut Sight<'_>) -> Vec<Finding> {
             findings.extend(unreachable::findings(sight.state));
         }
     }
+    findings.extend(blind_alerts(sight.state));
     findings
+}
+
+/// Nothing is broken in a running rollout that waits for approval or has a winner.
+fn severity(state: &State, signal: Signal, name: &str) -> Severity {
+    let is_running =
+        || state.rollouts.get(name).is_some_and(|rollout| rollout.phase == RolloutPhase::Running);
+    if signal == Signal::RolloutHeld && is_running() { Severity::Info } else { Severity::default() }
+}
+
+/// Returns a finding for each alert that cannot fire as it is configured.
+fn blind_alerts(state: &State) -> impl Iterator<Item = Finding> {
+    all_of::<Alert>(state).filter_map(|alert| {
+        let Status { problem, .. } = Status::of(alert);
+        (!problem.is_empty()).then(|| {
+            let about = format!("alert {}", alert.key.name);
+            let command = format!("starling describe {about}");
+            found("alertCannotFire", about, problem, command)
+        })
+    })
 }
 
 /// Builds a finding that is no alert. `about` is such as `model digits`.
@@ -93,7 +117,6 @@ fn with_numbers(finding: Finding, condition: &Condition, value: Option<f64>) -> 
 fn command_for(signal: Signal, about: &str) -> String {
     let (kind, name) = (about.split(' ').next().unwrap_or_default(), name_of(about));
     match kind {
-        "model" => format!("starling get routes {name}"),
         "rollout" => format!("starling rollout status {name}"),
         "node" if signal != Signal::NodeDown => format!("starling logs --node {name}"),
         _ => format!("starling describe {about}"),
@@ -115,7 +138,11 @@ fn declared(sight: &mut Sight<'_>) -> Vec<Finding> {
         let (thing, first) = shown.first()?;
         let about: Vec<&str> = shown.iter().map(|(about, _)| about.as_str()).collect();
         let word = if fires { "firing" } else { "pending" };
-        let why = format!("{word} since {} for {}: {}", first.since, listed(&about), first.why);
+        let current = Current::of(alert, sight);
+        let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.in_words(thing, &first.why));
+        let now = if about.len() > 1 { format!("{thing}: {now}") } else { now };
+        let resolving = if first.state == Stage::Clearing { "; resolving" } else { "" };
+        let why = format!("{word} since {} for {}: {now}{resolving}", first.since, listed(&about));
         let command = format!("starling describe alert {}", alert.key.name);
         let finding = Finding {
             about: format!("alert {}", alert.key.name),
@@ -124,12 +151,8 @@ fn declared(sight: &mut Sight<'_>) -> Vec<Finding> {
             runbook: first.runbook.clone().unwrap_or_default(),
             ..found("alert", thing.clone(), why, command)
         };
-        let Some(condition) = spec_of::<Alert>(alert).and_then(|alert| alert.when.read().ok()) else {
-            return Some(finding);
-        };
-        let seen = Seen::through(&condition, sight).first;
-        let place = seen.all.binary_search_by(|reading| (*reading.about).cmp(thing)).ok();
-        Some(with_numbers(finding, &condition, place.and_then(|place| seen.all[place].value)))
+        let Some(current) = current else { return Some(finding) };
+        Some(with_numbers(finding, &current.condition, current.value(thing)))
     };
     all_of::<Alert>(state).filter_map(finding).collect()
 }
@@ -175,10 +198,10 @@ mod tests {
             lines,
             [
                 ["nodeDown", &node, &format!("starling describe {node}")],
-                ["errorRatio", "model digits", "starling get routes digits"],
+                ["errorRatio", "model digits", "starling describe model digits"],
             ]
         );
-        assert_eq!(found[1].why, "errorRatio is 2%, of 100 requests over 1m (at least 0.1%)");
+        assert_eq!(found[1].why, "errorRatio is 2%, of 100 requests over 1m (threshold: at least 0.1%)");
         let Finding { kind, name, severity, value, limit, unit, since_unix_us, .. } = &found[1];
         assert_eq!([kind, name, severity, unit], ["model", "digits", "warning", "ratio"]);
         assert_eq!((*value, *limit, *since_unix_us), (Some(0.02), Some(0.001), None));

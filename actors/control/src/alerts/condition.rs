@@ -19,24 +19,23 @@ const CLEAR_FOR: Duration = Duration::from_mins(1);
 const HELD_FOR_MAX: Duration = Duration::from_hours(30 * 24);
 const DAYS_30: Duration = Duration::from_hours(30 * 24);
 
-/// When it fires: `signal` and a limit, or `slo`.
+/// When the alert fires: `signal` with a threshold, or `slo`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct When {
-    /// The signal that is watched.
+    /// The metric to watch.
     #[serde(default)]
     signal: Option<Signal>,
-    /// How fast what may fail in a month is used up.
+    /// Fires on the burn rate of an error budget.
     #[serde(default)]
     slo: Option<Slo>,
-    /// The things that it is counted for, and fires for by itself: models, unless the signal is of something
-    /// else.
+    /// The kind of subject for which the alert is evaluated and fires separately. The default depends on the signal.
     #[serde(default)]
     per: Option<Per>,
-    /// Only for those of this name, such as `digits` or `digits-*`.
+    /// Limits the alert to subjects with this name, such as `digits` or `digits-*`.
     #[serde(default)]
     only: Option<String>,
-    /// The window over which requests are counted: `1m` unless it is said.
+    /// The window over which requests are counted. The default is `1m`.
     #[serde(default)]
     over: Option<Lasting>,
     /// More than this.
@@ -51,16 +50,16 @@ pub struct When {
     /// This or less.
     #[serde(default)]
     at_most: Option<Amount>,
-    /// Of fewer requests nothing is concluded.
+    /// Minimum number of requests (for `drift`, rows). Below it the alert is not evaluated.
     #[serde(default)]
     min_requests: u64,
-    /// For how long it has to hold without a break.
+    /// How long the condition must be met without interruption.
     #[serde(default, rename = "for")]
     held_for: Lasting,
-    /// When it is over, if that is not just the opposite.
+    /// When the alert resolves. By default, a minute after the condition is no longer met.
     #[serde(default)]
     clear: Clear,
-    /// The conclusion where there is nothing to look at.
+    /// What to do when the signal has no data.
     #[serde(default)]
     no_data: NoData,
 }
@@ -84,17 +83,17 @@ impl From<serde_json::Value> for Amount {
 struct Slo {
     /// `errorRatio` or `turnedAwayRatio`.
     signal: Signal,
-    /// The part that has to be well, such as `99.9%`.
+    /// The share of requests that must succeed, such as `99.9%`.
     objective: String,
-    /// Over how long: `30d` unless it is said.
+    /// The period of the objective. The default is `30d`.
     #[serde(default)]
     window: Option<Lasting>,
-    /// `fast` is worth a call at night, `slow` a look by day.
+    /// `fast` is meant for paging, `slow` for a ticket.
     #[serde(default)]
     burn: Burn,
 }
 
-/// How fast the part that may fail is used up.
+/// How fast the error budget is used up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 enum Burn {
@@ -105,7 +104,7 @@ enum Burn {
     Slow,
 }
 
-/// When an alert is over.
+/// When an alert resolves.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Clear {
@@ -115,23 +114,23 @@ struct Clear {
     /// Only when there is less than this.
     #[serde(default)]
     below: Option<Amount>,
-    /// For how long that has to hold without a break: `1m` unless it is said.
+    /// How long that must last without interruption. The default is `1m`.
     #[serde(default, rename = "for")]
     held_for: Option<Lasting>,
 }
 
-/// The conclusion where there is nothing to look at.
+/// What to do when the signal has no data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum NoData {
-    /// Nothing: it stays as it is.
+    /// The alert keeps its state.
     #[default]
     Keep,
-    /// That the signal is 0.
+    /// The signal counts as 0.
     Zero,
-    /// That the alert should fire.
+    /// The alert fires.
     Fire,
-    /// That it should not.
+    /// The alert resolves.
     Clear,
 }
 
@@ -217,7 +216,7 @@ impl When {
         let limits =
             [&self.above, &self.at_least, &self.below, &self.at_most, &self.clear.above, &self.clear.below];
         if self.slo.is_some() && (self.over.is_some() || limits.iter().any(|limit| limit.is_some())) {
-            return Err(wrong(".slo", "has limits and windows of its own; leave out all others".to_owned()));
+            return Err(wrong(".slo", "has its own thresholds and windows; remove the others".to_owned()));
         }
         let (signal, test) = match (self.signal, &self.slo) {
             (Some(signal), None) => (signal, self.bound(signal)?),
@@ -227,17 +226,17 @@ impl When {
         let known = signal.per();
         let per = self.per.unwrap_or(known[0]);
         if !known.contains(&per) {
-            let known: Vec<String> = known.iter().map(|per| format!("{per:?}").to_lowercase()).collect();
+            let known: Vec<&str> = known.iter().map(|per| per.name()).collect();
             return Err(wrong(".per", format!("of {} is {}", signal.name(), known.join(", "))));
         }
         if !signal.is_of_requests() && signal != Signal::Drift && self.min_requests > 0 {
-            return Err(wrong(".minRequests", format!("says nothing of {}", signal.name())));
+            return Err(wrong(".minRequests", format!("does not apply to {}", signal.name())));
         }
         let clear = match (&self.clear.above, &self.clear.below) {
             (Some(text), None) => Some(Bound::Above(amount(signal, "clear.above", text)?)),
             (None, Some(text)) => Some(Bound::Below(amount(signal, "clear.below", text)?)),
             (None, None) => None,
-            (Some(_), Some(_)) => return Err(wrong(".clear", "has two limits; one is enough".to_owned())),
+            (Some(_), Some(_)) => return Err(wrong(".clear", "has two thresholds; set only one".to_owned())),
         };
         let mut held_for = self.held_for.0;
         if let Test::Bound { bound, .. } = &test {
@@ -245,7 +244,7 @@ impl When {
                 held_for = held_for.max(LOW_FOR_MIN);
             }
             if clear.is_some_and(|clear| clear.is_low() == bound.is_low()) {
-                return Err(wrong(".clear", "must lie on the other side".to_owned()));
+                return Err(wrong(".clear", "must be on the other side of the threshold".to_owned()));
             }
         }
         if held_for > HELD_FOR_MAX {
@@ -268,8 +267,10 @@ impl When {
         let over = match self.over {
             None => WINDOWS[0],
             Some(_) if !signal.is_of_requests() => {
-                let problem =
-                    format!("says nothing of {}; `for` says how long it has to hold", signal.name());
+                let problem = format!(
+                    "does not apply to {}; use `for` to set how long the condition must be met",
+                    signal.name()
+                );
                 return Err(FieldError::new("spec.when.over", problem));
             }
             Some(Lasting(over)) => over,
@@ -459,14 +460,14 @@ mod tests {
             ),
             (
                 json!({ "signal": "cpu", "above": "90%", "over": "5m" }),
-                "spec.when.over: says nothing of cpu; `for` says how long it has to hold",
+                "spec.when.over: does not apply to cpu; use `for` to set how long the condition must be met",
             ),
             (json!({ "signal": "cpu", "above": 0.9 }), "spec.when.above: is '0.9': say 90% or 0.9%"),
             (json!({ "signal": "cpu", "above": "0.9" }), "spec.when.above: is '0.9': say 90% or 0.9%"),
             (json!({ "signal": "cpu", "above": "90%", "per": "model" }), "spec.when.per: of cpu is node"),
             (
                 json!({ "signal": "cpu", "above": "90%", "clear": { "above": "80%" } }),
-                "spec.when.clear: must lie on the other side",
+                "spec.when.clear: must be on the other side of the threshold",
             ),
             (
                 json!({ "signal": "errorRatio", "above": "1%", "over": "2m" }),
@@ -478,11 +479,11 @@ mod tests {
             ),
             (
                 json!({ "signal": "nodeDown", "above": "1%" }),
-                "spec.when.above: says nothing here: the signal is true or not",
+                "spec.when.above: does not apply: this signal is either true or false",
             ),
             (
                 json!({ "slo": { "signal": "errorRatio", "objective": "99%" }, "above": "1%" }),
-                "spec.when.slo: has limits and windows of its own; leave out all others",
+                "spec.when.slo: has its own thresholds and windows; remove the others",
             ),
             (
                 json!({ "slo": { "signal": "cpu", "objective": "99%" } }),

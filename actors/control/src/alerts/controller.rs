@@ -1,7 +1,7 @@
 //! Evaluates all alerts every few seconds on the leader, from the reports of all nodes and the episodes in
 //! the log.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ use super::episode::{Episode, Stage};
 use super::judge::{Now, Policy, Watched, judge, silences};
 use super::metrics::{AlertMetrics, Shown};
 use super::readings::Sight;
-use super::{Alert, told};
-use crate::contacts::{Contact, Teller};
+use super::{Alert, status, told, unreachable};
+use crate::contacts::{Message, Teller};
 use crate::resources::all_of;
 use crate::resources::controller::{Controller, set_statuses};
 use crate::resources::document::spec_of;
@@ -97,11 +97,11 @@ impl AlertController {
                 continue;
             }
             let now = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
-            let standing = told::standing(&consensus.applied().state, WallTime::from_unix_micros(now));
+            let standing = self.parts.standing(&consensus.applied().state, WallTime::from_unix_micros(now));
             let teller = &self.teller;
             let reminded = standing.into_iter().map(|(name, message)| async move {
                 if let Err(error) = teller.remind(&name, &message).await {
-                    tracing::warn!(contact = name, %error, "a contact was not reminded of what still fires");
+                    tracing::warn!(contact = name, %error, "the reminder of firing alerts was not delivered");
                 }
             });
             futures::stream::iter(reminded).buffer_unordered(REPEATED_AT_ONCE).collect::<()>().await;
@@ -117,7 +117,7 @@ impl Controller for AlertController {
         let (parts, state) = (Arc::clone(&self.parts), Arc::clone(state));
         // Evaluating ten thousand alerts takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || parts.look(&state)).await.unwrap_or_else(|panic| {
-            tracing::error!(%panic, "alerts could not be judged; trying again");
+            tracing::error!(%panic, "alerts could not be evaluated; trying again");
             News::default()
         })
     }
@@ -156,12 +156,26 @@ impl Parts {
         let now = Now { log_time: self.consensus.log_time_now(), wall: Timestamp::now() };
         let details = judge(&watched, &silences(state), &mut sight, now);
         self.metrics.show(Shown { signals: measured(&mut sight), alerts: shown(&watched) });
-        let contacts: BTreeSet<&str> =
-            all_of::<Contact>(state).map(|contact| contact.key.name.as_str()).collect();
-        let statuses = watched.iter().filter_map(|one| one.status(|name| contacts.contains(name), now));
+        let contacts = unreachable::contacts(state);
+        // An alert whose first episode is about to be written must not become `ok` for one round.
+        let changing: BTreeSet<LogIndex> = details.iter().map(|update| update.uid).collect();
+        let is_settled =
+            |one: &&Watched| !one.resource.details.is_empty() || !changing.contains(&one.resource.uid);
+        let statuses = watched
+            .iter()
+            .filter(is_settled)
+            .filter_map(|one| status::update(one, &mut sight, &contacts, (now.wall, is_new)));
         let ended = all_of::<Alert>(state).filter(|alert| alert.is_going && alert.details.is_empty());
         let ended = ended.map(|alert| (alert.key.clone(), alert.uid)).collect();
         News { details, statuses: statuses.collect(), ended }
+    }
+
+    /// The reminders of everything that still fires, by contact.
+    fn standing(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
+        let live: BTreeSet<NodeId> = self.peers.live().borrow().keys().copied().collect();
+        let (reports, view) = (self.reports.latest(self.heard_within), self.board.view());
+        let absences = |model: &Model| absences(state, &live, &view, model);
+        told::standing(&mut Sight::new(state, &live, &reports, &absences), at)
     }
 
     /// Parses each revision of an alert only once.

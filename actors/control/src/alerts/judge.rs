@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use starling_domain::resources::{Detail, DetailUpdate, StatusUpdate};
+use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogTime, Resource, State};
 
 use super::condition::{Bound, Condition, NoData, Test};
@@ -19,6 +19,7 @@ use crate::resources::document::spec_of;
 
 /// Number of names that [`listed`] spells out.
 const NAMED_MAX: usize = 3;
+pub(super) const NO_LONGER_MET: &str = "the condition is no longer met";
 
 /// The document of an alert, parsed once for each revision.
 #[derive(Debug)]
@@ -99,9 +100,7 @@ impl Watched {
             {
                 let is_silenced = self.is_silenced(silences, about, now);
                 let look = Look { holds: Some(false), is_clear: true, is_silenced };
-                news.extend(
-                    self.news(about, Some(detail), look, now, || "it does not hold any more".to_owned()),
-                );
+                news.extend(self.news(about, Some(detail), look, now, || NO_LONGER_MET.to_owned()));
             }
         }
     }
@@ -165,7 +164,8 @@ impl Watched {
         };
         let why = match (state, tell) {
             (Stage::Firing, Some(Tell::IsOver)) => {
-                "it fires still, and names others now: whoever is among them hears of it anew".to_owned()
+                "the alert is still firing, but its contacts have changed; the new contacts are notified next"
+                    .to_owned()
             }
             _ => why(),
         };
@@ -192,57 +192,17 @@ impl Watched {
         };
         News { of: self, about: Arc::clone(about), episode, is_last: true }
     }
-
-    /// Returns the status of the alert if it has changed. `is_contact` tells whether a contact of that name
-    /// exists.
-    pub(super) fn status(&self, is_contact: impl Fn(&str) -> bool, now: Now) -> Option<StatusUpdate> {
-        let mut by_stage: [Vec<&str>; 2] = Default::default();
-        let mut since = None;
-        for (about, detail) in &self.resource.details {
-            let Some(episode) = Episode::read(detail) else { continue };
-            by_stage[usize::from(episode.state == Stage::Pending)].push(about);
-            since = since.into_iter().chain([episode.since]).min();
-        }
-        let [firing, pending] = by_stage;
-        let (state, about) = match (firing.is_empty(), pending.is_empty()) {
-            (false, _) => ("firing", firing),
-            (true, false) => ("pending", pending),
-            (true, true) => ("ok", Vec::new()),
-        };
-        let mut reasons: Vec<String> = Vec::new();
-        if !about.is_empty() {
-            reasons.push(listed(&about));
-        }
-        let missing = self.policy.alert.notify.iter().filter(|name| !is_contact(name));
-        reasons.extend(missing.map(|name| format!("there is no contact '{name}'")));
-        let known: serde_json::Value = self
-            .resource
-            .status
-            .as_ref()
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
-        let reason = reasons.join("; ");
-        if known["state"] == state && known["reason"].as_str().unwrap_or_default() == reason {
-            return None;
-        }
-        let since = since.unwrap_or_else(|| seconds(now.wall));
-        let mut status = serde_json::json!({ "state": state, "since": since });
-        if !reason.is_empty() {
-            status["reason"] = reason.into();
-        }
-        let Resource { key, uid, revision, .. } = (*self.resource).clone();
-        Some(StatusUpdate { key, uid, revision, status: status.to_string().into() })
-    }
 }
 
 /// Lists the first few names, and the number of the others.
-pub(super) fn listed(names: &[&str]) -> String {
+pub(crate) fn listed(names: &[&str]) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let named = names[..names.len() - more].join(", ");
     if more == 0 { named } else { format!("{named} and {more} more") }
 }
 
-fn seconds(at: Timestamp) -> String {
+/// Formats a time in RFC 3339, in whole seconds.
+pub(super) fn seconds(at: Timestamp) -> String {
     let whole = jiff::TimestampRound::new().smallest(jiff::Unit::Second).mode(jiff::RoundMode::Trunc);
     at.round(whole).unwrap_or(at).to_string()
 }
@@ -359,7 +319,8 @@ impl Seen {
         }
     }
 
-    /// Describes the values and limits, such as `errorRatio is 2%, of 340 requests over 5m (above 1%)`.
+    /// Describes the values and limits, such as `errorRatio is 2%, of 340 requests over 5m
+    /// (threshold: above 1%)`.
     pub(super) fn in_words(&self, condition: &Condition, place: usize) -> String {
         let (reading, signal) = (&self.first.all[place], condition.signal);
         match &condition.test {
@@ -372,13 +333,17 @@ impl Seen {
                 } else {
                     String::new()
                 };
-                format!("{}{} ({limit}{few})", reading.in_words(signal), over_in_words(signal, *over))
+                format!(
+                    "{}{} (threshold: {limit}{few})",
+                    reading.in_words(signal),
+                    over_in_words(signal, *over)
+                )
             }
             Test::Burn { rates } => {
                 let of_rate = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {
                     let limit = signal.unit().show(rate.ratio);
                     format!(
-                        "{} over {} (above {limit})",
+                        "{} over {} (threshold: above {limit})",
                         long.all[place].in_words(signal),
                         window_in_words(rate.long)
                     )

@@ -4,6 +4,8 @@ mod began;
 mod built_in;
 mod condition;
 mod controller;
+mod coverage;
+mod current;
 pub mod ends;
 mod episode;
 mod judge;
@@ -11,6 +13,7 @@ mod metrics;
 pub mod readings;
 pub(crate) mod signal;
 mod silence;
+mod status;
 #[cfg(test)]
 mod tests;
 pub mod told;
@@ -28,6 +31,10 @@ use starling_domain::{FeatureLevel, Resource, ResourceName};
 pub use built_in::{findings, found};
 pub use condition::{Condition, When};
 pub use controller::AlertController;
+pub use coverage::why_blind;
+pub(crate) use coverage::why_useless;
+pub use current::Current;
+pub(crate) use judge::listed;
 pub use signal::{Signal, Unit};
 pub use silence::Silence;
 pub use values::values;
@@ -42,22 +49,22 @@ const RUNBOOK_CHARACTERS_MAX: usize = 1_000;
 const REPEAT: Duration = Duration::from_hours(4);
 const REPEAT_MIN: Duration = Duration::from_mins(1);
 
-/// A condition that should not hold, and the contacts that are told when it does.
+/// A condition to watch, and the contacts that are notified when it is met.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Alert {
-    /// When it fires.
+    /// The condition under which the alert fires.
     pub when: When,
-    /// How bad it is.
+    /// The severity of the notifications.
     #[serde(default)]
     pub severity: Severity,
-    /// Names of contacts. Without any it is shown, and nobody is told.
+    /// Names of contacts. Without any, the alert is shown but sends no notifications.
     #[serde(default)]
     pub notify: Vec<String>,
-    /// After which time whoever was told is told again, if it still fires: `4h` unless it is said.
+    /// Interval at which the notification is repeated while the alert fires. The default is `4h`.
     #[serde(default)]
     pub repeat: Option<Lasting>,
-    /// The page that says what to do.
+    /// Link to the runbook.
     #[serde(default)]
     pub runbook: Option<String>,
 }

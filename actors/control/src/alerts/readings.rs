@@ -18,6 +18,7 @@ use crate::jobs::order::StreamReport;
 use crate::jobs::{Job, runner};
 use crate::record::drift;
 use crate::resources::all_of;
+use crate::rollout::waiting;
 use starling_serving::placement::absence::Absence;
 use starling_serving::traffic::windows::{Recent, from_wire};
 
@@ -78,7 +79,8 @@ impl Reading {
             (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
                 format!("{name} is 0s: {}", self.why)
             }
-            (None, _) => format!("{name} is not known"),
+            (None, _) if self.why.is_empty() => format!("{name} has no data"),
+            (None, _) => format!("{name} has no data: {}", self.why),
             (Some(value), unit) if signal.is_of_requests() && signal != Signal::RequestRate => {
                 let plural = if self.requests == 1 { "" } else { "s" };
                 format!("{name} is {}, of {} request{plural}", unit.show(value), self.requests)
@@ -291,7 +293,7 @@ impl<'a> Sight<'a> {
                 let of_model = |model: &Model| missing_versions(model, self.live, (self.absences)(model));
                 self.state.models.iter().flat_map(|model| of_model(model)).collect()
             }
-            Signal::RolloutHeld => waiting_rollouts(self.state),
+            Signal::RolloutHeld => waiting_rollouts(self.state, self.reports),
             Signal::JobFailed => failed_jobs(self.state),
             Signal::StreamErrors => self.stuck_streams(),
             Signal::JobLate => late_jobs(self.state, Timestamp::now()),
@@ -314,7 +316,7 @@ fn silent_nodes(state: &State, live: &BTreeSet<NodeId>) -> Vec<(String, String)>
     let said = silent.map(|member| {
         (
             format!("node {}", member.node_id),
-            format!("nobody hears it; it was last at {}", member.addresses.peer),
+            format!("the node is unreachable; its last address was {}", member.addresses.peer),
         )
     });
     said.collect()
@@ -340,12 +342,13 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: Absences) 
     said
 }
 
-fn waiting_rollouts(state: &State) -> Vec<(String, String)> {
-    let said = state.rollouts.iter().filter_map(|rollout| {
+fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<(String, String)> {
+    let running = waiting::reported(state, reports);
+    let said = state.rollouts.active().filter_map(|rollout| {
         let why = match &rollout.phase {
-            RolloutPhase::Held { why } => format!("a person has to decide: {why}"),
-            RolloutPhase::Paused { by, .. } => format!("{} has paused it", by.as_str()),
-            _ => return None,
+            RolloutPhase::Held { why } => format!("held until a person decides: {why}"),
+            RolloutPhase::Paused { by, .. } => format!("paused by {}", by.as_str()),
+            _ => running.get(rollout.name.as_str())?.why.clone(),
         };
         Some((format!("rollout {}", rollout.name), why))
     });
@@ -426,7 +429,7 @@ pub(super) mod tests {
         let mut sight = Sight::new(&cluster.state, &live, &reports, &no_absences);
         assert_eq!(
             said(&mut sight, Signal::ErrorRatio, Per::Model),
-            ["model digits: errorRatio is 2.5%, of 120 requests", "model silent: errorRatio is not known"]
+            ["model digits: errorRatio is 2.5%, of 120 requests", "model silent: errorRatio has no data"]
         );
         assert_eq!(
             said(&mut sight, Signal::RequestRate, Per::Model),
@@ -456,6 +459,6 @@ pub(super) mod tests {
         let skews: Vec<&str> = skews.iter().filter_map(|said| said.split(' ').next_back()).collect();
         assert_eq!(skews, ["60s", "0ms", "100ms"]);
         assert!(said(&mut sight, Signal::DiskFree, Per::Node)[0].ends_with(": diskFree is 4%"));
-        assert!(said(&mut sight, Signal::Cpu, Per::Node)[0].ends_with(": cpu is not known"));
+        assert!(said(&mut sight, Signal::Cpu, Per::Node)[0].ends_with(": cpu has no data"));
     }
 }

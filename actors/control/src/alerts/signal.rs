@@ -16,48 +16,48 @@ const HOUR_SECONDS: f64 = 3_600.0;
 pub enum Signal {
     /// How busy the processors of a node were in the last minute.
     Cpu,
-    /// The part of a node's memory that is in use.
+    /// The share of a node's memory that is in use.
     Memory,
-    /// The part of a node's disk that is free.
+    /// The share of a node's disk that is free.
     DiskFree,
-    /// The part of a node's limit of open files and connections that is in use.
+    /// The share of a node's limit of open files and connections that is in use.
     OpenFiles,
     /// How busy the busiest GPU of a node is.
     GpuUtilization,
-    /// The part of the fullest GPU's memory that is in use.
+    /// The share of the fullest GPU's memory that is in use.
     GpuMemory,
-    /// Predictions of the last five minutes that should be in the record and are not.
+    /// Predictions of the last five minutes that are missing from the inference log.
     Unrecorded,
-    /// The part of a model's inputs and outputs that are not what they were.
+    /// The share of a model's inputs and outputs that have drifted.
     Drift,
     /// How far a node's clock is from those of the others.
     ClockSkew,
     /// Requests per second.
     RequestRate,
-    /// The part of requests that a model failed. Mistakes of callers do not count.
+    /// The share of requests that a model failed. Mistakes of callers do not count.
     ErrorRatio,
-    /// The part of requests that found no room, or whose time was over.
+    /// The share of requests that were rejected (load shedding) or timed out.
     #[serde(alias = "refusedRatio")]
     TurnedAwayRatio,
-    /// Half of all answers took no longer.
+    /// The median latency.
     LatencyP50,
-    /// 99 % of all answers took no longer.
+    /// The 99th percentile of the latency.
     LatencyP99,
     /// How long a request waited before it ran, on average.
     QueueTime,
-    /// Nobody hears a node.
+    /// A node is unreachable.
     NodeDown,
     /// Nodes should have a version and do not, for a reason.
     VersionNotServed,
-    /// A rollout waits for a person.
+    /// A rollout is held or paused, waits for approval, or has a winner that a person must promote.
     RolloutHeld,
-    /// A contact cannot be told.
+    /// A contact cannot be notified.
     ContactFailing,
     /// The last run of a job has failed.
     JobFailed,
-    /// A run of a job should be over.
+    /// A run of a job is overdue.
     JobLate,
-    /// Messages that wait in the topic of a stream.
+    /// The consumer lag of a stream, in messages.
     StreamLag,
     /// A stream cannot go on.
     StreamErrors,
@@ -67,7 +67,7 @@ pub enum Signal {
     CertificateFailing,
     /// How long a token is valid.
     TokenTimeLeft,
-    /// A token expires soon, or has expired of late.
+    /// A token expires soon, or has expired recently.
     TokenExpiring,
 }
 
@@ -106,6 +106,22 @@ pub enum Per {
     Job,
     /// Each token.
     Token,
+}
+
+impl Per {
+    /// The kind of a subject, such as `model` in `model digits`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Node => "node",
+            Self::Model => "model",
+            Self::Version => "version",
+            Self::Rollout => "rollout",
+            Self::Contact => "contact",
+            Self::Job => "job",
+            Self::Token => "token",
+        }
+    }
 }
 
 impl Signal {
@@ -293,7 +309,7 @@ impl Unit {
                 (rate, "5/min or 10/s")
             }
             Self::Count => (number(text), "1000"),
-            Self::Fact => return Err("says nothing here: the signal is true or not".to_owned()),
+            Self::Fact => return Err("does not apply: this signal is either true or false".to_owned()),
         };
         read.ok_or_else(|| format!("is '{text}' and must be written as {example}"))
     }
@@ -377,7 +393,7 @@ mod tests {
             (Unit::Ratio, "-1%", "is '-1%' and must be written as 1%"),
             (Unit::Rate, "5/day", "is '5/day' and must be written as 5/min or 10/s"),
             (Unit::Time, "NaN", "is 'NaN' and must be written as 200ms"),
-            (Unit::Fact, "1", "says nothing here: the signal is true or not"),
+            (Unit::Fact, "1", "does not apply: this signal is either true or false"),
         ] {
             assert_eq!(unit.read(text).unwrap_err(), refusal);
         }

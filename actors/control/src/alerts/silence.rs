@@ -12,18 +12,18 @@ use super::{is_about, is_meant};
 use crate::resources::document::API_VERSION;
 use crate::resources::{FieldError, Kind};
 
-/// For how long nobody is told of an alert.
+/// A period in which an alert sends no notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Silence {
-    /// The alert's name. `*` stands for anything.
+    /// The alert's name. `*` matches any text.
     pub alert: String,
-    /// Only for models, nodes or whatever it is about that are called so. `*` stands for anything.
+    /// Limits the silence to models, nodes or other subjects with this name. `*` matches any text.
     #[serde(default)]
     pub only: Option<String>,
     /// When it ends, such as `2026-12-24T08:00:00Z`.
     pub until: String,
-    /// Why.
+    /// The reason for the silence.
     #[serde(default)]
     pub comment: String,
 }
@@ -47,9 +47,12 @@ impl Silence {
     /// Whether the silence applies to this alert and subject, such as `model digits`.
     pub(super) fn covers(&self, alert: &str, about: &str, now: Timestamp) -> bool {
         let holds = self.until.parse::<Timestamp>().is_ok_and(|until| now < until);
-        // People copy the subject from a message, with its kind.
-        let is_wanted = |only: &String| is_about(only, name_of(about)) || is_meant(only, about);
-        holds && is_meant(&self.alert, alert) && self.only.as_ref().is_none_or(is_wanted)
+        holds && is_meant(&self.alert, alert) && self.is_for(about)
+    }
+
+    /// Whether `only` matches the subject. People copy the subject from a notification, with its kind.
+    pub(super) fn is_for(&self, about: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| is_about(only, name_of(about)) || is_meant(only, about))
     }
 }
 

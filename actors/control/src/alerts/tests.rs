@@ -109,6 +109,26 @@ impl World {
         (0..count).for_each(|_| self.round(every, reports));
     }
 
+    /// Writes the status of the first alert as the leader would, and returns it.
+    fn status(&mut self, reports: &[NodeReport]) -> status::Status {
+        let (state, live) = (&self.cluster.state, self.nodes.iter().copied().collect());
+        let now = Timestamp::from_microsecond(i64::try_from(self.cluster.passed_micros).unwrap()).unwrap();
+        let mut sight = Sight::new(state, &live, reports, &no_absences);
+        let update =
+            status::update(&self.watched()[0], &mut sight, &unreachable::contacts(state), (now, false));
+        if let Some(update) = update {
+            self.cluster.apply(Command::Resource(ResourceCommand::SetStatuses { statuses: vec![update] }));
+        }
+        status::Status::of(&self.watched()[0].resource)
+    }
+
+    /// The reasons that `starling status` gives for a signal.
+    fn findings(&self, signal: &str, reports: &[NodeReport]) -> Vec<String> {
+        let live = self.nodes.iter().copied().collect();
+        let found = findings(&mut Sight::new(&self.cluster.state, &live, reports, &no_absences));
+        found.into_iter().filter(|found| found.signal == signal).map(|found| found.why).collect()
+    }
+
     fn take_told(&mut self) -> Vec<String> {
         std::mem::take(&mut self.told)
     }
@@ -134,7 +154,7 @@ fn a_model_that_fails_is_told_once_and_its_end_once() {
     world.rounds(100, MINUTE, &ill);
     assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
     world.rounds(10, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
     // A failure that is too short for another episode is not reported.
     world.round(MINUTE, &ill);
     world.rounds(3, MINUTE, &well);
@@ -168,9 +188,9 @@ fn what_comes_and_goes_is_one_episode() {
     assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
     // The contact is reminded after four hours, though the condition never held for longer than seconds.
     (0..5).for_each(|_| comes_and_goes(&mut world));
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors still fires: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is still firing: model m0000"]);
     world.rounds(10, 10 * SECOND, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -185,7 +205,7 @@ fn a_thousand_models_that_break_at_once_are_one_message_and_so_is_their_end() {
     world.rounds(4, MINUTE, &one_is_ill);
     assert_eq!(world.take_told(), [""; 0]);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -221,7 +241,7 @@ fn a_budget_that_burns_is_noticed_by_two_windows() {
         }
     }
     world.rounds(3, MINUTE, &slow);
-    assert_eq!(world.take_told(), ["contact:ops: Alert budget is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:ops: Alert budget is resolved: model m0000"]);
 }
 
 #[test]
@@ -238,7 +258,7 @@ fn who_silences_an_alert_is_told_once_the_silence_is_over() {
     world.rounds(20, MINUTE, &ill);
     assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -248,12 +268,12 @@ fn who_was_told_of_the_beginning_is_told_of_the_end_whatever_is_declared_by_then
     world.rounds(4, MINUTE, &ill);
     world.take_told();
     world.rounds(61, MINUTE, &ill);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors still fires: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is still firing: model m0000"]);
     world.declare("Alert", "errors", errors(json!({ "notify": ["other"] })));
     let key = world.watched()[0].resource.key.clone();
     world.cluster.apply(Command::Resource(ResourceCommand::Delete { key, uid: None, at_once: false }));
     world.round(SECOND, &ill);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
     assert!(world.watched()[0].resource.details.is_empty(), "it can go now");
 }
 
@@ -270,21 +290,66 @@ fn an_alert_that_tells_nobody_is_written_down_once() {
 fn the_status_says_what_fires_and_whom_nobody_knows() {
     let mut world = World::new(5, &[("errors", errors(json!({})))]);
     let ill = world.reports(5, 50, 50);
-    let status = |world: &World| {
-        let now = Now { log_time: LogTime::default(), wall: Timestamp::UNIX_EPOCH };
-        world.watched()[0].status(|name| name == "ops", now).map(|update| update.status.to_string())
-    };
+    let status = world.status(&ill);
     assert_eq!(
-        status(&world).unwrap(),
-        r#"{"reason":"there is no contact 'oncall'","since":"1970-01-01T00:00:00Z","state":"ok"}"#
+        [status.state, status.reason],
+        ["noContact", "nobody is notified: there is no contact 'oncall'"]
     );
     world.rounds(3, 2 * MINUTE, &ill);
-    let firing = status(&world).unwrap();
+    let firing = world.status(&ill);
     assert!(
-        firing.contains("model m0000, model m0001, model m0002 and 2 more; there is no contact"),
-        "{firing}"
+        firing.reason.starts_with("model m0000, model m0001, model m0002 and 2 more; nobody is notified"),
+        "{firing:?}"
     );
-    assert!(firing.contains(r#""state":"firing""#), "{firing}");
+    assert_eq!(firing.state, "firing");
+}
+
+#[test]
+fn an_alert_that_cannot_fire_is_not_ok() {
+    let errors = |only: &str| json!({ "signal": "errorRatio", "above": "1%", "only": only });
+    for (when, state, problem) in [
+        (errors("m0000"), "ok", ""),
+        (errors("m*"), "ok", ""),
+        (errors("typo"), "noMatch", "`only: typo` matches no model"),
+        (json!({ "signal": "versionNotServed", "only": "m0000 v9" }), "noMatch", "matches no version"),
+        (json!({ "signal": "jobFailed", "only": "nightly" }), "noMatch", "matches no job"),
+        (json!({ "signal": "rolloutHeld", "only": "next-*" }), "ok", ""),
+        (json!({ "signal": "drift", "above": "20%" }), "noData", "`capture`"),
+        (json!({ "signal": "gpuMemory", "above": "90%" }), "noData", ""),
+        (json!({ "signal": "errorRatio", "above": "1%", "minRequests": 1_000 }), "noData", ""),
+    ] {
+        let mut world = World::new(1, &[("watch", json!({ "when": when }))]);
+        let well = world.reports(0, 50, 0);
+        assert_eq!(world.status(&well).state, state, "{when}");
+        let found = world.findings("alertCannotFire", &well).concat();
+        assert!(found.contains(problem) && found.is_empty() == problem.is_empty(), "{when}: {found}");
+    }
+}
+
+#[test]
+fn occasional_requests_do_not_change_the_status_every_minute() {
+    let mut world = World::new(1, &[("errors", errors(json!({ "notify": [] })))]);
+    let (busy, idle) = (world.reports(0, 50, 0), world.reports(0, 0, 0));
+    assert_eq!(world.status(&idle).state, "noData");
+    assert_eq!(world.status(&busy).state, "ok");
+    world.round(MINUTE, &idle);
+    assert_eq!(world.status(&idle).state, "ok");
+    world.round(10 * MINUTE, &idle);
+    assert_eq!(world.status(&idle).state, "noData");
+}
+
+#[test]
+fn a_firing_alert_shows_its_current_value() {
+    let mut world = World::new(1, &[("errors", errors(json!({})))]);
+    let (ill, worse, idle) = (world.reports(1, 80, 20), world.reports(1, 25, 75), world.reports(0, 0, 0));
+    world.rounds(3, 2 * MINUTE, &ill);
+    let shown = |reports| world.findings("alert", reports).concat();
+    assert!(shown(&worse).ends_with(": errorRatio is 75%, of 200 requests over 1m (threshold: above 10%)"));
+    assert!(shown(&idle).contains(": there is no current data (earlier: errorRatio is 20%"));
+    let live = world.nodes.iter().copied().collect();
+    let mut sight = Sight::new(&world.cluster.state, &live, &worse, &no_absences);
+    let reminders = told::standing(&mut sight, starling_domain::WallTime::from_unix_micros(0));
+    assert!(reminders["oncall"].why.starts_with("errorRatio is 75%"));
 }
 
 /// `make bench-alerts` prints how long this takes. The test only checks the result.
@@ -337,9 +402,9 @@ fn whoever_an_alert_names_only_now_hears_of_what_fires_already() {
     let told = world.take_told();
     assert_eq!(
         told,
-        ["contact:typo: Alert errors is over: model m0000", "contact:oncall: Alert errors: model m0000"]
+        ["contact:typo: Alert errors is resolved: model m0000", "contact:oncall: Alert errors: model m0000"]
     );
     let well = world.reports(0, 50, 0);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is over: model m0000"]);
+    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }

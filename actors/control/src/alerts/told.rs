@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 use starling_domain::resources::{Detail, DetailUpdate};
-use starling_domain::{Event, LogIndex, ResourceEvent, State, WallTime};
+use starling_domain::{Event, LogIndex, ResourceEvent, WallTime};
 use starling_raft::log::history::HistoryRecord;
 
-use super::Alert;
 use super::episode::{Episode, Tell};
 use super::judge::listed;
-use super::readings::name_of;
+use super::readings::{Sight, name_of};
+use super::{Alert, Current};
 use crate::contacts::message::{Condition, Message, MessageAlert};
 use crate::contacts::outbox::CONTACT;
 use crate::resources::{Kind, all_of};
@@ -68,16 +68,20 @@ fn thread(told: u64, notify: &[String]) -> String {
 }
 
 /// Returns everything that contacts were told and that still fires, by contact. It is repeated to contacts
-/// that would otherwise take it for over.
-pub fn standing(state: &State, at: WallTime) -> BTreeMap<String, Message> {
+/// that would otherwise take it for over, with the current values.
+pub fn standing(sight: &mut Sight<'_>, at: WallTime) -> BTreeMap<String, Message> {
     let mut by_contact: BTreeMap<String, Vec<One<'_>>> = BTreeMap::new();
-    for alert in all_of::<Alert>(state) {
+    for alert in all_of::<Alert>(sight.state).filter(|alert| !alert.details.is_empty()) {
+        let current = Current::of(alert, sight);
         for (about, detail) in &alert.details {
-            let Some(episode) =
+            let Some(mut episode) =
                 Episode::read(detail).filter(|episode| episode.told_at(detail.index).is_some())
             else {
                 continue;
             };
+            if let Some(current) = &current {
+                episode.why = current.in_words(about, &episode.why);
+            }
             for name in &episode.notify {
                 let of_contact = by_contact.entry(name.clone()).or_default();
                 of_contact.push(One { alert: alert.key.name.to_string(), about, episode: episode.clone() });
@@ -105,8 +109,8 @@ fn message(
     let about: Vec<&str> = alerts.iter().map(|one| one.about).collect();
     let (what, happened, condition) = match tell {
         Tell::Fires => ("", "fires", Condition::Problem),
-        Tell::StillFires => (" still fires", "stillFires", Condition::StillProblem),
-        Tell::IsOver => (" is over", "isOver", Condition::Over),
+        Tell::StillFires => (" is still firing", "stillFires", Condition::StillProblem),
+        Tell::IsOver => (" is resolved", "isOver", Condition::Over),
     };
     let title = format!("Alert {}{what}: {}", listed(&names), listed(&about));
     let mut reasons: Vec<String> =

@@ -23,11 +23,18 @@ struct Spec {
     notify: Vec<String>,
 }
 
+/// All contacts by name, each with the reason why it cannot be notified, if there is one.
+pub(super) type Contacts<'a> = BTreeMap<&'a str, Option<String>>;
+
+pub(super) fn contacts(state: &State) -> Contacts<'_> {
+    all_of::<Contact>(state)
+        .map(|contact| (contact.key.name.as_str(), contact_status::why_unreachable(contact)))
+        .collect()
+}
+
 /// Returns at most one finding for each alert and rollout.
 pub(super) fn findings(state: &State) -> Vec<Finding> {
-    let contacts: BTreeMap<&str, Option<String>> = all_of::<Contact>(state)
-        .map(|contact| (contact.key.name.as_str(), contact_status::why_unreachable(contact)))
-        .collect();
+    let contacts = contacts(state);
     let finding = |about: String, command: String, names: &[&str], others: usize| {
         let why = problem(&contacts, names, others)?;
         Some(found(Signal::ContactFailing.name(), about, why, command))
@@ -49,7 +56,7 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
 
 /// Describes missing contacts. A failing contact has a finding of its own, so it counts here only if nobody
 /// else is told. `others` is the number of other addresses that are told.
-fn problem(contacts: &BTreeMap<&str, Option<String>>, names: &[&str], others: usize) -> Option<String> {
+pub(super) fn problem(contacts: &Contacts<'_>, names: &[&str], others: usize) -> Option<String> {
     let undeclared =
         |name: &&str| (!contacts.contains_key(name)).then(|| format!("there is no contact '{name}'"));
     let failing = |name: &&str| {
@@ -61,7 +68,7 @@ fn problem(contacts: &BTreeMap<&str, Option<String>>, names: &[&str], others: us
     let reaches_nobody = others == 0 && undeclared.len() + failing.len() == names.len();
     match (names.is_empty(), reaches_nobody, undeclared.is_empty()) {
         (true, ..) | (_, false, true) => None,
-        (_, true, _) => Some(format!("it reaches nobody: {}", [undeclared, failing].concat().join("; "))),
+        (_, true, _) => Some(format!("nobody is notified: {}", [undeclared, failing].concat().join("; "))),
         (_, false, false) => Some(undeclared.join("; ")),
     }
 }
@@ -80,11 +87,11 @@ mod tests {
             (&["ill"], 1, None),
             (&["well", "typo"], 0, Some("there is no contact 'typo'")),
             (&["typo"], 1, Some("there is no contact 'typo'")),
-            (&["typo"], 0, Some("it reaches nobody: there is no contact 'typo'")),
+            (&["typo"], 0, Some("nobody is notified: there is no contact 'typo'")),
             (
                 &["ill", "typo"],
                 0,
-                Some("it reaches nobody: there is no contact 'typo'; contact ill: it answered with 404"),
+                Some("nobody is notified: there is no contact 'typo'; contact ill: it answered with 404"),
             ),
         ] {
             assert_eq!(problem(&contacts, names, others).as_deref(), expected, "{names:?}");

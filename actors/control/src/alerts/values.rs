@@ -86,7 +86,7 @@ mod tests {
         assert_eq!(rates, [("model", "digits", Some(1.0)), ("version", "digits v1", Some(1.0))]);
         let down = values(&mut sight, &format!("node/{gone}"));
         assert_eq!(
-            (down[0].signal.as_str(), down[0].words.starts_with("nobody hears it")),
+            (down[0].signal.as_str(), down[0].words.starts_with("the node is unreachable")),
             ("nodeDown", true)
         );
         assert!(values(&mut sight, "model").iter().all(|value| value.kind == "model"));

@@ -43,15 +43,14 @@ impl<'de> Deserialize<'de> for Address {
         let Value::String(text) = value else {
             return Secret::deserialize(value).map(Self::Secret).map_err(D::Error::custom);
         };
-        let uri: Uri =
-            text.parse().map_err(|_| D::Error::custom("is no address such as http://HOST:PORT"))?;
+        let uri: Uri = text.parse().map_err(|_| D::Error::custom("is not a URL such as http://HOST:PORT"))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
             return Err(D::Error::custom("must begin with http:// or https://"));
         }
         let is_host = matches!(uri.path(), "" | "/") && uri.query().is_none();
         if !is_host || uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             return Err(D::Error::custom(
-                "says more than a host, which is often all that it takes to post there, and everybody can read this document; give it to the nodes and write { env: NAME } or { file: /PATH }",
+                "has a path or parameters, which often act as a password, and every viewer can read this document; store the URL on the nodes and write { env: NAME } or { file: /PATH }",
             ));
         }
         Ok(Self::Host(text.trim_end_matches('/').to_owned()))

@@ -11,6 +11,8 @@ use super::message::{Condition, Message, MessageAlert};
 
 /// An alert ends after this time, even if no message says that it is over.
 const LASTS_MAX: Duration = Duration::from_hours(24);
+/// Long enough for the Alertmanager to group and forward a notice, which no later message resolves.
+const NOTICE_LASTS: Duration = Duration::from_mins(15);
 const TEST_LASTS: Duration = Duration::from_mins(1);
 
 /// An Alertmanager.
@@ -29,6 +31,7 @@ pub(super) fn alerts(message: &Message) -> Value {
         let lasts = match message.condition {
             Condition::Problem | Condition::StillProblem => LASTS_MAX,
             Condition::Over => Duration::ZERO,
+            Condition::Notice => NOTICE_LASTS,
             Condition::Test => TEST_LASTS,
         };
         let mut alert = alert(message, &whole(message));
@@ -72,6 +75,9 @@ fn alert(message: &Message, listed: &MessageAlert) -> Value {
         annotations["runbook_url"] = json!(runbook);
     }
     let mut alert = json!({ "labels": labels, "annotations": annotations });
+    if let Some(url) = message.url() {
+        alert["generatorURL"] = json!(url);
+    }
     // An alert that is over began earlier, and the Alertmanager knows when.
     if message.condition != Condition::Over {
         alert["startsAt"] = json!(rfc_3339(message.at.as_unix_micros()));

@@ -55,7 +55,8 @@ impl Email {
             .ok_or_else(|| wrong("server", format!("is '{}' and must be HOST or HOST:PORT", self.server)))?;
         let mailbox = |path: &str, text: &str| {
             let parsed: Result<Mailbox, _> = text.parse();
-            parsed.map_err(|_| wrong(path, format!("'{text}' is no mail address such as ops@example.org")))
+            parsed
+                .map_err(|_| wrong(path, format!("'{text}' is not an email address such as ops@example.org")))
         };
         mailbox("from", &self.from)?;
         for (index, to) in self.to.iter().enumerate() {
@@ -65,7 +66,7 @@ impl Email {
             return Err(wrong("to", format!("must name 1 to {RECIPIENTS_MAX} addresses")));
         }
         if self.username.is_some() != self.password.is_some() {
-            return Err(wrong("username", "and password come together".to_owned()));
+            return Err(wrong("username", "and password must be set together".to_owned()));
         }
         Ok(())
     }
@@ -100,7 +101,7 @@ impl Email {
         to.retain(|to| missed.later.is_empty() || missed.later.contains_key(&to.email.to_string()));
         let (host, port) = self
             .host_and_port()
-            .ok_or_else(|| wrong(&format_args!("'{}' is no mail server", self.server)))?;
+            .ok_or_else(|| wrong(&format_args!("'{}' is not a mail server", self.server)))?;
         let login =
             self.username.clone().zip(password).map(|(name, password)| Credentials::new(name, password));
         let server = Server { host, port, tls: self.tls, login };
@@ -138,9 +139,10 @@ impl Email {
         }
         let labels: String =
             message.labels.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
-        let runbook = message.runbook.as_ref().map(|page| format!("    {page}\n")).unwrap_or_default();
+        let links = message.runbook.as_deref().into_iter().chain(message.url());
+        let links: String = links.map(|link| format!("    {link}\n")).collect();
         let Message { title, why, command, .. } = message;
-        let body = format!("{title}\n\n{why}\n\n{labels}\n    {command}\n{runbook}");
+        let body = format!("{title}\n\n{why}\n\n{labels}\n    {command}\n{links}");
         Ok(mail.body(body)?)
     }
 }
@@ -168,7 +170,7 @@ mod tests {
             (json!({ "from": "s@example.org\r\nBcc: all@example.org" }), "spec.email.from: "),
             (json!({ "server": "mail.example\r\nDATA" }), "spec.email.server: "),
             (json!({ "server": "mail.example:smtp" }), "spec.email.server: "),
-            (json!({ "username": "s" }), "spec.email.username: and password come together"),
+            (json!({ "username": "s" }), "spec.email.username: and password must be set together"),
         ] {
             let refused = email(change).check().unwrap_err().to_string();
             assert!(refused.starts_with(path), "{refused}");

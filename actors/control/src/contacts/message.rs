@@ -16,22 +16,24 @@ pub enum Condition {
     StillProblem,
     /// The subject needs no attention any more, or never did.
     Over,
+    /// Nothing is broken, but a person has to make a decision. This opens no incident.
+    Notice,
     /// There is no problem: somebody tests the contact.
     Test,
 }
 
-/// How bad it is, in the words of PagerDuty.
+/// The severity of an alert. The levels are those of PagerDuty.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Severity {
-    /// Good to know.
+    /// For information only.
     Info,
-    /// Worth a look by day.
+    /// Needs attention during working hours.
     #[default]
     Warning,
-    /// Something fails.
+    /// Something is failing.
     Error,
-    /// Worth a call at night.
+    /// Needs attention at once.
     Critical,
 }
 
@@ -92,6 +94,11 @@ pub struct Message {
 }
 
 impl Message {
+    /// Link to the subject in the web UI. It is set when the message is sent.
+    pub(super) fn url(&self) -> Option<&str> {
+        self.details["url"].as_str()
+    }
+
     /// Creates a message that tests a contact.
     pub fn test(id: String, contact: &str, at: WallTime) -> Self {
         let title = format!("This is a test of contact {contact} of Starling");
@@ -102,7 +109,7 @@ impl Message {
             severity: Severity::Info,
             runbook: None,
             alerts: Vec::new(),
-            why: "Nothing is the matter.".to_owned(),
+            why: "No action is needed.".to_owned(),
             labels: BTreeMap::from([("contact", contact.to_owned())]),
             command: format!("starling describe contact {contact}"),
             entry: None,

@@ -36,7 +36,7 @@ pub use teller::Teller;
 use self::address::Address;
 use crate::resources::{FieldError, Kind, Secret, Unreadable};
 
-/// Exactly one way to tell somebody.
+/// A notification channel. Exactly one type must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Contact {
@@ -48,7 +48,7 @@ pub enum Contact {
     PagerDuty(PagerDuty),
     /// Mail, by SMTP.
     Email(Email),
-    /// An Alertmanager, which knows whom to tell.
+    /// A Prometheus Alertmanager, which routes the notifications.
     Alertmanager(Alertmanager),
     /// Workflows of a repository on GitHub.
     GitHub(GitHub),

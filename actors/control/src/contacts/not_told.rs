@@ -18,7 +18,7 @@ const MISSED_CHARACTERS_MAX: usize = 350;
 #[derive(Debug, Error)]
 pub enum NotTold {
     /// The address is not a valid URL.
-    #[error("it is no http:// or https:// address: {0}")]
+    #[error("it is not an http:// or https:// URL: {0}")]
     Address(String),
     /// This machine trusts no certificates, so no server can prove its identity.
     #[error(
@@ -32,7 +32,7 @@ pub enum NotTold {
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
     /// The server has the whole message, but has not answered in time.
-    #[error("it took the message, and gave no answer within {0:?}")]
+    #[error("it accepted the notification but did not respond within {0:?}")]
     Unanswered(Duration),
     /// There was no connection, or it broke.
     #[error("{0}")]
@@ -47,7 +47,7 @@ pub enum NotTold {
         retry_after: Option<Duration>,
     },
     /// The contact is not declared, or not yet.
-    #[error("there is no contact '{0}'; `starling get contacts` lists those that there are")]
+    #[error("there is no contact '{0}'; `starling get contacts` lists the existing ones")]
     Unknown(String),
     /// A newer binary has written the contact.
     #[error("this node cannot read contact '{0}', which a newer binary has written; update it")]
@@ -64,7 +64,7 @@ pub enum NotTold {
         reason: String,
     },
     /// The mail server has accepted only some of the mailboxes.
-    #[error("{0}; all others were told")]
+    #[error("{0}; all others were notified")]
     Partly(Missed),
 }
 
@@ -93,8 +93,11 @@ impl Missed {
 
 impl fmt::Display for Missed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let each =
-            self.never.iter().chain(&self.later).map(|(to, refusal)| format!("{to} was not told: {refusal}"));
+        let each = self
+            .never
+            .iter()
+            .chain(&self.later)
+            .map(|(to, refusal)| format!("{to} was not notified: {refusal}"));
         f.write_str(&shortened(&each.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
     }
 }
@@ -190,17 +193,23 @@ mod tests {
                 missed(&[], &[]),
                 missed(&[], &["gone"]),
                 true,
-                "gone was not told: no; all others were told",
+                "gone was not notified: no; all others were notified",
                 false,
             ),
-            (missed(&[], &[]), missed(&[], &["gone"]), false, "gone was not told: no", false),
-            (missed(&[], &[]), second.clone(), false, "slow was not told: no", true),
-            (first.clone(), missed(&[], &[]), true, "gone was not told: no; all others were told", false),
+            (missed(&[], &[]), missed(&[], &["gone"]), false, "gone was not notified: no", false),
+            (missed(&[], &[]), second.clone(), false, "slow was not notified: no", true),
+            (
+                first.clone(),
+                missed(&[], &[]),
+                true,
+                "gone was not notified: no; all others were notified",
+                false,
+            ),
             (
                 first,
                 second,
                 false,
-                "gone was not told: no; slow was not told: no; all others were told",
+                "gone was not notified: no; slow was not notified: no; all others were notified",
                 true,
             ),
         ] {

@@ -55,7 +55,10 @@ pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<
         },
     });
     if let Some(runbook) = &message.runbook {
-        trigger["links"] = json!([{ "href": runbook, "text": "What to do" }]);
+        trigger["links"] = json!([{ "href": runbook, "text": "Runbook" }]);
+    }
+    if let Some(url) = message.url() {
+        (trigger["client"], trigger["client_url"]) = (json!("Starling"), json!(url));
     }
     if is_test { vec![trigger, resolve] } else { vec![trigger] }
 }

@@ -295,7 +295,10 @@ mod tests {
         }
         let error =
             Webhooks::default().post("ftp://example.invalid/", &[], "{}".to_owned()).await.unwrap_err();
-        assert_eq!(error.to_string(), "it is no http:// or https:// address: nothing else is spoken");
+        assert_eq!(
+            error.to_string(),
+            "it is not an http:// or https:// URL: other protocols are not supported"
+        );
     }
 
     #[tokio::test]

@@ -30,7 +30,11 @@ pub(super) fn body(message: &Message) -> Value {
     let markdown = |text: &str, max| json!({ "type": "mrkdwn", "text": shortened(text, max) });
     let fields = labels.iter().map(|(name, value)| format!("*{name}*\n{}", escaped(value)));
     let fields: Vec<Value> = fields.take(FIELDS_MAX).map(|field| markdown(&field, FIELD_MAX)).collect();
-    let more = [Some(format!("`{}`", escaped(command))), runbook.as_deref().map(escaped)];
+    let more = [
+        Some(format!("`{}`", escaped(command))),
+        runbook.as_deref().map(escaped),
+        message.url().map(escaped),
+    ];
     let more: Vec<Value> = more.into_iter().flatten().map(|text| markdown(&text, FIELD_MAX)).collect();
     json!({
         "text": shortened(&escaped(&sentence), TEXT_MAX),

@@ -23,7 +23,7 @@ impl Target {
         let wrong = |error: &dyn std::fmt::Display| NotTold::Address(error.to_string());
         let uri: Uri = url.parse().map_err(|error: hyper::http::uri::InvalidUri| wrong(&error))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
-            return Err(wrong(&"nothing else is spoken"));
+            return Err(wrong(&"other protocols are not supported"));
         }
         // Some servers repeat the path in their answers. It may be a secret that lets anybody post there.
         let path = uri.path_and_query().map_or("", |path| path.as_str()).to_owned();

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 use super::contact_status::{self, Condition, ContactStatus, Facts};
-use super::message::Message;
+use super::message::{self, Message};
 use super::not_told::{Missed, NotTold};
 use super::post::Webhooks;
 use super::speaker::Speaker;
@@ -41,18 +41,25 @@ pub struct Teller {
     consensus: Consensus,
     reports: Arc<NodeReports>,
     posts: Webhooks,
+    /// URL of this node's REST port, for links to the web UI.
+    node_url: String,
     /// Contacts whose secrets this node cannot read, by revision, with the reason.
     missing: Arc<Mutex<BTreeMap<LogIndex, String>>>,
     news: Notify,
 }
 
 impl Teller {
-    pub fn new(consensus: Consensus, reports: Arc<NodeReports>) -> Self {
+    pub fn new(consensus: Consensus, reports: Arc<NodeReports>, node_url: String) -> Self {
         let (posts, news) = (Webhooks::default(), Notify::new());
         let missing: Arc<Mutex<BTreeMap<LogIndex, String>>> = Arc::default();
         let reported = Arc::clone(&missing);
         reports.add_section(move |report| report.missing_secrets = missing_secrets(&reported));
-        Self { consensus, reports, posts, missing, news }
+        Self { consensus, reports, posts, node_url, missing, news }
+    }
+
+    /// The cluster as a contact knows it. Webhooks that a rollout names by their URL have no `contact`.
+    pub fn speaker(&self, contact: Option<&Resource>) -> Speaker {
+        Speaker::new(self.consensus.cluster_id(), &self.node_url, contact)
     }
 
     /// Sends a message to the contact of this name, once. The caller decides about further tries, and passes
@@ -61,8 +68,10 @@ impl Teller {
         let state = self.consensus.applied().state;
         let resource = contact(&state, name).ok_or_else(|| NotTold::Unknown(name.to_owned()))?;
         let outcome = match spec_of::<Contact>(resource) {
+            // PagerDuty would open an incident. Nothing is recorded, since the contact was not tried.
+            Some(Contact::PagerDuty(_)) if message.condition == message::Condition::Notice => return Ok(()),
             Some(spec) => {
-                let speaker = Speaker::new(self.consensus.cluster_id(), Some(resource));
+                let speaker = self.speaker(Some(resource));
                 self.send(&spec, &speaker.words(message), &speaker.id, missed).await
             }
             None => Err(NotTold::Newer(name.to_owned())),
@@ -80,7 +89,7 @@ impl Teller {
                 false => match self.consensus.linearize(READ_TIMEOUT).await {
                     Ok(applied) => applied,
                     Err(error) => {
-                        return tracing::warn!(contact = %told.key.name, %error, "how telling a contact went was not recorded");
+                        return tracing::warn!(contact = %told.key.name, %error, "the result of a notification was not recorded");
                     }
                 },
             };
@@ -214,7 +223,7 @@ impl Teller {
                 continue;
             }
             for MissingSecret { revision, why } in report.missing_secrets {
-                let why = format!("node {}, which may lead next: {why}", report.node_id);
+                let why = format!("node {}, which may become the leader: {why}", report.node_id);
                 unreadable_elsewhere.entry(LogIndex::new(revision)).or_insert((report.node_id, why));
             }
         }
@@ -254,7 +263,7 @@ impl Controller for Teller {
     async fn find_out(&self, state: &Arc<State>) -> Facts {
         let (looking, leader) = (Arc::clone(state), self.consensus.node_id());
         let unreadable = tokio::task::spawn_blocking(move || unreadable(&looking)).await.unwrap_or_default();
-        let here = |(revision, why)| (revision, format!("node {leader}, which leads: {why}"));
+        let here = |(revision, why)| (revision, format!("node {leader}, the leader: {why}"));
         let unreadable = unreadable.into_iter().map(here).collect();
         self.with_others(state, Facts { unreadable, now: now(), ..Facts::default() })
     }

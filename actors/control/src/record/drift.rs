@@ -1,7 +1,7 @@
 //! The leader checks now and then whether models that alerts watch have drifted: whether their inputs or
 //! answers differ from earlier ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use starling_domain::{Model, State};
@@ -9,6 +9,7 @@ use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
+use super::Capture;
 use super::keeper::{Record, captures};
 use super::order::Drifted;
 use crate::alerts::readings::Reading;
@@ -56,14 +57,19 @@ pub(super) fn start(record: &Arc<Record>, reports: &NodeReports, tasks: &TaskKee
 pub(crate) fn readings<'a>(state: &State, reports: impl Iterator<Item = &'a NodeReport>) -> Vec<Reading> {
     let known: BTreeMap<u64, &Drift> =
         reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
+    let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
     let reading = |model: &Model| {
         let about = format!("model {}", model.name).into();
         let Some(drift) = known.get(&model.id).filter(|drift| drift.rows > 0 && drift.columns > 0) else {
-            return Reading { about, value: None, requests: 0, why: String::new() };
+            let why = match logged.contains(model.name.as_str()) {
+                true => "too few predictions have been logged and compared so far",
+                false => "inference logging (`capture`) is off for this model",
+            };
+            return Reading { about, value: None, requests: 0, why: why.to_owned() };
         };
         let more = (drift.drifted as usize).saturating_sub(drift.named.len());
         let why = match drift.named.join(", ") {
-            named if named.is_empty() => "all is as it was".to_owned(),
+            named if named.is_empty() => "no column has drifted".to_owned(),
             named if more > 0 => format!("{named} and {more} more"),
             named => named,
         };

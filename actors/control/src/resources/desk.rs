@@ -23,16 +23,17 @@ pub struct ResourceDesk {
 }
 
 impl ResourceDesk {
-    /// The tasks run on the runtime that calls this.
+    /// The tasks run on the runtime that calls this. Notifications link to the web UI below `node_url`.
     pub fn start(
         flock: &Flock,
         inference: &Inference,
         registry: &prometheus::Registry,
         jobs: RunnerConfig,
         deploy: Arc<dyn Deploy>,
+        node_url: String,
     ) -> Result<Self, prometheus::Error> {
         let (reports, tasks) = (inference.reports(), TaskKeeper::default());
-        let teller = Arc::new(Teller::new(flock.consensus.clone(), Arc::clone(reports)));
+        let teller = Arc::new(Teller::new(flock.consensus.clone(), Arc::clone(reports), node_url));
         let (consensus, contacts) = (flock.consensus.clone(), Arc::clone(&teller));
         tasks.keep("contacts", move || controller::run(consensus.clone(), Arc::clone(&contacts)));
         let looking = Arc::clone(&teller);

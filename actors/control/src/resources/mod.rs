@@ -6,6 +6,7 @@ mod desk;
 pub mod document;
 mod field_error;
 pub mod kinds;
+pub mod notices;
 pub mod secret;
 
 pub use desk::ResourceDesk;

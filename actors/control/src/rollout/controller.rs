@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use starling_domain::rollouts::RolloutSpec;
+use starling_domain::rollouts::commands::Step;
 use starling_domain::{
     Command, EntryContext, LogIndex, LogTime, ModelCommand, NodeId, Phase, Principal, Rejection, RequestId,
     Rollout, RolloutCommand, RolloutName, State, VersionRef, WallTime,
 };
+use starling_proto::peer::node_report::WaitingRollout;
 use starling_raft::consensus::{AppliedState, Consensus, ProposeError};
 use starling_raft::flock::Flock;
 use starling_raft::peers::Peers;
@@ -51,6 +53,8 @@ pub struct RolloutController {
     reports: Arc<NodeReports>,
     heard_within: Duration,
     kept: Mutex<Kept>,
+    /// A copy for this node's reports, which must not wait for the lock of `kept` during a long pass.
+    waiting: Arc<Mutex<Vec<WaitingRollout>>>,
     pub(super) gates_seen: Arc<GatesSeen>,
     metrics: Arc<RolloutMetrics>,
 }
@@ -76,6 +80,9 @@ pub enum DryRunError {
 
 impl RolloutController {
     pub(super) fn new(flock: &Flock, inference: &Inference, metrics: Arc<RolloutMetrics>) -> Self {
+        let waiting: Arc<Mutex<Vec<WaitingRollout>>> = Arc::default();
+        let reported = Arc::clone(&waiting);
+        inference.reports().add_section(move |report| report.waiting_rollouts.clone_from(&lock(&reported)));
         Self {
             consensus: flock.consensus.clone(),
             peers: flock.peers.clone(),
@@ -83,6 +90,7 @@ impl RolloutController {
             reports: Arc::clone(inference.reports()),
             heard_within: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(LOOK_AGAIN),
             kept: Mutex::default(),
+            waiting,
             gates_seen: Arc::new(GatesSeen::open(flock)),
             metrics,
         }
@@ -112,6 +120,7 @@ impl RolloutController {
 
     fn rest(&self) -> Duration {
         lock(&self.kept).rounds.clear();
+        lock(&self.waiting).clear();
         self.metrics.stop_leading();
         LOOK_AGAIN
     }
@@ -147,9 +156,11 @@ impl RolloutController {
         };
         let looked = self.with_view(&applied.state, &traffic, at, |view, rounds| {
             rounds.retain_active(view.state);
-            rounds.look(view, due, at)
+            let looked = rounds.look(view, due, at);
+            *lock(&self.waiting) = rounds.waiting();
+            looked
         });
-        self.gates_seen.note(&looked);
+        self.gates_seen.note(&applied.state, &looked);
         for looked in &looked {
             if let Some(model) = applied.state.models.get(looked.rollout.spec.model.as_str()) {
                 self.metrics.looked(model, looked);
@@ -209,8 +220,10 @@ impl RolloutController {
     async fn propose(&self, command: RolloutCommand) {
         let principal = Principal::node(self.consensus.node_id());
         let request_id = RequestId::new(Uuid::now_v7());
-        tracing::info!(?command, "proposing the next step of a rollout");
-        let step = step_name(&command);
+        let (step, details) = step_of(&command);
+        let (rollout, why) =
+            details.map_or(("", ""), |details| (details.name.as_str(), details.why.as_str()));
+        tracing::info!(rollout, step, why, "proposing the next step of a rollout");
         let command = Command::Rollout(command);
         let outcome = match self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {
             Ok(_) => "taken",
@@ -238,7 +251,11 @@ impl RolloutController {
         let at = Instant::now();
         let looked = self.with_view(&state, &traffic, at, |view, rounds| rounds.glance(view, rollout))?;
         let Looked { rollout, measures, plan } = looked;
-        Some(describe(&rollout, model, &measures, &plan, reported_by))
+        let mut report = describe(&rollout, model, &measures, &plan, reported_by);
+        if rollout.is_over() {
+            self.gates_seen.restore(&mut report);
+        }
+        Some(report)
     }
 
     /// The numbers that gates have seen over time, on any node.
@@ -284,15 +301,16 @@ impl RolloutController {
     }
 }
 
-fn step_name(command: &RolloutCommand) -> &'static str {
+/// The name of a step in metrics and logs, and its rollout and reason.
+fn step_of(command: &RolloutCommand) -> (&'static str, Option<&Step>) {
     match command {
-        RolloutCommand::Advance { .. } => "advance",
-        RolloutCommand::RollBack { .. } => "roll_back",
-        RolloutCommand::Hold { .. } => "hold",
-        RolloutCommand::Publish { .. } => "publish",
-        RolloutCommand::Quarantine { .. } => "quarantine",
-        RolloutCommand::Conclude { .. } => "conclude",
-        _ => "other",
+        RolloutCommand::Advance { step, .. } => ("advance", Some(step)),
+        RolloutCommand::RollBack { step } => ("roll_back", Some(step)),
+        RolloutCommand::Hold { step } => ("hold", Some(step)),
+        RolloutCommand::Publish { step, .. } => ("publish", Some(step)),
+        RolloutCommand::Quarantine { step, .. } => ("quarantine", Some(step)),
+        RolloutCommand::Conclude { step, .. } => ("conclude", Some(step)),
+        _ => ("other", None),
     }
 }
 

@@ -10,9 +10,11 @@ pub mod experiment_look;
 pub mod explain;
 mod explain_words;
 mod gate_history;
+mod gate_words;
 pub mod gates;
 mod gates_seen;
 pub mod guarded;
+mod last_look;
 pub mod lookback;
 pub mod measures;
 pub mod metrics;
@@ -27,10 +29,12 @@ pub mod rounds;
 mod shares;
 #[cfg(test)]
 mod testing;
+pub(crate) mod waiting;
 
 pub use controller::{DryRunError, RolloutController};
 pub use desk::RolloutDesk;
 pub use gate_history::{GateSeries, verdict_wire};
 pub use report::{
-    Asked, CopiesReport, DryRun, GateNumbers, GateReport, GateVerdict, NextStep, RolloutReport, VersionReport,
+    Asked, CopiesReport, Difference, DryRun, GateNumbers, GateReport, GateVerdict, NextStep, RolloutReport,
+    VersionReport,
 };

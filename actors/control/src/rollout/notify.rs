@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
-use starling_domain::rollouts::Ending;
-use starling_domain::{Event, ModelName, RolloutEvent, RolloutName, State};
+use serde_json::{Value, json};
+use starling_domain::rollouts::spec::Micro;
+use starling_domain::rollouts::{Ending, Measure, RolloutSpec};
+use starling_domain::{Event, LogIndex, ModelName, RolloutEvent, RolloutName, State};
 use starling_raft::log::history::HistoryRecord;
 
 use super::past_plan::{History, past_plan};
@@ -37,12 +38,8 @@ pub(crate) async fn messages(
         }
         _ => return Ok(Vec::new()),
     };
-    let known = state.rollouts.get(name.as_str());
-    let plan = match known.filter(|rollout| rollout.started_at <= record.log_index) {
-        Some(rollout) => Some(rollout.spec.clone()),
-        None => past_plan(history, name, record.log_index).await?,
-    };
-    let Some(plan) = plan else { return Ok(Vec::new()) };
+    let Some(plan) = plan_at(name, record.log_index, state, history).await? else { return Ok(Vec::new()) };
+    let evidence: Vec<Value> = evidence.iter().map(with_decimals).collect();
     let title = title(name, &plan.model, happened);
     let sentence = if why.is_empty() { title.clone() } else { format!("{title}: {why}") };
     let details = json!({
@@ -76,6 +73,33 @@ pub(crate) async fn messages(
     Ok(plan.webhooks.into_iter().map(|to| (to, message.clone())).collect())
 }
 
+/// Returns the plan of the run that was active at a log entry.
+pub(super) async fn plan_at(
+    name: &RolloutName,
+    at: LogIndex,
+    state: &State,
+    history: &impl History,
+) -> std::io::Result<Option<RolloutSpec>> {
+    match state.rollouts.get(name.as_str()).filter(|rollout| rollout.started_at <= at) {
+        Some(rollout) => Ok(Some(rollout.spec.clone())),
+        None => past_plan(history, name, at).await,
+    }
+}
+
+/// The numbers of a measure are integers in millionths. The field `decimal` repeats them as ordinary numbers.
+fn with_decimals(measure: &Measure) -> Value {
+    let decimal = |number: Micro| number.0 as f64 / 1e6;
+    let mut fields = json!(measure);
+    fields["decimal"] = json!({
+        "value": decimal(measure.value),
+        "lower": measure.lower.map(decimal),
+        "upper": measure.upper.map(decimal),
+        "threshold": measure.threshold.map(decimal),
+        "alpha": measure.alpha.map(|alpha| f64::from(alpha.get()) / 1e6),
+    });
+    fields
+}
+
 fn title(rollout: &RolloutName, model: &ModelName, happened: &str) -> String {
     let verb = match happened {
         "held" => "is",
@@ -92,8 +116,8 @@ mod tests {
     use std::time::Duration;
 
     use futures::executor::block_on;
+    use starling_domain::RolloutCommand;
     use starling_domain::rollouts::spec::Strategy;
-    use starling_domain::{LogIndex, RolloutCommand};
 
     use super::super::testing::{CANDIDATE, World, bandit, canary, max_error_rate, spec};
     use super::*;
@@ -130,7 +154,7 @@ mod tests {
         world.apply(command).unwrap();
         let body = told(&world)[0].message.details.clone();
         assert_eq!(body["event"], "arms taken out");
-        assert!(body["why"].as_str().unwrap().starts_with("errorRate of v2 is 1 ("), "{body}");
+        assert!(body["why"].as_str().unwrap().starts_with("error rate: v2 is at 100% ("), "{body}");
     }
 
     #[test]
@@ -151,13 +175,17 @@ mod tests {
         assert_eq!(body["event"], "rolled back");
         let text = body["text"].as_str().unwrap();
         assert!(
-            text.starts_with("Rollout digits-v2 of model digits was rolled back: errorRate of v2 is 1 ("),
+            text.starts_with(
+                "Rollout digits-v2 of model digits was rolled back: error rate: v2 is at 100% ("
+            ),
             "{text}"
         );
         assert_eq!(body["id"], world.cluster.index);
         assert_eq!(body["evidence"][0]["what"], "errorRate");
         assert_eq!(body["evidence"][0]["value"], 1_000_000);
-        assert!(body["why"].as_str().unwrap().starts_with("errorRate of v2 is 1 ("), "{body}");
+        assert_eq!(body["evidence"][0]["decimal"]["value"], 1.0);
+        assert_eq!(body["evidence"][0]["decimal"]["threshold"], 0.01);
+        assert!(body["why"].as_str().unwrap().starts_with("error rate: v2 is at 100% ("), "{body}");
     }
 
     #[test]

@@ -72,8 +72,18 @@ pub struct Plan {
     pub arms: ArmsLook,
     /// The next step, for people.
     pub next: NextStep,
+    /// Set if the rollout is running but cannot go on without a person.
+    pub needs_person: Option<PersonNeeded>,
     /// The memory for the next look.
     pub memory: Memory,
+}
+
+/// A decision that only a person can make, in words and with the command that makes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PersonNeeded {
+    Approval(String),
+    /// An A/B test with `decide: manual` has a winner.
+    Winner(String),
 }
 
 /// The arms of a rollout at one look.
@@ -99,6 +109,7 @@ impl ArmsLook {
 struct Decided {
     command: Option<RolloutCommand>,
     next: NextStep,
+    needs_person: Option<PersonNeeded>,
 }
 
 impl Memory {
@@ -140,7 +151,8 @@ pub fn plan(scene: &Scene<'_>) -> Plan {
     if let ArmsLook::Experiment(look) = &arms {
         memory.p_values = look.kept.clone();
     }
-    Plan { command: decided.command, gates, arms, next: decided.next, memory }
+    let Decided { command, next, needs_person } = decided;
+    Plan { command, gates, arms, next, needs_person, memory }
 }
 
 fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged], arms: &ArmsLook) -> Decided {
@@ -218,7 +230,7 @@ struct Failure {
 fn failures(scene: &Scene<'_>, gates: &[Judged], arms: &ArmsLook) -> Vec<Failure> {
     let gates = gates.iter().filter(|gate| gate.fails()).map(|gate| {
         let version = gate.version();
-        Failure { version, says: gate.says(&scene.label(version)), measure: gate.measure() }
+        Failure { version, says: gate.says(scene.model), measure: gate.measure() }
     });
     let guardrails = arms.experiment().into_iter().flat_map(ExperimentLook::failed_guardrails);
     let guardrails = guardrails.map(|guarded| {
@@ -284,11 +296,11 @@ impl Scene<'_> {
 impl Decided {
     fn doing(command: RolloutCommand, what: String) -> Self {
         let next = NextStep { what, waits_for: Vec::new(), not_before: None };
-        Self { command: Some(command), next }
+        Self { command: Some(command), next, needs_person: None }
     }
 
     fn waiting(what: String, waits_for: Vec<String>) -> Self {
-        Self { command: None, next: NextStep { what, waits_for, not_before: None } }
+        Self { command: None, next: NextStep { what, waits_for, not_before: None }, needs_person: None }
     }
 }
 
@@ -300,7 +312,7 @@ pub fn label(model: &Model, version: Ordinal) -> String {
 /// Describes the gates that do not let the rollout pass.
 fn open_gates(scene: &Scene<'_>, gates: &[&Judged]) -> Vec<String> {
     let open = gates.iter().filter(|gate| !gate.lets_pass());
-    open.map(|gate| gate.says(&scene.label(gate.version()))).collect()
+    open.map(|gate| gate.says(scene.model)).collect()
 }
 
 fn evidence_of(gates: &[&Judged]) -> Vec<Measure> {

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_domain::{LogIndex, LogTime, Model, NodeId, Rollout, RolloutName, State};
+use starling_proto::peer::node_report::WaitingRollout;
 
 use super::behind_fence::awaited;
 use super::measures::Measures;
 use super::plan::{Gone, Memory, Plan, Scene, plan};
+use super::waiting;
 use starling_serving::traffic::stage_traffic::Traffic;
 
 /// Everything that the looks of one pass have in common.
@@ -44,6 +46,7 @@ struct Kept {
     revision: LogIndex,
     due: Instant,
     memory: Memory,
+    waiting: Option<WaitingRollout>,
 }
 
 impl View<'_> {
@@ -88,7 +91,8 @@ impl Rounds {
             let interval = Duration::from_millis(rollout.spec.interval.0);
             let wait = one.plan.next.not_before.map_or(interval, |left| interval.min(left));
             let memory = one.plan.memory.clone();
-            let kept = Kept { revision: rollout.revision, due: at + wait, memory };
+            let waiting = waiting::to_report(rollout, &one.plan);
+            let kept = Kept { revision: rollout.revision, due: at + wait, memory, waiting };
             self.kept.insert(rollout.name.clone(), kept);
             looked.push(one);
         }
@@ -100,6 +104,11 @@ impl Rounds {
         let nothing = Memory::default();
         let memory = self.kept.get(&rollout.name).map_or(&nothing, |kept| &kept.memory);
         view.look(rollout, memory)
+    }
+
+    /// The rollouts that needed a person at their last look.
+    pub fn waiting(&self) -> Vec<WaitingRollout> {
+        self.kept.values().filter_map(|kept| kept.waiting.clone()).collect()
     }
 
     /// Forgets the rollouts that are over.

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use starling_node::told::Answers;
+use starling_node::told::{Answers, state_in_words};
 use starling_proto::admin::{ResourceChange, WatchResourcesRequest};
 
 use super::super::events::wall_time;
 use super::super::resource::{all, resources};
 use super::super::{CliError, output};
 
-const COLUMNS: &[&str] = &["time", "alert", "about", "state", "told", "not told", "because"];
+const COLUMNS: &[&str] = &["time", "alert", "about", "state", "notified", "not notified", "reason"];
 
 /// `name` is empty for all alerts.
 pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<(), CliError> {
@@ -21,7 +21,7 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
     let mut alerts = details(server, "Alert", name).await?;
     alerts.retain(|change| u128::from(change.wall_time_us) >= from.as_micros());
     if alerts.is_empty() {
-        return output::print_done("nothing has happened");
+        return output::print_done("no alert has been pending or firing");
     }
     // Read after the alerts, because a message follows the event that it is about.
     let answers = Answers::of(&details(server, "Contact", String::new()).await?);
@@ -57,7 +57,7 @@ fn row(change: &ResourceChange, answers: &Answers, declared: &BTreeSet<String>) 
         wall_time(change.wall_time_us),
         change.name.clone(),
         change.about.clone(),
-        text("state"),
+        state_in_words(&text("state")).to_owned(),
         listed(&told, ", "),
         listed(&not_told, "; "),
         text("why"),

@@ -47,7 +47,7 @@ pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Sta
 fn problem(raft: &RaftStatus, live: &BTreeSet<NodeId>, shortcoming: Option<String>) -> String {
     if !raft.has_quorum {
         return format!(
-            "this node hears no quorum: it goes on predicting by the routes it knows, and refuses writes. {}. If they are gone for good, found a new cluster with all that this one knows: `starling cluster backup FILE` here, then `starling serve --restore FILE` with an empty data directory",
+            "this node cannot reach a quorum: it keeps serving predictions with the routes it knows, and refuses writes. {}. If they are permanently lost, create a new cluster from this node: run `starling cluster backup FILE` here, then `starling serve --restore FILE` with an empty data directory",
             missing_voters(raft, live)
         );
     }
@@ -62,9 +62,11 @@ pub(super) fn missing_voters(raft: &RaftStatus, live: &BTreeSet<NodeId>) -> Stri
     let silent: Vec<String> =
         raft.voters.iter().filter(|voter| !live.contains(voter)).map(NodeId::to_string).collect();
     match silent.as_slice() {
-        [] => "All voters are alive: an election is under way, or the network between them is cut".to_owned(),
-        [one] => format!("Start node {one} again, or mend the way to it"),
-        many => format!("Start nodes {} again, or mend the way to them", many.join(", ")),
+        [] => {
+            "All voters are alive: an election is under way, or the network between them is down".to_owned()
+        }
+        [one] => format!("Start node {one} again, or restore the network connection to it"),
+        many => format!("Start nodes {} again, or restore the network connection to them", many.join(", ")),
     }
 }
 
@@ -146,7 +148,7 @@ mod tests {
         let cut_off =
             RaftStatus { leader: Some(NodeId::new(1)), voters: nodes(&[1, 2, 3]), ..RaftStatus::default() };
         let said = problem(&cut_off, &live, None);
-        for part in ["goes on predicting", "Start nodes 2, 3 again", "starling serve --restore"] {
+        for part in ["keeps serving predictions", "Start nodes 2, 3 again", "starling serve --restore"] {
             assert!(said.contains(part), "{said}");
         }
         let well = RaftStatus { has_quorum: true, ..cut_off };

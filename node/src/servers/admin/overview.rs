@@ -45,7 +45,7 @@ pub(super) async fn overview(
     let mut findings = with_sight(running, &state, &live, heard, &models, |mut sight| findings(&mut sight));
     what_changed::add(&node.known_changes, running, &state, &mut findings).await;
     if let Err(error) = &reports {
-        let (why, command) = (format!("cannot tell: {error}"), "starling cluster status".to_owned());
+        let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
         findings.push(found("requestRate", "traffic".to_owned(), why, command));
     }
     let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
@@ -106,7 +106,7 @@ pub(super) fn with_sight<T>(
 
 /// Finding for a node without a quorum, which knows nothing about the others.
 fn cut_off(way_out: &str) -> Finding {
-    let why = format!("writes are refused, predictions are answered. {way_out}");
+    let why = format!("writes are refused, but predictions are still served. {way_out}");
     let command = "starling cluster status".to_owned();
     Finding { severity: "critical".to_owned(), ..found("quorumLost", "cluster".to_owned(), why, command) }
 }

@@ -68,7 +68,7 @@ pub(super) async fn forget(
     let (running, ForgetRequest { model, condition }) = (node.running()?, request);
     let rows = running.record.forget(&model, condition).await.map_err(status)?;
     // The condition is not logged, since it may name the person whose data is deleted.
-    tracing::warn!(principal = caller.principal.as_str(), model, rows, "recorded predictions were forgotten");
+    tracing::warn!(principal = caller.principal.as_str(), model, rows, "logged predictions were erased");
     note_forgotten(running, &caller, &model, rows).await;
     Ok(ForgetResponse { rows })
 }
@@ -81,14 +81,14 @@ async fn note_forgotten(running: &Running, caller: &Caller, model: &str, rows: u
     let Some(capture) = captures.find(|capture| capture.key.name.as_str() == model) else { return };
     let by = caller.principal.as_str();
     let status =
-        json!({ "since": Timestamp::now().to_string(), "reason": format!("{by} took {rows} rows out") });
+        json!({ "since": Timestamp::now().to_string(), "reason": format!("{by} erased {rows} rows") });
     let Resource { key, uid, revision, .. } = (**capture).clone();
     let update = StatusUpdate { key, uid, revision, status: status.to_string().into() };
     let command = Command::Resource(ResourceCommand::SetStatuses { statuses: vec![update] });
     let proposed =
         running.consensus.propose(&caller.principal, RequestId::new(Uuid::now_v7()), command, caller.timeout);
     if let Err(error) = proposed.await {
-        tracing::warn!(%error, "that predictions were forgotten does not stand among the events");
+        tracing::warn!(%error, "the erasure of predictions was not added to the event history");
     }
 }
 

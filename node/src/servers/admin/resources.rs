@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use futures::Stream;
 use jiff::Timestamp;
-use starling_control::alerts;
 use starling_control::alerts::ends::token_status;
+use starling_control::alerts::readings::Sight;
+use starling_control::alerts::{self, Alert, Current};
 use starling_control::jobs::Job;
 use starling_control::nearest::did_you_mean;
 use starling_control::resources::document::summary_of;
-use starling_control::resources::{Document, KINDS, Kind, KnownKind};
+use starling_control::resources::{Document, KINDS, Kind, KnownKind, notices};
 use starling_domain::resources::{Detail, DetailUpdate, Expected, Resource as Declared};
 use starling_domain::{
     Command, EntryContext, Event, KindName, LogIndex, Rejection, ResourceCommand, ResourceEvent, ResourceKey,
@@ -25,13 +26,16 @@ use tokio::sync::mpsc::Sender;
 use tonic::{Request, Response, Status};
 
 use super::pages::{Of, page, page_back};
+use super::visible::is_visible;
 use super::writes::{self, Write};
 use super::{
     AdminService, Caller, automations, invalid, jobs, lists, overview, progress, resource_rights, streams,
 };
 use crate::servers::Node;
+use crate::servers::asker::ModelPatterns;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
+use crate::servers::node::Running;
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
@@ -69,7 +73,7 @@ impl AdminService {
     }
 
     async fn get_resource(&self, request: Request<GetResourceRequest>) -> Result<Response<Resource>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
+        let Caller { timeout, models, .. } = self.caller(&request)?;
         let (node, GetResourceRequest { kind, name, stale }) = (self.node.clone(), request.into_inner());
         self.on_control(timeout, async move {
             let key = key(&kind, &name)?;
@@ -78,6 +82,11 @@ impl AdminService {
             let mut details = details(found);
             if key.kind.as_str() == Job::NAME {
                 progress::add(node.running()?, found.uid.get(), &mut details, timeout).await;
+            }
+            if key.kind.as_str() == Alert::NAME && !stale && !details.is_empty() {
+                let within = overview::LEADER_TIMEOUT.min(timeout / 2);
+                add_current_values(node.running()?, &applied.state, &models, (found, &mut details), within)
+                    .await;
             }
             Ok(Resource { details, ..shown(found) })
         })
@@ -107,16 +116,18 @@ impl AdminService {
         let (node, request) = (self.node.clone(), request.into_inner());
         self.on_control(caller.timeout, async move {
             let key = key(&request.kind, &request.name)?;
-            resource_rights::check(&caller, &node.running()?.consensus.applied().state, &key, None)?;
+            let state = node.running()?.consensus.applied().state;
+            resource_rights::check(&caller, &state, &key, None)?;
+            let notice = notices::of_delete(&key, &state).unwrap_or_default();
             let has_work = KnownKind::called(&request.kind).is_some_and(|kind| kind.has_work);
             let uid = (request.uid > 0).then(|| LogIndex::new(request.uid));
             let command = Command::Resource(ResourceCommand::Delete { key, uid, at_once: !has_work });
             if request.dry_run {
                 let changed = !would_cause(&node, &caller, &command).await?.is_empty();
-                return Ok(WriteResponse { changed, ..WriteResponse::default() });
+                return Ok(WriteResponse { changed, notice, ..WriteResponse::default() });
             }
             let write = Write::new(&request.request_id, command)?;
-            Ok(writes::answer(&writes::submit(&node, &caller, write).await?))
+            Ok(WriteResponse { notice, ..writes::answer(&writes::submit(&node, &caller, write).await?) })
         })
         .await
     }
@@ -178,7 +189,8 @@ impl AdminService {
                 alerts::test(&condition, &mut sight)
             });
             let readings = readings.into_iter().map(|(about, says, holds)| Reading { about, says, holds });
-            Ok(TestAlertResponse { readings: readings.collect() })
+            let problem = alerts::why_blind(&condition, &state).unwrap_or_default();
+            Ok(TestAlertResponse { readings: readings.collect(), problem })
         })
         .await
     }
@@ -219,20 +231,54 @@ async fn put(
     };
     resource_rights::check(&caller, &node.running()?.consensus.applied().state, &key, Some(&text))?;
     let (kind, name) = (key.kind.to_string(), key.name.to_string());
-    let command = Command::Resource(ResourceCommand::Put { key, document: text, needs, expected });
+    let running = node.running()?;
+    // Called after this node has caught up, so that it knows a model that was pushed a moment ago.
+    let notice = || notices::of_put(&key, &text, &running.consensus.applied().state).unwrap_or_default();
+    let put = ResourceCommand::Put { key: key.clone(), document: Arc::clone(&text), needs, expected };
+    let command = Command::Resource(put);
     if request.dry_run {
         let events = would_cause(node, &caller, &command).await?;
-        return Ok(PutResourceResponse { kind, name, changed: !events.is_empty(), log_index: 0 });
+        return Ok(PutResourceResponse {
+            kind,
+            name,
+            changed: !events.is_empty(),
+            log_index: 0,
+            notice: notice(),
+        });
     }
     let write = Write::new(&request.request_id, command)?;
     let accepted = writes::submit(node, &caller, write).await?;
     let (changed, log_index) = (accepted.changed, accepted.log_index.get());
-    Ok(PutResourceResponse { kind, name, changed, log_index })
+    Ok(PutResourceResponse { kind, name, changed, log_index, notice: notice() })
+}
+
+/// Puts the current value of each subject of an alert into `why`, and the value in the Raft log into `recorded`.
+/// If the leader does not respond, `why` says that there is no current data.
+async fn add_current_values(
+    running: &Running,
+    state: &State,
+    models: &ModelPatterns,
+    (alert, details): (&Declared, &mut [ResourceDetail]),
+    timeout: Duration,
+) {
+    let reports = running.inference.reports().look(timeout).await.unwrap_or_default();
+    let live = overview::live(running);
+    let current = |mut sight: Sight<'_>| Current::of(alert, &mut sight);
+    let Some(current) = overview::with_sight(running, state, &live, &reports, models, current) else {
+        return;
+    };
+    for detail in details.iter_mut().filter(|detail| is_visible(&detail.about, state, models)) {
+        let Ok(serde_json::Value::Object(mut fields)) = serde_json::from_str(&detail.json) else { continue };
+        let Some(recorded) = fields.remove("why") else { continue };
+        let why = current.in_words(&detail.about, recorded.as_str().unwrap_or_default());
+        fields.extend([("why".to_owned(), why.into()), ("recorded".to_owned(), recorded)]);
+        detail.json = serde_json::Value::Object(fields).to_string();
+    }
 }
 
 fn json(document: &str) -> Result<serde_json::Value, Status> {
     serde_json::from_str(document)
-        .map_err(|error| Status::invalid_argument(format!("the document is no JSON: {error}")))
+        .map_err(|error| Status::invalid_argument(format!("the document is not JSON: {error}")))
 }
 
 /// Returns the events that the command would cause now. Refuses what a proposal would.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent, State, WallTime};
 use starling_proto::admin::{Change, Finding};
 use starling_raft::log::history::HistoryRecord;
@@ -74,7 +75,9 @@ pub(super) async fn add(
 
 /// Returns the time of the entry that last changed a rollout.
 async fn held_since(running: &Running, state: &State, rollout: &str) -> Option<u64> {
-    let revision = state.rollouts.get(rollout)?.revision;
+    // No log entry says when a running rollout began to wait for a person.
+    let revision =
+        state.rollouts.get(rollout).filter(|rollout| rollout.phase != RolloutPhase::Running)?.revision;
     let records = page(running, Of::Audit, revision.get(), 1).await.ok()?;
     let record = records.first().filter(|record| record.log_index == revision)?;
     Some(record.wall_time.as_unix_micros())

@@ -79,7 +79,7 @@ fn show(page: &QueryPage, view: &View) -> Markup {
     html! {
         div.lead { div {
             h1 { "SQL" }
-            p { "What models were asked and answered, and who changed what. Queries change nothing." }
+            p { "Query the inference log, ground truth and the audit log. Queries are read-only." }
         } }
         div.split {
             div {
@@ -101,7 +101,7 @@ fn show(page: &QueryPage, view: &View) -> Markup {
                     Asked::Answered(Ok(answer), took) => (answered(answer, *took, view)),
                     Asked::Answered(Err(status), _) => {
                         section role="status" {
-                            header { h2 { "There is no answer" } }
+                            header { h2 { "The query failed" } }
                             pre.wrong { (status.message()) }
                         }
                     }
@@ -119,7 +119,7 @@ fn answered(answer: &Answer, took: Duration, view: &View) -> Markup {
         section role="status" {
             header {
                 h2 { (several(answer.count as usize, "row")) }
-                nav.choice aria-label="As a file" {
+                nav.choice aria-label="Download" {
                     @for (name, ..) in FILES {
                         a href=(format!("{}{}", view.link(&["query", name]), view.with("sql", sql))) {
                             (name.to_uppercase())
@@ -151,7 +151,7 @@ fn answered(answer: &Answer, took: Duration, view: &View) -> Markup {
             @for note in &answer.notes { p.more.wait { (note) } }
             p.more.soft {
                 @if answer.count > shown as u64 {
-                    "These are the first " (count(shown as u64)) ". The files have all. "
+                    "These are the first " (count(shown as u64)) ". The downloads contain all rows. "
                 }
                 "It took " (format!("{:.1}", took.as_secs_f64())) " s."
             }

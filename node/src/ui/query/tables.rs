@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
+use starling_control::record::names::BUILT_IN_TABLES;
 use starling_proto::admin::{ListRequest, Model, Tensor};
 use tonic::Status;
 
@@ -68,16 +69,16 @@ const MODELS_MAX: usize = 20;
 const EXAMPLES: [(&str, &str); 5] = [
     (
         "Requests per minute",
-        "SELECT date_bin(interval '1 minute', time) AS minute, model, count(*) AS requests
+        "SELECT date_bin(interval '1 minute', time) AS minute, model, count(DISTINCT decision) AS requests
 FROM predictions
 WHERE time > now() - interval '1 hour' AND time < date_trunc('minute', now())
 GROUP BY 1, 2
 ORDER BY 1 DESC, 3 DESC",
     ),
     (
-        "How versions differ",
-        "SELECT model, version, count(*) AS requests, avg(latency_us) AS latency_us,
-       count(*) FILTER (WHERE outcome <> 'OK') AS failed
+        "Latency and errors by version",
+        "SELECT model, version, count(DISTINCT decision) AS requests, avg(latency_us) AS latency_us,
+       count(DISTINCT decision) FILTER (WHERE outcome <> 'OK') AS failed
 FROM predictions
 WHERE time > now() - interval '1 day'
 GROUP BY model, version
@@ -92,15 +93,15 @@ ORDER BY latency_us DESC
 LIMIT 100",
     ),
     (
-        "Who asks most",
-        "SELECT principal, model, count(*) AS requests
+        "Requests by caller",
+        "SELECT principal, model, count(DISTINCT decision) AS requests
 FROM predictions
 WHERE time > now() - interval '1 day'
 GROUP BY principal, model
 ORDER BY requests DESC",
     ),
     (
-        "What decisions led to",
+        "Predictions with their ground truth",
         "SELECT p.time, p.model, p.version, f.metric, f.value, f.label, decision
 FROM predictions p JOIN feedback f USING (decision)
 ORDER BY p.time DESC
@@ -150,7 +151,10 @@ fn table(name: &str, columns: &[(&str, &str)]) -> Table {
 
 /// Inputs and outputs are those of the newest version.
 fn of_model(model: &Model) -> Table {
-    let mut table = table(&quoted(&model.name), &COMMON);
+    // Without quotes, the name would refer to the built-in table.
+    let is_built_in = BUILT_IN_TABLES.contains(&model.name.as_str());
+    let name = if is_built_in { format!("\"{}\"", model.name) } else { quoted(&model.name) };
+    let mut table = table(&name, &COMMON);
     if let Some(newest) = model.versions.last() {
         let named = |part: &'static str| {
             move |tensor: &Tensor| (format!("{part}.{}", quoted(&tensor.name)), tensor.datatype.clone())
@@ -175,7 +179,7 @@ pub(super) fn show(tables: &Result<Tables, Status>, view: &View) -> Markup {
             (or_why(tables, list))
         }
         section {
-            header { h2 { "To begin with" } }
+            header { h2 { "Example queries" } }
             ul.events.plain {
                 @for (title, sql) in EXAMPLES { li { a href=(view.with("sql", sql)) { (title) } } }
             }
@@ -186,7 +190,7 @@ pub(super) fn show(tables: &Result<Tables, Status>, view: &View) -> Markup {
 fn list(Tables { shown, others }: &Tables) -> Markup {
     html! {
         @if shown.is_empty() {
-            (nothing("Nothing is recorded. “capture: {}” in a model's manifest begins it.", "starling apply -f model.yaml"))
+            (nothing("Inference logging is off. Add “capture: {}” to a model's manifest to turn it on.", "starling apply -f model.yaml"))
         }
         @for (place, table) in shown.iter().enumerate() {
             details open[place == 0] {
@@ -194,7 +198,7 @@ fn list(Tables { shown, others }: &Tables) -> Markup {
                 ul.columns { @for (name, datatype) in &table.columns { li { (name) " " span { (datatype) } } } }
             }
         }
-        @if *others > 0 { p.more.soft { "The tables of " (several(*others, "other model")) " are called like them." } }
+        @if *others > 0 { p.more.soft { "The tables of " (several(*others, "other model")) " have the names of their models." } }
     }
 }
 
@@ -225,7 +229,7 @@ mod tests {
             "<li>inputs.&quot;&lt;b&gt;&amp;&quot;&quot;&quot; <span>",
             "<li>outputs.&quot;7days&quot; <span>",
             "<a href=\"?sql=SELECT%20principal",
-            "The tables of 980 other models are called like them.",
+            "The tables of 980 other models have the names of their models.",
         ] {
             assert!(shown.contains(part), "{part}: {shown}");
         }
@@ -235,6 +239,6 @@ mod tests {
     #[test]
     fn where_nothing_is_recorded_the_first_step_is_shown() {
         let shown = show(&Ok(Tables::default()), &View::of_test("/ui/query", Role::Deployer)).into_string();
-        assert!(shown.contains("Nothing is recorded") && shown.contains("Who asks most"), "{shown}");
+        assert!(shown.contains("Nothing is recorded") && shown.contains("Requests by caller"), "{shown}");
     }
 }

@@ -13,7 +13,7 @@ use super::super::guarded::Guarded;
 use super::super::measures::{Measures, weights_in_force};
 use super::super::report::NextStep;
 use super::super::{bandit_look, experiment_look};
-use super::{ArmsLook, Decided, Scene, evidence_of, open_gates};
+use super::{ArmsLook, Decided, PersonNeeded, Scene, evidence_of, open_gates};
 
 /// Looks at the arms. Returns [`ArmsLook::None`] if their rewards cannot be judged.
 pub(super) fn look(scene: &Scene<'_>, kept: &experiment_look::KeptPValues) -> ArmsLook {
@@ -58,7 +58,7 @@ pub(super) fn decide_experiment(
     }
 
     let mut waits_for = Vec::new();
-    let mut recommended = None;
+    let (mut recommended, mut needs_person) = (None, None);
     if let Some(winner) = look.winner() {
         let label = scene.label(winner);
         let of_winner: Vec<&Judged> = gates.iter().filter(|gate| gate.version() == winner).collect();
@@ -76,6 +76,7 @@ pub(super) fn decide_experiment(
         }
         if open.is_empty() {
             let name = &rollout.name;
+            needs_person = Some(winner_found(scene, &label, &why));
             recommended = Some(why);
             waits_for.push(format!("a person: `starling rollout promote {name} --winner {label}`"));
         }
@@ -90,6 +91,7 @@ pub(super) fn decide_experiment(
             return Decided::doing(command, format!("{label} keeps everything: {why}"));
         }
         waits_for.push(format!("a person: `starling rollout promote {} --winner {label}`", rollout.name));
+        needs_person = Some(winner_found(scene, &label, &why));
         recommended = Some(why);
     }
     if not_before.is_none() {
@@ -107,7 +109,14 @@ pub(super) fn decide_experiment(
         None if experiment.decide_automatically => "the better arm is promoted".to_owned(),
         None => "the better arm is recommended".to_owned(),
     };
-    Decided { command: None, next: NextStep { what, waits_for, not_before } }
+    Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
+}
+
+fn winner_found(scene: &Scene<'_>, winner: &str, why: &str) -> PersonNeeded {
+    let name = &scene.rollout.name;
+    PersonNeeded::Winner(format!(
+        "{winner} has won ({why}); promote it with `starling rollout promote {name} --winner {winner}`"
+    ))
 }
 
 /// Without a winner, the control keeps everything. If there is a winner that only a person may promote, the
@@ -258,7 +267,11 @@ pub(super) fn decide_bandit(
         Some(_) => "new weights, or the best arm gets everything",
         None => "new weights; without a stop rule it ends when a person promotes an arm",
     };
-    Decided { command: None, next: NextStep { what: what.to_owned(), waits_for, not_before } }
+    Decided {
+        command: None,
+        next: NextStep { what: what.to_owned(), waits_for, not_before },
+        needs_person: None,
+    }
 }
 
 /// Before an arm gets everything, it must have answered at least once, whatever its rewards say. They may

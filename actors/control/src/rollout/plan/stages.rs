@@ -7,7 +7,7 @@ use starling_domain::{Ordinal, RolloutCommand};
 
 use super::super::gates::Judged;
 use super::super::report::NextStep;
-use super::{Decided, Scene, evidence_of, open_gates};
+use super::{Decided, PersonNeeded, Scene, evidence_of, open_gates};
 
 pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Decided {
     let rollout = scene.rollout;
@@ -36,10 +36,14 @@ pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Deci
         };
         return go_on(scene, &gates, why, what);
     }
-    let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before } };
+    let patience_ends = over_at.plus_micros(rollout.spec.inconclusive_after.as_micros());
+    // A stage that waits for approval is never held for inconclusive gates, so a person is needed then too.
+    let is_ready = open.is_empty() || scene.until(patience_ends).is_none();
+    let needs_person = (approval.is_some() && is_ready && scene.behind_fence.is_empty())
+        .then(|| approval_needed(scene, &what, !open.is_empty()));
+    let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
     let is_heard = scene.unheard.is_empty() && scene.behind_fence.is_empty();
     let is_only_open = not_before.is_none() && approval.is_none() && is_heard;
-    let patience_ends = over_at.plus_micros(rollout.spec.inconclusive_after.as_micros());
     if !is_only_open || scene.until(patience_ends).is_some() {
         return waiting;
     }
@@ -69,6 +73,15 @@ pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Deci
             go_on(scene, &gates, format!("{why}; the plan goes on then"), what)
         }
     }
+}
+
+/// `next` describes the step that follows the approval.
+fn approval_needed(scene: &Scene<'_>, next: &str, has_open_gates: bool) -> PersonNeeded {
+    let gates = if has_open_gates { ", and its gates are still inconclusive" } else { "" };
+    let name = &scene.rollout.name;
+    PersonNeeded::Approval(format!(
+        "waiting for approval{gates} (next: {next}); approve it with `starling rollout promote {name}`"
+    ))
 }
 
 /// Goes on to the next stage, or ends the rollout.

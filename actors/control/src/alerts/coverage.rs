@@ -1,0 +1,84 @@
+//! Finds alerts that can never fire as they are configured, and silences that silence nothing. Pure.
+
+use std::borrow::Cow;
+
+use starling_domain::State;
+
+use super::signal::Per;
+use super::{Alert, Condition, Signal, Silence, is_meant};
+use crate::contacts::Contact;
+use crate::jobs::Job;
+use crate::record::Capture;
+use crate::resources::document::spec_of;
+use crate::resources::{Kind, all_of};
+use crate::tokens::Token;
+
+type Names<'a> = Box<dyn Iterator<Item = Cow<'a, str>> + 'a>;
+
+/// The reason why an alert cannot fire until somebody changes it or the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Gap {
+    /// The state of the alert: `noMatch` or `noData`.
+    pub state: &'static str,
+    pub why: String,
+}
+
+pub(super) fn gap(condition: &Condition, state: &State) -> Option<Gap> {
+    // Rollouts come and go, so an alert usually names them before they exist.
+    if let Some(only) = condition.only.as_ref().filter(|_| condition.per != Per::Rollout) {
+        // There may be ten thousand alerts that each name one of a thousand models.
+        let is_model = matches!(condition.per, Per::Model | Per::Version) && state.models.get(only).is_some();
+        if !is_model && !names(state, condition.per).any(|name| condition.means(&name)) {
+            let why = format!("`only: {only}` matches no {}", condition.per.name());
+            return Some(Gap { state: "noMatch", why });
+        }
+    }
+    let is_logged = |model: Cow<'_, str>| condition.means(&model) && state.models.get(&model).is_some();
+    (condition.signal == Signal::Drift && !names_of::<Capture>(state).any(is_logged)).then(|| Gap {
+        state: "noData",
+        why: "drift needs inference logging, and no model that the alert covers has `capture`".to_owned(),
+    })
+}
+
+/// Returns the reason why an alert with this condition cannot fire, if there is one.
+pub fn why_blind(condition: &Condition, state: &State) -> Option<String> {
+    gap(condition, state).map(|gap| gap.why)
+}
+
+/// Returns the reason why a silence applies to nothing, if that is so.
+pub(crate) fn why_useless(silence: &Silence, state: &State) -> Option<String> {
+    let is_silenced = |name: &str| is_meant(&silence.alert, name);
+    let mut alerts = all_of::<Alert>(state).filter(|alert| is_silenced(alert.key.name.as_str())).peekable();
+    if alerts.peek().is_none() {
+        return Some(format!("there is no alert '{}' yet; `starling get alerts` lists them", silence.alert));
+    }
+    let only = silence.only.as_ref()?;
+    let mut conditions = alerts.filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
+    let has_subject = |condition: Condition| {
+        let kind = condition.per.name();
+        names(state, condition.per)
+            .any(|name| condition.means(&name) && silence.is_for(&format!("{kind} {name}")))
+    };
+    (!conditions.any(has_subject))
+        .then(|| format!("'{only}' matches nothing that alert {} covers", silence.alert))
+}
+
+/// The names of all subjects of a kind, such as `digits v1` for a version.
+fn names(state: &State, per: Per) -> Names<'_> {
+    match per {
+        Per::Cluster => Box::new([Cow::from("all")].into_iter()),
+        Per::Node => Box::new(state.members.iter().map(|member| member.node_id.to_string().into())),
+        Per::Model => Box::new(state.models.iter().map(|model| model.name.as_str().into())),
+        Per::Version => Box::new(state.models.iter().flat_map(|model| {
+            model.versions.values().map(move |version| format!("{} {}", model.name, version.label).into())
+        })),
+        Per::Rollout => Box::new(state.rollouts.iter().map(|rollout| rollout.name.as_str().into())),
+        Per::Contact => names_of::<Contact>(state),
+        Per::Job => names_of::<Job>(state),
+        Per::Token => names_of::<Token>(state),
+    }
+}
+
+fn names_of<K: Kind + 'static>(state: &State) -> Names<'_> {
+    Box::new(all_of::<K>(state).map(|resource| resource.key.name.as_str().into()))
+}

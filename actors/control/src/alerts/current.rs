@@ -1,0 +1,44 @@
+//! The current values of the subjects for which an alert is pending or firing. The Raft log has only the value
+//! of the last change of state, which may be hours old.
+
+use starling_domain::Resource;
+
+use super::judge::{NO_LONGER_MET, Seen};
+use super::readings::Sight;
+use super::signal::Unit;
+use super::{Alert, Condition};
+use crate::resources::document::spec_of;
+
+/// The readings of one alert at this moment.
+pub struct Current {
+    pub(super) condition: Condition,
+    seen: Seen,
+}
+
+impl Current {
+    /// Returns `None` if a newer binary has written the alert.
+    pub fn of(alert: &Resource, sight: &mut Sight<'_>) -> Option<Self> {
+        let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
+        Some(Self { seen: Seen::through(&condition, sight), condition })
+    }
+
+    fn place(&self, about: &str) -> Option<usize> {
+        self.seen.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).ok()
+    }
+
+    pub(super) fn value(&self, about: &str) -> Option<f64> {
+        self.seen.first.all[self.place(about)?].value
+    }
+
+    /// Describes the current value of a subject such as `model digits`. If there is none, the text says so and
+    /// quotes `recorded`, the description in the Raft log.
+    pub fn in_words(&self, about: &str, recorded: &str) -> String {
+        match self.place(about) {
+            Some(place) if self.value(about).is_some() => self.seen.in_words(&self.condition, place),
+            None if self.condition.signal.unit() == Unit::Fact => {
+                format!("{NO_LONGER_MET} (earlier: {recorded})")
+            }
+            _ => format!("there is no current data (earlier: {recorded})"),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The status of an alert, as `starling get alerts` and the web UI show it. An alert is `ok` only if it has
+//! data and can reach its contacts. Pure.
+
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+use starling_domain::Resource;
+use starling_domain::resources::StatusUpdate;
+
+use super::coverage::gap;
+use super::episode::{Episode, Stage};
+use super::judge::{Seen, Watched, listed, seconds};
+use super::readings::Sight;
+use super::signal::Unit;
+use super::unreachable::{self, Contacts};
+
+/// An alert that became `ok` less than this long ago does not change to `noData`. Otherwise a model with
+/// occasional requests would write to the Raft log every minute.
+const OK_LASTS_MIN: SignedDuration = SignedDuration::from_mins(10);
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Status {
+    /// `firing`, `pending`, `noMatch`, `noData`, `noContact` or `ok`.
+    pub state: String,
+    /// In RFC 3339.
+    pub since: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// Why the alert cannot fire as it is configured. An alert whose model is merely idle has no problem.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub problem: String,
+}
+
+impl Status {
+    pub(super) fn of(alert: &Resource) -> Self {
+        alert.status.as_ref().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+}
+
+/// Returns the status of an alert if it has changed. `is_new_leader` is true while nodes may not yet have
+/// reported the windows that alerts need, so that missing data means nothing.
+pub(super) fn update(
+    watched: &Watched,
+    sight: &mut Sight<'_>,
+    contacts: &Contacts<'_>,
+    (now, is_new_leader): (Timestamp, bool),
+) -> Option<StatusUpdate> {
+    let (resource, policy) = (&*watched.resource, &*watched.policy);
+    let (mut firing, mut pending, mut began) = (Vec::new(), Vec::new(), None::<String>);
+    for (about, detail) in &resource.details {
+        let Some(episode) = Episode::read(detail) else { continue };
+        let subjects: &mut Vec<&str> =
+            if episode.state == Stage::Pending { &mut pending } else { &mut firing };
+        subjects.push(about);
+        began = began.into_iter().chain([episode.since]).min();
+    }
+    let known = Status::of(resource);
+    let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
+    let unreached = unreachable::problem(contacts, &names, 0);
+    let gap = gap(&policy.condition, sight.state);
+    let (state, why) = match (&gap, &unreached) {
+        _ if !firing.is_empty() => ("firing", Some(listed(&firing))),
+        _ if !pending.is_empty() => ("pending", Some(listed(&pending))),
+        (Some(gap), _) => (gap.state, Some(gap.why.clone())),
+        (None, Some(_)) => ("noContact", None),
+        (None, None) => match missing_data(watched, sight) {
+            Some(_) if known.state == "ok" && (is_new_leader || is_recent(&known.since, now)) => ("ok", None),
+            Some(why) => ("noData", Some(why)),
+            None => ("ok", None),
+        },
+    };
+    let reason = why.into_iter().chain(unreached).collect::<Vec<_>>().join("; ");
+    let problem = gap.map(|gap| gap.why).unwrap_or_default();
+    if known.state == state && known.reason == reason && known.problem == problem {
+        return None;
+    }
+    let status =
+        Status { state: state.to_owned(), since: began.unwrap_or_else(|| seconds(now)), reason, problem };
+    let status = serde_json::to_string(&status).ok()?.into();
+    Some(StatusUpdate { key: resource.key.clone(), uid: resource.uid, revision: resource.revision, status })
+}
+
+fn is_recent(since: &str, now: Timestamp) -> bool {
+    since.parse::<Timestamp>().is_ok_and(|since| now.duration_since(since).abs() < OK_LASTS_MIN)
+}
+
+/// Describes the missing data if the alert cannot be evaluated for any of its subjects.
+fn missing_data(watched: &Watched, sight: &mut Sight<'_>) -> Option<String> {
+    let condition = &watched.policy.condition;
+    // Such a signal has a reading only while it is true.
+    if condition.signal.unit() == Unit::Fact {
+        return None;
+    }
+    let seen = Seen::through(condition, sight);
+    if seen.places(condition).into_iter().any(|place| seen.verdict(condition, place).0.is_some()) {
+        return None;
+    }
+    let signal = condition.signal.name();
+    Some(match condition.min_requests {
+        0 => format!("{signal} has no data, so the alert is not evaluated"),
+        least => {
+            format!("{signal} has too little data (minRequests: {least}), so the alert is not evaluated")
+        }
+    })
+}

@@ -1,0 +1,62 @@
+//! Warnings about changes to resources that are accepted, but probably do not have the intended effect. Pure.
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use starling_domain::{ResourceKey, State};
+
+use super::Kind;
+use crate::alerts::{self, Alert, Silence};
+use crate::contacts::Contact;
+use crate::contacts::outbox::CONTACT;
+use crate::record::Capture;
+use crate::record::names::BUILT_IN_TABLES;
+
+/// The warning about a checked document that is applied.
+pub fn of_put(key: &ResourceKey, document: &str, state: &State) -> Option<String> {
+    let name = key.name.as_str();
+    match key.kind.as_str() {
+        Alert::NAME => {
+            let why = alerts::why_blind(&spec::<Alert>(document)?.when.read().ok()?, state)?;
+            Some(format!("alert {name} cannot fire: {why}"))
+        }
+        Silence::NAME => {
+            let why = alerts::why_useless(&spec::<Silence>(document)?, state)?;
+            Some(format!("silence {name} has no effect: {why}"))
+        }
+        Capture::NAME if BUILT_IN_TABLES.contains(&name) => Some(format!(
+            "model {name} has the name of a built-in SQL table; in a query, \"{name}\" in double quotes is the inference log of the model, and {name} without quotes is the built-in table"
+        )),
+        _ => None,
+    }
+}
+
+/// The warning about a resource that is deleted while others still refer to it.
+pub fn of_delete(key: &ResourceKey, state: &State) -> Option<String> {
+    if key.kind.as_str() != Contact::NAME {
+        return None;
+    }
+    let contact = key.name.as_str();
+    let is_named = |document: &str| {
+        let document: Value = serde_json::from_str(document).unwrap_or_default();
+        document["spec"]["notify"].as_array().is_some_and(|names| names.iter().any(|name| name == contact))
+    };
+    let resources =
+        state.resources.iter().filter(|one| one.document.contains(contact) && is_named(&one.document));
+    let resources = resources.map(|one| format!("{} {}", one.key.kind.as_str().to_lowercase(), one.key.name));
+    let receiver = format!("{CONTACT}{contact}");
+    let rollouts = state.rollouts.active().filter(|rollout| rollout.spec.webhooks.contains(&receiver));
+    let users: Vec<String> =
+        resources.chain(rollouts.map(|rollout| format!("rollout {}", rollout.name))).collect();
+    let users: Vec<&str> = users.iter().map(String::as_str).collect();
+    (!users.is_empty()).then(|| {
+        format!(
+            "contact {contact} is still named by {}; these notifications will not be delivered",
+            alerts::listed(&users)
+        )
+    })
+}
+
+fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
+    let mut document: Value = serde_json::from_str(document).ok()?;
+    serde_json::from_value(document.get_mut("spec")?.take()).ok()
+}
