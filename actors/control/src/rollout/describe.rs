@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::rollouts::spec::{RewardKind, Strategy};
+use starling_domain::rollouts::{Ending, RolloutPhase};
 use starling_domain::{Model, NodeId, Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::verdict::{Judgement, Reason, Settled, Verdict};
 
@@ -13,7 +14,7 @@ use super::guarded::Guarded;
 use super::measures::{Measures, weights_in_force};
 use super::plan::{ArmsLook, Plan, label};
 use super::report::{
-    Asked, CopiesReport, GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport,
+    Asked, CopiesReport, Difference, GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport,
 };
 use starling_serving::traffic::latency_sketch::LatencySketch;
 use starling_serving::traffic::stage_traffic::CopyCounts;
@@ -41,7 +42,7 @@ pub fn gate_reports(model: &Model, plan: &Plan) -> Vec<GateReport> {
         asked: Asked::Gate(gate.gate.clone()),
         version: gate.version(),
         verdict: verdict_of(gate),
-        says: gate.says(&label(model, gate.version())),
+        says: gate.says(model),
         numbers: numbers(&gate.judgement, gate.gate.min_samples),
     });
     let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
@@ -120,6 +121,38 @@ fn version_report(
         probability_best,
         copies: copies.or_else(|| is_copied.then(CopiesReport::default)),
         quarantined: rollout.quarantined.contains(&version),
+        difference: difference(rollout, measures, plan, version),
+        is_winner: winner(rollout, plan) == Some(version),
+    }
+}
+
+fn difference(rollout: &Rollout, measures: &Measures, plan: &Plan, version: Ordinal) -> Option<Difference> {
+    let look = plan.arms.experiment()?;
+    let result = look.outcome.arms.iter().find(|result| look.arms.get(result.arm) == Some(&version))?;
+    let comparison = result.comparison.as_ref().ok()?;
+    let (advantage, lower, upper) =
+        (comparison.advantage, comparison.interval.lower(), comparison.interval.upper());
+    let (value, lower, upper) = match rollout.spec.reward()?.higher_is_better {
+        true => (advantage, lower, upper),
+        false => (-advantage, -upper, -lower),
+    };
+    let finite = |number: f64| number.is_finite().then_some(number);
+    let lift = measures.rewards_of(rollout.stable()).mean().and_then(|control| finite(value / control.abs()));
+    Some(Difference { value, lower: finite(lower), upper: finite(upper), lift })
+}
+
+/// Once an experiment has finished, its ending counts, whatever rewards arrive later.
+fn winner(rollout: &Rollout, plan: &Plan) -> Option<Ordinal> {
+    let control = plan.arms.experiment().filter(|look| look.control_wins()).map(|_| rollout.stable());
+    match (&rollout.phase, &plan.arms) {
+        _ if rollout.spec.arms().is_empty() => None,
+        (RolloutPhase::Finished { ending: Ending::Promoted, .. }, _) => {
+            rollout.after.first().map(|(version, _)| *version)
+        }
+        (RolloutPhase::Finished { ending: Ending::Completed, .. }, _) => control,
+        (RolloutPhase::Finished { .. }, _) | (_, ArmsLook::None) => None,
+        (_, ArmsLook::Experiment(look)) => look.winner().or(control),
+        (_, ArmsLook::Bandit(look)) => look.winner,
     }
 }
 
@@ -189,7 +222,7 @@ mod tests {
 
     use starling_domain::RolloutCommand;
 
-    use super::super::testing::{CANDIDATE, STABLE, World, canary};
+    use super::super::testing::{CANDIDATE, STABLE, World, canary, experiment, spec};
     use super::*;
 
     fn weights(world: &mut World) -> Vec<(Ordinal, u32)> {
@@ -199,6 +232,27 @@ mod tests {
         let measures = world.measures();
         let report = describe(&rollout, model, &measures, &plan, Vec::new());
         report.versions.iter().map(|version| (version.version, version.weight.get())).collect()
+    }
+
+    #[test]
+    fn an_arm_reports_its_difference_its_lift_and_whether_it_wins() {
+        for (higher_is_better, winner) in [(true, CANDIDATE), (false, STABLE)] {
+            let mut test = experiment(&[500_000, 500_000]);
+            test.metric.higher_is_better = higher_is_better;
+            let mut world = World::start(spec(Strategy::AbTest(test), vec![]));
+            world.conversions(STABLE, 6_400, 1_280);
+            world.conversions(CANDIDATE, 6_400, 1_920);
+            let (plan, measures) = (world.look(), world.measures());
+            let model = world.cluster.state.models.get("digits").unwrap();
+            let versions = describe(&world.rollout(), model, &measures, &plan, Vec::new()).versions;
+            let Difference { value, lower, upper, lift } = versions[1].difference.unwrap();
+            assert!((value - 0.1).abs() < 1e-6 && (lift.unwrap() - 0.5).abs() < 1e-6, "{value} {lift:?}");
+            assert!(0.0 < lower.unwrap() && lower.unwrap() < value && value < upper.unwrap());
+            assert_eq!(versions[0].difference, None);
+            let winners: Vec<_> =
+                versions.iter().filter(|arm| arm.is_winner).map(|arm| arm.version).collect();
+            assert_eq!(winners, [winner]);
+        }
     }
 
     #[test]

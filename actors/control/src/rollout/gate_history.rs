@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use starling_domain::rollouts::FINISHED_KEPT_MAX;
 use starling_domain::rollouts::spec::{RolloutSpec, Strategy};
 use starling_domain::{Ordinal, Rollout};
 use starling_proto::admin::{GatePoint, RolloutVerdict};
-use starling_proto::peer::GatePoints;
 use starling_proto::peer::gate_points::Series;
+use starling_proto::peer::{GatePoints, LastLook};
 
 use super::describe::{guardrail_verdict, verdict_of};
-use super::report::{Asked, GateVerdict};
+use super::last_look;
+use super::report::{Asked, Difference, GateVerdict, RolloutReport};
 use super::rounds::Looked;
 
 /// Points that are kept of each gate and version.
@@ -18,6 +20,10 @@ const POINTS_MAX: usize = 500;
 const GATES_MAX: usize = 512;
 /// A gate that has seen nothing for this long makes room for a new one.
 const QUIET_US: u64 = 10 * 60 * 1_000_000;
+/// Most rollouts whose last look is kept: the finished ones in the state, and as many active ones.
+const LAST_LOOKS_MAX: usize = 2 * FINISHED_KEPT_MAX;
+/// Takes the place of a gate's index for the difference between an arm of an A/B test and the control.
+const DIFFERENCE: u32 = u32::MAX;
 
 /// The log index that started the rollout, the index of the gate in [`gates_of_plan`], and the version.
 type Key = (u64, u32, u64);
@@ -25,6 +31,8 @@ type Key = (u64, u32, u64);
 #[derive(Debug, Default)]
 pub(super) struct GateHistory {
     points: BTreeMap<Key, Vec<GatePoint>>,
+    /// By the log index that started the rollout.
+    last_looks: BTreeMap<u64, LastLook>,
     /// Added to the clock of this node while it is behind the points of earlier leaders.
     behind_us: u64,
     has_changed: bool,
@@ -44,6 +52,7 @@ impl GateHistory {
     /// earlier points. Otherwise the look would replace those of leaders with other clocks.
     pub(super) fn time_of(&mut self, unix_us: u64) -> u64 {
         let newest = self.points.values().filter_map(|points| points.last()).map(|point| point.unix_us).max();
+        let newest = self.last_looks.values().map(|look| look.unix_us).chain(newest).max();
         let newest = newest.unwrap_or_default();
         if unix_us > newest {
             self.behind_us = 0;
@@ -82,11 +91,47 @@ impl GateHistory {
         }
     }
 
+    /// Keeps the report of a look as the last one, and adds the differences of an A/B test.
+    pub(super) fn add_report(&mut self, report: &RolloutReport, has_decided: bool, unix_us: u64) {
+        for arm in &report.versions {
+            let Some(Difference { value, lower, upper, .. }) = arm.difference else { continue };
+            let point = GatePoint { unix_us, value, lower, upper, ..GatePoint::default() };
+            self.extend((report.rollout.started_at.get(), DIFFERENCE, arm.version.get()), vec![point]);
+        }
+        self.keep(last_look::of(report, has_decided, unix_us));
+    }
+
+    /// Keeps a look unless a newer one of its rollout is known. The oldest look makes room for it.
+    fn keep(&mut self, look: LastLook) {
+        if self.last_looks.get(&look.started_at_index).is_some_and(|known| known.unix_us >= look.unix_us) {
+            return;
+        }
+        self.last_looks.insert(look.started_at_index, look);
+        if self.last_looks.len() > LAST_LOOKS_MAX
+            && let Some((_, oldest)) = self.last_looks.iter().map(|(run, look)| (look.unix_us, *run)).min()
+        {
+            self.last_looks.remove(&oldest);
+        }
+        self.has_changed = true;
+    }
+
+    pub(super) fn last_look(&self, rollout: &Rollout) -> Option<&LastLook> {
+        self.last_looks.get(&rollout.started_at.get())
+    }
+
+    /// The difference between each arm of an A/B test and the control, over time.
+    pub(super) fn differences(&self, rollout: &Rollout) -> Vec<(Ordinal, Vec<GatePoint>)> {
+        let run = rollout.started_at.get();
+        let arms = self.points.range((run, DIFFERENCE, 0)..=(run, DIFFERENCE, u64::MAX));
+        arms.map(|((.., ordinal), points)| (Ordinal::new(*ordinal), points.clone())).collect()
+    }
+
     /// Takes over what another node knows. Older points of this node are kept.
     pub(super) fn merge(&mut self, theirs: GatePoints) {
         for Series { started_at_index, gate, ordinal, points } in theirs.series {
             self.extend((started_at_index, gate, ordinal), points);
         }
+        theirs.last_looks.into_iter().for_each(|look| self.keep(look));
     }
 
     /// Replaces the points from the first of these on.
@@ -134,7 +179,8 @@ impl GateHistory {
             ordinal: *ordinal,
             points: points.clone(),
         });
-        GatePoints { series: series.collect() }
+        let last_looks = self.last_looks.values().filter(|look| is_wanted(look.started_at_index));
+        GatePoints { series: series.collect(), last_looks: last_looks.cloned().collect() }
     }
 
     /// Everything, if it has changed since the last call.
@@ -145,7 +191,7 @@ impl GateHistory {
 
 /// All gates of a plan: its own, those of each stage, and the guardrails. One that several stages have is
 /// known by its first place.
-fn gates_of_plan(spec: &RolloutSpec) -> Vec<Asked> {
+pub(super) fn gates_of_plan(spec: &RolloutSpec) -> Vec<Asked> {
     let of_stages = spec.stages().into_iter().flat_map(|stage| stage.gates);
     let guardrails = match &spec.strategy {
         Strategy::AbTest(experiment) => experiment.guardrails.clone(),
@@ -229,6 +275,7 @@ mod tests {
                 ordinal: 2,
                 points: seconds.iter().map(|second| point(*second)).collect(),
             }],
+            last_looks: Vec::new(),
         };
         for (own, leaders, merged) in [
             (vec![], vec![1, 2], vec![1, 2]),

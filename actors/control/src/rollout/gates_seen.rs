@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prost::Message;
-use starling_domain::Rollout;
+use starling_domain::{Ordinal, Rollout, State};
+use starling_proto::admin::GatePoint;
 use starling_proto::peer::peer_rollouts_client::PeerRolloutsClient;
 use starling_proto::peer::{GatePoints, GatePointsRequest};
 use starling_raft::consensus::Consensus;
@@ -16,12 +17,17 @@ use starling_raft::peers::Peers;
 use starling_raft::whole_file;
 
 use super::controller::lock;
+use super::describe::describe;
 use super::gate_history::{GateHistory, GateSeries};
+use super::last_look;
+use super::report::RolloutReport;
 use super::rounds::Looked;
 
 /// File in the data directory.
 const FILE: &str = "gate-history";
 const COPY_EVERY: Duration = Duration::from_secs(30);
+/// Shortest time between two copies, which matters when many rollouts finish in a row.
+const COPY_PAUSE: Duration = Duration::from_secs(1);
 const COPY_TIMEOUT: Duration = Duration::from_secs(2);
 /// More than all gates with all their points take.
 const COPY_BYTES_MAX: usize = 64 << 20;
@@ -50,12 +56,30 @@ impl GatesSeen {
     }
 
     /// Adds the looks of one pass, on the leader.
-    pub(super) fn note(&self, looked: &[Looked]) {
+    pub(super) fn note(&self, state: &State, looked: &[Looked]) {
+        let reports = looked.iter().filter_map(|Looked { rollout, measures, plan }| {
+            let model = state.models.get(rollout.spec.model.as_str())?;
+            Some((describe(rollout, model, measures, plan, Vec::new()), plan.command.is_some()))
+        });
+        let reports: Vec<(RolloutReport, bool)> = reports.collect();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
         let mut history = lock(&self.history);
         let at = history.time_of(unix_us);
         looked.iter().for_each(|looked| history.add(looked, at));
+        reports.iter().for_each(|(report, has_decided)| history.add_report(report, *has_decided, at));
+    }
+
+    /// Gives the report of a finished rollout the verdicts and counts of its last look.
+    pub(super) fn restore(&self, report: &mut RolloutReport) {
+        let history = lock(&self.history);
+        let last = history.last_look(&report.rollout);
+        last_look::restore(report, last);
+    }
+
+    /// Returns the difference between each arm of an A/B test and the control, over time.
+    pub fn differences(&self, rollout: &Rollout) -> Vec<(Ordinal, Vec<GatePoint>)> {
+        lock(&self.history).differences(rollout)
     }
 
     /// Returns the points that this node has of a rollout, by gate and version.
@@ -84,22 +108,35 @@ impl GatesSeen {
         Ok(())
     }
 
-    /// Copies and writes while there are rollouts, for ever.
+    /// Copies and writes while there are rollouts, for ever. The result of a rollout that finishes is copied and
+    /// written at once.
     pub(super) async fn run(self: Arc<Self>) {
-        let mut rounds = tokio::time::interval(COPY_EVERY);
-        rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut were_active = true;
+        let mut applied = self.consensus.watch_applied();
+        let active_count = || self.consensus.applied().state.rollouts.active_count();
+        let mut is_behind = true;
         loop {
-            rounds.tick().await;
-            let are_active = self.consensus.applied().state.rollouts.active_count() > 0;
-            // The last copy has the end of the last rollout.
-            if (are_active || were_active)
-                && let Err(reason) = self.copy(0).await
-            {
-                tracing::debug!(%reason, "what gates saw was not copied from the leader");
+            let mut active = active_count();
+            if is_behind || active > 0 {
+                let copied = self.copy(0).await;
+                if let Err(reason) = &copied {
+                    tracing::debug!(%reason, "what gates saw was not copied from the leader");
+                }
+                is_behind = copied.is_err();
             }
-            were_active = are_active;
             self.write().await;
+            let pause = tokio::time::sleep(COPY_PAUSE);
+            let one_finishes = async {
+                loop {
+                    let before = std::mem::replace(&mut active, active_count());
+                    is_behind |= before > 0;
+                    if active < before || applied.changed().await.is_err() {
+                        return;
+                    }
+                }
+            };
+            // Both outcomes lead to the next round.
+            let _ = tokio::time::timeout(COPY_EVERY, one_finishes).await;
+            pause.await;
         }
     }
 

@@ -56,6 +56,21 @@ pub struct VersionReport {
     pub copies: Option<CopiesReport>,
     /// A gate has taken the version out. It gets no traffic, and the others go on.
     pub quarantined: bool,
+    /// Set for the arms of an A/B test other than the control, once they can be compared with it.
+    pub difference: Option<Difference>,
+    /// The arm has won its experiment, whether or not it has been promoted yet.
+    pub is_winner: bool,
+}
+
+/// The mean of an arm minus that of the control. If lower values are better, a negative difference is good.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Difference {
+    pub value: f64,
+    /// Bounds of the confidence interval; `None` where it is unbounded.
+    pub lower: Option<f64>,
+    pub upper: Option<f64>,
+    /// The value relative to the control's mean; `None` if that mean is 0.
+    pub lift: Option<f64>,
 }
 
 /// Results of the copies that a shadow got.

@@ -35,5 +35,11 @@ pub(super) async fn history(
         wire::GateSeries { gate, guardrail, version: labels.label(version), points }
     };
     let gates = seen.of(rollout).into_iter().map(series).collect();
-    Ok(GateHistoryResponse { gates, problem: copied.err().unwrap_or_default() })
+    let difference = |(arm, points)| wire::GateSeries {
+        version: labels.label(arm),
+        points,
+        ..wire::GateSeries::default()
+    };
+    let differences = seen.differences(rollout).into_iter().map(difference).collect();
+    Ok(GateHistoryResponse { gates, differences, problem: copied.err().unwrap_or_default() })
 }

@@ -146,6 +146,11 @@ fn version(version: &VersionReport) -> wire::RolloutVersion {
         copies: version.copies.map(copies),
         quarantined: version.quarantined,
         units: version.units,
+        difference: version.difference.map(|difference| difference.value),
+        difference_lower: version.difference.and_then(|difference| difference.lower),
+        difference_upper: version.difference.and_then(|difference| difference.upper),
+        lift: version.difference.and_then(|difference| difference.lift),
+        winner: version.is_winner,
     }
 }
 

@@ -1,0 +1,138 @@
+//! Keeps the result of a finished rollout. Request counts and streaks of verdicts live in memory, so a new look
+//! at a finished rollout would find its gates inconclusive. Its report shows the last look instead. Pure.
+
+use std::time::Duration;
+
+use starling_domain::Ordinal;
+use starling_proto::admin::RolloutVerdict;
+use starling_proto::peer::LastLook;
+use starling_proto::peer::last_look::{Gate, Version};
+
+use super::gate_history::{gates_of_plan, verdict_wire};
+use super::report::{GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport};
+
+/// `has_decided` says whether the look proposed a step.
+pub(super) fn of(report: &RolloutReport, has_decided: bool, unix_us: u64) -> LastLook {
+    let of_plan = gates_of_plan(&report.rollout.spec);
+    let gate = |report: &GateReport| {
+        let GateNumbers { value, lower, upper, samples, samples_needed } = report.numbers;
+        Some(Gate {
+            gate: of_plan.iter().position(|asked| *asked == report.asked)?.try_into().ok()?,
+            ordinal: report.version.get(),
+            verdict: verdict_wire(report.verdict).into(),
+            value,
+            lower,
+            upper,
+            samples,
+            samples_needed,
+            says: report.says.clone(),
+        })
+    };
+    let nanos = |latency: Option<Duration>| u64::try_from(latency?.as_nanos()).ok();
+    let version = |report: &VersionReport| {
+        let copies = report.copies.unwrap_or_default();
+        Version {
+            ordinal: report.version.get(),
+            requests: report.requests,
+            errors: report.errors,
+            latency_p50_ns: nanos(report.latency_p50),
+            latency_p99_ns: nanos(report.latency_p99),
+            copies_compared: copies.compared,
+            copies_agreed: copies.agreed,
+            copies_errors: copies.errors,
+            copies_dropped: copies.dropped,
+        }
+    };
+    LastLook {
+        started_at_index: report.rollout.started_at.get(),
+        unix_us,
+        has_decided,
+        gates: report.gates.iter().filter_map(gate).collect(),
+        versions: report.versions.iter().map(version).collect(),
+    }
+}
+
+/// Replaces the gates in the report of a finished rollout, and the counts that nodes have lost since. If the
+/// last look is not known, the report has no gates; the reason and the evidence from the Raft log remain.
+pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
+    // If the leader died right after it had decided, this node may only have an earlier look.
+    let was_decided_by_look = !report.rollout.evidence.is_empty();
+    let Some(last) = last.filter(|last| last.has_decided || !was_decided_by_look) else {
+        return report.gates.clear();
+    };
+    let of_plan = gates_of_plan(&report.rollout.spec);
+    let gate = |gate: &Gate| {
+        let Gate { value, lower, upper, samples, samples_needed, .. } = *gate;
+        Some(GateReport {
+            asked: of_plan.get(usize::try_from(gate.gate).ok()?)?.clone(),
+            version: Ordinal::new(gate.ordinal),
+            verdict: match gate.verdict() {
+                RolloutVerdict::Pass => GateVerdict::Pass,
+                RolloutVerdict::Fail => GateVerdict::Fail,
+                RolloutVerdict::Inconclusive => GateVerdict::Inconclusive,
+                RolloutVerdict::NotAsked => GateVerdict::NotAsked,
+            },
+            numbers: GateNumbers { value, lower, upper, samples, samples_needed },
+            says: gate.says.clone(),
+        })
+    };
+    report.gates = last.gates.iter().filter_map(gate).collect();
+    for version in &mut report.versions {
+        if let Some(kept) = last.versions.iter().find(|kept| kept.ordinal == version.version.get()) {
+            restore_counts(version, kept);
+        }
+    }
+}
+
+/// Counts that nodes still have are more complete, because they include the requests after the last look.
+fn restore_counts(version: &mut VersionReport, kept: &Version) {
+    if kept.requests > version.requests {
+        (version.requests, version.errors) = (kept.requests, kept.errors);
+        version.latency_p50 = kept.latency_p50_ns.map(Duration::from_nanos);
+        version.latency_p99 = kept.latency_p99_ns.map(Duration::from_nanos);
+    }
+    let counted = version.copies.map_or(0, |copies| copies.compared + copies.errors);
+    if kept.copies_compared + kept.copies_errors > counted {
+        let copies = version.copies.get_or_insert_default();
+        (copies.compared, copies.agreed) = (kept.copies_compared, kept.copies_agreed);
+        (copies.errors, copies.dropped) = (kept.copies_errors, kept.copies_dropped);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::super::describe::describe;
+    use super::super::testing::{CANDIDATE, STABLE, World, canary, max_error_rate};
+    use super::*;
+
+    fn report(world: &mut World) -> RolloutReport {
+        let (plan, measures) = (world.look(), world.measures());
+        let model = world.cluster.state.models.get("digits").unwrap();
+        describe(&world.rollout(), model, &measures, &plan, Vec::new())
+    }
+
+    #[test]
+    fn a_finished_rollout_keeps_its_verdict_when_the_counts_are_lost() {
+        let mut world = World::start(canary(vec![max_error_rate(10_000)]));
+        world.requests(STABLE, 9_000, 0, Duration::from_millis(1));
+        let earlier = of(&report(&mut world), false, 1);
+        world.requests(CANDIDATE, 1_000, 100, Duration::from_millis(1));
+        let deciding = report(&mut world);
+        world.step();
+        assert!(world.rollout().is_over());
+        world.traffic = Default::default();
+
+        let mut restored = report(&mut world);
+        assert_eq!(restored.gates[0].verdict, GateVerdict::Inconclusive);
+        restore(&mut restored, Some(&of(&deciding, true, 2)));
+        assert_eq!((restored.gates[0].verdict, &restored.gates), (GateVerdict::Fail, &deciding.gates));
+        assert_eq!((restored.versions[1].requests, restored.versions[1].errors), (1_000, 100));
+        for last in [None, Some(&earlier)] {
+            let mut unknown = report(&mut world);
+            restore(&mut unknown, last);
+            assert!(unknown.gates.is_empty(), "no verdict is better than a wrong one");
+        }
+    }
+}
