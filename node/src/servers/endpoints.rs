@@ -70,6 +70,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "OpenPage",
         ],
     ),
+    (ADMINISTRATION, Predictor, &["ModelSample"]),
     (
         ADMINISTRATION,
         Deployer,

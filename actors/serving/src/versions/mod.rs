@@ -9,6 +9,7 @@ pub(super) mod in_flight_ages;
 pub(super) mod instance;
 pub(super) mod instance_failures;
 pub mod local_versions;
+pub(super) mod own_sample;
 pub(super) mod served_version;
 pub(super) mod supervisor;
 pub(super) mod version_actor;

@@ -15,7 +15,7 @@ use super::super::get::percent;
 use super::super::output::OutputFormat;
 use super::super::resource::resources;
 use super::super::{CliError, captured_names, output, route_words, version_settings};
-use super::example_request::{SHORT_BYTES_MAX, example_request};
+use super::example_request::{self, SHORT_BYTES_MAX};
 use super::{plots, signals};
 
 /// The answer for programs, with `-o json`.
@@ -61,7 +61,7 @@ pub async fn describe(
         ));
     };
     if only_example {
-        return output::print_line(&example_request(&version.inputs).to_string());
+        return output::print_line(&example_request::of_version(server, version).await?.to_string());
     }
     let series = plots::ask(server, About::Model(name.to_owned())).await;
     if let Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) = format {
@@ -73,7 +73,8 @@ pub async fn describe(
     let mut lines = vec![format!("model {name}, {by} {}", version.label)];
     lines.extend(section("takes", version.inputs.iter().map(tensor_line)));
     lines.extend(section("gives", version.outputs.iter().map(tensor_line)));
-    let asked = how_to_ask(&model, version, &nodes, wanted).into_iter().map(|line| match server {
+    let example = example_request::of_version(server, version).await?.to_string();
+    let asked = how_to_ask(&model, version, &example, &nodes, wanted).into_iter().map(|line| match server {
         _ if server.starts_with("https://") => {
             line.replace("curl http://", "curl --cacert cluster.pem --oauth2-bearer TOKEN https://")
         }
@@ -91,6 +92,7 @@ pub async fn describe(
         }
         Some(_) => lines.extend(section("version", facts(&model, version).into_iter())),
     }
+    lines.extend(section("batching", batching_lines(&model, wanted.map(|_| version)).into_iter()));
     lines.extend(plots::section(&series, wanted.map_or("", |_| version.label.as_str())));
     let now = match wanted {
         None => signals::lines(&mut client, "model", name).await,
@@ -137,13 +139,18 @@ fn tensor_line(tensor: &Tensor) -> String {
     format!("{}  {} [{}]", tensor.name, tensor.datatype, shape.join(", "))
 }
 
-fn how_to_ask(model: &Model, version: &Version, nodes: &[Node], wanted: Option<&str>) -> Vec<String> {
+fn how_to_ask(
+    model: &Model,
+    version: &Version,
+    request: &str,
+    nodes: &[Node],
+    wanted: Option<&str>,
+) -> Vec<String> {
     let name = &model.name;
     let has_it = |node: &&Node| node.alive && version.loaded_on.contains(&node.node_id);
     let address = nodes.iter().find(has_it).map_or("HOST:8000", |node| &node.rest_address);
     let of_version = wanted.map(|_| format!("/versions/{}", version.ordinal)).unwrap_or_default();
     let url = format!("http://{address}/v2/models/{name}{of_version}/infer");
-    let request = example_request(&version.inputs).to_string();
     let what = match wanted {
         None => format!("model {name}"),
         Some(version) => format!("version {name} {version}"),
@@ -199,6 +206,13 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
         facts.push(format!("from       {source}{run}"));
     }
     facts
+}
+
+/// Says why this version is not batched and how to change that; `None` for all versions.
+fn batching_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
+    let versions = only.map_or(&model.versions[..], std::slice::from_ref);
+    let unbatched = versions.iter().filter(|version| !version.batching_notice.is_empty());
+    unbatched.map(|version| format!("{}: {}", version.label, version.batching_notice)).collect()
 }
 
 /// Lists the nodes that lack this version; `None` for all versions.
@@ -266,8 +280,9 @@ mod tests {
         let version = favoured(&model).unwrap();
         assert_eq!(version.label, "v1");
         assert_eq!(tensor_line(&version.inputs[0]), "x  FP32 [any, 2]");
+        let example = example_request::example_request(&version.inputs).to_string();
         assert_eq!(
-            how_to_ask(&model, version, &nodes, None),
+            how_to_ask(&model, version, &example, &nodes, None),
             [
                 r#"curl http://10.0.0.1:8000/v2/models/digits/infer -d '{"inputs":[{"data":[1.0,1.0],"datatype":"FP32","name":"x","shape":[1,2]}]}'"#
             ]
@@ -275,7 +290,7 @@ mod tests {
         let mut half = version.clone();
         half.inputs[0].datatype = "FP16".into();
         assert_eq!(
-            how_to_ask(&model, &half, &nodes, Some("v1")),
+            how_to_ask(&model, &half, &example, &nodes, Some("v1")),
             [
                 "starling describe version digits v1 --example | starling predict digits --input - --version v1"
             ]

@@ -14,6 +14,7 @@ mod fences;
 mod jobs;
 mod lists;
 mod logs;
+mod model_sample;
 mod open_page;
 mod other_nodes;
 mod overview;
@@ -166,6 +167,7 @@ grpc_calls! {
         fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
+        fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
         fn explain(ExplainRequest) -> Explanation;
         fn decision_factors(DecisionFactorsRequest) -> DecisionFactorsResponse;
         fn model_factors(ModelFactorsRequest) -> ModelFactorsResponse;
@@ -334,6 +336,15 @@ impl AdminService {
         let Caller { timeout, models, .. } = self.caller(&request)?;
         let examples = shadows::examples(self.node.clone(), request.into_inner(), models, timeout);
         self.on_control(timeout, examples).await
+    }
+
+    async fn model_sample(
+        &self,
+        request: Request<ModelSampleRequest>,
+    ) -> Result<Response<ModelSampleResponse>, Status> {
+        let caller = self.caller(&request)?;
+        let timeout = caller.timeout;
+        self.on_control(timeout, model_sample::get(self.node.clone(), request.into_inner(), caller)).await
     }
 
     async fn list_errors(

@@ -8,14 +8,14 @@ use futures::future::join_all;
 use starling_domain::NodeId;
 use starling_proto::admin::{
     ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, LogsRequest,
-    ShadowExamplesRequest, ShadowExamplesResponse, SilentNode,
+    ModelSampleRequest, ModelSampleResponse, ShadowExamplesRequest, ShadowExamplesResponse, SilentNode,
 };
 use starling_proto::peer::peer_admin_client::PeerAdminClient;
 use starling_proto::peer::peer_admin_server::{PeerAdmin, PeerAdminServer};
 use starling_raft::peers::PeerChannel;
 use tonic::{Code, Request, Response, Status};
 
-use super::{LogStream, decisions, logs, request_errors, shadows};
+use super::{LogStream, decisions, logs, model_sample, request_errors, shadows};
 use crate::servers::Node;
 use crate::servers::asker::ModelPatterns;
 use crate::servers::grpc_calls::grpc_calls;
@@ -140,6 +140,7 @@ grpc_calls! {
         type LogsStream = LogStream;
 
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
+        fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
         fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn logs(LogsRequest) -> LogStream;
@@ -153,6 +154,13 @@ impl PeerAdminService {
     ) -> Result<Response<ListErrorsResponse>, Status> {
         let running = self.node.running()?;
         request_errors::own(running, request.get_ref(), &ModelPatterns::default()).map(Response::new)
+    }
+
+    async fn model_sample(
+        &self,
+        request: Request<ModelSampleRequest>,
+    ) -> Result<Response<ModelSampleResponse>, Status> {
+        model_sample::own(self.node.running()?, request.get_ref()).map(Response::new)
     }
 
     async fn list_decisions(
