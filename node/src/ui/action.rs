@@ -52,7 +52,7 @@ impl Action<'_> {
         if !view.may(self.call) {
             let least = least_role(self.call).unwrap_or(Role::Admin);
             return html! {
-                div.soft.small { (self.button) " takes the role " (least) "." (command(&self.command)) }
+                div.soft.small { (self.button) " requires the role " (least) "." (command(&self.command)) }
             };
         }
         // The page never changes a form that is there, so another epoch needs another id.
@@ -98,7 +98,7 @@ mod tests {
             id: "back".to_owned(),
             call: "SetRoute",
             to: "eta/route".to_owned(),
-            button: "Go back to v4",
+            button: "Roll back to v4",
             class: "main",
             question: "Give v4 of <b>&\" all requests again?".to_owned(),
             follows: "Every node goes by the new weights within a second.",
@@ -112,7 +112,7 @@ mod tests {
     fn who_may_gets_a_question_with_the_epoch_that_they_saw() {
         let shown = offered(Role::Deployer);
         for part in [
-            r#"popovertarget="back-1842">Go back to v4</button><div class="ask" id="back-1842" popover>"#,
+            r#"popovertarget="back-1842">Roll back to v4</button><div class="ask" id="back-1842" popover>"#,
             r#"<form method="post" action="eta/route">"#,
             r#"<input type="hidden" name="epoch" value="1842">"#,
             "Give v4 of &lt;b&gt;&amp;&quot; all",
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn who_may_not_is_told_who_may() {
         let shown = offered(Role::Viewer);
-        assert!(shown.contains("Go back to v4 takes the role deployer."), "{shown}");
+        assert!(shown.contains("Roll back to v4 requires the role deployer."), "{shown}");
         assert!(shown.contains("starling route set eta v4=100") && !shown.contains("<form"), "{shown}");
     }
 }

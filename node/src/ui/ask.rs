@@ -19,10 +19,11 @@ use starling_proto::admin::{
     ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse, ListRequest,
     ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse,
     ListRoutesResponse, ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse,
-    OverviewRequest, OverviewResponse, PromoteRolloutRequest, PutResourceRequest, PutResourceResponse,
-    QueryRequest, RemoveNodeRequest, Resource, Rollout, RolloutHistoryRequest, RolloutRequest, SeriesRequest,
-    SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse, SteerJobRequest, SteerJobResponse,
-    TestAlertRequest, TestAlertResponse, UndrainNodeRequest, WriteResponse,
+    ModelSampleRequest, ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest,
+    PutResourceRequest, PutResourceResponse, QueryRequest, RemoveNodeRequest, Resource, Rollout,
+    RolloutHistoryRequest, RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest,
+    SignalsResponse, SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse,
+    UndrainNodeRequest, WriteResponse,
 };
 use tokio::sync::Mutex;
 use tonic::{Code, Request, Response, Status};
@@ -85,6 +86,7 @@ calls! {
     Admin::list_versions("ListVersions", ListRequest) -> ListVersionsResponse;
     Admin::logs("Logs", LogsRequest) -> <AdminService as Admin>::LogsStream;
     Admin::model_factors("ModelFactors", ModelFactorsRequest) -> ModelFactorsResponse;
+    Admin::model_sample("ModelSample", ModelSampleRequest) -> ModelSampleResponse;
     Admin::drain_node("DrainNode", DrainNodeRequest) -> WriteResponse;
     Admin::query("Query", QueryRequest) -> <AdminService as Admin>::QueryStream;
     Admin::remove_node("RemoveNode", RemoveNodeRequest) -> WriteResponse;

@@ -106,22 +106,22 @@ fn show(decided: &Decided, view: &View) -> Markup {
             (or_why(why, |why| explained(why, view)))
         }
         section {
-            (heading("What became of it", &format!("starling get decisions --decision {id}")))
+            (heading("Request", &format!("starling get decisions --decision {id}")))
             (or_why(records, |records| html! {
                 @if records.is_empty() {
-                    p.soft { "The node that decided has forgotten it: it keeps the newest only." }
+                    p.soft { "The node that routed this request keeps only its newest predictions, and no longer has this one." }
                 }
                 @for record in records { (noted(record, view)) }
             }))
         }
         section {
-            header { h2 { "What was asked and answered" } }
+            header { h2 { "Inputs and outputs" } }
             @match recorded {
-                None if view.may("Query") => { p { a.button href="?record=yes" { "Look it up in the record" } } }
-                None => { p.soft { "Reading the record takes the role deployer." } }
+                None if view.may("Query") => { p { a.button href="?record=yes" { "Look up in the inference log" } } }
+                None => { p.soft { "Reading the inference log requires the role deployer." } }
                 Some(rows) => (or_why(rows, |rows| html! {
                     @if rows.is_empty() {
-                        p.soft { "It is not in the record: only predictions of models with a capture are." }
+                        p.soft { "This prediction is not in the inference log. Only models with capture are logged." }
                     }
                     @for row in rows { (recorded_row(row)) }
                 })),
@@ -129,7 +129,7 @@ fn show(decided: &Decided, view: &View) -> Markup {
         }
         @if let Some(factors) = factors {
             section {
-                (heading("Which inputs moved the answer", &format!("starling explain {id} --factors")))
+                (heading("SHAP values", &format!("starling explain {id} --factors")))
                 (or_why(factors, |answer| html! {
                     @if let Some(factors) = &answer.factors { (factors::show(factors, values)) }
                 }))
@@ -142,7 +142,7 @@ fn explained(why: &Explanation, view: &View) -> Markup {
     html! {
         p {
             @if why.version.is_empty() { "The request named its version itself" } @else { b { (why.version) } }
-            ", at epoch " (why.epoch)
+            ", at route revision " (why.epoch)
             @if why.propensity > 0.0 && why.propensity < 1.0 { ", with the probability " (why.propensity) }
             @if !why.rollout.is_empty() {
                 ", by the rollout " a href=(view.link(&["rollouts", &why.rollout])) { (why.rollout) }
@@ -156,16 +156,16 @@ fn explained(why: &Explanation, view: &View) -> Markup {
 fn noted(record: &DecisionRecord, view: &View) -> Markup {
     html! {
         table { tbody {
-            tr { th scope="row" { "Answered by" } td { (parts::name(&record.version)) @if record.answered_by > 0 {
+            tr { th scope="row" { "Served by" } td { (parts::name(&record.version)) @if record.answered_by > 0 {
                 " on node " a href=(view.link(&["nodes", &record.answered_by.to_string()])) { (record.answered_by) }
             } } }
             tr { th scope="row" { "Outcome" } td {
                 @if record.outcome == "OK" { "OK" } @else { (state(Look::Wrong, &record.outcome)) }
-                @if !record.retried_on.is_empty() { ", " (parts::name(&record.retried_on)) " answered instead" }
+                @if !record.retried_on.is_empty() { ", " (parts::name(&record.retried_on)) " served it instead" }
             } }
             @if let Some(arrived) = moment(record.arrived_unix_us) { tr { th scope="row" { "Arrived" } td { (view.exact_time(arrived)) } } }
-            tr { th scope="row" { "Took" } td { (latency(record.latency_us as f64)) } }
-            tr { th scope="row" { "Asked by" } td { (parts::name(&record.principal)) } }
+            tr { th scope="row" { "Latency" } td { (latency(record.latency_us as f64)) } }
+            tr { th scope="row" { "Caller" } td { (parts::name(&record.principal)) } }
             @for parameter in &record.parameters {
                 tr { th scope="row" { (parts::name(&parameter.name)) } td.long { (variable(parameter.value.as_ref())) } }
             }
@@ -187,7 +187,7 @@ fn variable(value: Option<&Variable>) -> String {
 /// Inputs, outputs and parameters of a row, each with its value.
 fn recorded_row(row: &Row) -> Markup {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let groups = [("inputs", "Asked"), ("outputs", "Answered"), ("parameters", "Parameters")];
+    let groups = [("inputs", "Inputs"), ("outputs", "Outputs"), ("parameters", "Parameters")];
     let groups = groups.map(|(column, title)| {
         let values = row.get(column).and_then(Value::as_object).into_iter().flatten();
         // The record has a column for each parameter that any request had.
@@ -221,7 +221,7 @@ pub(super) async fn page(
 ) -> Page {
     let wants_record = !visit.view.parameter("record").is_empty() && query::is_own(&headers);
     let decided = gather(&visit.ask, id, wants_record).await?;
-    Ok(layout::page(&visit.view, "Decision", false, &show(&decided, &visit.view)))
+    Ok(layout::page(&visit.view, "Prediction", false, &show(&decided, &visit.view)))
 }
 
 #[cfg(test)]
@@ -271,7 +271,7 @@ mod tests {
         let page = shown(&decided(), Role::Deployer);
         for part in [
             "<a href=\"../models/eta\">eta</a>",
-            "<b>v5</b>, at epoch 1842, with the probability 0.25",
+            "<b>v5</b>, at route revision 1842, with the probability 0.25",
             "<li>1. rule &lt;b&gt;&amp;&quot; is taken</li>",
             "on node <a href=\"../nodes/1002\">1002</a>",
             "INTERNAL</span>",
@@ -281,7 +281,7 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
-        assert!(shown(&decided(), Role::Viewer).contains("takes the role deployer"));
+        assert!(shown(&decided(), Role::Viewer).contains("requires the role deployer"));
     }
 
     #[test]

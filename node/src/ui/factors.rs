@@ -21,10 +21,10 @@ pub(super) fn show(factors: &AnswerFactors, recorded: &[Row]) -> Markup {
         @for (place, row) in factors.rows.iter().enumerate() { (of_row(row, recorded.get(place))) }
         @if !factors.without.is_empty() {
             p.soft {
-                (factors.without.join(", ")) " has no factor here, because the record must not keep it."
+                (factors.without.join(", ")) " has no SHAP value here, because it is excluded from the inference log."
             }
         }
-        p.soft.long { "Compared with the background " (factors.background) }
+        p.soft.long { "Background data: " (factors.background) }
     }
 }
 
@@ -39,14 +39,14 @@ fn of_row(row: &RowFactors, recorded: Option<&Row>) -> Markup {
     };
     html! {
         p {
-            b { (output) } (unit) " is " (format!("{sum:.4}")) ". For the background, it is "
-            (format!("{base:.4}")) " on average."
+            b { (output) } (unit) " is " (format!("{sum:.4}")) ". The base value, its mean over the background data, is "
+            (format!("{base:.4}")) "."
         }
         table {
             thead { tr {
                 th scope="col" { "Input" }
                 th scope="col" { "Value" }
-                th.num scope="col" { "Moved it by" }
+                th.num scope="col" { "SHAP value" }
             } }
             tbody {
                 @for factor in factors {
@@ -61,7 +61,7 @@ fn of_row(row: &RowFactors, recorded: Option<&Row>) -> Markup {
                 }
             }
         }
-        @if let Some(error) = error { p.soft { "Each is exact to about " (format!("{error:.4}")) "." } }
+        @if let Some(error) = error { p.soft { "Each value is accurate to about " (format!("{error:.4}")) "." } }
     }
 }
 
@@ -113,14 +113,14 @@ mod tests {
         let recorded = json!({ "inputs": { "late <b>": 2, "x": [7, 8.5] } });
         let shown = show(&factors, &[recorded.as_object().unwrap().clone()]).into_string();
         for part in [
-            "<b>score</b> (log-odds) is 0.5000. For the background, it is -0.5000",
+            "<b>score</b> (log-odds) is 0.5000. The base value, its mean over the background data, is -0.5000",
             "late &lt;b&gt;</th><td class=\"long\">2</td>",
             "<rect class=\"new\" x=\"50%\" width=\"50%\"></rect></svg>+1.0000",
             "x[2]</th><td class=\"long\">8.5</td>",
             "<rect x=\"25%\" width=\"25%\"></rect></svg>-0.5000",
             "address</th><td class=\"long\"></td>",
             "all others</th><td></td><td class=\"num\">+0.2500",
-            "ssn has no factor here",
+            "ssn has no SHAP value here",
         ] {
             assert!(shown.contains(part), "{part}: {shown}");
         }

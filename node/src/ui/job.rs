@@ -52,7 +52,7 @@ const RUNS: Table<'static, Seen> = Table { kind: "runs", columns: &COLUMNS, name
 
 const COLUMNS: [Column<Seen>; 7] = [
     Column {
-        title: "Began",
+        title: "Started",
         class: "",
         key: |_| Key::Nothing,
         cell: |seen, view| {
@@ -68,7 +68,7 @@ const COLUMNS: [Column<Seen>; 7] = [
         cell: |seen, _| (!seen.run.version.is_empty()).then(|| parts::name(&seen.run.version)),
     },
     Column {
-        title: "Took",
+        title: "Duration",
         class: "num wide",
         key: |_| Key::Nothing,
         cell: |seen, view| {
@@ -89,7 +89,7 @@ const COLUMNS: [Column<Seen>; 7] = [
         cell: |seen, _| (seen.bad_rows() > 0).then(|| html! { (count(seen.bad_rows())) }),
     },
     Column {
-        title: "Work of all nodes",
+        title: "Compute time",
         class: "num wide",
         key: |_| Key::Nothing,
         cell: |seen, _| {
@@ -149,35 +149,35 @@ impl Job {
                 "Run now",
                 "",
                 format!("Start a run of {name} now?"),
-                "It reads everything that the job names. Runs by schedule start as before.",
+                "It scores the job's whole input. Scheduled runs are not affected.",
             ),
             (Steering::Run, true) => (
                 "run",
                 "Start",
                 "",
                 format!("Start the stream {name}?"),
-                "It goes on after the last message that it has answered.",
+                "It continues after the last message that it scored.",
             ),
             (Steering::Cancel, false) => (
                 "cancel",
                 "Cancel",
                 "risky",
-                format!("End the run of {name}?"),
-                "None of its answers become visible. It can be resumed, and keeps what is scored.",
+                format!("Cancel the run of {name}?"),
+                "None of its predictions are published. It can be resumed, and keeps the rows that it has scored.",
             ),
             (Steering::Cancel, true) => (
                 "cancel",
                 "Stop",
                 "risky",
                 format!("Stop the stream {name}?"),
-                "Messages stay unanswered in their topic until somebody starts it again.",
+                "Messages stay in their topic until the stream is started again.",
             ),
             (Steering::Resume, _) => (
                 "resume",
                 "Resume",
                 "main",
-                format!("Take up the last run of {name}?"),
-                "It goes on where it ended. What is scored is not scored again.",
+                format!("Resume the last run of {name}?"),
+                "It continues where it stopped, and scores no row twice.",
             ),
         };
         // A question belongs to one run, so that a page that is open for long does not ask about another.
@@ -257,8 +257,8 @@ fn dead_letters(spec: &Spec, seen: &Seen) -> Markup {
             section {
                 header { h2 { "Dead letters" } }
                 p.long {
-                    (count(dead)) " of " (count(messages)) " messages since the nodes began. "
-                    "They lie in the topic " (jobs::dead_letters(&spec.to, spec.dead_letters.as_deref()))
+                    (count(dead)) " of " (count(messages)) " messages since the nodes started. "
+                    "They are in the topic " (jobs::dead_letters(&spec.to, spec.dead_letters.as_deref()))
                     ", with the reason in the header starling-error."
                 }
             }
@@ -290,8 +290,8 @@ fn bad_rows(spec: &Spec) -> Markup {
     let end = if spec.to.ends_with('/') { "/" } else { "" };
     html! {
         p.more.soft.long {
-            "Rows that could not be scored lie in " (spec.to) "_bad_rows" (end)
-            " once their run is done, each with its place, reason and values. A run with more than "
+            "Rows that could not be scored are written to " (spec.to) "_bad_rows" (end)
+            " once their run is done, each with its position, reason and values. A run with more than "
             (count(spec.errors_max())) " of them fails."
         }
     }
@@ -387,14 +387,14 @@ mod tests {
             "no file matches &lt;b&gt;&amp;&quot;",
             ">6 min<",
             ">2\u{202f}961\u{202f}077<",
-            "lie in /out/_bad_rows/ once",
+            "written to /out/_bad_rows/ once",
             "action=\"../jobs/nightly/run\"",
             "model: churn",
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
         assert!(page.find("runs-b") < page.find("runs-a"), "the newest run comes first: {page}");
-        assert!(shown(&batch(Vec::new()), Role::Viewer).contains("Run now takes the role deployer."));
+        assert!(shown(&batch(Vec::new()), Role::Viewer).contains("Run now requires the role deployer."));
     }
 
     #[test]

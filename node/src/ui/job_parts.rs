@@ -36,13 +36,13 @@ const OF_PARTS: [Column<Numbered>; 5] = [
         cell: |(_, part), view| part.on.map(|on| node(&on.node.to_string(), view)),
     },
     Column {
-        title: "Failed tries",
+        title: "Failed attempts",
         class: "num",
         key: |_| Key::Nothing,
         cell: |(_, part), _| (part.tries > 0).then(|| html! { (part.tries) }),
     },
     Column {
-        title: "Because",
+        title: "Reason",
         class: "wide",
         key: |_| Key::Nothing,
         cell: |(_, part), _| (!part.why.is_empty()).then(|| html! { span.long { (part.why) } }),
@@ -68,13 +68,13 @@ const OF_NODES: [Column<Numbered>; 7] = [
         },
     },
     Column {
-        title: "Per second",
+        title: "Messages/s",
         class: "num",
         key: |_| Key::Nothing,
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.per_second)) }),
     },
     Column {
-        title: "Behind",
+        title: "Lag",
         class: "num",
         key: |_| Key::Nothing,
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.lag)) }),
@@ -92,7 +92,7 @@ const OF_NODES: [Column<Numbered>; 7] = [
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.dead)) }),
     },
     Column {
-        title: "Waits, because",
+        title: "Waiting for",
         class: "",
         key: |_| Key::Nothing,
         cell: |(_, part), _| {
@@ -127,12 +127,12 @@ pub(super) fn section(job: &str, seen: &Seen, view: &View) -> Markup {
             @match (seen.run.state, seen.run.on) {
                 (Stage::Scoring, _) => (scoring(seen, view)),
                 (Stage::Planning, Some(on)) => {
-                    p { "Node " (node(&on.node.to_string(), view)) " looks at the rows and plans the parts." }
+                    p { "Node " (node(&on.node.to_string(), view)) " inspects the input and plans the parts." }
                 }
                 (Stage::Committing, Some(on)) => {
                     p {
                         "All parts are scored. Node " (node(&on.node.to_string(), view))
-                        " makes the answers visible."
+                        " publishes the predictions."
                     }
                 }
                 _ => p.soft { "The run waits for a node." },
@@ -259,8 +259,8 @@ mod tests {
     #[test]
     fn a_run_says_which_node_plans_and_commits_it() {
         let run = |state| Run { state, on: Some(Holder { node: 1002, boot: 3 }), ..Run::default() };
-        assert!(shown(run(Stage::Planning), &[]).contains(">1002</a> looks at the rows"));
-        assert!(shown(run(Stage::Committing), &[]).contains(">1002</a> makes the answers visible"));
+        assert!(shown(run(Stage::Planning), &[]).contains(">1002</a> inspects the input"));
+        assert!(shown(run(Stage::Committing), &[]).contains(">1002</a> publishes the predictions"));
         assert!(shown(Run::default(), &[]).contains("waits for a node"));
     }
 

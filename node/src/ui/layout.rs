@@ -68,7 +68,7 @@ fn top(view: &View) -> Markup {
                     }
                     form role="search" action=(view.link(&["go"])) {
                         input type="search" name="q" placeholder="Go to …" aria-keyshortcuts="Control+K"
-                            aria-label="Go to a model, rollout, job, node or decision";
+                            aria-label="Go to a model, rollout, job, node or prediction ID";
                     }
                     span.who { (view.who) " · " (view.role) }
                 }

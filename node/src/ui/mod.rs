@@ -53,6 +53,7 @@ mod nodes;
 mod overview;
 mod parts;
 mod plot;
+mod plot_labels;
 mod query;
 mod rates;
 mod recorded;

@@ -41,7 +41,7 @@ const COLUMNS: [Column<Model>; 7] = [
         cell: |model, view| Some(html! { a href=(view.link(&["models", &model.name])) { (model.name) } }),
     },
     Column {
-        title: "Answered by",
+        title: "Traffic split",
         class: "wide",
         key: |_| Key::Nothing,
         cell: |model, _| Some(answered_by(&model.weights)),
@@ -59,13 +59,13 @@ const COLUMNS: [Column<Model>; 7] = [
         cell: |model, _| model.per_second.map(|rate| html! { (number(rate)) }),
     },
     Column {
-        title: "Requests",
+        title: "Total requests",
         class: "num wide",
         key: |model| Key::Number(Some(model.requests as f64)),
         cell: |model, _| Some(html! { (count(model.requests)) }),
     },
     Column {
-        title: "Failed",
+        title: "Error rate",
         class: "num",
         key: |model| Key::Number(model.failed),
         cell: |model, _| model.failed.map(|failed| html! { (percent(failed)) }),
@@ -122,7 +122,7 @@ pub(super) async fn add_series(ask: &Ask, view: &View, models: &mut [Model]) {
 
 fn answered_by(weights: &[(String, u32)]) -> Markup {
     html! {
-        @if weights.is_empty() { span.soft { "no route" } }
+        @if weights.is_empty() { span.soft { "no traffic" } }
         @for (place, (version, ppm)) in weights.iter().enumerate() {
             @if place > 0 { ", " }
             (parts::name(version))
@@ -155,7 +155,7 @@ fn show(models: &[Model], view: &View) -> Markup {
             (command("starling get routes"))
         }
         @if models.is_empty() {
-            (nothing("No model is here yet.", "starling model push digits digits-v1.onnx"))
+            (nothing("There are no models yet.", "starling model push digits digits-v1.onnx"))
         } @else {
             (TABLE.list(models, view))
         }

@@ -3,12 +3,20 @@
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
+use super::plot_labels::{self, Covered, HEIGHT_PX};
 use super::view::View;
 
 /// Mantissas at which an axis may end. Their halves are short numbers too.
 const ROUND: [f64; 7] = [1.0, 1.2, 1.6, 2.0, 4.0, 6.0, 8.0];
 /// Values of a sparkline are drawn in this height.
 const SPARK_HEIGHT: f64 = 16.0;
+/// Classes of lines that `page.css` gives colours of their own.
+pub(crate) const COLOURS: [&str; 6] = ["c0", "c1", "c2", "c3", "c4", "c5"];
+
+/// Class of the line at this position among several, such as the versions of a model.
+pub(crate) fn colour(position: usize) -> &'static str {
+    COLOURS[position % COLOURS.len()]
+}
 
 /// Lines with the same times. The newest piece of time is not over, so it is left out by the caller.
 pub(crate) struct Plot<'a> {
@@ -31,7 +39,7 @@ pub(crate) struct Plot<'a> {
 
 pub(crate) struct Line<'a> {
     pub(crate) name: &'a str,
-    /// `new` for the new version, `old` for the one before, `other` for the rest.
+    /// `new` for a single line, or a [`colour`] for one of several.
     pub(crate) class: &'static str,
     /// `None` where nothing was counted.
     pub(crate) values: &'a [Option<f64>],
@@ -120,7 +128,13 @@ fn area(axis: Axis, band: &[(f64, f64)]) -> String {
 }
 
 impl Plot<'_> {
+    /// The legend shows the last value of each line.
     pub(crate) fn show(&self, view: &View) -> Markup {
+        self.show_with_legend(&[], view)
+    }
+
+    /// The legend shows these texts, one for each line, in place of the last values.
+    pub(crate) fn show_with_legend(&self, legend: &[String], view: &View) -> Markup {
         let last =
             self.lines.iter().map(|line| line.values.len()).max().unwrap_or(0).saturating_sub(1).max(1);
         let values = self.lines.iter().flat_map(|line| line.values.iter().flatten().copied());
@@ -132,16 +146,32 @@ impl Plot<'_> {
         let label = |value: f64| format!("{}{}", shortest(value, axis.digits), self.unit);
         let seconds = self.step.as_secs_f64();
         let x = |at: Timestamp| 100.0 * at.duration_since(self.from).as_secs_f64() / seconds / last as f64;
+        // A change after the last value is marked at the edge.
+        let x = |at: Timestamp| x(at).min(100.0);
+        let (high, middle) = (label(axis.high), label((axis.low + axis.high) / 2.0));
+        // Above the highest limit there is no room for its words.
+        let limit_dy = |limit: f64| if axis.y(limit) < 15.0 { 14.0 } else { -5.0 };
+        let mut covered =
+            vec![Covered::at_left_edge(&high, 12.0), Covered::at_left_edge(&middle, HEIGHT_PX / 2.0 - 4.0)];
+        covered.extend(self.limit.map(|(limit, words)| {
+            Covered::at_right_edge(words, axis.y(limit) * HEIGHT_PX / 100.0 + limit_dy(limit))
+        }));
+        let labels = plot_labels::place(self.changes.iter().map(|(at, words)| (x(*at), *words)), covered);
         html! {
             figure.plot {
                 figcaption {
                     b { (self.title) }
-                    @for line in self.lines {
+                    @for (position, line) in self.lines.iter().enumerate() {
                         span.key {
                             svg aria-hidden="true" { line.(line.class) x2="100%" y1="50%" y2="50%" {} }
                             (line.name) " "
                             @let newest = line.values.last().copied().flatten();
-                            span.now { (newest.map_or_else(|| "–".to_owned(), number)) }
+                            span.now {
+                                @match legend.get(position) {
+                                    Some(text) => (text),
+                                    None => (newest.map_or_else(|| "–".to_owned(), number)),
+                                }
+                            }
                         }
                     }
                 }
@@ -149,12 +179,14 @@ impl Plot<'_> {
                     data-step=(seconds) data-last=(last) data-low=(axis.low) data-high=(axis.high)
                     data-digits=(axis.digits) data-unit=(self.unit) {
                     @for y in ["0%", "50%", "100%"] { line.grid x2="100%" y1=(y) y2=(y) {} }
-                    @for (at, _) in self.changes {
-                        line.event x1=(percent(x(*at))) x2=(percent(x(*at))) y2="100%" {}
+                    @for (at, words) in self.changes {
+                        line.event x1=(percent(x(*at))) x2=(percent(x(*at))) y2="100%" {
+                            @if !words.is_empty() { title { (words) } }
+                        }
                     }
                     svg viewBox=(format!("0 0 {last} 100")) preserveAspectRatio="none" {
                         @for line in self.lines.iter().filter(|line| !line.band.is_empty()) {
-                            path.band d=(area(axis, line.band)) {}
+                            path.band.(line.class) d=(area(axis, line.band)) {}
                         }
                         @if let Some(limit) = limit {
                             path.limit d=(format!("M0,{:.1}H{last}", axis.y(limit))) {}
@@ -165,16 +197,17 @@ impl Plot<'_> {
                             @if !dots.is_empty() { path.dot.(line.class) d=(dots) {} }
                         }
                     }
-                    text y="0%" dy="12" { (label(axis.high)) }
-                    text y="50%" dy="-4" { (label((axis.low + axis.high) / 2.0)) }
+                    text y="0%" dy="12" { (high) }
+                    text y="50%" dy="-4" { (middle) }
+                    @if !self.is_from_zero { text.low y="100%" dy="-4" { (label(axis.low)) } }
                     @if let Some((limit, words)) = self.limit {
-                        // Above the highest limit there is no room for its words.
-                        @let dy = if axis.y(limit) < 15.0 { "14" } else { "-5" };
-                        text.limited x="100%" y=(percent(axis.y(limit))) dy=(dy) text-anchor="end" { (words) }
+                        text.limited x="100%" y=(percent(axis.y(limit))) dy=(limit_dy(limit)) text-anchor="end" {
+                            (words)
+                        }
                     }
-                    @for (at, words) in self.changes {
-                        @let (dx, anchor) = if x(*at) > 50.0 { ("-5", "end") } else { ("5", "start") };
-                        text x=(percent(x(*at))) y="12" dx=(dx) text-anchor=(anchor) { (words) }
+                    @for label in &labels {
+                        @let (dx, anchor) = if label.is_left_of_line { ("-5", "end") } else { ("5", "start") };
+                        text x=(percent(label.x)) y=(label.baseline) dx=(dx) text-anchor=(anchor) { (label.text) }
                     }
                 }
                 div.times { @for time in self.times(view, last) { time { (time) } } }
@@ -182,14 +215,19 @@ impl Plot<'_> {
         }
     }
 
-    /// Five times below the plot, from its first value to its last.
-    fn times(&self, view: &View, last: usize) -> [String; 5] {
-        let whole = self.step.as_secs() * last as i64;
-        let format = if whole > 86_400 { "%-d %b %H:%M" } else { "%H:%M" };
-        [0, 1, 2, 3, 4].map(|quarter| {
-            let at = self.from.saturating_add(SignedDuration::from_secs(whole * quarter / 4));
+    /// The times below the plot, from its first value to its last. If they are long, there are fewer.
+    fn times(&self, view: &View, last: usize) -> Vec<String> {
+        let whole_ms = (self.step.as_secs_f64() * 1e3 * last as f64) as i64;
+        let (format, parts) = match whole_ms / 1_000 {
+            86_401.. => ("%-d %b %H:%M", 2),
+            240.. => ("%H:%M", 4),
+            _ => ("%H:%M:%S", 2),
+        };
+        let time = |part: i64| {
+            let at = self.from.saturating_add(SignedDuration::from_millis(whole_ms / parts * part));
             at.unwrap_or(self.from).to_zoned(view.zone.clone()).strftime(format).to_string()
-        })
+        };
+        (0..=parts).map(time).collect()
     }
 }
 

@@ -13,7 +13,7 @@ use super::view::View;
 use super::words::number;
 
 /// Signals of streams, with their titles.
-const SIGNALS: [(&str, &str); 2] = [("streamLag", "Messages behind"), ("streamRate", "Answered per second")];
+const SIGNALS: [(&str, &str); 2] = [("streamLag", "Consumer lag"), ("streamRate", "Messages per second")];
 
 pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &View) -> Markup {
     let span = Span::of(view);
@@ -35,7 +35,7 @@ fn plots(series: &SeriesResponse, span: &str, view: &View) -> Markup {
                 }
             }
         }
-        @if !missing.is_empty() { p.more.soft { "Without node " (missing.join(", ")) "." } }
+        @if !missing.is_empty() { p.more.soft { "Incomplete: the messages of unreachable node " (missing.join(", ")) " are missing." } }
     }
 }
 
@@ -80,10 +80,10 @@ mod tests {
         let view = View::of_test("/ui/jobs/fraud?span=6h", Role::Viewer);
         let shown = section(&Ok(series), &view).into_string();
         for part in [
-            "aria-label=\"Messages behind, last 6 h: now 140, most 4900\"",
-            "aria-label=\"Answered per second, last 6 h: now unknown, most 812\"",
+            "aria-label=\"Consumer lag, last 6 h: now 140, most 4900\"",
+            "aria-label=\"Messages per second, last 6 h: now unknown, most 812\"",
             "<a href=\"?span=6h\" aria-current=\"true\">6 h</a>",
-            "Without node 1004.",
+            "unreachable node 1004",
         ] {
             assert!(shown.contains(part), "{part}: {shown}");
         }

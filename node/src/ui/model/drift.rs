@@ -143,7 +143,7 @@ fn compare(rows: &[Row]) -> Result<Vec<Compared>, Status> {
     }
     if let Some(few) = counts.iter().find(|count| **count < ROWS_MIN) {
         return Err(Status::failed_precondition(format!(
-            "One of the two weeks has {few} recorded rows. Fewer than {ROWS_MIN} say nothing."
+            "One of the two weeks has {few} logged rows, and at least {ROWS_MIN} are needed. To compare shorter periods, use `starling drift` with --last and --against."
         )));
     }
     let mut compared: Vec<Compared> =
@@ -170,7 +170,7 @@ async fn gather(ask: &Ask, model: &Model) -> Result<Vec<Compared>, Status> {
     };
     if model.versions.iter().any(|version| of_version(version) > ELEMENTS_MAX) {
         return Err(Status::failed_precondition(
-            "Its inputs are too long for a page. The command line reads them.",
+            "This model has too many input values for the web UI. Use `starling drift` instead.",
         ));
     }
     let rows = rows(ask, question(&model.name)).await?;
@@ -187,7 +187,7 @@ fn show(name: &str, compared: Option<&Result<Vec<Compared>, Status>>, view: &Vie
                     a href=(view.link(&["models"])) { "Models" } " / "
                     a href=(view.link(&["models", name])) { (name) } " /"
                 }
-                h1 { "Inputs of two weeks" }
+                h1 { "Input drift over two weeks" }
                 @if let Some(Ok(compared)) = compared {
                     @let drifted = compared.iter().filter(|compared| compared.has_drifted).count();
                     p { (drifted) " of " (several(compared.len(), "input")) " have drifted" }
@@ -314,7 +314,7 @@ mod tests {
         let said: Vec<(&str, bool)> =
             compared.iter().map(|one| (one.name.as_str(), one.has_drifted)).collect();
         assert_eq!(said, [("distance", true), ("pair[1]", false), ("vehicle", false)]);
-        assert!(compare(&rows[..60]).unwrap_err().message().contains("30 recorded rows"));
+        assert!(compare(&rows[..60]).unwrap_err().message().contains("30 logged rows"));
     }
 
     #[test]

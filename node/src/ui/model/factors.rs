@@ -41,13 +41,13 @@ fn show(
                     a href=(view.link(&["models"])) { "Models" } " / "
                     a href=(view.link(&["models", name])) { (name) } " /"
                 }
-                h1 { "Inputs that matter most" }
+                h1 { "Feature importance (SHAP values)" }
             }
             (command(&format!("starling factors {name} {}", versions.join(" "))))
         }
         @match answer {
             Some(answer) => (or_why(answer, |answer| table(&answer.versions))),
-            None => { p { a.button href=(view.link(&["models", name, "factors"])) { "Ask the record" } } }
+            None => { p { a.button href=(view.link(&["models", name, "factors"])) { "Compute from the inference log" } } }
         }
     }
 }
@@ -61,7 +61,7 @@ fn table(versions: &[OfVersion]) -> Markup {
         version.means.iter().find(|factor| factor.input == input).map_or(0.0, |factor| factor.value)
     };
     html! {
-        p { "How far each input moved the answers to " (newest.rows) " recorded rows, on average and in either direction." }
+        p { "The mean absolute SHAP value of each input over " (newest.rows) " logged rows." }
         table {
             thead { tr {
                 th scope="col" { "Input" }
@@ -80,7 +80,7 @@ fn table(versions: &[OfVersion]) -> Markup {
             }
         }
         @if !newest.without.is_empty() {
-            p.soft { "Without " (newest.without.join(", ")) ", which the record must not keep." }
+            p.soft { "Without " (newest.without.join(", ")) ", which the inference log excludes." }
         }
     }
 }
@@ -127,7 +127,7 @@ mod tests {
         let shown = show("churn", &labels, Some(&Ok(ModelFactorsResponse { versions })), &view).into_string();
         for part in [
             "starling factors churn v1 v2",
-            "100 recorded rows",
+            "100 logged rows",
             "&lt;b&gt;debt</th><td class=\"num\"><svg class=\"bar\" aria-hidden=\"true\"><rect x=\"0%\" width=\"0%\"></rect></svg>0.0000</td>",
             "<rect x=\"0%\" width=\"25%\"></rect></svg>0.1250</td>",
         ] {
@@ -137,6 +137,8 @@ mod tests {
         assert!(
             show("churn", &labels, Some(&refused), &view).into_string().contains("no &lt;b&gt;background")
         );
-        assert!(show("churn", &labels, None, &view).into_string().contains("Ask the record</a>"));
+        assert!(
+            show("churn", &labels, None, &view).into_string().contains("Compute from the inference log</a>")
+        );
     }
 }

@@ -4,7 +4,9 @@ mod drift;
 mod factors;
 mod past;
 mod plots;
+mod rollback;
 mod route;
+mod sample;
 mod trial;
 mod versions;
 
@@ -21,7 +23,7 @@ use starling_control::record::Capture;
 use starling_control::resources::Kind;
 use starling_proto::admin::{
     self, Finding, GetResourceRequest, ListErrorsRequest, ListErrorsResponse, ListRequest, SeriesResponse,
-    ShadowTraffic,
+    ShadowTraffic, VersionTraffic,
 };
 use tonic::Status;
 
@@ -59,6 +61,10 @@ struct Model {
     errors: Result<ListErrorsResponse, Status>,
     /// Results of the copies that shadows got.
     copies: Vec<ShadowTraffic>,
+    /// Counts by version and epoch of the route.
+    traffic: Vec<VersionTraffic>,
+    /// Fields of "Try it" with the model's own sample; empty without one.
+    sample: Vec<(String, String)>,
     /// Whether SQL knows what was asked.
     is_recorded: bool,
     /// Whether its answers can be explained.
@@ -74,7 +80,7 @@ async fn find(ask: &Ask, name: &str) -> Result<admin::Model, Status> {
 async fn gather(ask: &Ask, name: &str, span: &Span) -> Result<Model, Status> {
     let model = find(ask, name).await?;
     let errors = ListErrorsRequest { model: name.to_owned(), limit: ERRORS_MAX };
-    let (overview, routes, series, past, errors, alerts, is_recorded, has_factors) = tokio::join!(
+    let (overview, routes, series, past, errors, alerts, is_recorded, has_factors, sample) = tokio::join!(
         ask.overview(),
         ask.list_routes(),
         ask.series(plots::question(name, span)),
@@ -83,15 +89,18 @@ async fn gather(ask: &Ask, name: &str, span: &Span) -> Result<Model, Status> {
         ask.all_resources(Alert::NAME),
         is_recorded(ask, name),
         are_declared(ask, name),
+        sample::gather(ask, &model),
     );
     let overview = overview.unwrap_or_default();
     let routes = routes.unwrap_or_default();
-    let copies = routes.routes.iter().find(|route| route.model == name);
+    let route = routes.routes.iter().find(|route| route.model == name);
     Ok(Model {
         findings: overview.findings.iter().filter(|finding| is_about(finding, name)).cloned().collect(),
         leaders_time: overview.leader_unix_us.and_then(moment),
         limits: alerts.unwrap_or_default().iter().filter_map(|alert| Limit::of(alert, name)).collect(),
-        copies: copies.map(|route| route.shadow_traffic.clone()).unwrap_or_default(),
+        copies: route.map(|route| route.shadow_traffic.clone()).unwrap_or_default(),
+        traffic: route.map(|route| route.traffic.clone()).unwrap_or_default(),
+        sample,
         model,
         series,
         past,
@@ -121,7 +130,12 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
     let series = page.series.as_ref().unwrap_or(&no_series);
     let versions = versions::of(model, past, series, &page.limits);
     let (name, now) = (&model.name, page.leaders_time.unwrap_or(view.now));
+    let failing = versions::failing(&versions, series, &page.traffic, &page.limits);
+    let epoch = model.route.as_ref().map(|route| route.epoch);
+    let present: Vec<VersionTraffic> =
+        page.traffic.iter().filter(|counted| Some(counted.epoch) == epoch).cloned().collect();
     html! {
+        @if let Some(confirmation) = route::confirmation(model, view) { (confirmation) }
         div.lead {
             div {
                 p.way { a href=(view.link(&["models"])) { "Models" } " /" }
@@ -130,16 +144,16 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
                 @if let Some(since) = route::since(model, past, view) { p { (since) } }
             }
             div.actions {
-                @if let Some(back) = route::back(model, past, view) { (back) }
-                @if view.may("SetRoute") { a.button href="#route" { "Change route" } }
+                @if let Some(back) = route::back(model, past, &failing, view) { (back) }
+                @if view.may("SetRoute") { a.button href="#route" { "Change traffic split" } }
             }
         }
         section {
             header { h2 { (span.title) } (span.choice(view)) }
             (or_why(&page.series, |series| html! {
-                (plots::show(series, &page.limits, past, model, view))
+                (plots::show(series, &page.limits, past, model, &present, view))
                 (silent(series.missing.iter().copied()))
-                p.more { a href=(plots::numbers(name, span, view)) { "The numbers as CSV" } }
+                p.more { a href=(plots::numbers(name, span, view)) { "Download as CSV" } }
             }))
         }
         section {
@@ -152,36 +166,37 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
                 (nothing("This model has no versions.", &format!("starling model push {name} model.onnx")))
             } @else {
                 (versions::show(&versions, view))
+                p.more.soft { "The error rate covers the plotted time. Latencies are those of the last plotted requests." }
             }
             (or_why(&page.past, |_| html! {}))
         }
         section #route {
-            (heading("Route", &format!("starling route show {name}")))
+            (heading("Traffic split", &format!("starling route show {name}")))
             (route::show(model, &page.copies, view))
         }
         @if page.is_recorded {
             section {
                 (heading("Drift", &format!("starling drift {name} --against 14d --last 7d")))
                 @if view.may("Query") {
-                    p { a href=(view.link(&["models", name, "drift"])) { "Compare the inputs of two weeks" } }
+                    p { a href=(view.link(&["models", name, "drift"])) { "Compare the inputs of the last 7 days with the 7 days before" } }
                 } @else {
-                    p.soft { "Reading the record takes the role deployer." }
+                    p.soft { "Reading the inference log requires the role deployer." }
                 }
             }
         }
         @if page.has_factors {
             section {
-                (heading("Factors", &format!("starling factors {name}")))
+                (heading("SHAP values", &format!("starling factors {name}")))
                 @if view.may("ModelFactors") {
                     p { a href=(view.link(&["models", name, "factors"])) { "Which inputs matter most" } }
                 } @else {
-                    p.soft { "Reading the record takes the role deployer." }
+                    p.soft { "Reading the inference log requires the role deployer." }
                 }
             }
         }
         section #try {
             header { h2 { "Try it" } }
-            (trial::form(model, &[], view))
+            (trial::form(model, &page.sample, view))
         }
     }
 }
@@ -189,7 +204,9 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
 /// Names nodes whose part is missing.
 fn silent(nodes: impl Iterator<Item = u64>) -> Markup {
     let nodes: Vec<String> = nodes.map(|node| node.to_string()).collect();
-    html! { @if !nodes.is_empty() { p.more.soft { "Without node " (nodes.join(", ")) } } }
+    html! { @if !nodes.is_empty() {
+        p.more.wait { "Incomplete: all requests of unreachable node " (nodes.join(", ")) " are missing, earlier ones too." }
+    } }
 }
 
 fn found(finding: &Finding, now: Timestamp, view: &View) -> Markup {
@@ -221,7 +238,7 @@ fn reasons(errors: &ListErrorsResponse, page: &Model, view: &View) -> Markup {
                     th scope="col" { "Reason" }
                     th scope="col" { "Version" }
                     th.num scope="col" { "Requests" }
-                    th.num.wide scope="col" { "The newest" }
+                    th.num.wide scope="col" { "Last seen" }
                 } }
                 tbody {
                     @for error in &errors.errors {
@@ -237,7 +254,7 @@ fn reasons(errors: &ListErrorsResponse, page: &Model, view: &View) -> Markup {
             @if page.is_recorded && view.may("Query") {
                 p.more {
                     a href=(format!("{}?sql={}", view.link(&["query"]), encoded(&inputs))) {
-                        "Which inputs they had"
+                        "Show the inputs of failed requests"
                     }
                 }
             }
@@ -300,6 +317,8 @@ mod tests {
                 silent: vec![SilentNode { node_id: 1004, why: "it is silent".to_owned() }],
             }),
             copies: Vec::new(),
+            traffic: Vec::new(),
+            sample: Vec::new(),
             is_recorded: true,
             has_factors: true,
         }
@@ -318,14 +337,14 @@ mod tests {
             "<a class=\"long\" href=\"../alerts/errors\">alert errors</a>: errorRatio of &lt;b&gt;&amp;&quot; is 2.3%, for 14 min",
             "<h2>The last 6 hours</h2>",
             "<a href=\"?span=6h\" aria-current=\"true\">6 h</a>",
-            "Without node 1003",
+            "unreachable node 1003",
             "<td class=\"long\">idx=7 &lt;b&gt;&amp;&quot;</td><td>v5</td><td class=\"num\">19\u{202f}970</td>",
-            "Without node 1004",
-            "Which inputs they had",
+            "unreachable node 1004",
+            "Show the inputs of failed requests",
             "id=\"version-v5\"",
             "<section id=\"route\">",
             "<section id=\"try\">",
-            "Compare the inputs of two weeks",
+            "Compare the inputs of the last 7 days",
             "Which inputs matter most",
         ] {
             assert!(page.contains(part), "{part}: {page}");

@@ -17,6 +17,10 @@ use super::super::ask::{Ask, asked_by};
 const EVENTS: usize = 500;
 /// Time to look for the weights before the present ones, and for the pushes.
 const SEARCH_MAX: Duration = Duration::from_secs(2);
+/// Traffic splits outside of rollouts after which the search ends, the present one included.
+const SPLITS_WANTED: usize = 3;
+/// Changes after which the search ends in any case. A bandit makes many.
+const CHANGES_MAX: usize = 2_000;
 /// Models whose past is remembered.
 const KNOWN_MAX: usize = 1_000;
 /// Names weights that are not in force yet.
@@ -29,6 +33,8 @@ pub(super) struct Past {
     pub(super) changes: Vec<Change>,
     /// By ordinal.
     pub(super) pushes: BTreeMap<u64, Push>,
+    /// Whether the oldest event so far lies between the start and the end of a rollout.
+    pub(super) is_within_rollout: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -36,6 +42,8 @@ pub(super) struct Change {
     pub(super) at: Timestamp,
     /// Ordinals with their weights in millionths.
     pub(super) weights: Vec<(u64, u32)>,
+    /// Only a rollout on its way had these weights.
+    pub(super) is_rollout_step: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -97,10 +105,21 @@ impl Past {
             if event.kind == PUSHED {
                 self.pushes.insert(ordinal, Push { at, by: event.principal.clone() });
             } else if event.kind != PREPARED && !weights.is_empty() {
+                // Events come from new to old, so a rollout's end comes first.
+                let (is_rollout_step, is_within_rollout) = match event.kind.as_str() {
+                    "RolloutFinished" => (false, true),
+                    "RolloutStarted" => (true, false),
+                    "RouteSet" => (false, false),
+                    _ => (self.is_within_rollout, self.is_within_rollout),
+                };
+                self.is_within_rollout = is_within_rollout;
                 match self.changes.last_mut() {
                     // They were set again, so they are as old as this event.
-                    Some(newer) if newer.weights == weights => newer.at = at,
-                    _ => self.changes.push(Change { at, weights }),
+                    Some(newer) if newer.weights == weights => {
+                        newer.at = at;
+                        newer.is_rollout_step &= is_rollout_step;
+                    }
+                    _ => self.changes.push(Change { at, weights, is_rollout_step }),
                 }
             }
         }
@@ -146,9 +165,12 @@ pub(super) async fn gather(ask: &Ask, model: &Model) -> Result<Arc<Past>, Status
         Some((_, older)) => older.pushes.clone(),
         None => BTreeMap::new(),
     };
-    let mut past = Past { changes: Vec::new(), pushes };
+    let mut past = Past { pushes, ..Past::default() };
     let began = Instant::now();
-    let until_weights = |past: &Past| if past.changes.len() < 2 { EVENTS } else { 0 };
+    let until_weights = |past: &Past| {
+        let splits = past.changes.iter().filter(|change| !change.is_rollout_step).count();
+        if splits < SPLITS_WANTED && past.changes.len() < CHANGES_MAX { EVENTS } else { 0 }
+    };
     // The epoch of a route is the log index of its last change.
     let newest = past.search(ask, model, "", epoch + 1, began, until_weights).await?;
     let until_pushes = |past: &Past| {
@@ -204,9 +226,14 @@ mod tests {
             event(4, "RouteSet", r#"{"model":"eta","weights":[[1,1000000]]}"#),
         ];
         let at = |minute: i64| Timestamp::from_second(minute * 60).unwrap();
-        let change = |minute, ordinal| Change { at: at(minute), weights: vec![(ordinal, 1_000_000)] };
+        let change = |minute, ordinal| Change {
+            at: at(minute),
+            weights: vec![(ordinal, 1_000_000)],
+            is_rollout_step: false,
+        };
         let push = Push { at: at(5), by: "token:ci".to_owned() };
-        let expected = Past { changes: vec![change(7, 2), change(4, 1)], pushes: [(2, push)].into() };
+        let expected =
+            Past { changes: vec![change(7, 2), change(4, 1)], pushes: [(2, push)].into(), ..Past::default() };
         for cut in 0..events.len() {
             let (newer, older) = events.split_at(cut);
             let mut past = Past::default();
@@ -214,6 +241,26 @@ mod tests {
             past.add(older);
             assert_eq!(past, expected, "in two parts, of which one has {cut} events");
         }
+    }
+
+    #[test]
+    fn the_steps_of_a_rollout_are_told_apart_from_its_start_and_its_result() {
+        let event = |kind: &str, weights: &str| EventRecord {
+            kind: kind.to_owned(),
+            json: format!(r#"{{"weights":{weights}}}"#),
+            ..EventRecord::default()
+        };
+        let mut past = Past::default();
+        past.add(&[
+            event("RolloutFinished", "[[2,1000000]]"),
+            event("RolloutAdvanced", "[[2,1000000]]"),
+            event("RouteActivated", "[[1,500000],[2,500000]]"),
+            event("RolloutAdvanced", "[[1,500000],[2,500000]]"),
+            event("RolloutStarted", "[[1,1000000]]"),
+            event("RouteActivated", "[[1,1000000]]"),
+        ]);
+        let steps: Vec<bool> = past.changes.iter().map(|change| change.is_rollout_step).collect();
+        assert_eq!(steps, [false, true, false]);
     }
 
     #[test]

@@ -6,19 +6,19 @@ use maud::{Markup, html};
 use starling_control::alerts::{condition_of, is_meant};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line as Series;
-use starling_proto::admin::{Model, Resource, SeriesRequest, SeriesResponse};
+use starling_proto::admin::{Model, Resource, SeriesRequest, SeriesResponse, VersionTraffic};
 
-use super::super::plot::{Line, Plot};
+use super::super::plot::{COLOURS, Line, Plot, colour};
 use super::super::span::Span;
 use super::super::view::View;
-use super::super::words::number;
+use super::super::words::{number, weight};
 use super::past::{Past, labelled};
 use crate::route_words::weights;
 
 /// Values of each line.
 const POINTS: u32 = 60;
 /// Versions that have a line.
-const VERSIONS_MAX: usize = 4;
+const VERSIONS_MAX: usize = COLOURS.len();
 /// Changes that are marked.
 const CHANGES_MAX: usize = 5;
 
@@ -48,7 +48,7 @@ struct Drawn {
 
 const DRAWN: [Drawn; 3] = [
     Drawn { title: "Requests per second", signal: RATE, unit: "", times: 1.0 },
-    Drawn { title: "Failed", signal: ERRORS, unit: "%", times: 100.0 },
+    Drawn { title: "Error rate", signal: ERRORS, unit: "%", times: 100.0 },
     Drawn { title: "Latency p99", signal: P99, unit: " ms", times: 1_000.0 },
 ];
 
@@ -88,34 +88,47 @@ struct Shown<'a> {
     class: &'static str,
 }
 
-/// The versions with the most requests, in order of age. If nobody was asked, all together.
-fn shown(series: &SeriesResponse) -> Vec<Shown<'_>> {
-    let requests = |line: &Series| line.values.iter().filter(|value| value.is_finite()).sum::<f64>();
-    let rates = series.lines.iter().filter(|line| line.signal == RATE && !line.version.is_empty());
-    let mut asked: Vec<(usize, &Series)> =
-        rates.enumerate().filter(|(_, line)| requests(line) > 0.0).collect();
-    asked.sort_by(|(_, one), (_, other)| requests(other).total_cmp(&requests(one)));
-    asked.truncate(VERSIONS_MAX);
-    asked.sort_by_key(|(age, _)| *age);
-    if asked.is_empty() {
+/// The share of the requests that a version gets now, in millionths.
+fn weight_of(model: &Model, version: &str) -> u32 {
+    let weights = model.route.iter().flat_map(|route| &route.weights);
+    weights.filter(|weighted| weighted.version == version).map(|weighted| weighted.weight_ppm).sum()
+}
+
+/// The versions that get traffic now and those with the most requests, in order of age. If there are none, all
+/// together.
+fn shown<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<Shown<'a>> {
+    let rank = |label: &str| {
+        let requests = values(series, RATE, label).iter().filter(|value| value.is_finite()).sum::<f64>();
+        (weight_of(model, label), requests)
+    };
+    let versions = model.versions.iter().map(|version| (rank(&version.label), version));
+    let mut busiest: Vec<_> =
+        versions.filter(|((weight, requests), _)| *weight > 0 || *requests > 0.0).collect();
+    busiest.sort_by(|(one, _), (other, _)| other.0.cmp(&one.0).then(other.1.total_cmp(&one.1)));
+    busiest.truncate(VERSIONS_MAX);
+    busiest.sort_by_key(|(_, version)| version.ordinal);
+    if busiest.is_empty() {
         return vec![Shown { name: "all", version: "", class: "new" }];
     }
-    let younger = (0..asked.len()).rev();
-    let shown = asked.iter().zip(younger).map(|((_, line), younger)| Shown {
-        name: &line.version,
-        version: &line.version,
-        class: ["new", "old"].get(younger).copied().unwrap_or("other"),
+    let shown = busiest.into_iter().enumerate().map(|(position, (_, version))| Shown {
+        name: &version.label,
+        version: &version.label,
+        class: colour(position),
     });
     shown.collect()
 }
 
-/// The changes of the weights within the plots, with their words.
+/// Time of the newest change of the traffic split, if the last values of the plots count requests from before it.
+fn changed_within_last_step(past: &Past, series: &SeriesResponse) -> Option<Timestamp> {
+    let steps = series.lines.first()?.values.len() as u64;
+    let last_step_s = series.start_unix_s + series.step_s * steps.saturating_sub(1);
+    let at = past.changes.first()?.at;
+    u64::try_from(at.as_second()).is_ok_and(|at| at > last_step_s).then_some(at)
+}
+
+/// The changes of the weights within the plots and after them, with their words.
 fn changes(past: &Past, model: &Model, series: &SeriesResponse) -> Vec<(Timestamp, String)> {
-    let steps = series.lines.first().map_or(0, |line| line.values.len()) as u64;
-    let end_s = series.start_unix_s + series.step_s * steps.saturating_sub(1);
-    let is_seen = |at: Timestamp| {
-        u64::try_from(at.as_second()).is_ok_and(|at| (series.start_unix_s..=end_s).contains(&at))
-    };
+    let is_seen = |at: Timestamp| u64::try_from(at.as_second()).is_ok_and(|at| at >= series.start_unix_s);
     let mut seen: Vec<_> = past.changes.iter().filter(|change| is_seen(change.at)).collect();
     // The words of changes within one step would cover each other. The newest change is the one that holds.
     seen.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
@@ -124,39 +137,74 @@ fn changes(past: &Past, model: &Model, series: &SeriesResponse) -> Vec<(Timestam
     seen.map(|change| (change.at, words(&change.weights).unwrap_or_default())).collect()
 }
 
+/// `present` has the counts under the present route. Right after a change the legends show those, because the
+/// last values of the lines still describe the split before it.
 pub(super) fn show(
     series: &SeriesResponse,
     limits: &[Limit],
     past: &Past,
     model: &Model,
+    present: &[VersionTraffic],
     view: &View,
 ) -> Markup {
-    let (shown, changes) = (shown(series), changes(past, model, series));
+    let (shown, changes) = (shown(series, model), changes(past, model, series));
+    let changed = changed_within_last_step(past, series);
+    let legend = |drawn: &Drawn| -> Vec<String> {
+        let text = |line: &Shown<'_>| match changed {
+            Some(_) => drawn.since_change(line.version, model, present),
+            None => drawn.text(values(series, drawn.signal, line.version).last().copied()),
+        };
+        shown.iter().map(text).collect()
+    };
     html! {
-        div.plots { @for drawn in &DRAWN { (drawn.show(series, &shown, limits, &changes, view)) } }
+        div.plots {
+            @for drawn in &DRAWN { (drawn.show(series, &shown, &legend(drawn), limits, &changes, view)) }
+        }
+        @if let Some(at) = changed {
+            p.more.soft {
+                "The traffic split changed at " (view.exact_time(at))
+                ". Until the lines catch up, the legends describe the traffic since then."
+            }
+        }
     }
 }
 
 impl Drawn {
+    fn text(&self, value: Option<f64>) -> String {
+        let value = value.filter(|value| value.is_finite());
+        value.map_or_else(|| "–".to_owned(), |value| number(value * self.times) + self.unit)
+    }
+
+    /// A rate over a few seconds would be inexact, so the share of the traffic stands in its place.
+    fn since_change(&self, version: &str, model: &Model, present: &[VersionTraffic]) -> String {
+        let counted = present.iter().find(|counted| counted.version == version);
+        match self.signal {
+            RATE => format!("gets {}", weight(weight_of(model, version))),
+            ERRORS => self.text(error_rate(counted)),
+            _ => self
+                .text(counted.map(|counted| counted.latency_p99_us / 1e6).filter(|seconds| *seconds > 0.0)),
+        }
+    }
+
     fn show(
         &self,
         series: &SeriesResponse,
         shown: &[Shown<'_>],
+        legend: &[String],
         limits: &[Limit],
         changes: &[(Timestamp, String)],
         view: &View,
     ) -> Markup {
         let scaled = |value: &f64| value.is_finite().then_some(value * self.times);
         let scaled = |line: &Shown<'_>| -> Vec<Option<f64>> {
-            values(series, self.signal, line.version).iter().map(scaled).collect()
+            // A version whose requests are not plotted yet has no values, but the time axis needs all steps.
+            let steps = series.lines.first().map_or(0, |first| first.values.len());
+            let known = values(series, self.signal, line.version);
+            (0..steps).map(|step| known.get(step).and_then(scaled)).collect()
         };
         let values: Vec<Vec<Option<f64>>> = shown.iter().map(scaled).collect();
-        let newest = shown.iter().zip(&values).map(|(line, values)| {
-            let newest = values.last().copied().flatten();
-            let newest = newest.map_or_else(|| "–".to_owned(), |newest| number(newest) + self.unit);
-            format!("{} {newest}", line.name)
-        });
-        let newest: Vec<String> = newest.collect();
+        let newest: Vec<String> =
+            shown.iter().zip(legend).map(|(line, text)| format!("{} {text}", line.name)).collect();
         let lines = shown.iter().zip(&values);
         let lines: Vec<Line<'_>> = lines
             .map(|(line, values)| Line { name: line.name, class: line.class, values, band: &[] })
@@ -178,8 +226,16 @@ impl Drawn {
             limit: limit.map(|limit| (limit.value * self.times, limit.words.as_str())),
             changes: &changes,
         };
-        plot.show(view)
+        plot.show_with_legend(legend, view)
     }
+}
+
+/// Failed requests among those that failed or succeeded, as `errorRatio` counts them. `None` if there were none.
+pub(super) fn error_rate<'a>(traffic: impl IntoIterator<Item = &'a VersionTraffic>) -> Option<f64> {
+    let (errors, judged) = traffic.into_iter().fold((0, 0), |(errors, judged), one| {
+        (errors + one.errors, judged + one.requests.saturating_sub(one.turned_away + one.wrong_input))
+    });
+    (judged > 0).then(|| errors as f64 / judged as f64)
 }
 
 /// The numbers as a table, for other programs. What is not known is empty.
@@ -207,7 +263,7 @@ pub(super) fn csv(series: &SeriesResponse) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
-    use starling_proto::admin::Version;
+    use starling_proto::admin::{Route, Version, WeightedVersion};
 
     use super::super::past::Change;
     use super::*;
@@ -234,7 +290,11 @@ mod tests {
         let version = |ordinal| Version { ordinal, label: format!("v{ordinal}"), ..Version::default() };
         let model = Model { versions: vec![version(4), version(5)], ..Model::default() };
         let at = |second| Timestamp::from_second(second).unwrap();
-        let change = |second, ordinal| Change { at: at(second), weights: vec![(ordinal, 1_000_000)] };
+        let change = |second, ordinal| Change {
+            at: at(second),
+            weights: vec![(ordinal, 1_000_000)],
+            is_rollout_step: false,
+        };
         let past =
             Past { changes: vec![change(1_766_413_981, 4), change(1_766_413_980, 5)], ..Past::default() };
         assert_eq!(changes(&past, &model, &series()), [(at(1_766_413_981), "v4=100%".to_owned())]);
@@ -245,7 +305,11 @@ mod tests {
         let version =
             |ordinal, label: &str| Version { ordinal, label: label.to_owned(), ..Version::default() };
         let model = Model { versions: vec![version(4, "v4"), version(5, "<b>&\"")], ..Model::default() };
-        let change = |second, weights| Change { at: Timestamp::from_second(second).unwrap(), weights };
+        let change = |second, weights| Change {
+            at: Timestamp::from_second(second).unwrap(),
+            weights,
+            is_rollout_step: false,
+        };
         let past = Past {
             changes: vec![
                 change(1_766_413_980, vec![(5, 1_000_000)]),
@@ -255,10 +319,10 @@ mod tests {
         };
         let limit = Limit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
         let view = View::of_test("/ui/models/eta", Role::Viewer);
-        let shown = show(&series(), &[limit], &past, &model, &view).into_string();
+        let shown = show(&series(), &[limit], &past, &model, &[], &view).into_string();
         for part in [
             "aria-label=\"Requests per second, now v4 0, &lt;b&gt;&amp;&quot; 96.5\"",
-            "aria-label=\"Failed, now v4 –, &lt;b&gt;&amp;&quot; 2.3%\"",
+            "aria-label=\"Error rate, now v4 –, &lt;b&gt;&amp;&quot; 2.3%\"",
             "text-anchor=\"start\">&lt;b&gt;&amp;&quot;=100%</text>",
             "alert above 1%</text>",
         ] {
@@ -266,6 +330,35 @@ mod tests {
         }
         assert!(!shown.contains("<b>&") && !shown.contains("v3"), "{shown}");
         assert_eq!(shown.matches("<line class=\"event\"").count(), DRAWN.len(), "{shown}");
+    }
+
+    #[test]
+    fn right_after_a_rollback_the_legends_describe_the_new_split() {
+        let version =
+            |ordinal, label: &str| Version { ordinal, label: label.to_owned(), ..Version::default() };
+        let weights = vec![WeightedVersion { version: "v3".to_owned(), weight_ppm: 1_000_000 }];
+        let model = Model {
+            versions: vec![version(3, "v3"), version(4, "v4")],
+            route: Some(Route { weights, ..Route::default() }),
+            ..Model::default()
+        };
+        let at = Timestamp::from_second(1_766_414_110).unwrap();
+        let changes = vec![Change { at, weights: vec![(3, 1_000_000)], is_rollout_step: false }];
+        let counted = VersionTraffic {
+            version: "v3".to_owned(),
+            requests: 60,
+            errors: 1,
+            wrong_input: 10,
+            ..Default::default()
+        };
+        let (past, view) =
+            (Past { changes, ..Past::default() }, View::of_test("/ui/models/eta", Role::Viewer));
+        let shown = show(&series(), &[], &past, &model, &[counted], &view).into_string();
+        for part in
+            ["now v3 gets 100%, v4 gets 0%", "now v3 2.0%, v4 –", "path class=\"c0\"", "path class=\"c1\""]
+        {
+            assert!(shown.contains(part), "{part}: {shown}");
+        }
     }
 
     #[test]

@@ -2,17 +2,21 @@
 
 use axum::Extension;
 use axum::extract::{Form, Path, Query};
+use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use starling_proto::admin::{Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::super::action::{Action, Done};
-use super::super::frame::Visit;
-use super::super::parts::command;
+use super::super::action::Action;
+use super::super::frame::{Problem, Visit};
+use super::super::layout;
+use super::super::parts::{Look, command, state};
 use super::super::view::{View, encoded};
 use super::super::words::{count, percent, several, weight};
+use super::find;
 use super::past::{Past, labelled};
+use super::rollback::{self, Rollback};
 use crate::percent::Percent;
 use crate::route_words;
 
@@ -20,8 +24,13 @@ use crate::route_words;
 const FIELDS_MAX: usize = 8;
 /// Begins the names of fields with the weight of a version.
 const WEIGHT: &str = "weight.";
+/// Parameters with the log index of the change that the user has just made.
+const ROLLED_BACK: &str = "rolled-back";
+const CHANGED: &str = "changed";
 
-/// Names those who answer, such as `v5`, or `v4=90% v5=10%`.
+type Fields = [(String, String)];
+
+/// Describes a traffic split, such as `v5`, or `v4=90% v5=10%`.
 fn who(weights: &[WeightedVersion]) -> String {
     match weights {
         [only] => only.version.clone(),
@@ -29,28 +38,64 @@ fn who(weights: &[WeightedVersion]) -> String {
     }
 }
 
-/// Says who answers since when, and who did before.
+/// Says which versions serve since when, and which did before.
 pub(super) fn since(model: &Model, past: &Past, view: &View) -> Option<Markup> {
     let newest = past.changes.first()?;
     let weights = labelled(&newest.weights, model)?;
     let before = past.changes.get(1).and_then(|change| labelled(&change.weights, model));
     Some(html! {
-        (who(&weights)) @if weights.len() == 1 { " answers all requests" }
+        (who(&weights)) @if weights.len() == 1 { " has served all requests" }
         " since " (view.time(newest.at))
-        @if let Some(before) = before { ", before that " (who(&before)) @if before.len() == 1 { " did" } }
+        @if let Some(before) = before { "; previously " (who(&before)) }
     })
 }
 
-/// Offers to go back to the weights before the last change. `None` if there are none, if a version of them is
-/// gone, or if a rollout decides.
-pub(super) fn back(model: &Model, past: &Past, view: &View) -> Option<Markup> {
+/// Confirms the change that led to this page, as far as the route shows it.
+pub(super) fn confirmation(model: &Model, view: &View) -> Option<Markup> {
+    let route = model.route.as_ref()?;
+    let named = |(name, done)| Some((view.parameter(name).parse::<u64>().ok()?, done));
+    let (index, done) =
+        [(ROLLED_BACK, "Rolled back"), (CHANGED, "Traffic split changed")].into_iter().find_map(named)?;
+    let now = match route.weights.as_slice() {
+        [only] => format!("{} now serves all requests.", only.version),
+        weights => format!("The traffic split is now {}.", route_words::weights(weights)),
+    };
+    Some(html! {
+        p.notice.long #confirmation role="status" {
+            @match route.fence.as_ref().filter(|fence| !fence.next.is_empty()) {
+                Some(fence) => {
+                    (state(Look::Waits, "Pending")) " The switch to " (who(&fence.next))
+                    " takes effect when every node is ready for it."
+                }
+                // The epoch of a route is the log index of its last change.
+                None if route.epoch == index => { (state(Look::Passes, done)) " " (now) }
+                None => { "The route has been updated since your change. " (now) }
+            }
+        }
+    })
+}
+
+/// Offers to roll back, or says why no earlier split is fit for it. `failing` has the labels of versions with too
+/// many errors. `None` if there is nothing to roll back to, or if a rollout decides.
+pub(super) fn back(model: &Model, past: &Past, failing: &[&str], view: &View) -> Option<Markup> {
     let route = model.route.as_ref().filter(|route| route.owner.is_empty())?;
-    let before = labelled(&past.changes.get(1)?.weights, model)?;
+    // The history of this node may be a moment behind its state.
+    labelled(&past.changes.first()?.weights, model).filter(|weights| *weights == route.weights)?;
+    let is_healthy = |ordinal| {
+        let version = model.versions.iter().find(|version| version.ordinal == ordinal);
+        version.is_some_and(|version| version.phase != "failed" && !failing.contains(&version.label.as_str()))
+    };
+    let before = match rollback::target(&past.changes, is_healthy) {
+        Rollback::To(change) => labelled(&change.weights, model)?,
+        Rollback::NoneIsHealthy => {
+            return Some(
+                html! { span.soft.small { "No rollback: the earlier versions fail or were deleted." } },
+            );
+        }
+        Rollback::Done | Rollback::NoEarlierSplit => return None,
+    };
     let is_of_them = |version: &&Version| before.iter().any(|one| one.version == version.label);
     let versions: Vec<&Version> = model.versions.iter().filter(is_of_them).collect();
-    if versions.iter().any(|version| version.phase == "failed") {
-        return None;
-    }
     let (who, name) = (who(&before), &model.name);
     let fields = before.iter().map(|one| {
         let share = encoded(&weight(one.weight_ppm));
@@ -62,9 +107,9 @@ pub(super) fn back(model: &Model, past: &Past, view: &View) -> Option<Markup> {
         0 => "It has to be loaded first, which may take a while.".to_owned(),
         nodes => format!("It is still loaded on {}.", several(nodes, "node")),
     };
-    let button = format!("Go back to {who}");
+    let button = format!("Roll back to {who}");
     let follows = format!(
-        "{loaded} Every node goes by the new weights within a second. Requests that have begun are answered."
+        "{loaded} Every node applies the change within a second. Requests in progress are completed."
     );
     let action = Action {
         id: "back".to_owned(),
@@ -72,10 +117,7 @@ pub(super) fn back(model: &Model, past: &Past, view: &View) -> Option<Markup> {
         to: format!("{}?{}", view.link(&["models", name, "route"]), fields.join("&")),
         button: &button,
         class: "main",
-        question: match before.as_slice() {
-            [_] => format!("Give {who} all requests again?"),
-            _ => format!("Go back to {who}?"),
-        },
+        question: format!("Roll back from {} to {who}?", self::who(&route.weights)),
         follows: &follows,
         command: change_command(name, &before, route.epoch),
         seen: Some(("epoch", route.epoch)),
@@ -97,12 +139,12 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &View) -> Mark
         let (compared, agreed) = of_shadow
             .fold((0, 0), |(compared, agreed), copies| (compared + copies.compared, agreed + copies.agreed));
         (compared > 0).then(|| {
-            format!("{} of {} answers agree", percent(agreed as f64 / compared as f64), count(compared))
+            format!("{} of {} responses agree", percent(agreed as f64 / compared as f64), count(compared))
         })
     };
     html! {
         p {
-            @if route.weights.is_empty() { "No version answers." } @else { (route_words::weights(&route.weights)) }
+            @if route.weights.is_empty() { "No version gets traffic." } @else { (route_words::weights(&route.weights)) }
         }
         @if !route.rules.is_empty() || !route.shadows.is_empty() {
             ul.plain.long {
@@ -120,17 +162,19 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &View) -> Mark
             @for line in route_words::waits_for(fence) { p.wait { "waits for " (line) } }
         }
         @if !route.owner.is_empty() {
-            p { "The rollout " a href=(view.link(&["rollouts", &route.owner])) { (route.owner) } " sets the weights." }
+            p { "The rollout " a href=(view.link(&["rollouts", &route.owner])) { (route.owner) } " controls the traffic split." }
         } @else if view.may("SetRoute") {
-            (form(model, route, view))
+            (form(model, route, &[], view))
         } @else {
-            p.soft.small { "Changing the weights takes the role deployer." }
+            p.soft.small { "Changing the traffic split requires the role deployer." }
         }
         (command(&change_command(&model.name, &route.weights, route.epoch)))
     }
 }
 
-fn form(model: &Model, route: &Route, view: &View) -> Markup {
+/// `typed` has the fields of a form that was refused.
+fn form(model: &Model, route: &Route, typed: &Fields, view: &View) -> Markup {
+    let typed = |name: &str| typed.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let share = |version: &Version| {
         let of_version = route.weights.iter().filter(|one| one.version == version.label);
         of_version.map(|one| one.weight_ppm).sum::<u32>()
@@ -150,20 +194,23 @@ fn form(model: &Model, route: &Route, view: &View) -> Markup {
                 @for (version, weight_ppm) in &fields {
                     label {
                         (version.label) " gets"
-                        input name=(format!("{WEIGHT}{}", version.label)) inputmode="decimal"
-                            value=(weight(*weight_ppm));
+                        @let name = format!("{WEIGHT}{}", version.label);
+                        input name=(name) inputmode="decimal"
+                            value=(typed(&name).unwrap_or_else(|| weight(*weight_ppm)));
                     }
                 }
-                label { "another version" input name="other" placeholder="v7=10%"; }
-                label { "even if it takes other inputs" input type="checkbox" name="force"; }
+                label { "another version" input name="other" placeholder="v7=10%" value=[typed("other")]; }
+                label {
+                    "even if its inputs differ" input type="checkbox" name="force" checked[typed("force").is_some()];
+                }
             }
-            p.actions.after { button { "Change route" } }
+            p.actions.after { button { "Change traffic split" } }
         }
     }
 }
 
 /// Reads the fields of a form.
-fn question(model: &str, fields: &[(String, String)]) -> Result<SetRouteRequest, Status> {
+fn question(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status> {
     let mut question = SetRouteRequest { model: model.to_owned(), ..SetRouteRequest::default() };
     for (name, value) in fields {
         let value = value.trim();
@@ -197,16 +244,50 @@ fn question(model: &str, fields: &[(String, String)]) -> Result<SetRouteRequest,
     Ok(question)
 }
 
-/// Takes the weights from the address, where the button to go back has them, and from the form.
+/// The form as the user sent it, with the reason why it was refused and the route as it is now.
+fn refused(model: &Model, typed: &Fields, reason: &str, view: &View) -> Markup {
+    let route = model.route.clone().unwrap_or_default();
+    html! {
+        div.lead { div {
+            p.way {
+                a href=(view.link(&["models"])) { "Models" } " / "
+                a href=(view.link(&["models", &model.name])) { (model.name) } " /"
+            }
+            h1 { "Traffic split" }
+            @if !route.weights.is_empty() { p.long { "Current split: " (route_words::weights(&route.weights)) } }
+        } }
+        p.notice.long role="alert" { (state(Look::Wrong, "Error")) " " (reason) }
+        (form(model, &route, typed, view))
+    }
+}
+
+/// Takes the weights from the address, where the button "Roll back" has them, or from the form.
 pub(crate) async fn set(
     Extension(visit): Extension<Visit>,
-    Path(model): Path<String>,
+    Path(name): Path<String>,
     Query(mut fields): Query<Vec<(String, String)>>,
     Form(sent): Form<Vec<(String, String)>>,
-) -> Done {
+) -> Result<Response, Problem> {
+    let (Visit { ask, view }, is_rollback) = (&visit, !fields.is_empty());
     fields.extend(sent);
-    visit.ask.set_route(question(&model, &fields)?).await?;
-    visit.done(&["models", &model]).await
+    let written = async { ask.set_route(question(&name, &fields)?).await };
+    match written.await {
+        Ok(written) => {
+            ask.catch_up().await;
+            let mut page = view.link(&["models", &name]);
+            if written.changed {
+                let done = if is_rollback { ROLLED_BACK } else { CHANGED };
+                page = format!("{page}?{done}={}", written.log_index);
+            }
+            Ok(Redirect::to(&page).into_response())
+        }
+        Err(status) if is_rollback => Err(status.into()),
+        Err(status) => {
+            let content = refused(&find(ask, &name).await?, &fields, status.message(), view);
+            let code = Problem::from(status).into_response().status();
+            Ok((code, layout::page(view, &name, false, &content)).into_response())
+        }
+    }
 }
 
 #[cfg(test)]
@@ -240,7 +321,11 @@ mod tests {
     }
 
     fn past() -> Past {
-        let change = |at: &str, weights| Change { at: at.parse::<Timestamp>().unwrap(), weights };
+        let change = |at: &str, weights| Change {
+            at: at.parse::<Timestamp>().unwrap(),
+            weights,
+            is_rollout_step: false,
+        };
         let changes = vec![
             change("2026-12-22T14:16:00Z", vec![(5, 1_000_000)]),
             change("2026-12-02T14:16:00Z", vec![(4, 1_000_000)]),
@@ -257,12 +342,12 @@ mod tests {
         let model = model(vec![weighted("v5", 1_000_000)]);
         let said = since(&model, &past(), &view(Role::Viewer)).unwrap().into_string();
         assert!(
-            said.starts_with("v5 answers all requests since <time") && said.ends_with("before that v4 did"),
+            said.starts_with("v5 has served all requests since <time") && said.ends_with("previously v4"),
             "{said}"
         );
-        let offered = back(&model, &past(), &view(Role::Deployer)).unwrap().into_string();
+        let offered = back(&model, &past(), &[], &view(Role::Deployer)).unwrap().into_string();
         for part in [
-            ">Go back to v4</button>",
+            ">Roll back to v4</button>",
             "action=\"../models/%3Cb%3E%26%22/route?weight.v4=100%25\"",
             "<input type=\"hidden\" name=\"epoch\" value=\"1842\">",
             "starling route set &lt;b&gt;&amp;&quot; v4=100% --expected-epoch 1842",
@@ -270,19 +355,36 @@ mod tests {
         ] {
             assert!(offered.contains(part), "{part}: {offered}");
         }
-        let offered = back(&model, &past(), &view(Role::Viewer)).unwrap().into_string();
-        assert!(offered.contains("takes the role deployer") && !offered.contains("<form"), "{offered}");
+        let offered = back(&model, &past(), &[], &view(Role::Viewer)).unwrap().into_string();
+        assert!(offered.contains("requires the role deployer") && !offered.contains("<form"), "{offered}");
     }
 
     #[test]
     fn nobody_goes_back_to_a_version_that_is_gone_or_past_a_rollout() {
-        let mut without = model(Vec::new());
+        let serving = model(vec![weighted("v5", 1_000_000)]);
+        let offered = |model: &Model, failing| {
+            back(model, &past(), failing, &view(Role::Deployer)).map(Markup::into_string)
+        };
+        let mut without = serving.clone();
         without.versions.remove(0);
-        let mut owned = model(Vec::new());
-        owned.route.as_mut().unwrap().owner = "eta-v5".to_owned();
-        for model in [without, owned] {
-            assert!(back(&model, &past(), &view(Role::Deployer)).is_none());
+        for said in [offered(&without, &[]).unwrap(), offered(&serving, &["v4"]).unwrap()] {
+            assert!(said.contains("No rollback") && !said.contains("<button"), "{said}");
         }
+        let mut owned = serving;
+        owned.route.as_mut().unwrap().owner = "eta-v5".to_owned();
+        assert!(offered(&owned, &[]).is_none());
+    }
+
+    #[test]
+    fn a_change_is_confirmed_only_as_far_as_the_route_shows_it() {
+        let model = model(vec![weighted("v4", 1_000_000)]);
+        let said = |query: &str| {
+            let view = View::of_test(&format!("/ui/models/eta{query}"), Role::Deployer);
+            confirmation(&model, &view).map(Markup::into_string).unwrap_or_default()
+        };
+        assert!(said("?rolled-back=1842").contains("Rolled back</span> v4 now serves all requests."));
+        assert!(said("?rolled-back=1800").contains("updated since your change"));
+        assert_eq!(said(""), "");
     }
 
     #[test]
@@ -305,7 +407,7 @@ mod tests {
             assert!(shown.contains(part), "{part}: {shown}");
         }
         let shown = show(&model, &[], &view(Role::Viewer)).into_string();
-        assert!(shown.contains("takes the role deployer") && !shown.contains("<form"), "{shown}");
+        assert!(shown.contains("requires the role deployer") && !shown.contains("<form"), "{shown}");
     }
 
     #[test]

@@ -22,7 +22,7 @@ use super::super::layout;
 use super::super::parts::{self, Look, command, state};
 use super::super::view::View;
 use super::super::words::latency;
-use super::find;
+use super::{find, sample};
 use crate::input_tensors::{self, RawTensor};
 use crate::servers::{self, Node};
 
@@ -35,7 +35,7 @@ const NUMBER_BYTES_MAX: usize = 20;
 /// Versions that are asked together.
 const VERSIONS_MAX: usize = 8;
 /// Begins the names of fields with an input.
-const INPUT: &str = "input.";
+pub(super) const INPUT: &str = "input.";
 /// Stands for each version. No version is called so.
 const EACH: &str = "*";
 /// Longer requests are not shown as a command.
@@ -59,7 +59,7 @@ struct Said {
 }
 
 /// The version that gets the most requests, or the newest if none gets any.
-fn favoured(model: &Model) -> Option<&Version> {
+pub(super) fn favoured(model: &Model) -> Option<&Version> {
     let weights = model.route.iter().flat_map(|route| &route.weights);
     let largest = weights.max_by_key(|weighted| weighted.weight_ppm);
     let by_weight =
@@ -97,12 +97,12 @@ fn sent<'a>(fields: &'a Fields, tensor: &Tensor) -> Option<&'a str> {
     fields.iter().find(|(name, _)| is_of_it(name)).map(|(_, value)| value.as_str())
 }
 
-/// The form, with what was typed before. Others are told how to ask.
+/// The form with what was typed before, or with the model's sample. Without fields, values are made up.
 pub(super) fn form(model: &Model, fields: &Fields, view: &View) -> Markup {
     let name = &model.name;
     let Some(version) = favoured(model) else { return html! { p.soft { "This model has no versions." } } };
     if view.role < Role::Predictor {
-        return html! { p.soft { "Asking a model takes the role predictor." } (command(&by_hand(name))) };
+        return html! { p.soft { "Sending a request requires the role predictor." } (command(&by_hand(name))) };
     }
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or(EACH, |(_, value)| value.as_str());
     html! {
@@ -111,17 +111,20 @@ pub(super) fn form(model: &Model, fields: &Fields, view: &View) -> Markup {
             div.fields {
                 @for tensor in &version.inputs { (input(tensor, fields)) }
                 label {
-                    "answered by"
+                    "version"
                     select name="version" {
                         option value=(EACH) selected[chosen == EACH] { "each version" }
-                        option value="" selected[chosen.is_empty()] { "whom the route says" }
+                        option value="" selected[chosen.is_empty()] { "by the traffic split" }
                         @for version in loaded(model) {
                             option value=(version.label) selected[chosen == version.label] { (version.label) }
                         }
                     }
                 }
             }
-            p.actions.after { button { "Ask" } }
+            @if fields.is_empty() {
+                p.more.soft { "These values are placeholders, because no sample of this version is available." }
+            }
+            p.actions.after { button { "Send request" } }
         }
     }
 }
@@ -182,7 +185,7 @@ fn element(word: &str) -> String {
 }
 
 /// The last axis of any length takes what was typed, and the others have the length 1.
-fn shape(tensor: &Tensor, count: usize) -> Vec<i64> {
+pub(super) fn shape(tensor: &Tensor, count: usize) -> Vec<i64> {
     let fixed: i64 = tensor.shape.iter().filter(|length| **length > 0).product();
     let last = tensor.shape.iter().rposition(|length| *length < 0);
     let length = |(axis, length): (usize, &i64)| match *length {
@@ -194,7 +197,7 @@ fn shape(tensor: &Tensor, count: usize) -> Vec<i64> {
 }
 
 /// The request, and the same as JSON for the command line.
-fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferRequest, String), String> {
+pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferRequest, String), String> {
     let (mut request, mut parts) = (ModelInferRequest::default(), Vec::with_capacity(inputs.len()));
     for tensor in inputs {
         let Tensor { name, datatype, .. } = tensor;
@@ -252,11 +255,11 @@ fn show_answers(answers: &[Answer], view: &View) -> Markup {
     html! {
         table {
             thead { tr {
-                th scope="col" { "Answer" }
+                th scope="col" { "Version" }
                 @for name in &names { th.num scope="col" { (parts::name(name)) } }
-                @if names.is_empty() { th scope="col" { "Why" } }
-                th.num scope="col" { "Took" }
-                th.num.wide scope="col" { "Decision" }
+                @if names.is_empty() { th scope="col" { "Error" } }
+                th.num scope="col" { "Latency" }
+                th.num.wide scope="col" { "Prediction ID" }
             } }
             tbody { @for answer in answers { (row(answer, &names, view)) } }
         }
@@ -315,7 +318,7 @@ fn show(model: &Model, fields: &Fields, answers: &Markup, view: &View) -> Markup
 
 pub(crate) async fn page(Extension(visit): Extension<Visit>, Path(name): Path<String>) -> Page {
     let model = find(&visit.ask, &name).await?;
-    let content = show(&model, &[], &Markup::default(), &visit.view);
+    let content = show(&model, &sample::gather(&visit.ask, &model).await, &Markup::default(), &visit.view);
     Ok(layout::page(&visit.view, &name, false, &content))
 }
 
@@ -416,7 +419,7 @@ mod tests {
             "{shown}"
         );
         let shown = form(&model(inputs), &[], &View::of_test("/ui/models/eta", Role::Viewer)).into_string();
-        assert!(shown.contains("takes the role predictor") && !shown.contains("<form"), "{shown}");
+        assert!(shown.contains("requires the role predictor") && !shown.contains("<form"), "{shown}");
     }
 
     #[test]

@@ -1,18 +1,20 @@
 //! The versions of a model: who pushed them, where they are loaded, and how they answer.
 
 use maud::{Markup, html};
-use starling_proto::admin::{self, SeriesResponse, VersionAbsence};
+use starling_proto::admin::{self, SeriesResponse, VersionAbsence, VersionTraffic};
 
 use super::super::parts::{self, Look, state};
 use super::super::table::{Column, Key, Table};
 use super::super::view::View;
 use super::super::words::{latency, percent, several, weight};
 use super::past::{Past, Push};
-use super::plots::{ERRORS, Limit, P50, P99, RATE, values};
+use super::plots::{ERRORS, Limit, P50, P99, RATE, error_rate, values};
 use crate::config::format_bytes;
 
 /// Share of failed requests that stands out, unless an alert has another limit.
 const FAILS_ABOVE: f64 = 0.01;
+/// Fewer failed requests do not keep a version from being offered for a rollback.
+const ERRORS_MIN: u64 = 5;
 /// Nodes without the version that are named.
 const MISSING_SHOWN_MAX: usize = 3;
 
@@ -69,7 +71,7 @@ const COLUMNS: [Column<Version>; 7] = [
         cell: |version, _| Some(html! { (weight(version.weight_ppm)) }),
     },
     Column {
-        title: "Failed",
+        title: "Error rate",
         class: "num",
         key: |version| Key::Number(version.failed),
         cell: |version, _| {
@@ -118,7 +120,7 @@ impl Version {
                 br;
                 span.small.soft.long {
                     "not on " (missing.node_id) ": "
-                    @if missing.reason.is_empty() { "on its way there" } @else { (missing.reason) }
+                    @if missing.reason.is_empty() { "loading" } @else { (missing.reason) }
                 }
             }
         }
@@ -132,8 +134,7 @@ pub(super) fn of(
     series: &SeriesResponse,
     limits: &[Limit],
 ) -> Vec<Version> {
-    let limits = limits.iter().filter(|limit| limit.signal == ERRORS).map(|limit| limit.value);
-    let limit = limits.reduce(f64::min).unwrap_or(FAILS_ABOVE);
+    let limit = error_limit(limits);
     let weights = model.route.as_ref().map_or(&[][..], |route| route.weights.as_slice());
     let version = |version: &admin::Version| {
         let label = version.label.clone();
@@ -158,6 +159,30 @@ pub(super) fn of(
         }
     };
     model.versions.iter().rev().map(version).collect()
+}
+
+fn error_limit(limits: &[Limit]) -> f64 {
+    let limits = limits.iter().filter(|limit| limit.signal == ERRORS).map(|limit| limit.value);
+    limits.reduce(f64::min).unwrap_or(FAILS_ABOVE)
+}
+
+/// Labels of the versions with too many errors, in the plots or in the counts of the route. Those counts include
+/// the last minute, and do not depend on the plotted time.
+pub(super) fn failing<'a>(
+    versions: &'a [Version],
+    series: &SeriesResponse,
+    traffic: &[VersionTraffic],
+    limits: &[Limit],
+) -> Vec<&'a str> {
+    let fails = |version: &&Version| {
+        let per_second = values(series, RATE, &version.label).iter().filter(|rate| rate.is_finite());
+        let plotted = per_second.sum::<f64>() * series.step_s as f64 * version.failed.unwrap_or_default();
+        let counted = traffic.iter().filter(|counted| counted.version == version.label);
+        let errors: u64 = counted.clone().map(|counted| counted.errors).sum();
+        (version.fails && plotted >= ERRORS_MIN as f64)
+            || (errors >= ERRORS_MIN && error_rate(counted).is_some_and(|rate| rate > error_limit(limits)))
+    };
+    versions.iter().filter(fails).map(|version| version.label.as_str()).collect()
 }
 
 /// Share of the requests that failed within the series. `None` if there were none.

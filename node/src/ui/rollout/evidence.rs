@@ -34,12 +34,12 @@ pub(super) fn show(
     html! {
         @if !seen.is_empty() || !problem.is_empty() {
             section {
-                (heading("Evidence", &format!("starling rollout status {}", rollout.name)))
+                (heading("Rollout checks", &format!("starling rollout status {}", rollout.name)))
                 div.plots {
                     @for (report, points) in &seen { (gate(report, points, stable(rollout), happened, view)) }
                 }
                 @if !problem.is_empty() {
-                    p.more.soft.long { "What the gates saw before may be missing: " (problem) }
+                    p.more.soft.long { "Earlier values may be missing: " (problem) }
                 }
             }
         }
@@ -88,10 +88,13 @@ fn gate(
     let unit = Unit::of(report);
     let title = title(report, stable);
     let (look, word) = verdict(report.verdict());
+    let bound = if unit.wants_more { "at least" } else { "at most" };
+    let limit = points.last().map(|last| format!("{bound} {}", unit.shown(last.limit))).unwrap_or_default();
+    let drawing = Drawing { title: &title, unit, class: "new", limit: &limit };
     let value = report.value.map_or_else(|| "–".to_owned(), |value| unit.shown(value));
     html! {
         div {
-            @match plot(&title, points, unit, happened, view) {
+            @match plot(&drawing, points, happened, view) {
                 Some(plot) => { (plot) }
                 None => { h3 { (title) } p { (value) } }
             }
@@ -101,9 +104,9 @@ fn gate(
                     ", between " (unit.shown(lower)) " and " (unit.shown(upper))
                 }
                 @if report.samples > 0 || report.samples_needed > 0 {
-                    ", of " (count(report.samples)) " samples"
+                    ", " (count(report.samples)) " samples"
                     @if report.samples < report.samples_needed {
-                        ", and needs " (count(report.samples_needed))
+                        " (" (count(report.samples_needed)) " needed)"
                     }
                 }
             }
@@ -115,36 +118,36 @@ fn verdict(verdict: RolloutVerdict) -> (Option<Look>, &'static str) {
     match verdict {
         RolloutVerdict::Pass => (Some(Look::Passes), "passes"),
         RolloutVerdict::Fail => (Some(Look::Wrong), "fails"),
-        RolloutVerdict::Inconclusive => (Some(Look::Waits), "cannot tell"),
-        RolloutVerdict::NotAsked => (None, "not asked in this stage"),
+        RolloutVerdict::Inconclusive => (Some(Look::Waits), "inconclusive"),
+        RolloutVerdict::NotAsked => (None, "not checked in this stage"),
     }
 }
 
 fn title(report: &RolloutGateReport, stable: &str) -> String {
     let version = &report.version;
     if let Some(guardrail) = &report.guardrail {
-        return format!("{}, {version} less {stable}", guardrail.metric);
+        return format!("{}, {version} minus {stable}", guardrail.metric);
     }
     match report.gate.and_then(|gate| gate.test) {
-        Some(Test::ErrorRate(_)) => format!("Errors of {version}"),
-        Some(Test::ErrorRateDifference(_)) => format!("Errors, {version} less {stable}"),
+        Some(Test::ErrorRate(_)) => format!("Error rate of {version}"),
+        Some(Test::ErrorRateDifference(_)) => format!("Error rate, {version} minus {stable}"),
         Some(Test::LatencyRatio(test)) => {
             format!("p{} of {version} against {stable}", weight(test.quantile_ppm).trim_end_matches('%'))
         }
         Some(Test::Agreement(_)) => format!("Agreement of {version} with {stable}"),
-        Some(Test::RewardDifference(_)) => format!("Mean reward, {version} less {stable}"),
-        None => format!("A gate of {version}"),
+        Some(Test::RewardDifference(_)) => format!("Mean reward, {version} minus {stable}"),
+        None => format!("A check of {version}"),
     }
 }
 
 /// How the numbers of a gate are shown.
 #[derive(Debug, Clone, Copy)]
-struct Unit {
-    factor: f64,
-    sign: &'static str,
+pub(super) struct Unit {
+    pub(super) factor: f64,
+    pub(super) sign: &'static str,
     /// Whether the value must be above its limit, and not below.
-    wants_more: bool,
-    is_from_zero: bool,
+    pub(super) wants_more: bool,
+    pub(super) is_from_zero: bool,
 }
 
 impl Unit {
@@ -161,16 +164,26 @@ impl Unit {
         Self { factor, sign, wants_more: !wants_less, is_from_zero }
     }
 
-    fn shown(self, value: f64) -> String {
-        number(value * self.factor) + self.sign
+    pub(super) fn shown(self, value: f64) -> String {
+        let value = value * self.factor;
+        // Two decimals are enough, except for small numbers.
+        number(if value.abs() >= 1.0 { (value * 100.0).round() / 100.0 } else { value }) + self.sign
     }
 }
 
-/// Nothing if the gate has fewer than two values.
-fn plot(
-    title: &str,
+/// How the points of a gate or an arm are plotted.
+pub(super) struct Drawing<'a> {
+    pub(super) title: &'a str,
+    pub(super) unit: Unit,
+    pub(super) class: &'static str,
+    /// Label of the line at the limit.
+    pub(super) limit: &'a str,
+}
+
+/// Nothing if there are fewer than two points.
+pub(super) fn plot(
+    &Drawing { title, unit, class, limit }: &Drawing<'_>,
     points: &[GatePoint],
-    unit: Unit,
     happened: &[RolloutHappening],
     view: &View,
 ) -> Option<Markup> {
@@ -183,8 +196,6 @@ fn plot(
     let values: Vec<Option<f64>> = shown.iter().map(|point| Some(point.value * unit.factor)).collect();
     let band: Vec<(f64, f64)> =
         clipped(&shown).into_iter().map(|(low, high)| (low * unit.factor, high * unit.factor)).collect();
-    let limit =
-        format!("{} {}", if unit.wants_more { "at least" } else { "at most" }, unit.shown(last.limit));
     let changes: Vec<(Timestamp, String)> = happened
         .iter()
         .filter(|happening| ["RolloutAdvanced", "RolloutHeld"].contains(&happening.kind.as_str()))
@@ -192,16 +203,17 @@ fn plot(
         .filter(|(at, _)| (from..=until).contains(at))
         .collect();
     let changes: Vec<(Timestamp, &str)> = changes.iter().map(|(at, what)| (*at, what.as_str())).collect();
-    let sentence = format!("{title} over time: now {}; the limit is {limit}", unit.shown(last.value));
+    let sentence =
+        format!("{title} over time: now {}; the dotted line marks {limit}", unit.shown(last.value));
     let plot = Plot {
         title,
         sentence: &sentence,
         from,
         step,
-        lines: &[Line { name: "", class: "new", values: &values, band: &band }],
+        lines: &[Line { name: "", class, values: &values, band: &band }],
         unit: unit.sign,
         is_from_zero: unit.is_from_zero,
-        limit: Some((last.limit * unit.factor, limit.as_str())),
+        limit: Some((last.limit * unit.factor, limit)),
         changes: &changes,
     };
     Some(plot.show(view))

@@ -52,7 +52,7 @@ pub(super) async fn gather(ask: &Ask, rollout: &Rollout) -> Result<Arc<Vec<Rollo
 pub(super) fn show(name: &str, history: &Result<Arc<Vec<RolloutHappening>>, Status>, view: &View) -> Markup {
     html! {
         section {
-            (heading("What happened", &format!("starling rollout history {name}")))
+            (heading("History", &format!("starling rollout history {name}")))
             @match history {
                 Ok(happenings) => {
                     ol.events { @for happening in happenings.iter() { (item(happening, view)) } }

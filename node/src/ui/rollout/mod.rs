@@ -2,6 +2,7 @@
 //! what people may do.
 
 mod evidence;
+mod experiment;
 mod history;
 mod stages;
 pub(super) mod steering;
@@ -103,7 +104,7 @@ fn plan(spec: &RolloutSpec) -> (&'static str, String) {
         }
         Some(Strategy::Canary(plan)) => ("A canary of ", format!(", from {from} to {}", plan.to)),
         Some(Strategy::Shadow(plan)) => {
-            ("A shadow of ", format!(": {from} answers, and {} gets copies to compare", plan.to))
+            ("A shadow of ", format!(": {from} serves, and {} gets mirrored requests to compare", plan.to))
         }
         Some(Strategy::AbTest(plan)) => ("An A/B test of ", arms(&plan.arms)),
         Some(Strategy::Bandit(plan)) => ("A bandit of ", arms(&plan.arms)),
@@ -114,13 +115,15 @@ fn plan(spec: &RolloutSpec) -> (&'static str, String) {
 fn show(known: &Known, view: &View) -> Markup {
     let Known { rollout, gates, history } = known;
     let happened = history.as_deref().map_or(&[][..], Vec::as_slice);
+    let differences = gates.as_ref().map_or(&[][..], |gates| gates.differences.as_slice());
     html! {
         (lead(rollout, view))
         (stages::show(rollout, happened, view))
         (next(rollout))
         @if !rollout.problem.is_empty() {
-            p.after.soft.long { "What the leader has counted is missing: " (rollout.problem) }
+            p.after.soft.long { "The leader's counts are missing: " (rollout.problem) }
         }
+        (experiment::show(rollout, differences, happened, view))
         (evidence::show(rollout, gates, happened, view))
         (versions::show(rollout, view))
         (history::show(&rollout.name, history, view))
@@ -141,7 +144,7 @@ fn lead(rollout: &Rollout, view: &View) -> Markup {
                     @if let Some(started) = moment(rollout.started_unix_us) {
                         " Started " (view.time(started)) " by " (rollout.started_by)
                         @if let Some(finished) = moment(rollout.finished_unix_us) {
-                            ", over since " (view.time(finished))
+                            ", finished " (view.time(finished))
                         }
                         "."
                     }
@@ -161,7 +164,7 @@ fn next(rollout: &Rollout) -> Markup {
             div.after #next {
                 p.long { "Next: " (next.what) }
                 @if !next.waits_for.is_empty() {
-                    p.soft { "It waits for" }
+                    p.soft { "Waiting for" }
                     ul.plain { @for what in &next.waits_for { li.soft.long { (what) } } }
                 }
             }

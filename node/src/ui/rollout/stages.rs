@@ -72,7 +72,7 @@ fn length(stage: &RolloutStage) -> String {
 
 fn label(rollout: &Rollout, stage: &RolloutStage) -> String {
     match stage.kind() {
-        StageKind::Validate => "copies".to_owned(),
+        StageKind::Validate => "shadow".to_owned(),
         _ => weight(weight_of(stage, candidate(rollout))),
     }
 }

@@ -61,10 +61,10 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
         let undo = (rollout.ending() == RolloutEnding::Promoted).then(|| Offer {
             verb: "undo",
             call: "UndoRollout",
-            button: "Undo".to_owned(),
+            button: "Roll back".to_owned(),
             class: "",
-            question: "Go back to what was before this rollout?".to_owned(),
-            follows: format!("The route has {} again.", weights(&rollout.before)),
+            question: "Roll back to the traffic split before this rollout?".to_owned(),
+            follows: format!("The traffic split becomes {} again.", weights(&rollout.before)),
         });
         return undo.into_iter().collect();
     }
@@ -74,24 +74,24 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
             call: "ResumeRollout",
             button: "Keep waiting".to_owned(),
             class: "main",
-            question: "Give the gates more time?".to_owned(),
-            follows: "The time of this stage begins again, and the weights stay as they are.".to_owned(),
+            question: "Give the checks more time?".to_owned(),
+            follows: "The timer of this stage restarts, and the traffic split does not change.".to_owned(),
         },
         RolloutPhase::Paused => Offer {
             verb: "resume",
             call: "ResumeRollout",
             button: "Resume".to_owned(),
             class: "main",
-            question: "Let the rollout go on?".to_owned(),
-            follows: "It goes on where it was paused.".to_owned(),
+            question: "Resume the rollout?".to_owned(),
+            follows: "It continues where it was paused.".to_owned(),
         },
         RolloutPhase::Running | RolloutPhase::Finished => Offer {
             verb: "pause",
             call: "PauseRollout",
             button: "Pause".to_owned(),
             class: "",
-            question: "Let the rollout stand still?".to_owned(),
-            follows: "The weights stay as they are. Gates that fail still take them back.".to_owned(),
+            question: "Pause the rollout?".to_owned(),
+            follows: "The traffic split does not change. A failed check can still roll it back.".to_owned(),
         },
     };
     let abort = Offer {
@@ -99,8 +99,8 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
         call: "AbortRollout",
         button: "Abort".to_owned(),
         class: "risky",
-        question: format!("Give {stable} everything back?"),
-        follows: "At once, and without loading anything. The rollout is over then.".to_owned(),
+        question: format!("Abort and send all traffic to {stable}?"),
+        follows: "This takes effect at once and ends the rollout.".to_owned(),
     };
     [Some(first), promotion(rollout), Some(abort)].into_iter().flatten().collect()
 }
@@ -115,26 +115,26 @@ fn promotion(rollout: &Rollout) -> Option<Offer> {
         _ if awaits_approval && rollout.approved => return None,
         _ if awaits_approval => (
             "Approve".to_owned(),
-            format!("Let {candidate} go on?"),
-            "This stage ends as soon as its gates pass.".to_owned(),
+            format!("Approve this stage of {candidate}?"),
+            "This stage ends as soon as its checks pass.".to_owned(),
         ),
         Some(next) => {
             let share = weight(weight_of(next, candidate));
             (
                 format!("Promote to {share}"),
                 format!("Give {candidate} {share} of the requests?"),
-                "This stage ends now, whatever its gates say.".to_owned(),
+                "This stage ends now, regardless of its checks.".to_owned(),
             )
         }
         None if stage.kind() == StageKind::Validate => (
             "Complete".to_owned(),
             format!("Has {candidate} been compared for long enough?"),
-            format!("It gets no copies any more. {stable} answers all requests, as before."),
+            format!("It stops getting mirrored requests. {stable} serves all requests, as before."),
         ),
         None => (
             "Complete".to_owned(),
-            format!("Let {candidate} keep everything?"),
-            format!("The rollout is over then, and {stable} is not kept ready any longer."),
+            format!("Keep all traffic on {candidate}?"),
+            format!("This ends the rollout, and {stable} is no longer kept warm."),
         ),
     };
     Some(Offer { verb: "promote", call: "PromoteRollout", button, class: "", question, follows })
@@ -153,10 +153,10 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &View) -> Op
         id: format!("promote-{version}"),
         call: "PromoteRollout",
         to: view.link(&["rollouts", name, "promote", version]),
-        button: "Let it win",
-        class: "",
-        question: format!("Give {version} everything?"),
-        follows: "The experiment is over then.",
+        button: "Promote",
+        class: if arm.winner { "main" } else { "" },
+        question: format!("Send all traffic to {version}?"),
+        follows: "This ends the experiment.",
         command: format!("starling rollout promote {name} --winner {version}"),
         seen: Some(("revision", rollout.revision)),
     };
@@ -180,7 +180,7 @@ impl Confirmed {
 
 async fn done(visit: &Visit, name: &str, answer: WriteResponse) -> Done {
     if !answer.changed {
-        let before = format!("Rollout {name} was like that already: somebody was faster.");
+        let before = format!("Rollout {name} was already in that state. Someone else changed it first.");
         return Err(Status::aborted(before).into());
     }
     visit.done(&["rollouts", name]).await

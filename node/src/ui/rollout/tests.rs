@@ -133,7 +133,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
             gates: vec![report],
             ..canary()
         },
-        gates: Ok(GateHistoryResponse { gates: vec![series], problem: String::new() }),
+        gates: Ok(GateHistoryResponse { gates: vec![series], ..GateHistoryResponse::default() }),
         history: Ok(Arc::new(vec![held, advanced, happening(30, "12:30", "RolloutStarted", Some(0))])),
     };
     let page = shown(&known, Role::Deployer);
@@ -146,9 +146,9 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
             "<li class=\"done\"><b>5%</b><time datetime=\"2026-12-22T12:30:00Z\">12:30</time>, passed</li>",
             "<li aria-current=\"step\"><b>25%</b><time datetime=\"2026-12-22T12:40:00Z\">12:40</time>, now</li>",
             "<li><b>50%</b>10m</li>",
-            "<b>Errors of v9</b>",
+            "<b>Error rate of v9</b>",
             "at most 1%",
-            "cannot tell</span>, of 20 samples, and needs 100",
+            "inconclusive</span>, 20 samples (100 needed)",
             "text-anchor=\"end\">held</text>",
             "v9 <span class=\"soft\">candidate</span>",
             "28\u{202f}950",
@@ -161,7 +161,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
         ],
     );
     let page = shown(&known, Role::Viewer);
-    assert!(page.contains("Abort takes the role deployer.") && !page.contains("<form"), "{page}");
+    assert!(page.contains("Abort requires the role deployer.") && !page.contains("<form"), "{page}");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn blue_green_says_what_comes_next_and_what_it_waits_for() {
         &shown(&known(rollout.clone()), Role::Deployer),
         &[
             "A blue-green switch of ",
-            "<li aria-current=\"step\"><b>copies</b>now</li><li><b>10%</b>10m</li>",
+            "<li aria-current=\"step\"><b>shadow</b>now</li><li><b>10%</b>10m</li>",
             "Next: v9 gets 10 %",
             "20 of 100 copies compared",
             "Promote to 10%</button>",
@@ -190,7 +190,7 @@ fn blue_green_says_what_comes_next_and_what_it_waits_for() {
         ],
     );
     rollout.stage = 2;
-    assert_has(&shown(&known(rollout), Role::Deployer), &["Let v9 keep everything?"]);
+    assert_has(&shown(&known(rollout), Role::Deployer), &["Keep all traffic on v9?"]);
 }
 
 #[test]
@@ -203,7 +203,10 @@ fn a_shadow_shows_its_copies_and_no_steps() {
         ..rollout(Strategy::Shadow(shadow))
     };
     let page = shown(&known(rollout), Role::Deployer);
-    assert_has(&page, &["v8 answers, and v9 gets copies", "Agreed", "91%", "Has v9 been compared"]);
+    assert_has(
+        &page,
+        &["v8 serves, and v9 gets mirrored requests", "Agreement", "91%", "Has v9 been compared"],
+    );
     assert!(!page.contains("class=\"steps\""), "{page}");
 }
 
@@ -236,17 +239,56 @@ fn each_arm_of_an_experiment_can_win() {
             &[
                 kind,
                 "with v8, v9.",
-                "taken out",
+                "quarantined",
                 "0.9 to 0.95",
                 "99%",
                 "/promote/v9\"",
                 "--winner v9",
-                "Give v8 everything back?",
+                "Abort and send all traffic to v8?",
             ],
         );
         known.rollout.phase = RolloutPhase::Finished.into();
-        assert!(!shown(&known, Role::Deployer).contains("Let it win"));
+        assert!(!shown(&known, Role::Deployer).contains("/promote/"));
     }
+}
+
+#[test]
+fn an_ab_test_shows_its_difference_over_time_its_lift_and_its_winner() {
+    let test = AbTestStrategy { arms: arms(), alpha_ppm: 50_000, ..AbTestStrategy::default() };
+    let arm = RolloutVersion {
+        difference: Some(0.1),
+        difference_lower: Some(0.04),
+        difference_upper: Some(0.16),
+        lift: Some(0.125),
+        winner: true,
+        ..version("v9", "b")
+    };
+    let point = |time| GatePoint {
+        unix_us: at(time),
+        value: 0.1,
+        lower: Some(0.04),
+        upper: Some(0.16),
+        ..GatePoint::default()
+    };
+    let series = GateSeries {
+        version: "v9".into(),
+        points: vec![point("12:30"), point("12:50")],
+        ..GateSeries::default()
+    };
+    let known = Known {
+        gates: Ok(GateHistoryResponse { differences: vec![series], ..GateHistoryResponse::default() }),
+        ..known(Rollout { versions: vec![version("v8", "a"), arm], ..rollout(Strategy::AbTest(test)) })
+    };
+    assert_has(
+        &shown(&known, Role::Viewer),
+        &[
+            "Winner</span> <b>v9</b>",
+            "<b>v9 minus v8</b>",
+            "<path class=\"band c1\"",
+            "<b>Lift +12.5%</b>",
+            "Difference 0.1, 95% confidence interval 0.04 to 0.16.",
+        ],
+    );
 }
 
 #[test]
@@ -262,7 +304,7 @@ fn one_that_is_over_can_be_undone_if_it_was_promoted() {
     let page = shown(&known(over(RolloutEnding::Promoted, 3)), Role::Deployer);
     assert_has(
         &page,
-        &["promoted</span>", ", over since ", "<b>100%</b>passed", "The route has v8 100% again."],
+        &["promoted</span>", ", finished ", "<b>100%</b>passed", "The traffic split becomes v8 100% again."],
     );
     assert!(!page.contains("aria-current=\"step\"") && !page.contains("Abort"), "{page}");
     let page = shown(&known(over(RolloutEnding::RolledBack, 1)), Role::Deployer);
@@ -282,8 +324,8 @@ fn a_part_that_nobody_answers_says_so_and_the_rest_is_shown() {
     assert_has(
         &shown(&known, Role::Viewer),
         &[
-            "What the leader has counted is missing: no answer within 4s",
-            "What the gates saw before may be missing: there is no leader",
+            "The leader's counts are missing: no answer within 4s",
+            "Earlier values may be missing: there is no leader",
             "The history cannot be read: there is no leader",
             "<td class=\"num\">75%</td>",
         ],

@@ -7,7 +7,7 @@ use super::super::parts::{Look, state};
 use super::super::table::{Column, Key, Table};
 use super::super::view::View;
 use super::super::words::{count, latency, percent, weight};
-use super::steering;
+use super::{candidate, experiment, steering};
 use crate::rollout_words::number;
 
 struct Row<'a> {
@@ -47,11 +47,15 @@ pub(super) fn show(rollout: &Rollout, view: &View) -> Markup {
     }
     let rows: Vec<Row<'_>> =
         versions.into_iter().map(|version| Row { rollout, version, is_counted }).collect();
+    // On a phone, the rewards and buttons of an experiment leave no room for its requests.
+    let of_requests = if candidate(rollout).is_empty() { "num wide" } else { "num" };
     let columns = [
         numbers("Version", "", |row, _| Some(name(&row.version))),
         numbers("Traffic", "num", |row, _| Some(html! { (weight(row.version.weight_ppm)) })),
-        numbers("Requests", "num", |row, _| row.counted(|version| Some(count(version.requests)))),
-        numbers("Failed", "num", |row, _| row.counted(|version| share(version.errors, version.requests))),
+        numbers("Requests", of_requests, |row, _| row.counted(|version| Some(count(version.requests)))),
+        numbers("Error rate", of_requests, |row, _| {
+            row.counted(|version| share(version.errors, version.requests))
+        }),
         numbers("p50", "num wide", |row, _| row.counted(|version| version.latency_p50_us.map(latency))),
         numbers("p99", "num wide", |row, _| row.counted(|version| version.latency_p99_us.map(latency))),
         numbers("Units", "num wide", |row, _| row.counted(|version| version.units.map(count))),
@@ -60,11 +64,12 @@ pub(super) fn show(rollout: &Rollout, view: &View) -> Markup {
         }),
         numbers("Mean", "num", |row, _| row.counted(|version| version.reward_mean.map(number))),
         numbers("Interval", "num wide", |row, _| row.counted(interval)),
-        numbers("Best", "num", |row, _| row.counted(|version| version.probability_best.map(percent))),
-        numbers("Compared", "num", |row, _| {
+        numbers("Lift", "num wide", |row, _| row.counted(|version| version.lift.map(experiment::lift))),
+        numbers("P(best)", "num", |row, _| row.counted(|version| version.probability_best.map(percent))),
+        numbers("Compared", "num wide", |row, _| {
             row.counted(|version| version.copies.map(|copies| count(copies.compared)))
         }),
-        numbers("Agreed", "num", |row, _| {
+        numbers("Agreement", "num", |row, _| {
             row.counted(|version| version.copies.and_then(|copies| share(copies.agreed, copies.compared)))
         }),
         numbers("Failed copies", "num wide", |row, _| {
@@ -88,7 +93,8 @@ fn name(version: &RolloutVersion) -> Markup {
     html! {
         (version.version)
         @if !version.arm.is_empty() && version.arm != version.version { " " span.soft { (version.arm) } }
-        @if version.quarantined { " " (state(Look::Wrong, "taken out")) }
+        @if version.quarantined { " " (state(Look::Wrong, "quarantined")) }
+        @if version.winner { br; (state(Look::Passes, "winner")) }
     }
 }
 

@@ -1,0 +1,85 @@
+//! Fills the fields of "Try it" with the sample that was pushed with a version.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use starling_proto::admin::model_sample_response::Input;
+use starling_proto::admin::{Model, ModelSampleRequest, Tensor};
+
+use super::super::ask::Ask;
+use super::trial::{INPUT, elements, favoured, shape};
+use crate::input_tensors::to_json_with_names;
+
+/// The page does not wait longer for another node.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The form is part of every update of a model's page, so the field of a larger input stays empty.
+const INPUT_BYTES_MAX: usize = 16 << 10;
+
+/// Returns the fields as a browser would send them. Empty if there is no sample, or if it cannot be read.
+pub(super) async fn gather(ask: &Ask, model: &Model) -> Vec<(String, String)> {
+    let Some(version) = favoured(model) else { return Vec::new() };
+    let request = ModelSampleRequest { model: model.name.clone(), ordinal: version.ordinal };
+    match tokio::time::timeout(TIMEOUT, ask.model_sample(request)).await {
+        Ok(Ok(sample)) if !sample.inputs.is_empty() => fields(&version.inputs, &sample.inputs),
+        _ => Vec::new(),
+    }
+}
+
+fn fields(tensors: &[Tensor], sample: &[Input]) -> Vec<(String, String)> {
+    let field = |tensor: &Tensor| {
+        let input = sample.iter().find(|input| input.name == tensor.name);
+        let input = input.filter(|input| input.contents.len() <= INPUT_BYTES_MAX);
+        let text = input.and_then(|input| text(tensor, input)).unwrap_or_default();
+        // A browser does not send a checkbox that is off.
+        let is_off = tensor.datatype == "BOOL" && elements(tensor) == 1 && text != "true";
+        (!is_off).then(|| (format!("{INPUT}{}", tensor.name), text))
+    };
+    // The choice of versions keeps the list from being empty when all inputs are checkboxes.
+    tensors.iter().filter_map(field).chain([("version".to_owned(), "*".to_owned())]).collect()
+}
+
+/// The text that a user would type for this input.
+fn text(tensor: &Tensor, input: &Input) -> Option<String> {
+    let json = |shape: &[i64]| to_json_with_names(&input.contents, &input.datatype, shape).ok();
+    let flat = json(&[input.shape.iter().product()])?;
+    let values = flat.as_array()?;
+    let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    Some(match tensor.datatype.as_str() {
+        "BYTES" | "BOOL" if elements(tensor) == 1 => word(values.first()?),
+        // Only nested lists can say the lengths of several dynamic axes.
+        _ if shape(tensor, values.len()) != input.shape => json(&input.shape)?.to_string(),
+        "BYTES" => flat.to_string(),
+        _ => values.iter().map(word).collect::<Vec<_>>().join(", "),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::super::trial::request;
+    use super::*;
+
+    #[test]
+    fn the_form_sends_exactly_the_sample() {
+        let floats =
+            |values: &[f32]| values.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>();
+        let cases = [
+            ("BYTES", vec![-1], vec![1], b"\x05\0\0\0month".to_vec()),
+            ("BYTES", vec![-1, 2], vec![1, 2], b"\x01\0\0\0a\x02\0\0\0b,".to_vec()),
+            ("BOOL", vec![-1], vec![1], vec![0]),
+            ("BOOL", vec![-1], vec![1], vec![1]),
+            ("FP32", vec![-1, 3], vec![1, 3], floats(&[0.1, f32::NAN, -2.0])),
+            ("FP32", vec![-1, -1, -1], vec![1, 2, 2], floats(&[1.0, 2.0, 3.0, 4.0])),
+        ];
+        for (datatype, declared, shape, contents) in cases {
+            let (name, datatype) = ("x".to_owned(), datatype.to_owned());
+            let tensors = [Tensor { name: name.clone(), datatype: datatype.clone(), shape: declared }];
+            let sample = [Input { name, datatype, shape, contents: contents.into() }];
+            let (sent, _) = request(&tensors, &fields(&tensors, &sample)).unwrap();
+            assert_eq!(
+                (&sent.inputs[0].shape, &sent.raw_input_contents[0]),
+                (&sample[0].shape, &sample[0].contents)
+            );
+        }
+    }
+}
