@@ -11,7 +11,7 @@ use super::plan::label;
 use crate::duration;
 
 /// Limits are given in millionths, so no percentage needs more decimals.
-const PERCENT_DECIMALS_MAX: usize = 4;
+const PERCENT_DECIMALS_MAX: i32 = 4;
 
 /// What the numbers of a judgement mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,21 +170,21 @@ impl Finding<'_> {
     }
 }
 
-/// Formats a share in percent with one decimal. More decimals are shown if they are needed to state the limit
-/// exactly, or to tell the share from the limit, from 0% and from 100%.
+/// Formats a share in percent with one decimal. More decimals are shown if rounding would otherwise move the
+/// share onto, across or away from the limit, 0% or 100%.
 fn percent(share: f64, limit: f64) -> String {
-    let rounded = |share: f64, decimals: usize| match format!("{:.decimals$}", share * 100.0) {
-        text if text.trim_matches(['-', '0', '.']).is_empty() => "0".to_owned(),
-        text => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
+    let rounded = |share: f64, decimals: i32| {
+        let scale = 10_f64.powi(decimals);
+        (share * 100.0 * scale).round() / scale
     };
     let exact = |share: f64| rounded(share, PERCENT_DECIMALS_MAX);
-    let is_enough = |decimals: &usize| {
-        let is_mistaken_for =
-            |mark: f64| rounded(share, *decimals) == exact(mark) && exact(share) != exact(mark);
-        rounded(limit, *decimals) == exact(limit) && ![limit, 0.0, 1.0].into_iter().any(is_mistaken_for)
+    let is_enough = |decimals: &i32| {
+        let keeps_side =
+            |mark: f64| rounded(share, *decimals).partial_cmp(&mark) == exact(share).partial_cmp(&mark);
+        [exact(limit), 0.0, 100.0].into_iter().all(keeps_side)
     };
     let decimals = (1..PERCENT_DECIMALS_MAX).find(is_enough).unwrap_or(PERCENT_DECIMALS_MAX);
-    format!("{}%", rounded(share, decimals))
+    format!("{}%", number(rounded(share, decimals)))
 }
 
 #[cfg(test)]
@@ -293,6 +293,8 @@ mod tests {
         for (share, limit, shown) in [
             (0.0483, 0.005, "4.8%"),
             (0.0104, 0.01, "1.04%"),
+            (-0.0396, -0.03992, "-3.96%"),
+            (-0.1984, -0.03992, "-19.8%"),
             (0.0002, 0.01, "0.02%"),
             (0.9996, 0.98, "99.96%"),
             (0.000_05, 0.000_05, "0.005%"),

@@ -148,7 +148,7 @@ fn an_arm_that_makes_a_guardrail_worse_is_taken_out_however_good_it_is() {
     world.conversions_of(1, CANDIDATE, 5_000, 3_000);
     let plan = world.step();
     let expected =
-        "v2 gets nothing any more, and the others go on: guardrail basket: v2 is 20% worse than the control";
+        "v2 gets nothing any more, and the others go on: guardrail basket: v2 is 19.8% worse than the control";
     assert!(plan.next.what.starts_with(expected), "{}", plan.next.what);
     assert_eq!((ending(&world), weight(&world, CANDIDATE)), (None, 0));
     let evidence = &world.rollout().evidence[0];

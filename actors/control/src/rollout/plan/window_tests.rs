@@ -64,7 +64,7 @@ fn the_whole_stage_passes_nothing_that_the_last_requests_speak_against() {
     world.minutes(55, 100, 0);
     let plan = world.minutes(6, 30, 2);
     assert_eq!(plan.command, None, "{:?}", plan.next);
-    assert!(plan.next.waits_for[0].contains("of the last 300 s"), "{:?}", plan.next.waits_for);
+    assert!(plan.next.waits_for[0].contains("in the last 5m"), "{:?}", plan.next.waits_for);
     assert!(advances(&world.minutes(6, 100, 0)));
 }
 
