@@ -49,6 +49,7 @@ METHODS = {
     },
     "predictor": {
         INFERENCE: "ModelInfer ModelStreamInfer SystemSharedMemoryStatus CudaSharedMemoryRegister",
+        ADMIN: "ModelSample",
         "starling.feedback.v1.Feedback": "Record RecordStream Count",
         "starling.messages.v1.Messages": "InferAll",
     },
@@ -176,7 +177,7 @@ class Roles(unittest.TestCase):
         self.assertEqual(code, 0, said)
         self.assertEqual(starling("delete", "silence", "errors", token=node.tokens["deployer"])[0], 0)
         code, said = starling("delete", "token", "viewer", token=node.tokens["deployer"])
-        self.assertEqual((code, "this takes the role admin, and you have the role deployer" in said), (5, True), said)
+        self.assertEqual((code, "this requires the role admin, and you have the role deployer" in said), (5, True), said)
         some = node.token("on-call", "--role", "deployer", "--models", "digits")
         code, said = starling(*silence, token=some)
         self.assertEqual((code, "name one of them in `only`" in said), (5, True), said)
@@ -263,7 +264,7 @@ class Tokens(unittest.TestCase):
 
     def test_whom_each_node_refuses_decisions_gets_no_empty_list(self):
         code, said = starling("get", "decisions", token=node.tokens["viewer"])
-        self.assertEqual((code, "this takes the role deployer" in said), (5, True), said)
+        self.assertEqual((code, "this requires the role deployer" in said), (5, True), said)
 
     def test_one_for_some_models_rewards_no_others(self):
         node.serve("fraud", "v1", MODELS / "digits-v2.onnx")
@@ -542,7 +543,7 @@ class Clients(unittest.TestCase):
             done = run("login", node.server, "--ca", node.authority, stdin=subprocess.DEVNULL)
             self.assertEqual(done.returncode, 0, done.stderr)
             refused = run("model", "delete", "digits")
-            self.assertIn("this takes the role deployer, and you have the role viewer", refused.stderr)
+            self.assertIn("this requires the role deployer, and you have the role viewer", refused.stderr)
 
 
 def own_certificate(folder, first, last):
