@@ -50,7 +50,7 @@ impl<'de> Deserialize<'de> for Address {
         let is_host = matches!(uri.path(), "" | "/") && uri.query().is_none();
         if !is_host || uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             return Err(D::Error::custom(
-                "has a path or parameters, which often act as a password, and every viewer can read this document; store the URL on the nodes and write { env: NAME } or { file: /PATH }",
+                "has more than a host, which often gives access to the receiver, and every viewer can read this document; store the URL on the nodes and write { env: NAME } or { file: /PATH }",
             ));
         }
         Ok(Self::Host(text.trim_end_matches('/').to_owned()))
@@ -86,10 +86,7 @@ mod tests {
             "http://me:hunter2@example.org",
         ] {
             let refused = serde_json::from_value::<Address>(json!(secret)).unwrap_err().to_string();
-            assert!(
-                refused.starts_with("says more than a host") && !refused.contains("hunter2"),
-                "{refused}"
-            );
+            assert!(refused.starts_with("has more than a host") && !refused.contains("hunter2"), "{refused}");
         }
         let host: Address = serde_json::from_value(json!("http://alertmanager:9093/")).unwrap();
         assert_eq!(host.read().unwrap(), "http://alertmanager:9093");

@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(email(json!({})).check(), Ok(()));
         for (change, path) in [
             (json!({ "to": [] }), "spec.email.to: "),
-            (json!({ "to": ["ops@example.org", "ops"] }), "spec.email.to[1]: 'ops' is no mail address"),
+            (json!({ "to": ["ops@example.org", "ops"] }), "spec.email.to[1]: 'ops' is not an email address"),
             (json!({ "from": "s@example.org\r\nBcc: all@example.org" }), "spec.email.from: "),
             (json!({ "server": "mail.example\r\nDATA" }), "spec.email.server: "),
             (json!({ "server": "mail.example:smtp" }), "spec.email.server: "),
