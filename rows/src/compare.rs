@@ -64,6 +64,10 @@ impl<M: Model> Model for Both<M> {
         self.one.takes_many_rows() && self.other.takes_many_rows()
     }
 
+    fn rows_max(&self) -> usize {
+        self.one.rows_max().min(self.other.rows_max())
+    }
+
     fn run_bytes(&self) -> usize {
         self.one.run_bytes().min(self.other.run_bytes())
     }

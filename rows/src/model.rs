@@ -120,6 +120,11 @@ pub trait Model: Send + Sync + 'static {
     /// Whether one run may take many rows, and answers each as if it were alone.
     fn takes_many_rows(&self) -> bool;
 
+    /// Most rows in one run, if it may take many.
+    fn rows_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Size of the inputs with which a run of many rows is fastest.
     fn run_bytes(&self) -> usize;
 
@@ -140,6 +145,10 @@ impl<M: Model + ?Sized> Model for Arc<M> {
 
     fn takes_many_rows(&self) -> bool {
         M::takes_many_rows(self)
+    }
+
+    fn rows_max(&self) -> usize {
+        M::rows_max(self)
     }
 
     fn run_bytes(&self) -> usize {

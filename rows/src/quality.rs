@@ -54,6 +54,10 @@ impl<M: Model> Model for Plain<M> {
         self.0.takes_many_rows()
     }
 
+    fn rows_max(&self) -> usize {
+        self.0.rows_max()
+    }
+
     fn run_bytes(&self) -> usize {
         self.0.run_bytes()
     }

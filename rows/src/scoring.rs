@@ -216,14 +216,14 @@ impl Scorer {
     }
 
     /// Number of rows for a run, if each has this size. The runtime plans its memory once for each number, so
-    /// that there are few: all are powers of two.
+    /// that there are few: all are powers of two, or the model's own limit.
     fn rows_at_once(&self, row_bytes: usize) -> usize {
         if !self.model.takes_many_rows() {
             return 1;
         }
         let rows_in = |bytes: usize| bytes / row_bytes.max(1);
         let rows = rows_in(self.model.run_bytes()).max(RUN_ROWS_MIN).min(rows_in(RUN_BYTES_MAX));
-        1 << rows.max(1).ilog2()
+        self.model.rows_max().min(1 << rows.max(1).ilog2())
     }
 
     fn answer_to_nothing(&self, kept: Vec<FieldRef>) -> Result<RecordBatch, RowsError> {

@@ -15,6 +15,7 @@ CODE = """
 from sentence_transformers import SentenceTransformer
 encoder = SentenceTransformer("minilm")
 sample = {"text": ["where is my parcel?", "cancel it"]}
+independent_rows = True
 def predict(inputs):
     return {"embedding": encoder.encode(list(inputs["text"]))}
 """

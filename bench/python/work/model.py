@@ -4,6 +4,7 @@ from time import perf_counter
 
 SECONDS = 0.0004
 sample = [1.0]
+independent_rows = True
 
 
 def predict(numbers):

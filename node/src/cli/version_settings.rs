@@ -10,28 +10,29 @@ use starling_node::version_limits;
 
 /// The settings that are part of a version's identity.
 #[derive(Debug, Default, Args)]
-#[command(next_help_heading = "How the version is run (part of it: other settings need another label)")]
+#[command(next_help_heading = "Version settings (fixed once pushed; different settings need a new label)")]
 pub struct SettingsArgs {
-    /// Rows per run at most (65536 is the most), above 1 also your word that requests may share runs
-    /// where no trial could show it; default: measured when it is loaded
+    /// Maximum rows per batch, up to 65536. A value above 1 also declares that rows do not affect each other's
+    /// predictions, which custom Python code needs to be batched; default: measured when the version is loaded
     #[arg(long, value_name = "ROWS", default_value_t = 0, hide_default_value = true)]
     max_batch: u32,
-    /// How long a batch may wait for more rows, such as 500us or 2ms, at most 1s; default: not at all
+    /// How long a batch may wait for more rows, such as 500us or 2ms, at most 1s. Like --max-batch, it
+    /// declares that rows are independent; default: no waiting
     #[arg(long, value_name = "DURATION", value_parser = duration::micros)]
     max_queue_delay: Option<u64>,
     /// The same in microseconds
     #[arg(long, hide = true, conflicts_with = "max_queue_delay")]
     max_queue_delay_us: Option<u64>,
-    /// Never run requests together
+    /// Turn dynamic batching off
     #[arg(long)]
     no_batching: bool,
-    /// Requests of more rows than a run may have are split or refused; refuse needs --max-batch
+    /// Whether a request with more rows than a batch is split or rejected; refuse needs --max-batch
     #[arg(long, value_enum, default_value_t)]
     oversize: OversizeWord,
-    /// Where its sessions run
+    /// Which threads run the model
     #[arg(long, value_enum, default_value_t)]
     mode: ModeWord,
-    /// Kind of device that its sessions run on
+    /// Kind of device that runs the model
     #[arg(long, value_enum, default_value_t)]
     device: DeviceWord,
     /// Instances per device, at most 64; default: two where they share one session (on the CPU, with
@@ -44,23 +45,23 @@ pub struct SettingsArgs {
     /// Let intra-op threads spin while they wait: costs cores, saves microseconds
     #[arg(long)]
     spinning: bool,
-    /// Requests that may wait; default: the node's max_queue
+    /// Maximum number of queued requests; default: the node's max_queue
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     max_queue: u32,
-    /// How long a request that names no timeout may wait, such as 250ms, at most a day; default: its
+    /// How long a request without its own timeout may be queued, such as 250ms, at most a day; default: its
     /// deadline
     #[arg(long, value_name = "DURATION", value_parser = duration::micros)]
     queue_timeout: Option<u64>,
-    /// After which a run is ended, such as 10s; default: the node's max_run_time
+    /// Time limit for one model call, such as 10s; default: the node's max_run_time
     #[arg(long, value_name = "DURATION", value_parser = duration::micros)]
     max_run_time: Option<u64>,
     /// Priority classes, 1 the most urgent, at most 64; default: one class
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     priority_levels: u32,
-    /// The class of a request that names none; default: the least urgent
+    /// Priority of requests that do not set one; default: the least urgent
     #[arg(long, value_name = "LEVEL", default_value_t = 0, hide_default_value = true)]
     default_priority_level: u32,
-    /// Of a Python model: memory for the data of each of its processes, such as 2GiB; default: no limit
+    /// Memory limit for each process of a Python model, such as 2GiB; default: no limit
     #[arg(long, value_name = "SIZE", value_parser = size)]
     max_memory: Option<u64>,
     /// Leave the starling_ parameters out of responses

@@ -9,7 +9,6 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde_json::{Value, json};
 use starling_domain::Version;
 use starling_domain::resources::DetailUpdate;
-use starling_serving::PythonSettings;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Job;
@@ -294,7 +293,7 @@ async fn order(runner: &JobRunner, one: &Assigned, task: Task) -> Result<Order, 
         true => (stream(runner, &key), PathBuf::new()),
         false => (task, fetched(runner, one, &job).await?),
     };
-    let max_memory_bytes = version(runner, one, &job).and_then(|version| version.settings.max_memory_bytes);
+    let settings = version(runner, one, &job).map(|version| version.settings).unwrap_or_default();
     let python = runner.config.python.clone();
     let document: Value = serde_json::from_str(&one.job.document).unwrap_or_default();
     let mut spec = document["spec"].clone();
@@ -309,7 +308,7 @@ async fn order(runner: &JobRunner, one: &Assigned, task: Task) -> Result<Order, 
         devices: runner.config.devices.clone(),
         preload_libraries: runner.config.preload_libraries.iter().map(Into::into).collect(),
         custom_op_libraries: runner.config.custom_op_libraries.iter().map(Into::into).collect(),
-        python: python.map(|python| PythonSettings { max_memory_bytes, ..python }),
+        python: python.map(|python| python.for_version(&settings)),
         databases: runner.config.databases.clone(),
         folders: runner.config.places.iter().filter(|place| place.starts_with('/')).map(Into::into).collect(),
         task,
@@ -340,7 +339,13 @@ async fn fetched(runner: &JobRunner, one: &Assigned, job: &Job) -> Result<PathBu
 fn version(runner: &JobRunner, one: &Assigned, job: &Job) -> Option<Arc<Version>> {
     let state = runner.consensus.applied().state;
     let model = state.models.get(&job.model)?;
-    model.versions.values().find(|version| version.digest.to_string() == one.run.run.digest).cloned()
+    let run = &one.run.run;
+    let same_file = || model.versions.values().filter(|version| version.digest.to_string() == run.digest);
+    // Versions with the same file may have different settings.
+    same_file()
+        .find(|version| version.label.to_string() == run.version)
+        .or_else(|| same_file().next())
+        .cloned()
 }
 
 /// Runs the process until it ends. If the future is dropped, the process is killed.

@@ -238,6 +238,7 @@ mod tests {
             loaded: [(VersionId { model_id: model.id, ordinal: STABLE }, 8)].into(),
             failed: [(VersionId { model_id: model.id, ordinal: CANDIDATE }, failure)].into(),
             loading: BTreeSet::new(),
+            ..NodeReadiness::default()
         };
         let failed = tries.with(scene.nodes[0], failed, 0).unwrap();
         let (mut presence, began) = (Presence::default(), Instant::now());

@@ -9,6 +9,7 @@ use starling_domain::Signature;
 use starling_domain::models::{TensorSpec, VersionSettings};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
+use super::bundle::ModelKind;
 use super::devices::Device;
 use super::oversize::Oversize;
 use super::probe_request;
@@ -27,13 +28,17 @@ use super::tensor::respond::{respond, shape_of};
 use super::{signature, trial};
 use crate::factors::{Explainer, Factors, Runs, Target};
 use crate::scheduling::batcher::row_ranges;
-use crate::{InferError, OnnxRuntime, machine};
+use crate::{InferError, Inspection, OnnxRuntime, machine};
 
 /// A model and its sessions, which several threads may use.
 pub struct LocalModel {
     name: String,
     signature: Signature,
     device: Device,
+    /// Most rows in one run, as far as the user or the version has limited them.
+    rows_max: usize,
+    /// Reason why rows run one by one until somebody declares that they are independent.
+    undeclared: Option<String>,
     /// Set if the model declares a single answer, but gave one for each of a few rows.
     rows_together: Option<RowsTogether>,
     /// Number of sessions that share a batch of a table. Texts take so long that a table of a single batch
@@ -59,8 +64,27 @@ impl LocalModel {
     /// at the same time, if the device lets sessions be shared, or there is memory for as many processes.
     /// Python models run on the devices of their own settings, and not on this one. Blocking.
     pub fn open(runtime: &OnnxRuntime, path: &Path, device: Device, runs: usize) -> Result<Self, NotAModel> {
-        let (begun, settings) = (Instant::now(), VersionSettings::default());
-        let (inspection, inspected) = runtime.inspect_and_keep(path, &settings)?;
+        Self::open_with_max_batch(runtime, path, device, runs, None)
+    }
+
+    /// Like [`Self::open`]. A `max_batch` limits the rows of a run, and declares that they are independent.
+    /// Without it, a Python model that may mix rows is limited to what its version declares, or to one row.
+    pub fn open_with_max_batch(
+        runtime: &OnnxRuntime,
+        path: &Path,
+        device: Device,
+        runs: usize,
+        max_batch: Option<u32>,
+    ) -> Result<Self, NotAModel> {
+        let begun = Instant::now();
+        let python = runtime.python().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
+        let declared = max_batch.or_else(|| python?.declared_rows);
+        let settings = VersionSettings { max_batch: declared.unwrap_or(0), ..VersionSettings::default() };
+        let (Inspection { mut signature, .. }, inspected) = runtime.inspect_and_keep(path, &settings)?;
+        let may_mix_rows = inspected.may_mix_rows().filter(|_| signature.batchable);
+        let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
+        let undeclared = may_mix_rows.filter(|_| declared.is_none()).map(str::to_owned);
+        signature.batchable &= rows_max != Some(1);
         let (options, mut first, processes) = match inspected.process_bytes() {
             Some(process_bytes) => {
                 let options = signature::inspection_options(runtime, path, &settings);
@@ -88,8 +112,10 @@ impl LocalModel {
         idle.push(first);
         Ok(Self {
             name: path.display().to_string(),
-            signature: inspection.signature,
+            signature,
             device: options.device,
+            rows_max: rows_max.map_or(usize::MAX, |rows| rows.max(1) as usize),
+            undeclared,
             rows_together: may_run_together.then(RowsTogether::untried),
             sessions_per_batch,
             stop: RunStop::new().map_err(|error| NotAModel(error.to_string()))?,
@@ -105,6 +131,16 @@ impl LocalModel {
     /// node.
     pub fn takes_many_rows(&self) -> bool {
         self.signature.batchable || self.rows_together.as_ref().is_some_and(RowsTogether::are_allowed)
+    }
+
+    /// Most rows in one run, if they may run together.
+    pub fn rows_max(&self) -> usize {
+        self.rows_max
+    }
+
+    /// Reason why the rows of a Python model run one by one, if a declaration would let them run together.
+    pub fn undeclared(&self) -> Option<&str> {
+        self.undeclared.as_deref()
     }
 
     /// Size of the inputs with which a run is fastest, if the rows may run together.
@@ -152,7 +188,7 @@ impl LocalModel {
     ) -> Result<Vec<Factors>, InferError> {
         let request = check_rows(&self.name, &self.signature, inputs)?;
         let row_bytes = request.bytes() / request.rows.max(1);
-        let rows_max = self.run_bytes() / row_bytes.max(1);
+        let rows_max = self.rows_max.min(self.run_bytes() / row_bytes.max(1));
         let mut run = |rows: CheckedRequest| {
             let rows = Arc::new(rows);
             self.run_alone(&rows).map(|columns| respond(&self.signature, &rows, &columns, None))
@@ -185,7 +221,10 @@ impl LocalModel {
         let checked: Vec<Result<Arc<CheckedRequest>, InferError>> = requests.into_iter().map(check).collect();
         let fitting: Vec<Arc<CheckedRequest>> = checked.iter().flatten().cloned().collect();
         let together = fitting.chunk_by(|one, next| one.fits_with(next));
-        let runs = together.flat_map(|requests| requests.chunks(REQUESTS_TOGETHER_MAX));
+        let runs = together.flat_map(|requests| {
+            let largest = requests.iter().map(|request| request.rows).fold(1, usize::max);
+            requests.chunks((self.rows_max / largest).clamp(1, REQUESTS_TOGETHER_MAX))
+        });
         let mut answers = runs.flat_map(|requests| self.run_together(requests));
         let answer = |request: Result<_, _>| {
             request.and_then(|_| answers.next().unwrap_or(Err(InferError::Cancelled)))
@@ -244,6 +283,7 @@ impl LocalModel {
 fn as_answer(error: RunError) -> InferError {
     match error {
         RunError::Invalid(reason) => InferError::RefusedByModel(reason),
+        RunError::WrongInput(reason) => InferError::InvalidArgument(reason),
         RunError::Failed(reason) => InferError::Internal(reason),
     }
 }

@@ -1,11 +1,14 @@
 //! Finds and loads ONNX Runtime, opens models in their engines, and converts their tensors.
 
 pub mod bundle;
+mod category_rows;
+pub mod declared_batching;
 pub mod devices;
 pub(super) mod freed_memory;
 pub(super) mod giving_way;
 pub(super) mod golden;
 pub(super) mod idle_settings;
+pub(super) mod input_lengths;
 pub(super) mod library_search;
 pub mod local_model;
 pub(super) mod named_axes;

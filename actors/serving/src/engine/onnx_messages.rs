@@ -1,7 +1,24 @@
 //! The messages of `onnx.proto`, with the fields that are read or written here.
 
+use std::path::Path;
+
 use bytes::Bytes;
 use prost::Message;
+
+use super::bundle::ModelFiles;
+
+/// The graph of a larger file is not read.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
+/// Reads the graph of a model from its file or folder. Blocking.
+pub(crate) fn graph_of(path: &Path) -> Option<Graph> {
+    let file = if path.is_dir() { ModelFiles::at(path).ok()?.model } else { path.to_owned() };
+    if file.metadata().ok()?.len() > FILE_BYTES_MAX {
+        return None;
+    }
+    let bytes = Bytes::from(std::fs::read(file).ok()?);
+    Model::decode(bytes).ok()?.graph
+}
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Model {

@@ -8,6 +8,9 @@ pub(crate) enum RunError {
     /// The model cannot take the contents of the request.
     #[error("{0}")]
     Invalid(String),
+    /// The request is the caller's mistake, so it does not count against the model.
+    #[error("{0}")]
+    WrongInput(String),
     /// Any other error, including termination.
     #[error("{0}")]
     Failed(String),

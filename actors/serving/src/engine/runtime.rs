@@ -146,8 +146,8 @@ impl OnnxRuntime {
 
     /// Loads a model from its file or folder, and reads its signature. Runs rows alone and together, so that
     /// `batchable` says what the trial has shown or the `settings` ask for, and not only what the model
-    /// declares. Then runs the golden samples of the folder. Blocking; a trial ends after 10 seconds, a
-    /// sample after 30.
+    /// declares. For a Python model that is not enough: see [`super::declared_batching`]. Then runs the golden
+    /// samples of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
     pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, NotAModel> {
         self.inspect_and_keep(path, settings).map(|(inspection, _)| inspection)
     }

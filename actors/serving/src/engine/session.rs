@@ -96,6 +96,19 @@ impl ModelSession {
         }
     }
 
+    /// Reason why rows may change each other's answers whatever a trial shows, as in arbitrary code.
+    pub(crate) fn may_mix_rows(&self) -> Option<&str> {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Text(_) => None,
+            Engine::Python(session) => session.may_mix_rows(),
+        }
+    }
+
+    /// Whether the model is known or declared to treat rows independently, so that a trial can only refute it.
+    pub(crate) fn has_independent_rows(&self) -> bool {
+        matches!(&self.engine, Engine::Python(session) if session.may_mix_rows().is_none())
+    }
+
     /// Most bytes of requests that run together; `None` if only their rows count.
     pub(crate) fn shared_bytes_max(&self) -> Option<usize> {
         matches!(self.engine, Engine::Text(_)).then_some(TextSession::SHARED_BYTES_MAX)

@@ -9,14 +9,15 @@ use starling_domain::models::{TensorSpec, VersionSettings};
 
 use super::bundle::{self, ModelKind};
 use super::devices::{self, Device};
-use super::golden;
-use super::idle_settings;
+use super::onnx_messages::graph_of;
 use super::output_kind::OutputKind;
+use super::row_influence::Influence;
 use super::runtime::NotAModel;
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
 use super::tensor::data_type::from_runtime;
 use super::trial::{self, Finding};
+use super::{category_rows, declared_batching, golden, idle_settings};
 use crate::OnnxRuntime;
 
 /// If a model has more inputs with defaults than this, they are its weights.
@@ -49,7 +50,13 @@ pub(crate) fn read(
     // Large numbers may crash custom operators, and the process with them. A sample has the model's own
     // numbers.
     let large_numbers_allowed = runtime.custom_op_libraries().is_empty() && session.sample().is_none();
-    let finding = trial::run(&mut session, &samples, large_numbers_allowed);
+    let mut finding = trial::run(&mut session, &samples, large_numbers_allowed);
+    if finding.influence == Influence::Unknown && session.declared().batchable && session.sample().is_none() {
+        let rows = graph_of(path).map(|graph| category_rows::rows(&graph, session.declared()));
+        if let Some(rows) = rows.filter(|rows| !rows.is_empty()) {
+            finding = trial::run(&mut session, &rows, false);
+        }
+    }
     if session.loss().is_some() {
         // The trial took too long, and has ended the process.
         session = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
@@ -58,9 +65,13 @@ pub(crate) fn read(
     let unused_code = bundle::unused_code(path).map(str::to_owned);
     let mut notices = vec![idle_settings::notice(settings, signature.batchable), unused_code];
     if signature.batchable {
-        let (batchable, notice) = finding.influence.lets_requests_share_runs(settings);
+        let is_refuted = finding.influence == Influence::Gross;
+        let is_trusted = session.has_independent_rows() && !is_refuted;
+        let influence = if is_trusted { Influence::Absent } else { finding.influence };
+        let (batchable, notice) = influence.lets_requests_share_runs(settings);
         signature.batchable = batchable;
-        notices.push(notice);
+        let undeclared = declared_batching::notice(session.may_mix_rows(), settings).filter(|_| !is_refuted);
+        notices.push(undeclared.or(notice));
     }
     golden::try_on(&mut session, &signature, path).map_err(|error| NotAModel(error.to_string()))?;
     let notices: Vec<String> = notices.into_iter().flatten().collect();

@@ -71,7 +71,7 @@ pub struct PlacementFollower {
 
 enum Phase {
     Loading,
-    Loaded { max_batch: u32, release_at: Option<Instant> },
+    Loaded { max_batch: u32, batching_notice: Option<String>, release_at: Option<Instant> },
     Unloading,
     Failed { failure: LoadFailure, retry_at: Instant },
 }
@@ -126,15 +126,19 @@ impl Work {
         let mut readiness = NodeReadiness::default();
         for (id, entry) in &self.entries {
             match &entry.phase {
-                Phase::Loaded { max_batch, .. } => match local.get(*id).and_then(|version| version.ailment())
-                {
-                    None => {
-                        readiness.loaded.insert(*id, *max_batch);
+                Phase::Loaded { max_batch, batching_notice, .. } => {
+                    match local.get(*id).and_then(|version| version.ailment()) {
+                        None => {
+                            readiness.loaded.insert(*id, *max_batch);
+                            readiness
+                                .batching_notices
+                                .extend(batching_notice.clone().map(|notice| (*id, notice)));
+                        }
+                        Some(reason) => {
+                            readiness.failed.insert(*id, LoadFailure { reason, refused: false });
+                        }
                     }
-                    Some(reason) => {
-                        readiness.failed.insert(*id, LoadFailure { reason, refused: false });
-                    }
-                },
+                }
                 Phase::Failed { failure, .. } => {
                     readiness.failed.insert(*id, failure.clone());
                 }
@@ -292,7 +296,8 @@ impl PlacementFollower {
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
                 let max_batch = u32::try_from(version.max_batch()).unwrap_or(u32::MAX);
-                entry.phase = Phase::Loaded { max_batch, release_at: None };
+                let batching_notice = version.batching_notice().map(str::to_owned);
+                entry.phase = Phase::Loaded { max_batch, batching_notice, release_at: None };
                 entry.refusals = 0;
             }
             Done::Load(Err(mut failure)) => {

@@ -25,6 +25,8 @@ pub struct LoadFailure {
 pub struct NodeReadiness {
     /// Versions that are loaded and warm, each with the most rows of one run.
     pub loaded: BTreeMap<VersionId, u32>,
+    /// Loaded versions that are not batched for lack of a declaration, each with the advice for the user.
+    pub batching_notices: BTreeMap<VersionId, String>,
     /// Versions that could not be loaded or do not work.
     pub failed: BTreeMap<VersionId, LoadFailure>,
     /// Versions that are being fetched or loaded, perhaps after a failure.
@@ -88,6 +90,7 @@ impl NodeReadiness {
             model_id: id.model_id,
             ordinal: id.ordinal.get(),
             max_batch: *max_batch,
+            batching_notice: self.batching_notices.get(id).cloned().unwrap_or_default(),
         });
         let failed = self.failed.iter().map(|(id, failure)| FailedVersion {
             model_id: id.model_id,
@@ -116,7 +119,15 @@ impl NodeReadiness {
             (id(version.model_id, version.ordinal), failure)
         });
         let loading = wire.loading.iter().map(|version| id(version.model_id, version.ordinal));
-        Self { loaded: loaded.collect(), failed: failed.collect(), loading: loading.collect() }
+        let unbatched = wire.loaded.iter().filter(|version| !version.batching_notice.is_empty());
+        let notices =
+            unbatched.map(|version| (id(version.model_id, version.ordinal), version.batching_notice.clone()));
+        Self {
+            loaded: loaded.collect(),
+            batching_notices: notices.collect(),
+            failed: failed.collect(),
+            loading: loading.collect(),
+        }
     }
 }
 
@@ -179,6 +190,14 @@ impl ReadinessView {
     /// Most rows of one run, as reported by any node that has the version loaded.
     pub fn max_batch(&self, version: VersionId) -> Option<u32> {
         self.by_node.values().find_map(|known| known.readiness.loaded.get(&version).copied())
+    }
+
+    /// Says why a version is not batched and how to change that, as reported by any node that has it loaded.
+    pub fn batching_notice(&self, version: VersionId) -> Option<&str> {
+        self.by_node
+            .values()
+            .find_map(|known| known.readiness.batching_notices.get(&version))
+            .map(String::as_str)
     }
 
     /// Returns a node that could not load the version, and the reason.

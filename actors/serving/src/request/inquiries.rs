@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use starling_domain::routes::fence::WhenCutOff;
 use starling_domain::{Model, NodeId, Ordinal, Phase, State};
+use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{
     ModelConfigResponse, ModelMetadataResponse, ModelStatistics, ModelStatisticsResponse,
     RepositoryIndexResponse,
@@ -18,7 +19,7 @@ use crate::placement::absence::{Absence, absences};
 use crate::placement::node_ready::{MissingVersion, missing_versions};
 use crate::placement::readiness_view::ReadinessView;
 use crate::routing::router::{find_model, find_version};
-use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable};
+use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::run_statistics::Failures;
 use crate::traffic::stage_traffic::Traffic;
 
@@ -128,6 +129,11 @@ impl Inference {
         Ok(ModelStatisticsResponse { model_stats })
     }
 
+    /// The sample that was pushed with a version; `None` if the version is not loaded here.
+    pub fn own_sample(&self, model_id: u64, ordinal: Ordinal) -> Option<ModelSampleResponse> {
+        Some(self.inner.local.get(VersionId { model_id, ordinal })?.own_sample())
+    }
+
     /// Counts of the versions that are loaded here, sorted by name.
     pub fn loaded_counts(&self) -> Vec<(ModelStatistics, Failures)> {
         let table = self.inner.routing.table();
@@ -166,6 +172,13 @@ impl Inference {
         model: &Model,
     ) -> BTreeMap<Ordinal, Vec<Absence>> {
         absences(state, live, &self.inner.board.view(), model)
+    }
+
+    /// Says why a loaded version is not batched and how to change that.
+    pub fn batching_notice(&self, model: &str, ordinal: u64) -> Option<String> {
+        let table = self.inner.routing.table();
+        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
+        self.inner.board.view().batching_notice(version.id).map(str::to_owned)
     }
 
     /// A node that has failed to load the version, with the reason.

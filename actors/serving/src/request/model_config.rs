@@ -134,7 +134,8 @@ pub fn config(
         input: inputs.collect(),
         output: outputs.collect(),
         model_transaction_policy: Some(ModelTransactionPolicy::default()),
-        scheduling_choice: batched.then_some(SchedulingChoice::DynamicBatching(dynamic_batching)),
+        scheduling_choice: (batched && view.batching_notice(version.id).is_none())
+            .then_some(SchedulingChoice::DynamicBatching(dynamic_batching)),
         ..ModelConfig::default()
     }
 }

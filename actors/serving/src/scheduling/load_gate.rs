@@ -85,6 +85,11 @@ impl LoadGate {
         }
     }
 
+    /// Whether the limit follows the measured time of a run.
+    pub(crate) fn is_adaptive(&self) -> bool {
+        self.bound == QueueTime::Adaptive
+    }
+
     /// Whether a request may wait for `wait`. `full_run` is the time of a full run.
     pub(crate) fn ask(
         &mut self,

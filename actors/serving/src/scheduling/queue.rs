@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::batcher::Batchable;
-use super::load_gate::{LoadGate, QueueTime};
+use super::load_gate::{LoadGate, QueueTime, TooLong};
 use super::local::core;
 use super::run_pace::{Ahead, Crew, RunPace};
 use super::worker::Measured;
@@ -150,6 +150,8 @@ impl QueueDefaults {
 pub(crate) struct RequestQueue {
     model: String,
     max_requests: usize,
+    /// Rows per run that the limit on waiting time assumes if requests are not batched; otherwise 1.
+    assumed_rows: u32,
     state: Mutex<State>,
     arrived: Condvar,
     /// Number of requests with a ticket: they wait, run, or have just been answered.
@@ -206,10 +208,20 @@ impl RequestQueue {
         Self {
             model,
             max_requests: max_requests.max(1),
+            assumed_rows: 1,
             state: Mutex::new(state),
             arrived: Condvar::new(),
             ticketed: AtomicUsize::new(0),
         }
+    }
+
+    /// Lets as many requests wait as if `rows` of them shared a run, although they run one by one. A limit on
+    /// waiting time that the user has set is not widened.
+    pub(crate) fn with_capacity_of_batches(mut self, rows: usize) -> Self {
+        if self.lock().gate.is_adaptive() {
+            self.assumed_rows = u32::try_from(rows.max(1)).unwrap_or(u32::MAX);
+        }
+        self
     }
 
     /// Waits for the answer to a checked request. Refuses like `enter`. Calls an instance only after the
@@ -316,9 +328,16 @@ impl RequestQueue {
             limits.allow(wait, run).map_err(|too_short| refusals::not_in_time(&self.model, too_short))?;
         }
         let full_run = state.pace.of_run(crew.max_rows);
-        if let (Some(wait), Some(full_run)) = (wait, full_run)
-            && let Err(too_long) = state.gate.ask(wait, full_run, crew, now)
+        let assumed_rows = self.assumed_rows as usize;
+        let assumed_wait = match assumed_rows {
+            1 => wait,
+            _ => state.pace.wait(Ahead { requests: requests / assumed_rows, rows }, crew, now),
+        };
+        let assumed_crew = Crew { max_rows: crew.max_rows.max(assumed_rows), ..crew };
+        if let (Some(wait), Some(assumed_wait), Some(full_run)) = (wait, assumed_wait, full_run)
+            && let Err(TooLong { bound, .. }) = state.gate.ask(assumed_wait, full_run, assumed_crew, now)
         {
+            let too_long = TooLong { wait, bound: bound.saturating_mul(self.assumed_rows).min(wait) };
             return Err(refusals::waits_too_long(&self.model, too_long, self.retry_after(state, now)));
         }
         if state.waiting.len() < self.max_requests {
@@ -493,8 +512,11 @@ impl RequestQueue {
         let full_run = state.pace.of_run(state.crew.max_rows)?;
         let (requests, rows) = state.waiting.all();
         let wait = state.pace.wait(Ahead { requests, rows }, state.crew, Instant::now())?;
+        let assumed_crew =
+            Crew { max_rows: state.crew.max_rows.max(self.assumed_rows as usize), ..state.crew };
+        let longest = state.gate.longest(full_run, assumed_crew).unwrap_or_default();
         // Estimates are occasionally wrong by a factor of two.
-        Some(state.gate.longest(full_run, state.crew).unwrap_or_default().max(wait * 2))
+        Some(longest.saturating_mul(self.assumed_rows).max(wait * 2))
     }
 
     /// Time until half of the waiting requests will have been answered at the current pace.

@@ -14,6 +14,7 @@ use super::queue::{ArrivalKind, Job};
 use super::run_slot::RunSlot;
 use crate::InferError;
 use crate::answer::Answer;
+use crate::engine::input_lengths;
 use crate::engine::run_error::RunError;
 use crate::engine::session::{ModelSession, Ran};
 use crate::engine::tensor::check::CheckedRequest;
@@ -104,7 +105,10 @@ impl Worker<'_> {
     /// Runs all requests together. If that fails, runs them one by one, so that a bad request does not fail
     /// the others.
     fn run(&mut self, requests: &[Arc<CheckedRequest>], taken: Instant) -> Vec<Group> {
-        let outcome = self.run_together(requests);
+        let outcome = match requests {
+            [request] => self.run_alone(request),
+            _ => self.run_together(requests),
+        };
         let succeeded = outcome.is_ok();
         let is_over = requests.len() == 1 || self.session.loss().is_some();
         if is_over || (succeeded && self.outputs_have_all_rows(requests, &outcome)) {
@@ -124,10 +128,38 @@ impl Worker<'_> {
             }
             self.slot.begin_again();
             let began_input = Instant::now();
-            let outcome = self.run_together(std::slice::from_ref(request));
+            let outcome = self.run_alone(request);
             groups.push(Group { jobs: index..index + 1, began_input, outcome });
         }
         groups
+    }
+
+    fn run_alone(&mut self, request: &Arc<CheckedRequest>) -> Result<Ran, RunError> {
+        self.run_together(std::slice::from_ref(request)).map_err(|error| {
+            match self.mistake_of_caller(request, &error) {
+                Some(mistake) => RunError::WrongInput(format!("{mistake}: {error}")),
+                None => error,
+            }
+        })
+    }
+
+    /// Describes the lengths of a request's inputs if they are the reason why its run has failed. That may take
+    /// another run.
+    fn mistake_of_caller(&mut self, request: &CheckedRequest, error: &RunError) -> Option<String> {
+        let specs = &self.version.effective.inputs;
+        let evident = match error {
+            RunError::WrongInput(_) => return None,
+            RunError::Invalid(_) => {
+                self.session.disagreement(request).or_else(|| input_lengths::empty_input(specs, request))
+            }
+            RunError::Failed(_) => None,
+        };
+        if evident.is_some() || self.slot.is_closed() || self.session.loss().is_some() {
+            return evident;
+        }
+        let (difference, evened) = input_lengths::evened(specs, request)?;
+        self.slot.begin_again();
+        self.run_together(&[Arc::new(evened)]).is_ok().then_some(difference)
     }
 
     fn run_together(&mut self, requests: &[Arc<CheckedRequest>]) -> Result<Ran, RunError> {
@@ -216,12 +248,8 @@ impl Worker<'_> {
         for job in jobs {
             let text = format!("model '{}' cannot be run with this request: ", self.version.model());
             let _ = job.reply.send(Err(match error {
-                RunError::Invalid(reason) => match self.session.disagreement(&job.request) {
-                    Some(disagreement) => {
-                        InferError::InvalidArgument(format!("{text}{disagreement}: {reason}"))
-                    }
-                    None => InferError::RefusedByModel(text + reason),
-                },
+                RunError::WrongInput(reason) => InferError::InvalidArgument(text + reason),
+                RunError::Invalid(reason) => InferError::RefusedByModel(text + reason),
                 // The generated input may be invalid in any way. The instance itself works.
                 RunError::Failed(reason) if job.kind == ArrivalKind::Probe => {
                     InferError::RefusedByModel(text + reason)

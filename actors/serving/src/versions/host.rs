@@ -13,6 +13,7 @@ use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
+use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
 use starling_raft::flock::Vital;
 
@@ -91,6 +92,11 @@ impl LoadedVersion {
         }
     }
 
+    /// The sample that was pushed with the version.
+    pub(crate) fn own_sample(&self) -> ModelSampleResponse {
+        ModelSampleResponse { inputs: self.version.own_sample.inputs() }
+    }
+
     /// Restores a request for which this node had no room, so that another node can run it.
     pub(crate) fn restore(&self, unplaced: &Unplaced) -> ModelInferRequest {
         unplaced.restore(self.key.model.as_str(), &self.signature)
@@ -140,6 +146,11 @@ impl LoadedVersion {
     /// Most rows in one run; 1 if requests run one by one.
     pub fn max_batch(&self) -> usize {
         self.version.max_batch
+    }
+
+    /// Says why a Python model is not batched and how to change that; `None` if it needs no declaration.
+    pub(crate) fn batching_notice(&self) -> Option<&str> {
+        self.version.plan.unbatched.as_ref().map(|unbatched| unbatched.notice.as_str())
     }
 
     /// Reason why requests wait longer than usual; `None` if they do not.

@@ -13,6 +13,7 @@ use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::Suspect;
 use super::in_flight_ages::Stretch;
+use super::own_sample::OwnSample;
 use super::version_pulse::VersionPulse;
 use crate::answer::Answer;
 use crate::engine::bundle::ModelKind;
@@ -55,10 +56,20 @@ pub(crate) struct VersionPlan {
     pub kind: ModelKind,
     pub signature: Arc<Signature>,
     pub settings: VersionSettings,
+    /// Set by the actor of the version, because only the loaded model shows it.
+    pub unbatched: Option<Unbatched>,
     /// Bounds of this node for versions that do not set their own.
     pub queue_defaults: QueueDefaults,
     /// Cores of the data plane; 0 if there is none.
     pub cores: usize,
+}
+
+/// A Python model whose signature allows batches, but that is not known or declared to treat rows independently.
+pub(crate) struct Unbatched {
+    /// The reason, and how to turn batching on.
+    pub notice: String,
+    /// Rows per run that it would have with batching. The capacity of its queue depends on them.
+    pub measured_rows: usize,
 }
 
 impl VersionPlan {
@@ -78,7 +89,7 @@ impl VersionPlan {
     }
 
     pub(crate) fn batching(&self) -> bool {
-        self.signature.batchable && !self.settings.batching_disabled
+        self.signature.batchable && !self.settings.batching_disabled && self.unbatched.is_none()
     }
 
     /// Number of instances on each device. If instances share one session, the default is two: one runs while
@@ -180,6 +191,7 @@ pub(crate) struct ServedVersion {
     pub metrics: VersionMetrics,
     pub suspect: Suspect,
     pub pulse: VersionPulse,
+    pub own_sample: OwnSample,
     /// Set when outputs did not have the rows of their batch.
     pub concatenation_off: AtomicBool,
     /// Number of threads, including those of instances that were given up during a run.
@@ -200,11 +212,13 @@ impl ServedVersion {
     ) -> Self {
         let effective = Signature { batchable: plan.batching(), ..(*plan.signature).clone() };
         let pulse = VersionPulse::new(&effective, plan.max_run_time());
+        let queue = RequestQueue::new(plan.queue_rules(plan.instances_in_all(), max_batch));
+        let measured_rows = plan.unbatched.as_ref().map_or(1, |unbatched| unbatched.measured_rows);
         Self {
             ordinal_text: plan.key.ordinal.to_string(),
             usual_size: UsualSize::of(&effective),
             effective,
-            queue: RequestQueue::new(plan.queue_rules(plan.instances_in_all(), max_batch)),
+            queue: queue.with_capacity_of_batches(measured_rows),
             lanes,
             max_batch,
             max_batch_bytes,
@@ -212,6 +226,7 @@ impl ServedVersion {
             metrics,
             suspect: Suspect::of(&plan.key),
             pulse,
+            own_sample: OwnSample::default(),
             concatenation_off: AtomicBool::new(false),
             live_threads: AtomicUsize::new(0),
             open_sessions: AtomicUsize::new(0),

@@ -167,6 +167,7 @@ impl SupervisorState {
             kind: ModelKind::Onnx,
             signature,
             settings,
+            unbatched: None,
             queue_defaults: self.queue_defaults,
             cores: self.cores,
         };

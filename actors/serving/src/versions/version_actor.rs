@@ -15,9 +15,10 @@ use super::golden_requests;
 use super::host::LoadedVersion;
 use super::instance::{Ending, InstanceActor, InstanceArguments, InstanceLife, InstanceMessage};
 use super::instance_failures::InstanceFailures;
-use super::served_version::{ServedVersion, VersionPlan};
+use super::served_version::{ServedVersion, Unbatched, VersionPlan};
 use super::supervisor::SupervisorMessage;
 use crate::engine::bundle::{ModelFiles, ModelKind};
+use crate::engine::declared_batching;
 use crate::engine::devices::Device;
 use crate::engine::giving_way::beside_requests;
 use crate::engine::runtime::panic_text;
@@ -179,6 +180,9 @@ impl VersionState {
         further.push(Some(session));
         for device in devices.iter().cycle().take(instances) {
             self.start_instance(myself, &version, *device, further.pop().flatten()).await?;
+        }
+        if let Some(sample) = &sample {
+            version.own_sample.offer(&version.effective, sample);
         }
         golden_requests::reproduce(&version).await?;
         if let Some(sample) = sample {
@@ -353,7 +357,7 @@ async fn kind_of(file: PathBuf) -> ModelKind {
     kind.ok().flatten().unwrap_or(ModelKind::Onnx)
 }
 
-fn open_and_warm(plan: VersionPlan, device: Device) -> Result<Opened, String> {
+fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String> {
     plan.check_settings()?;
     let _at_work = Suspect::of(&plan.key).at_work();
     let opened = catch_unwind(AssertUnwindSafe(|| {
@@ -369,6 +373,12 @@ fn open_and_warm(plan: VersionPlan, device: Device) -> Result<Opened, String> {
     let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());
+    let notice =
+        declared_batching::notice(session.may_mix_rows(), &plan.settings).filter(|_| plan.batching());
+    if let Some(notice) = &notice {
+        tracing::warn!(model = %plan.key.model, version = %plan.key.ordinal, "{notice}");
+    }
+    plan.unbatched = notice.map(|notice| Unbatched { notice, measured_rows: best.rows });
     let local_rows = max_batch(&plan, short.unwrap_or(best).rows);
     let facts = Facts {
         one_row: times.one_row(),

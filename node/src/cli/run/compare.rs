@@ -35,26 +35,26 @@ const RECORD_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Both versions run here. They are asked what is in the record of predictions (see
-`starling query`).
+Replays requests from the inference log (see `starling query`) through both
+versions, on this machine.
 Example: starling compare churn v1 v2 --last 1d")]
 pub struct CompareArgs {
-    /// A model whose predictions are recorded
+    /// A model with inference logging (`capture`)
     model: String,
-    /// Label or ordinal
+    /// The first version, by label or ordinal
     one: String,
-    /// Label or ordinal
+    /// The second version, by label or ordinal
     other: String,
-    /// Requests within this time
+    /// Replay the requests of this period
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
     last: Duration,
-    /// Only rows for which this SQL condition holds
+    /// Use only rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]
     r#where: Option<String>,
-    /// At most so many rows, the newest first
+    /// Maximum number of rows, newest first
     #[arg(long, value_name = "ROWS", default_value_t = 100_000)]
     limit: usize,
-    /// Let the code of Python models run here, with all your rights
+    /// Allow the code of Python models to run on this machine, with your permissions
     #[arg(long)]
     trust_code: bool,
 }
@@ -77,7 +77,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let equipment = equipment(Device::Cpu)?;
     let open = async |version: &str| {
-        let of_cluster = OfCluster { server, version, trusts_code: trust_code };
+        let of_cluster = OfCluster { server, version, trusts_code: trust_code, max_batch: None };
         ScoredBy::open(&model, of_cluster, equipment.clone(), threads).await
     };
     let both: Arc<dyn Model> = Arc::new(Both::new(open(&one).await?, open(&other).await?)?);

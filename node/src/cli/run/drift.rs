@@ -24,22 +24,22 @@ const ROWS_MIN: u64 = 50;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Up to 1000 rows before, a test says how probable the difference is by chance
-(below 0.05 it is none); of more, its size counts (from 0.1 on).
+With up to 1000 reference rows, a column has drifted if a statistical test gives
+a p-value below 0.05. With more, it has drifted if the distance is 0.1 or more.
 Example: starling drift churn --against 30d --last 1d")]
 pub struct DriftArgs {
-    /// A model whose predictions are recorded
+    /// A model with inference logging (`capture`)
     model: String,
-    /// Requests within this time, before --last
+    /// Start of the reference period, counted back from now; it ends where --last begins
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration::wait)]
     against: Duration,
-    /// Newest requests, which are compared with those
+    /// The recent period that is compared with the reference period
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
     last: Duration,
-    /// Only rows for which this SQL condition holds
+    /// Use only rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]
     r#where: Option<String>,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }

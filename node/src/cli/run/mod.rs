@@ -37,7 +37,7 @@ use starling_rows::{database, memory};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::{bundle, preload, text_locale};
 use starling_serving::machine;
-use starling_serving::{Equipment, PythonSettings};
+use starling_serving::{Equipment, MAX_BATCH_MAX, PythonSettings};
 
 use self::answers::{By, MessageAnswers};
 use self::explained::{Compared, Explained};
@@ -56,9 +56,9 @@ const LOCALE: &str = "locale";
 const ROWS_SHOWN: usize = 5;
 
 const EXAMPLES: &str = "\
-Columns feed the inputs that are called like them. The numbers that are left
-feed the one input that takes a whole row; --keep names those that are none of
-its features. All columns stay beside the answers, unless --keep names some.
+Columns are matched to model inputs by name. If the model has one input for a
+whole row, it gets the remaining numeric columns, except those named by --keep.
+All columns are copied to the output, unless --keep selects some.
 Examples:
   starling run churn.onnx --from customers.csv --dry-run
   starling run churn.onnx --from customers.csv --to scores.parquet --keep id
@@ -72,78 +72,82 @@ Examples:
 // `--version` names the model's version here.
 #[command(disable_version_flag = true, after_help = EXAMPLES)]
 pub struct RunArgs {
-    /// A model file or folder, or a model of the cluster
+    /// A model file or folder, or the name of a deployed model
     model: String,
-    /// Files, patterns or folders of Parquet, Avro, CSV or JSON lines; - reads standard input
+    /// Input files, patterns or folders (Parquet, Avro, CSV or JSON Lines); - reads standard input
     #[arg(long, value_name = "FILE", required_unless_present = "query", num_args = 1..)]
     from: Vec<String>,
-    /// A file, a folder/ or a Delta table; - writes to standard output
+    /// Output file, folder/ or Delta table; - writes to standard output
     #[arg(long, value_name = "FILE", required_unless_present = "dry_run")]
     to: Option<String>,
-    /// Columns that stay beside the answers [default: all]
+    /// Input columns to copy to the output [default: all]
     #[arg(long, value_name = "COLUMN,…", value_delimiter = ',')]
     keep: Option<Vec<String>>,
-    /// Column that feeds an input, or several side by side
+    /// Map one or more columns to a model input
     #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = map_of)]
     map: Vec<(Vec<String>, String)>,
-    /// Only rows for which this SQL condition holds
+    /// Score only rows that match this SQL condition
     #[arg(long, value_name = "CONDITION", conflicts_with = "query")]
     r#where: Option<String>,
-    /// Rows as this SQL query gives them; those of --from are the table `input`. Without --from, of the
-    /// record of predictions, as `starling query` answers it
+    /// Score the result of this SQL query, in which --from is the table `input`. Without --from, the query
+    /// reads the inference log, as `starling query` does
     #[arg(long, value_name = "SELECT")]
     query: Option<String>,
-    /// At most so many rows
+    /// Maximum number of rows to score
     #[arg(long, value_name = "ROWS")]
     limit: Option<usize>,
-    /// Columns of CSV and JSON files that are text, whatever they look like
+    /// Columns of CSV and JSON files to read as strings, even if they look like numbers
     #[arg(long, value_name = "COLUMN,…", value_delimiter = ',')]
     text: Vec<String>,
-    /// How CSV files are written, where it is not seen: delimiter=';' decimal=, names=no quotes=no
+    /// CSV options, if they are not detected correctly: delimiter=';' decimal=, names=no quotes=no
     /// encoding=windows-1252 missing='?'
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     csv: Vec<(String, String)>,
-    /// Of a topic: the part of each message that is the row, such as after
+    /// For a Kafka topic: the field of each message that holds the row, such as after
     #[arg(long, value_name = "FIELD")]
     value: Option<String>,
-    /// Beside each answer, so many inputs that moved it most: factor_1, factor_1_value, …
+    /// Add the N largest feature attributions (SHAP values) to each prediction: factor_1, factor_1_value, …
     #[arg(long, value_name = "N", conflicts_with = "on_cluster", value_parser = clap::value_parser!(u16).range(1..=100))]
     factors: Option<u16>,
-    /// Rows with which --factors compares answers [default: those that the cluster keeps for the version]
+    /// Background data for --factors [default: the rows that the cluster stores for the version]
     #[arg(long, value_name = "FILE", requires = "factors")]
     background: Option<PathBuf>,
-    /// Show what feeds what and the first answers, and write nothing
+    /// Maximum rows per model call. A value above 1 also declares that rows do not affect each other's
+    /// predictions, which custom Python code needs to be batched [default: automatic]
+    #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_BATCH_MAX)))]
+    max_batch: Option<u32>,
+    /// Show the column mapping and the first predictions, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// How to write [default: as the ending says; Parquet in folders, CSV to standard output]
+    /// Output format [default: by the file extension; Parquet for folders, CSV for standard output]
     #[arg(long, value_parser = word::<Format>(["parquet", "csv", "ndjson", "avro", "delta"]))]
     format: Option<Format>,
-    /// Treatment of answers that are there [default: a file is replaced, a table appended to, a full folder refused]
+    /// What to do if the output exists [default: replace a file, append to a table, fail for a non-empty folder]
     #[arg(long, value_parser = word::<Write>([
-        PossibleValue::new("append").help("They stay"),
-        PossibleValue::new("replace").help("They go, once the new ones are whole"),
-        PossibleValue::new("fail").help("Nothing is written"),
+        PossibleValue::new("append").help("Keep the existing rows"),
+        PossibleValue::new("replace").help("Replace them once the new output is complete"),
+        PossibleValue::new("fail").help("Fail without writing anything"),
     ]))]
     write: Option<Write>,
-    /// Rows that cannot be scored go here, with the reason [default: beside the answers]
+    /// File for rows that cannot be scored, with the reason [default: next to the output]
     #[arg(long, value_name = "FILE")]
     quarantine: Option<PathBuf>,
-    /// More such rows end the work
+    /// Fail if more than this number of rows cannot be scored
     #[arg(long, value_name = "ROWS", default_value_t = 1000)]
     max_errors: u64,
-    /// This version of the cluster's model instead of the one with the most traffic
+    /// Version of the deployed model [default: the one with the most traffic]
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
-    /// Have the nodes of the cluster do it, in parts; files must be where they all find them
+    /// Run as a batch job on the cluster; every node must be able to reach the files
     #[arg(long)]
     on_cluster: bool,
-    /// Name of the job there [default: after the model and the files]
+    /// Name of the job [default: derived from the model and the input]
     #[arg(long, value_name = "JOB", requires = "on_cluster")]
     name: Option<String>,
-    /// cpu, cuda:0 or tensorrt:0
+    /// Device to run the model on: cpu, cuda:0 or tensorrt:0
     #[arg(long, default_value = "cpu")]
     device: Device,
-    /// Let the code of a Python model of the cluster run here, with all your rights
+    /// Allow the code of a deployed Python model to run on this machine, with your permissions
     #[arg(long)]
     trust_code: bool,
 }
@@ -266,7 +270,7 @@ async fn run_to_the_end(
         }
     };
     let version = compared.as_ref().and_then(|compared| compared.version.as_ref()).unwrap_or(&args.version);
-    let of_cluster = OfCluster { server, version, trusts_code: args.trust_code };
+    let of_cluster = OfCluster { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
     let model = Arc::new(ScoredBy::open(&args.model, of_cluster, equipment, threads).await?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
@@ -293,9 +297,7 @@ async fn run_to_the_end(
     for note in source.notes() {
         output::remark(note);
     }
-    if !model.takes_many_rows() {
-        output::remark("each row runs alone: the model takes no more, or may answer otherwise");
-    }
+    model.remark_on_batching();
     let mapping = plan::plan(&source.columns(), model.inputs(), &wishes, mapping::Rows::OfTable)?;
     let model: Arc<dyn Model> = match compared {
         None => model,
@@ -394,11 +396,18 @@ impl RunArgs {
 
 async fn answers(server: &str, args: &RunArgs) -> Result<MessageAnswers, CliError> {
     let by = match args.is_of_file() {
+        false if args.max_batch.is_some() => {
+            let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
+            return Err(CliError::Local(why.to_owned()));
+        }
         false => By::cluster(server, &args.model, &args.version).await?,
         true => {
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
             let equipment = equipment(args.device)?;
-            By::Here(Arc::new(ScoredBy::open(&args.model, OfCluster::NONE, equipment, threads).await?))
+            let of_file = OfCluster { max_batch: args.max_batch, ..OfCluster::NONE };
+            let model = ScoredBy::open(&args.model, of_file, equipment, threads).await?;
+            model.remark_on_batching();
+            By::Here(Arc::new(model))
         }
     };
     let wishes = args.wishes();

@@ -92,6 +92,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
         (args.to.as_deref() == Some("-"), "--to -"),
         (args.limit.is_some(), "--limit"),
         (args.dry_run, "--dry-run"),
+        (args.max_batch.is_some(), "--max-batch"),
         (args.quarantine.is_some(), "--quarantine"),
     ];
     if let Some((_, flag)) = here_only.iter().find(|(is_given, _)| *is_given) {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use starling_domain::models::TensorSpec as DeclaredTensor;
 use starling_proto::admin::AnswerFactors;
+use starling_proto::admin::pull_version_response::Header;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_rows::model::{Element, Model, RunFailure, Tensor, TensorSpec};
 use starling_serving::engine::bundle::{self, ModelKind};
@@ -27,11 +28,13 @@ pub struct OfCluster<'a> {
     pub version: &'a str,
     /// Whether the model may run here if it is code.
     pub trusts_code: bool,
+    /// Most rows in one call, in the place of the version's setting. It also applies to a file.
+    pub max_batch: Option<u32>,
 }
 
 impl OfCluster<'_> {
     /// For models that are files.
-    pub const NONE: Self = Self { server: "", version: "", trusts_code: false };
+    pub const NONE: Self = Self { server: "", version: "", trusts_code: false, max_batch: None };
 }
 
 pub struct ScoredBy {
@@ -65,7 +68,8 @@ impl ScoredBy {
             return Err(CliError::Local(format!("{model}: there is no such file")));
         }
         let (model, file) = (model.to_owned(), path.to_owned());
-        let open = move || open(&model, &file, None, true, equipment, threads);
+        let max_batch = of_cluster.max_batch;
+        let open = move || open(&model, &file, None, true, equipment, threads, max_batch);
         let opened = tokio::task::spawn_blocking(open).await;
         opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
     }
@@ -77,15 +81,27 @@ impl ScoredBy {
         mut equipment: Equipment,
         threads: usize,
     ) -> Result<Self, CliError> {
-        let OfCluster { server, version, trusts_code } = of_cluster;
-        let (pulled, max_memory_bytes) = pulled_to_folder(server, model, version).await?;
+        let OfCluster { server, version, trusts_code, max_batch } = of_cluster;
+        let (pulled, header) = pulled_to_folder(server, model, version).await?;
         if let Some(python) = &mut equipment.python {
-            python.max_memory_bytes = max_memory_bytes;
+            python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
+            python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
         }
         let (model, file) = (model.to_owned(), pulled.path().join(PULLED));
-        let open = move || open(&model, &file, Some(pulled), trusts_code, equipment, threads);
+        let open = move || open(&model, &file, Some(pulled), trusts_code, equipment, threads, max_batch);
         let opened = tokio::task::spawn_blocking(open).await;
         opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
+    }
+
+    /// Tells the user if rows are not batched, and how to change that.
+    pub(super) fn remark_on_batching(&self) {
+        match self.model.undeclared() {
+            Some(reason) => output::remark(&format!(
+                "each row runs alone, because {reason}. If a prediction never depends on the other rows or on their order, --max-batch 1024 turns batching on"
+            )),
+            None if self.takes_many_rows() || self.rows_max() == 1 => {}
+            None => output::remark("each row runs alone: the model takes no more, or may answer otherwise"),
+        }
     }
 
     /// Returns the inputs of a row with made-up values. `None` if an input is too large for that.
@@ -156,19 +172,15 @@ fn failure(error: InferError) -> RunFailure {
     }
 }
 
-/// Returns the folder with the file, and the version's limit for the memory of a Python model. The file exists
-/// until the folder is dropped.
-async fn pulled_to_folder(
-    server: &str,
-    model: &str,
-    version: &str,
-) -> Result<(TempDir, Option<u64>), CliError> {
+/// Returns the folder with the file, and the version's settings for a Python model. The file exists until the
+/// folder is dropped.
+async fn pulled_to_folder(server: &str, model: &str, version: &str) -> Result<(TempDir, Header), CliError> {
     let wrong = |error: std::io::Error| CliError::Local(format!("no room for the model: {error}"));
     let folder = tempfile::tempdir().map_err(wrong)?;
     let mut file = std::fs::File::create(folder.path().join(PULLED)).map_err(wrong)?;
     let header = pull::download(server, model, version, &mut file).await?;
     output::remark(&format!("{model} {} of the cluster", header.label));
-    Ok((folder, Some(header.max_memory_bytes).filter(|bytes| *bytes > 0)))
+    Ok((folder, header))
 }
 
 fn open(
@@ -178,6 +190,7 @@ fn open(
     may_be_code: bool,
     equipment: Equipment,
     threads: usize,
+    max_batch: Option<u32>,
 ) -> Result<ScoredBy, CliError> {
     file.metadata().map_err(|error| CliError::Local(format!("{name} cannot be read: {error}")))?;
     let wrong = |reason: String| CliError::Local(format!("{name}: {reason}"));
@@ -204,8 +217,8 @@ fn open(
     let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { equipment.devices };
     let equipped = runtime.equip(Equipment { devices, ..equipment });
     let runtime = equipped.map_err(|error| CliError::Local(error.to_string()))?;
-    let model =
-        LocalModel::open(&runtime, &path, device, threads).map_err(|error| wrong(error.to_string()))?;
+    let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
+        .map_err(|error| wrong(error.to_string()))?;
     let signature = model.signature();
     let spec = |declared: &DeclaredTensor| {
         let DeclaredTensor { name, data_type, shape, optional } = declared;
@@ -228,6 +241,10 @@ impl Model for ScoredBy {
 
     fn takes_many_rows(&self) -> bool {
         self.model.takes_many_rows()
+    }
+
+    fn rows_max(&self) -> usize {
+        self.model.rows_max()
     }
 
     fn run_bytes(&self) -> usize {

@@ -239,6 +239,10 @@ fn version_wire(running: &Running, model: &Model, version: &Version) -> VersionW
         outputs: version.signature.outputs.iter().map(tensor_wire).collect(),
         loaded_on: loaded_on.into_iter().map(|node_id| node_id.get()).collect(),
         missing_on: Vec::new(),
+        batching_notice: running
+            .inference
+            .batching_notice(model.name.as_str(), version.ordinal.get())
+            .unwrap_or_default(),
         origin: version.origin.as_deref().map(|origin| OriginWire {
             source: origin.source.clone(),
             run: origin.run.clone().unwrap_or_default(),

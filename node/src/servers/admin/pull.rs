@@ -9,6 +9,7 @@ use futures::Stream;
 use starling_domain::{Rejection, State, Version, VersionRef};
 use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{PullVersionRequest, PullVersionResponse};
+use starling_serving::engine::declared_batching::declared_rows;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::Sender;
@@ -55,6 +56,7 @@ async fn send(
         sha256: version.digest.to_string(),
         size_bytes: version.size_bytes,
         max_memory_bytes: version.settings.max_memory_bytes.unwrap_or_default(),
+        declared_rows: declared_rows(&version.settings).unwrap_or_default(),
     };
     let gone =
         |error: std::io::Error| Status::unavailable(format!("the file cannot be read: {error}; try again"));

@@ -18,6 +18,7 @@ use super::run_folder::RunFolder;
 use super::shared_memory::SharedMemory;
 use super::wire::{self, Placed, Reply};
 use crate::engine::bundle::PythonForm;
+use crate::engine::input_lengths::uneven_columns;
 use crate::engine::output_kind::OutputKind;
 use crate::engine::run_error::RunError;
 use crate::engine::run_stop::RunStop;
@@ -43,6 +44,11 @@ pub(in crate::engine) struct PythonSession {
     output_kinds: Vec<OutputKind>,
     /// Rows of the model's sample, which has at least one.
     sample: Vec<OutputColumn>,
+    /// Whether the inputs are the columns of a DataFrame.
+    is_table: bool,
+    may_mix_rows: Option<String>,
+    /// Reason why the contents for the next run must not reach the process.
+    wrong_input: Option<String>,
 }
 
 /// Contents of an input for the next run, in pieces that follow each other.
@@ -57,6 +63,8 @@ struct Input {
 struct Description {
     inputs: Vec<DescribedTensor>,
     outputs: Vec<DescribedTensor>,
+    is_table: bool,
+    may_mix_rows: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -94,6 +102,9 @@ impl PythonSession {
             declared: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true },
             output_kinds: Vec::new(),
             sample: Vec::new(),
+            is_table: false,
+            may_mix_rows: None,
+            wrong_input: None,
         };
         session.read_description()?;
         Ok(session)
@@ -105,8 +116,9 @@ impl PythonSession {
         };
         set_limit(self.socket.get_ref(), Some(LOAD_TIME_MAX))?;
         let description = self.hear_while_loading()?;
-        let Description { inputs, outputs } = serde_json::from_slice(&description)
+        let Description { inputs, outputs, is_table, may_mix_rows } = serde_json::from_slice(&description)
             .map_err(|error| format!("its description is damaged: {error}"))?;
+        (self.is_table, self.may_mix_rows) = (is_table, may_mix_rows);
         let specs =
             |tensors: Vec<DescribedTensor>| tensors.into_iter().map(spec).collect::<Result<Vec<_>, _>>();
         self.declared.inputs = specs(inputs)?;
@@ -124,7 +136,7 @@ impl PythonSession {
     fn hear_while_loading(&mut self) -> Result<Vec<u8>, String> {
         match wire::read_reply(&mut self.socket) {
             Ok(Reply::Answer(contents)) => Ok(contents),
-            Ok(Reply::Refused(reason) | Reply::Failed(reason)) => Err(reason),
+            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => Err(reason),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                 Err(format!("it was not loaded within {LOAD_TIME_MAX:?}: {}", self.process.end()))
             }
@@ -139,6 +151,12 @@ impl PythonSession {
 
     pub(in crate::engine) fn output_kinds(&self) -> &[OutputKind] {
         &self.output_kinds
+    }
+
+    /// Reason why the rows of a call may change each other's answers; `None` if the model is known or declared
+    /// to treat them independently.
+    pub(in crate::engine) fn may_mix_rows(&self) -> Option<&str> {
+        self.may_mix_rows.as_deref()
     }
 
     /// A request with the first row of the sample.
@@ -173,8 +191,11 @@ impl PythonSession {
         self.process.when_lost(act);
     }
 
-    /// Takes the contents of the requests for the next run.
+    /// Takes the contents of the requests for the next run. Every path to the model leads through here, so this is
+    /// where the columns of a table are checked.
     pub(in crate::engine) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
+        let mut tables = requests.iter().filter(|_| self.is_table);
+        self.wrong_input = tables.find_map(|request| uneven_columns(&self.declared.inputs, request));
         for (place, input) in self.inputs.iter_mut().enumerate() {
             input.clear();
             let data_type = self.declared.inputs[place].data_type;
@@ -200,6 +221,7 @@ impl PythonSession {
         &mut self,
         kinds: impl ExactSizeIterator<Item = R> + Clone,
     ) {
+        self.wrong_input = None;
         for (input, column) in self.inputs.iter_mut().zip(&self.sample) {
             input.clear();
             input.shape = with_rows(&column.shape, kinds.len());
@@ -213,6 +235,9 @@ impl PythonSession {
 
     /// Runs the model on the contents. Blocking.
     pub(in crate::engine) fn run(&mut self, stop: &RunStop) -> Result<Ran, RunError> {
+        if let Some(reason) = &self.wrong_input {
+            return Err(RunError::WrongInput(reason.clone()));
+        }
         let failed = |error: io::Error| {
             RunError::Failed(format!("the request cannot be given to its process: {error}"))
         };
@@ -228,6 +253,7 @@ impl PythonSession {
         let contents = match reply {
             Some(Ok(Reply::Answer(contents))) => contents,
             Some(Ok(Reply::Refused(reason))) => return Err(RunError::Invalid(reason)),
+            Some(Ok(Reply::WrongInput(reason))) => return Err(RunError::WrongInput(reason)),
             Some(Ok(Reply::Failed(reason))) => return Err(RunError::Failed(reason)),
             Some(Err(_)) => return Err(RunError::Failed(self.process.end())),
             None => return Err(RunError::Failed("runs were ended".to_owned())),

@@ -21,13 +21,14 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 14] = files![
+const RUNNER_FILES: [(&str, &str); 15] = files![
     "__main__.py",
     "arrays.py",
     "byte_code.py",
     "environments.py",
     "errors.py",
     "forms.py",
+    "independence.py",
     "lists.py",
     "models.py",
     "packages.py",

@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use starling_domain::models::VersionSettings;
 
+use crate::engine::declared_batching::declared_rows;
 use crate::engine::devices::Device;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +23,9 @@ pub struct PythonSettings {
     pub devices: Vec<Device>,
     /// Memory for the data of each process, unless the version says it; `None` for no limit.
     pub max_memory_bytes: Option<u64>,
+    /// Most rows in one call that the version declares, if it is run outside a node; `None` if it declares none.
+    #[serde(default)]
+    pub declared_rows: Option<u32>,
 }
 
 impl PythonSettings {
@@ -33,6 +38,12 @@ impl PythonSettings {
             byte_code: None,
             devices: vec![Device::Cpu],
             max_memory_bytes: None,
+            declared_rows: None,
         }
+    }
+
+    /// Adds those settings of a version that also apply outside a node, such as in jobs.
+    pub fn for_version(self, version: &VersionSettings) -> Self {
+        Self { max_memory_bytes: version.max_memory_bytes, declared_rows: declared_rows(version), ..self }
     }
 }

@@ -105,6 +105,7 @@ fn doubles(column: &OutputColumn) -> Vec<f64> {
 fn the_sample_gives_the_signature_and_rows_share_runs() {
     let model = python_model(
         "sample = {'age': [41, 7], 'name': ['Ada', 'Bo']}\n\
+         independent_rows = True\n\
          def predict(people):\n    \
              return {'adult': [age > 17 for age in people['age']], 'name': people['name']}\n",
     );
@@ -115,7 +116,42 @@ fn the_sample_gives_the_signature_and_rows_share_runs() {
     };
     assert_eq!(specs(&inspection.signature.inputs), "age INT64 [-1], name BYTES [-1]");
     assert_eq!(specs(&inspection.signature.outputs), "adult BOOL [-1], name BYTES [-1]");
-    assert!(inspection.signature.batchable, "{:?}", inspection.notice);
+    assert_eq!((inspection.signature.batchable, inspection.notice), (true, None));
+}
+
+#[test]
+fn the_rows_of_a_table_share_a_call_only_as_far_as_it_is_declared() {
+    // The trial sees nothing, because the sample is sorted.
+    let sorts = python_model("sample = [1.0, 2.0]\npredict = sorted\n");
+    let flagged = python_model("independent_rows = True\nsample = [1.0, 2.0]\npredict = list\n");
+    let inspection = runtime_with_python().inspect(sorts.path(), &VersionSettings::default()).unwrap();
+    let notice = inspection.notice.unwrap();
+    assert!(notice.contains("`independent_rows = True`") && notice.contains("--max-batch"), "{notice}");
+    for (model, max_batch, expected) in [
+        (&sorts, None, (false, 1)),
+        (&sorts, Some(8), (true, 8)),
+        (&flagged, None, (true, usize::MAX)),
+        (&flagged, Some(1), (false, 1)),
+    ] {
+        let runtime = runtime_with_python();
+        let model =
+            LocalModel::open_with_max_batch(&runtime, model.path(), Device::Cpu, 1, max_batch).unwrap();
+        assert_eq!((model.takes_many_rows(), model.rows_max()), expected, "{max_batch:?}");
+    }
+}
+
+#[test]
+fn the_process_reads_no_more_than_was_written_for_a_request() {
+    let model = python_model("sample = [1.0]\npredict = list\n");
+    let mut session = open(model.path(), &SessionOptions::INSPECTION).unwrap();
+    assert_eq!(run(&mut session, &[71.0, 72.0, 73.0]).unwrap(), [71.0, 72.0, 73.0]);
+    let one_number = raw_request("input", "FP64", &[1], 5_f64.to_le_bytes().to_vec());
+    let mut short = check("m", session.declared(), one_number).unwrap();
+    // As if the node's own check had a fault.
+    short.inputs[0].shape = vec![3];
+    session.fill(&[Arc::new(short)]);
+    let expected = "input 'input' has 8 bytes, which do not fit the shape [3]".to_owned();
+    assert_eq!(session.run(&RunStop::new().unwrap()).err(), Some(RunError::WrongInput(expected)));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 const RUN: u32 = 1;
 const ANSWER: u32 = 2;
 const REFUSED: u32 = 3;
+const WRONG_INPUT: u32 = 5;
 /// Largest frame that a process may send. Tensors lie in the shared memory.
 const FRAME_BYTES_MAX: u32 = 64 << 20;
 
@@ -22,6 +23,8 @@ pub(super) enum Reply {
     Answer(Vec<u8>),
     /// The model does not take the request.
     Refused(String),
+    /// The request is malformed, and the model has not seen it.
+    WrongInput(String),
     /// The model itself has failed.
     Failed(String),
 }
@@ -52,6 +55,7 @@ pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
     Ok(match kind {
         ANSWER => Reply::Answer(contents),
         REFUSED => Reply::Refused(text(contents)),
+        WRONG_INPUT => Reply::WrongInput(text(contents)),
         _ => Reply::Failed(text(contents)),
     })
 }
@@ -107,6 +111,7 @@ mod tests {
         assert_eq!(reply(2), Reply::Answer(b"no".to_vec()));
         assert_eq!(reply(3), Reply::Refused("no".to_owned()));
         assert_eq!(reply(4), Reply::Failed("no".to_owned()));
+        assert_eq!(reply(5), Reply::WrongInput("no".to_owned()));
         assert!(read_reply(&mut &[2, 0, 0, 0, 2][..]).is_err(), "it is cut off");
         assert!(read_reply(&mut &[0xff; 20][..]).is_err(), "it is too long");
     }

@@ -12,8 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use prost::Message;
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 
@@ -23,8 +21,7 @@ use super::shares::Shares;
 use super::table::Table;
 use super::{Scale, is_float};
 use crate::OnnxRuntime;
-use crate::engine::bundle::ModelFiles;
-use crate::engine::onnx_messages::{Graph, Model};
+use crate::engine::onnx_messages::graph_of;
 use crate::engine::run_stop::RunStop;
 use crate::engine::session::ModelSession;
 use crate::engine::session_options::SessionOptions;
@@ -33,8 +30,6 @@ use crate::engine::time_limit::with_time_limit;
 use ensemble::{Split, Transform, Trees};
 use shapley::{Rows, Walk};
 
-/// A larger file is not searched for trees.
-const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Rows on which the trees must answer what the model answers.
 const TRIED_ROWS: usize = 100;
 /// Longest time of that trial.
@@ -177,13 +172,4 @@ fn numbers(rows: &Table, is_single: bool, pick: impl Fn(usize) -> usize) -> Vec<
 fn are_close(answer: &[f64], expected: &[f64]) -> bool {
     let close = |(one, other): (&f64, &f64)| (one - other).abs() <= TOLERANCE * (1.0 + other.abs());
     answer.len() == expected.len() && answer.iter().zip(expected).all(close)
-}
-
-fn graph_of(path: &Path) -> Option<Graph> {
-    let file = if path.is_dir() { ModelFiles::at(path).ok()?.model } else { path.to_owned() };
-    if file.metadata().ok()?.len() > FILE_BYTES_MAX {
-        return None;
-    }
-    let bytes = Bytes::from(std::fs::read(file).ok()?);
-    Model::decode(bytes).ok()?.graph
 }

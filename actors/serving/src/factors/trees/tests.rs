@@ -10,7 +10,7 @@ use starling_domain::models::TensorSpec;
 use super::ensemble::{Next, Score, Test, Weight};
 use super::*;
 use crate::engine::local_model::TableInput;
-use crate::engine::onnx_messages::Node;
+use crate::engine::onnx_messages::{Graph, Node};
 use crate::factors::coalitions::{self, Coalition, Draws};
 use crate::factors::{Background, Groups};
 use crate::testing::fp32_bytes;

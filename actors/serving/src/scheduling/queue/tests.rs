@@ -103,6 +103,21 @@ fn the_advice_to_try_again_follows_the_pace_of_the_runs() {
 }
 
 #[test]
+fn a_version_that_loses_batching_lets_as_many_requests_wait_as_before() {
+    let capacity = |max_time, max_rows, assumed_rows| {
+        let crew = Crew { instances: 1, max_rows };
+        let queue = RequestQueue::new(QueueRules { model: "m".into(), max_requests: 1_024, max_time, crew });
+        let queue = queue.with_capacity_of_batches(assumed_rows);
+        queue.note_run(Duration::from_millis(100), Measured::Rows(max_rows));
+        std::iter::from_fn(|| push(&queue, "a", None).ok()).collect::<Vec<_>>().len()
+    };
+    let batched = capacity(QueueTime::Adaptive, 64, 1);
+    assert!(capacity(QueueTime::Adaptive, 1, 1) < batched / 4);
+    assert_eq!(capacity(QueueTime::Adaptive, 1, 64), batched);
+    assert_eq!(capacity(QueueTime::Fixed(Duration::from_secs(1)), 1, 64), 11);
+}
+
+#[test]
 fn the_most_urgent_leave_first_and_within_a_class_the_first() {
     let queue = new_queue(10);
     let pushed = [("a", 3), ("b", 1), ("c", 2), ("d", 1), ("e", 3), ("f", 2)];

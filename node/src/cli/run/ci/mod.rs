@@ -43,59 +43,60 @@ const ROWS_TIMED_MAX: usize = 1_000;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Needs no node. Exit code 1 says that a check has failed. In GitHub Actions the
-table also goes into the summary, and the digest to the outputs of the step.
+Runs without a node. Exit code 1 means that a check failed. In GitHub Actions,
+the table is added to the job summary and the digest to the step's outputs.
 Examples:
   starling ci churn.onnx --max-latency 5ms
   starling ci churn/ --against churn --slower-than-live 20%
   starling ci churn.onnx --labels holdout.parquet --min auc=0.8")]
 pub struct CiArgs {
-    /// The file or folder, as `starling model push` takes it
+    /// The model file or folder, as for `starling model push`
     model: PathBuf,
-    /// A request with the answer it must get, as JSON, besides those of the folder. May be repeated
+    /// An additional golden sample (smoke test): a JSON file with a request and its expected response. May be
+    /// repeated
     #[arg(long, value_name = "FILE")]
     golden: Vec<PathBuf>,
-    /// Rows as requests will have them, as CSV or JSON, for a Python model that does not say it itself
+    /// Example input rows as CSV or JSON, for a Python model that has no sample of its own
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
-    /// A model of the cluster: what it was asked of late is asked here of its live version and of this one;
-    /// churn, or https://HOST:PORT/churn
+    /// Replay the logged requests of this deployed model through its live version and the new one: churn, or
+    /// https://HOST:PORT/churn
     #[arg(long, value_name = "MODEL")]
     against: Option<String>,
-    /// With --against: requests within this time
+    /// With --against: replay the requests of this period
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
     last: Duration,
-    /// Rows to ask instead of recorded ones, as `starling run` takes them
+    /// Input rows to use instead of logged requests, in any format of `starling run`
     #[arg(long, value_name = "FILE")]
     requests: Option<PathBuf>,
-    /// Time within which 99 of 100 single rows must be answered, such as 5ms
+    /// Maximum p99 latency for a single row, such as 5ms
     #[arg(long, value_name = "DURATION", value_parser = duration::micros)]
     max_latency: Option<u64>,
-    /// How much longer than the live version it may take for a row, measured in turns, such as 20%
+    /// How much slower than the live version the model may be, such as 20%; both are measured alternately
     #[arg(long, value_name = "PERCENT", requires = "against")]
     slower_than_live: Option<Percent>,
-    /// Rows with a column that has the truth
+    /// Input rows with a column of ground truth labels
     #[arg(long, value_name = "FILE")]
     labels: Option<PathBuf>,
-    /// That column
+    /// The column of --labels that holds the ground truth
     #[arg(long, value_name = "COLUMN", default_value = "label")]
     label_column: String,
-    /// Of the rows with labels: auc or accuracy, such as auc=0.8. May be repeated
+    /// Minimum auc or accuracy on --labels, such as auc=0.8. May be repeated
     #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_least)]
     min: Vec<Limit>,
-    /// Of the rows with labels: rmse or mae, such as rmse=3.5. May be repeated
+    /// Maximum rmse or mae on --labels, such as rmse=3.5. May be repeated
     #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_most)]
     max: Vec<Limit>,
-    /// Columns of --requests and --labels that are no inputs
+    /// Columns of --requests and --labels that are not model inputs
     #[arg(long, value_name = "COLUMN,…", value_delimiter = ',')]
     keep: Vec<String>,
-    /// Column of --requests and --labels that feeds an input, or several side by side
+    /// Map one or more columns of --requests and --labels to a model input
     #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = super::map_of)]
     map: Vec<(Vec<String>, String)>,
-    /// Let the code of a Python model of the cluster run here, with all your rights
+    /// Allow the code of a deployed Python model to run on this machine, with your permissions
     #[arg(long)]
     trust_code: bool,
-    /// How to show the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
 }
@@ -161,7 +162,7 @@ async fn check(server: &str, args: &CiArgs, report: &mut Report) -> Result<(), C
     let live = match name {
         "" => None,
         name => {
-            let of_cluster = OfCluster { server, version: "", trusts_code: args.trust_code };
+            let of_cluster = OfCluster { server, version: "", trusts_code: args.trust_code, max_batch: None };
             Some(Arc::new(ScoredBy::downloaded(name, of_cluster, equipment, threads).await?))
         }
     };

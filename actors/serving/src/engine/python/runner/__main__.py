@@ -56,12 +56,12 @@ def take_over_input():
 
 
 def load(wire, order):
-    samples, predict = models.load(order["kind"], order["file"])
+    samples, predict, doubt = models.load(order["kind"], order["file"])
     try:
         from . import arrays as tensors
     except ModuleNotFoundError:
         from . import lists as tensors
-    return Runs(wire, tensors, form_of(samples[0], tensors), samples, predict)
+    return Runs(wire, tensors, form_of(samples[0], tensors), samples, predict, doubt)
 
 
 if __name__ == "__main__":

@@ -19,6 +19,10 @@ class NotServable(Exception):
     """The text says what is wrong with a model, and what to do."""
 
 
+class WrongInput(Exception):
+    """The request is malformed, whatever the model would do with it."""
+
+
 def words(error):
     """An error with the place in the model's own files, such as `ValueError: no such plan (model.py, line 6)`."""
     try:

@@ -20,6 +20,8 @@ def form_of(sample, tensors):
 class Table:
     """A DataFrame of pandas, with an input for each column."""
 
+    is_table = True
+
     def __init__(self, sample):
         import pandas
 
@@ -65,6 +67,7 @@ class Table:
 class Named:
     """A dict of tensors."""
 
+    is_table = False
     takes_blocks = False
 
     def __init__(self, sample, tensors):
@@ -84,6 +87,7 @@ class Named:
 class Alone:
     """One tensor. Its input is called `input`."""
 
+    is_table = False
     takes_blocks = False
 
     def __init__(self, tensors):

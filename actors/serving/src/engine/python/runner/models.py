@@ -4,7 +4,7 @@ import importlib
 import json
 import os
 
-from . import versions
+from . import independence, versions
 from .errors import NotServable
 
 SAMPLE_NEEDED = (
@@ -13,15 +13,19 @@ SAMPLE_NEEDED = (
 
 
 def load(kind, file):
-    """Samples of the input, and the function that answers them."""
+    """Samples of the input, the function that answers them, and the reason why that function may mix the rows of a
+    call. The reason is None if the model is known or declared to treat rows independently."""
     if kind == "code":
         return load_code()
     if kind == "mlflow":
         return load_mlflow()
-    predict, features, names = FILES[kind](file)
+    model, predict, features, names = FILES[kind](file)
+    doubt = independence.doubt_about(model)
     sample = sample_beside()
     if sample is not None:
-        return [sample], predict
+        if kind == "lightgbm" and model.pandas_categorical is None and len(text_columns(sample)):
+            doubt = "it has no stored categories, so LightGBM numbers the texts anew in each call"
+        return [sample], predict, doubt
     if features is None:
         raise NotServable(f"it does not say how many features it takes; {SAMPLE_NEEDED}")
     sample = rows_of_numbers(features, names)
@@ -31,7 +35,7 @@ def load(kind, file):
         if versions.advice(error):
             raise
         raise NotServable(f"it takes more than numbers; {SAMPLE_NEEDED} ({type(error).__name__}: {error})") from error
-    return [sample], predict
+    return [sample], predict, doubt
 
 
 def load_code():
@@ -43,7 +47,8 @@ def load_code():
         raise NotServable("model.py has no function `predict`")
     if not samples or any(sample is None for sample in samples):
         raise NotServable("model.py has no `sample`, which shows what `predict` takes")
-    return samples, model.predict
+    is_declared = getattr(model, "independent_rows", None) is True
+    return samples, model.predict, None if is_declared else "model.py does not set `independent_rows = True`"
 
 
 def load_mlflow():
@@ -55,7 +60,7 @@ def load_mlflow():
         sample = model.input_example
     if sample is None:
         raise NotServable(f"it was logged without an input_example; {SAMPLE_NEEDED}")
-    return [sample], model.predict
+    return [sample], model.predict, independence.doubt_about_mlflow(model)
 
 
 def sample_beside():
@@ -101,7 +106,7 @@ def load_joblib(file):
         def predict(rows):
             return {"label": model.predict(rows), "probabilities": model.predict_proba(rows)}
 
-    return predict, getattr(model, "n_features_in_", None), getattr(model, "feature_names_in_", None)
+    return model, predict, getattr(model, "n_features_in_", None), getattr(model, "feature_names_in_", None)
 
 
 def load_xgboost(file):
@@ -112,7 +117,7 @@ def load_xgboost(file):
         model.load_model(bytearray(saved.read()))
     if "c" in (model.feature_types or []):
         raise NotServable("it has categories, whose numbers only its training knows; push a folder with model.py")
-    return lambda rows: model.predict(xgboost.DMatrix(rows)), model.num_features(), model.feature_names
+    return model, lambda rows: model.predict(xgboost.DMatrix(rows)), model.num_features(), model.feature_names
 
 
 def load_lightgbm(file):
@@ -122,13 +127,16 @@ def load_lightgbm(file):
         model = lightgbm.Booster(model_str=saved.read())
 
     def predict(rows):
-        if hasattr(rows, "select_dtypes"):
-            texts = rows.select_dtypes(["object", "string"]).columns
+        if len(texts := text_columns(rows)):
             rows = rows.astype({name: "category" for name in texts})
         return model.predict(rows)
 
     names = model.feature_name()
-    return predict, len(names), None if names[0] == "Column_0" else names
+    return model, predict, len(names), None if names[0] == "Column_0" else names
+
+
+def text_columns(rows):
+    return rows.select_dtypes(["object", "string"]).columns if hasattr(rows, "select_dtypes") else []
 
 
 def load_catboost(file):
@@ -144,7 +152,7 @@ def load_catboost(file):
         return model.predict(rows, prediction_type=wanted, thread_count=threads)
 
     names = model.feature_names_
-    return predict, len(names), None if names[0] == "0" else names
+    return model, predict, len(names), None if names[0] == "0" else names
 
 
 FILES = {"joblib": load_joblib, "xgboost": load_xgboost, "lightgbm": load_lightgbm, "catboost": load_catboost}

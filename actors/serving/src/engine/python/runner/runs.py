@@ -1,23 +1,27 @@
 """Describes a model by what it answers to its sample, and answers the runs of the node in the same way."""
 
 import json
+import math
 
 from . import errors
-from .errors import NotServable
+from .errors import NotServable, WrongInput
 from .forms import is_of_pandas
 from .signature import fits, specify
-from .wire import ANSWER, FAILED, REFUSED, form_of_run
+from .wire import ANSWER, FAILED, REFUSED, WRONG_INPUT, form_of_run
 
 # More rows of a sample show nothing new.
 SAMPLE_ROWS_MAX = 64
+ELEMENT_BYTES = {"BOOL": 1, "UINT8": 1, "INT8": 1, "UINT16": 2, "INT16": 2, "FP16": 2}
+ELEMENT_BYTES |= {"UINT32": 4, "INT32": 4, "FP32": 4, "UINT64": 8, "INT64": 8, "FP64": 8}
 
 
 class Runs:
-    def __init__(self, wire, tensors, form, samples, predict):
+    def __init__(self, wire, tensors, form, samples, predict, doubt):
         self.wire = wire
         self.tensors = tensors
         self.form = form
         self.predict = predict
+        self.doubt = doubt
         samples = [first_rows(form, sample) for sample in samples]
         self.sample = form.parts(samples[0])
         self.inputs = []
@@ -41,7 +45,8 @@ class Runs:
 
     def describe(self):
         """Sends names, types and shapes, and then the rows of the sample."""
-        self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs}).encode())
+        of_rows = {"is_table": self.form.is_table, "may_mix_rows": self.doubt}
+        self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **of_rows}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))
 
     def answer(self, run):
@@ -49,6 +54,8 @@ class Runs:
         try:
             rows, request = self.read(run)
             answer = self.predict(request)
+        except WrongInput as error:
+            return WRONG_INPUT, str(error).encode()
         except errors.OF_THE_REQUEST as error:
             return REFUSED, errors.words(error).encode()
         except BaseException as error:
@@ -63,16 +70,27 @@ class Runs:
 
     def read(self, run):
         """Number of rows, and what `predict` gets."""
-        numbers = iter(self.form_of_run.unpack(run))
-        parts, memory = [], self.wire.memory
+        numbers = self.form_of_run.unpack(run)
+        memory = self.wire.memory
+        if self.is_block:
+            # Each column has an offset, a size, a rank and a length. The columns must lie side by side.
+            offset, size, _, rows = numbers[:4]
+            count, datatype = len(self.inputs), self.inputs[0]["datatype"]
+            side_by_side = tuple(range(offset, offset + count * size, size)) if size else (offset,) * count
+            if numbers[0::4] != side_by_side or numbers[1::4] != (size,) * count or numbers[3::4] != (rows,) * count:
+                raise WrongInput("all columns must have the same number of rows")
+            check_bounds(self.inputs[0], len(memory) - offset, count * size, (count, rows))
+            block = self.tensors.read(memory, datatype, False, offset, count * size, (count, rows))
+            return rows, self.form.build_from_block(block)
+        numbers, parts = iter(numbers), []
         for spec, has_texts in zip(self.inputs, self.has_texts):
             offset, size, rank = next(numbers), next(numbers), next(numbers)
             shape = [next(numbers) for _ in range(rank)]
-            if self.is_block:
-                # The columns lie side by side.
-                block = self.tensors.read(memory, spec["datatype"], False, offset, size, (len(self.inputs), shape[0]))
-                return shape[0], self.form.build_from_block(block)
-            parts.append(self.tensors.read(memory, spec["datatype"], has_texts, offset, size, shape))
+            check_bounds(spec, len(memory) - offset, size, shape)
+            try:
+                parts.append(self.tensors.read(memory, spec["datatype"], has_texts, offset, size, shape))
+            except UnicodeDecodeError as error:
+                raise WrongInput(f"input '{spec['name']}' takes text, and this is not UTF-8") from error
         return shape[0], self.form.build(parts)
 
     def named(self, answer):
@@ -105,6 +123,14 @@ class Runs:
             except TypeError as error:
                 raise NotServable(f"'{name}' cannot be sent: {error}") from error
         return self.wire.place(placed)
+
+
+def check_bounds(spec, room, size, shape):
+    """Refuses a tensor whose shape needs other bytes than were written for it. The memory around it still holds
+    earlier requests, which may be those of other callers."""
+    is_filled = spec["datatype"] == "BYTES" or size == math.prod(shape) * ELEMENT_BYTES[spec["datatype"]]
+    if size > room or min(shape) < 0 or not is_filled:
+        raise WrongInput(f"input '{spec['name']}' has {size} bytes, which do not fit the shape {list(shape)}")
 
 
 def first_rows(form, sample):

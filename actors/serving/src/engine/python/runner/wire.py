@@ -10,8 +10,10 @@ import os
 import socket
 import struct
 
+from .errors import WrongInput
+
 HEAD = struct.Struct("<II")
-RUN, ANSWER, REFUSED, FAILED = 1, 2, 3, 4
+RUN, ANSWER, REFUSED, FAILED, WRONG_INPUT = 1, 2, 3, 4, 5
 
 
 class Wire:
@@ -21,6 +23,8 @@ class Wire:
         self.memory = mmap.mmap(memory_number, 0)
         # A child of the model would keep the socket open, and the node would not see its end.
         os.register_at_fork(after_in_child=self.socket.close)
+        # A child that returns from `predict` would write its answer over that of a later request.
+        os.register_at_fork(after_in_child=self.memory.close)
 
     def send(self, kind, contents):
         self.socket.sendall(HEAD.pack(len(contents), kind) + contents)
@@ -79,6 +83,8 @@ def split_texts(joined, as_text):
     while offset < len(joined):
         begin = offset + 4
         offset = begin + int.from_bytes(joined[offset:begin], "little")
+        if offset > len(joined):
+            raise WrongInput("a BYTES element reaches beyond the end of its tensor")
         element = joined[begin:offset]
         elements.append(element.decode() if as_text else element)
     return elements

@@ -3,6 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::faults::restarts;
+use super::shapes::with_input;
 use super::*;
 use crate::testing::{PATIENCE, int64_values, key, python_model, runtime_with_python};
 
@@ -12,6 +13,7 @@ const DIES_ONCE: &str = r#"
 import os, time
 
 sample = [1, 2]
+independent_rows = True
 
 
 def predict(numbers):
@@ -88,4 +90,47 @@ async fn of_requests_that_ran_together_only_the_one_that_ends_processes_fails() 
     let answered = futures::future::join_all(together).await;
     let answered: Vec<bool> = answered.into_iter().map(|answer| answer.unwrap().is_ok()).collect();
     assert_eq!(answered, [true, false, true]);
+}
+
+#[tokio::test]
+async fn a_version_that_was_stored_as_batchable_is_not_batched_without_a_declaration() {
+    let host = VersionHost::start(runtime_with_python(), &prometheus::Registry::new()).await.unwrap();
+    let (_model, version) = load_python(&host, "sample = [1, 2]\npredict = sorted\n").await;
+    assert!(version.signature.batchable);
+    assert!(version.batching_notice().unwrap().contains("--max-batch"));
+    let numbers = [9, 3, 7, 1, 8, 2];
+    let answers = futures::future::join_all(numbers.map(|number| process_of(&version, number))).await;
+    assert_eq!((version.max_batch(), &answers[..]), (1, &numbers[..]));
+    // The rows of one request stay in one call.
+    let whole = version.infer(raw_request("input", "INT64", &[3], int64_bytes(&[3, 1, 2])), None).await;
+    assert_eq!(int64_values(&whole.unwrap().response.raw_output_contents[0]), [1, 2, 3]);
+}
+
+#[tokio::test]
+async fn inputs_may_differ_in_length_and_a_failure_is_the_callers_only_if_the_lengths_caused_it() {
+    const RANKS: &str = r#"
+sample = {"query": [1], "documents": [2]}
+
+
+def predict(inputs):
+    queries, documents = list(inputs["query"]), list(inputs["documents"])
+    if 13 in documents:
+        raise RuntimeError("a bug")
+    assert len(queries) in (1, len(documents))
+    return [queries[0] * document for document in documents]
+"#;
+    let host = VersionHost::start(runtime_with_python(), &prometheus::Registry::new()).await.unwrap();
+    let (_model, version) = load_python(&host, RANKS).await;
+    let ask = |queries: &[i64], documents: &[i64]| {
+        let request = raw_request("query", "INT64", &[queries.len() as i64], int64_bytes(queries));
+        let shape = [documents.len() as i64];
+        version.infer(with_input(request, "documents", "INT64", &shape, int64_bytes(documents)), None)
+    };
+    let answer = ask(&[2], &[1, 2, 3]).await.unwrap();
+    assert_eq!(int64_values(&answer.response.raw_output_contents[0]), [2, 4, 6]);
+    let mistake = ask(&[2, 2], &[1, 2, 3]).await.unwrap_err();
+    let lengths = "axis 0 is 3 in 'documents' and 2 in 'query'";
+    assert!(matches!(&mistake, InferError::InvalidArgument(text) if text.contains(lengths)), "{mistake:?}");
+    let bug = ask(&[2], &[1, 2, 13]).await.unwrap_err();
+    assert!(matches!(bug, InferError::Internal(_)), "{bug:?}");
 }

@@ -17,7 +17,7 @@ async fn answer(model: &str, request: ModelInferRequest) -> ModelInferResponse {
     version.infer(request, None).await.unwrap().response
 }
 
-fn with_input(
+pub(super) fn with_input(
     mut request: ModelInferRequest,
     name: &str,
     datatype: &str,
