@@ -5,7 +5,6 @@ from score import FEATURES, score
 
 sample = {"x": numpy.ones((2, FEATURES), numpy.float32)}
 independent_rows = True
-independent_rows = True
 
 
 def predict(inputs):
