@@ -101,14 +101,19 @@ impl RolloutController {
         let mut status = self.consensus.watch_status();
         let mut applied = self.consensus.watch_applied();
         let mut shown: Option<Instant> = None;
+        let mut has_caught_up = false;
         loop {
             if shown.is_none_or(|shown| shown.elapsed() >= LOOK_AGAIN) {
                 self.metrics.observe(&self.consensus.applied().state, &self.reports.traffic.own_ledger());
                 shown = Some(Instant::now());
             }
             let leads = status.borrow_and_update().is_leader;
+            // A new leader may not have applied the end of a rollout yet. A look at it, without any counts,
+            // would replace the verdicts that it finished with.
+            has_caught_up =
+                leads && (has_caught_up || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_ok());
             applied.mark_unchanged();
-            let wait = if leads { self.pass().await } else { self.rest() };
+            let wait = if has_caught_up { self.pass().await } else { self.rest() };
             tokio::time::sleep(PAUSE).await;
             tokio::select! {
                 changed = status.changed() => if changed.is_err() { return },
