@@ -178,6 +178,6 @@ mod tests {
         let problem = Some(Status::deadline_exceeded("5s were <enough>"));
         let page = shown(&Events { records: vec![event(7)], problem }, "/ui/events");
         assert!(page.contains("5s were &lt;enough&gt;") && page.contains("?page=7\">Older</a>"), "{page}");
-        assert!(shown(&Events::default(), "/ui/events?who=x").contains("No event is like that"));
+        assert!(shown(&Events::default(), "/ui/events?who=x").contains("No events match"));
     }
 }

@@ -315,6 +315,6 @@ mod tests {
     #[test]
     fn a_log_without_such_lines_says_so() {
         let page = show(&Ok(Log::default()), false, &view("/ui/nodes/1")).into_string();
-        assert!(page.contains("No line is like that"), "{page}");
+        assert!(page.contains("No lines match"), "{page}");
     }
 }

@@ -245,7 +245,7 @@ mod tests {
     fn an_administrator_drains_a_node_and_takes_it_back() {
         let page = shown(Role::Admin);
         for part in [
-            "1001</a><span class=\"soft\"> leads</span>",
+            "1001</a><span class=\"soft\"> leader</span>",
             "action=\"./nodes/1001/drain\"",
             "action=\"./nodes/1002/undrain\"",
             "class=\"state wrong\"",

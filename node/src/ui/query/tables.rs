@@ -239,6 +239,9 @@ mod tests {
     #[test]
     fn where_nothing_is_recorded_the_first_step_is_shown() {
         let shown = show(&Ok(Tables::default()), &View::of_test("/ui/query", Role::Deployer)).into_string();
-        assert!(shown.contains("Nothing is recorded") && shown.contains("Requests by caller"), "{shown}");
+        assert!(
+            shown.contains("Inference logging is off") && shown.contains("Requests by caller"),
+            "{shown}"
+        );
     }
 }
