@@ -122,7 +122,7 @@ mod tests {
         let deciding = report(&mut world);
         world.step();
         assert!(world.rollout().is_over());
-        world.traffic = Default::default();
+        (world.traffic, world.memory) = Default::default();
 
         let mut restored = report(&mut world);
         assert_eq!(restored.gates[0].verdict, GateVerdict::Inconclusive);
