@@ -15,7 +15,7 @@ ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
 # What only the present knows: who has loaded a version, and what was counted since the start.
 OF_THE_MOMENT = {"loaded_on", "traffic", "reported_by", "shadow_traffic"}
 # Documents, where a release had them already.
-KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures")
+KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
 
 
 def unpack(archive, folder):
@@ -100,6 +100,23 @@ class Released(unittest.TestCase):
             "tiny", {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 64], "data": [0.0] * 64}]}
         )
         self.assertEqual((status, answer["model_version"], answer["outputs"][0]["shape"]), (200, "1", [1, 8]))
+        if "automations" in expected:
+            self.python_texts_and_factors_answer(node)
+
+    def python_texts_and_factors_answer(self, node):
+        """Stored since 4f25d02."""
+
+        def first_output(model, name, datatype, data):
+            request = {"inputs": [{"name": name, "datatype": datatype, "shape": [len(data)], "data": data}]}
+            eventually(f"{model} is loaded", lambda: node.ask("GET", f"/v2/models/{model}/ready")[0] == 200, 60)
+            status, answer = node.infer(model, request)
+            self.assertEqual(status, 200, answer)
+            return answer["outputs"][0]
+
+        self.assertEqual(first_output("double", "x", "FP64", [1.5, 4])["data"], [3, 8])
+        self.assertEqual(first_output("search", "text", "BYTES", ["a", "b"])["shape"], [2, 3])
+        factors = listed(json.loads(node.run("get", "factors", "-o", "json")))
+        self.assertEqual([(one["metadata"]["name"], one["status"]["state"]) for one in factors], [("trees", "ready")])
 
 
 if __name__ == "__main__":
