@@ -2,24 +2,36 @@
 # Compiles one of the workspace's own crates. Cargo calls it with rustc and its arguments, in the clone's root.
 set -eu
 
-hash='' folder='' previous='' is_incremental=false is_release=false
+# Incremental caches stay in the clone. Those of all crates would take over 4 GB, so a build of everything
+# (`make test`) starts new ones only for serving and control, the crates that are edited most.
+incremental_option() {
+    if [ -z "${STARLING_FEW_CACHES:-}" ] || [ "${CARGO_MANIFEST_DIR%/*}" = "$PWD/actors" ] ||
+        ls -d "target/incremental/$CARGO_CRATE_NAME"-* >/dev/null 2>&1; then
+        echo "incremental=$PWD/target/incremental"
+    else
+        echo codegen-units=16
+    fi
+}
+
+hash='' folder='' previous='' is_release=false
 for argument; do
+    shift
     case "$previous $argument" in
     "-C extra-filename=-"*) hash=${argument#*=-} ;;
-    "-C incremental="*) is_incremental=true ;;
     "-C opt-level=3") is_release=true ;;
+    # Raft is optimised for the nodes of other tests. Its own tests would only take longer to compile.
+    "-C opt-level=1") case " $* " in *" --test "*) argument=opt-level=0 ;; esac ;;
     "--out-dir "*/deps) folder=${argument%/deps} ;;
+    "-C incremental="*) argument=$(incremental_option) ;;
     esac
     previous=$argument
+    set -- "$@" "$argument"
 done
 
 # All clones share one build folder. Note which clone this output belongs to, so that
-# prune-builds.sh can delete it when the clone is gone, and keep the incremental cache in the clone.
+# prune-builds.sh can delete it when the clone is gone.
 if [ -n "$hash" ] && [ -n "$folder" ]; then
     mkdir -p "$folder/owners" && ln -sfn "$PWD/target" "$folder/owners/$hash"
-fi
-if $is_incremental; then
-    set -- "$@" -C "incremental=$PWD/target/incremental"
 fi
 
 # clippy-driver lints and compiles in one pass, so `cargo build`, `cargo test` and `make test` share their

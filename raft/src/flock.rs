@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
@@ -254,18 +255,21 @@ impl Flock {
         on_listening: impl FnOnce() + Send,
     ) -> Result<Flock, StartError> {
         let log = LogStoreOptions { durability: config.durability.into(), ..LogStoreOptions::default() };
-        Self::start_with_log(config, log, peer_services, on_listening).await
+        Self::start_with_log(config, log, peer_services, Box::new(on_listening)).await
     }
 
     /// [`Flock::start`] with other options for the log, for tests of disk failures.
+    ///
+    /// A generic or `async` function is compiled in the crate that calls it. This one is neither, so that
+    /// Raft's core is compiled once, here, where development builds optimise it.
     #[doc(hidden)]
-    pub async fn start_with_log(
+    pub fn start_with_log(
         config: FlockConfig,
         log: LogStoreOptions,
         peer_services: Routes,
-        on_listening: impl FnOnce() + Send,
-    ) -> Result<Flock, StartError> {
-        start::start(config, log, peer_services, on_listening).await
+        on_listening: Box<dyn FnOnce() + Send + '_>,
+    ) -> BoxFuture<'_, Result<Flock, StartError>> {
+        Box::pin(start::start(config, log, peer_services, on_listening))
     }
 
     /// Resolves with the reason when the node must end at once.

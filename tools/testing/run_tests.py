@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -84,7 +85,10 @@ def make(target: str) -> None:
 
 
 def build_without_warnings() -> list[Executable]:
+    # See tools/rustc-with-clippy.sh.
+    os.environ["STARLING_FEW_CACHES"] = "1"
     executables, warnings = build(["build", "--workspace", "--all-targets"])
+    del os.environ["STARLING_FEW_CACHES"]
     if warnings:
         sys.exit("the compiler or clippy has warnings; see above")
     return executables

@@ -151,7 +151,7 @@ async fn join(
         .add_service(PeerAdminService::server(node.clone()))
         .add_service(feedback_service.server())
         .add_service(record_service.server());
-    let flock = Flock::start_with_log(config, log, peer_routes, on_listening)
+    let flock = Flock::start_with_log(config, log, peer_routes, Box::new(on_listening))
         .await
         .map_err(|error| Err(unable(&error)))?;
     // From here on this process is the only one that uses the data directory.

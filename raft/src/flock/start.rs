@@ -57,7 +57,7 @@ pub(super) async fn start(
     config: FlockConfig,
     log_options: LogStoreOptions,
     peer_services: Routes,
-    on_listening: impl FnOnce() + Send,
+    on_listening: Box<dyn FnOnce() + Send + '_>,
 ) -> Result<Flock, StartError> {
     let timing = timing_of(&config);
     let raft_config = openraft_config(&timing).map_err(|error| StartError::Refused(error.to_string()))?;

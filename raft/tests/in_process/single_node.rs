@@ -125,7 +125,7 @@ async fn a_log_that_fails_ends_the_node_and_a_restart_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let (config, _) = config(dir.path(), &[]);
     let failing = LogStoreOptions { fail_after_appends: Some(8), ..LogStoreOptions::default() };
-    let flock = Flock::start_with_log(config, failing, Routes::default(), || ()).await.unwrap();
+    let flock = Flock::start_with_log(config, failing, Routes::default(), Box::new(|| ())).await.unwrap();
     let mut acknowledged = 0;
     let reason = loop {
         let command = Command::Cluster(ClusterCommand::Checkpoint);
