@@ -14,7 +14,7 @@ NGINX := $(or $(shell command -v nginx),$(CACHE)/debian/usr/sbin/nginx)
 CHROMIUM := $(or $(shell command -v chromium),$(SHARED)/chromium/chromium)
 OTELCOL := $(SHARED)/otelcol/otelcol
 ACTIONLINT := $(SHARED)/go/actionlint
-TEST_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/debug/starling \
+TEST_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/debug/starling STARLING_TEST_SPEEDUP=3 \
     PROMETHEUS=$(PROMETHEUS) ALERTMANAGER=$(ALERTMANAGER) NGINX=$(NGINX) CHROMIUM=$(CHROMIUM)
 
 ONNXRUNTIME_VERSION := 1.32.0

@@ -18,6 +18,7 @@ pub mod record;
 pub mod resources;
 pub mod rollout;
 pub mod sources;
+pub mod test_speedup;
 pub mod tokens;
 pub mod units;
 pub mod work_process;

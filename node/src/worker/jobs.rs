@@ -151,6 +151,7 @@ async fn answer_stream(order: Order) -> Result<Said, Failure> {
         is_exactly_once: job.delivery == Delivery::ExactlyOnce,
         start: stream::start(job.start.as_deref()),
         properties,
+        speedup: starling_control::test_speedup::speedup(),
     };
     let runtime = tokio::runtime::Handle::current();
     let answers = MessageAnswers { runtime, by, wishes, values: job.values, part: job.value };

@@ -33,6 +33,8 @@ const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 const GROUP: &str = "group.id";
 /// Interval at which the reader looks for new partitions. The default of Kafka's client is 5 minutes.
 const PARTITIONS_EVERY: (&str, &str) = ("topic.metadata.refresh.interval.ms", "5000");
+/// The default of Kafka's client. A member learns of a rebalance with its next heartbeat.
+const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
 /// Longest wait for the settings of a topic, which only serve a warning.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for each poll that looks for a refusal. The client reports a refusal only when it is polled, and
@@ -173,6 +175,10 @@ impl<'a> Setup<'a> {
         let (name, value) = PARTITIONS_EVERY;
         if !self.properties.contains_key(name) {
             config.set(name, value);
+        }
+        let (name, default_ms) = HEARTBEAT_EVERY;
+        if !self.properties.contains_key(name) {
+            config.set(name, (default_ms / self.stream.speedup).to_string());
         }
         config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))
     }

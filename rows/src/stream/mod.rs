@@ -9,6 +9,7 @@ mod tokens;
 mod watchdog;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use self::clients::Setup;
@@ -68,6 +69,8 @@ pub struct Stream {
     pub start: Start,
     /// Settings of librdkafka, such as `security.protocol`, and of a schema registry.
     pub properties: BTreeMap<String, String>,
+    /// Divides the pauses between retries, reports and heartbeats; 1 outside tests.
+    pub speedup: NonZeroU32,
 }
 
 /// A message to answer.
@@ -150,7 +153,7 @@ pub fn run(
         let mut exchange = match Exchange::open(stream, &setup, &watchdog, &mut tried) {
             Ok(exchange) => exchange,
             Err(why) => {
-                wait(&mut status, why, &mut pause, say);
+                wait(stream, &mut status, why, &mut pause, say);
                 continue;
             }
         };
@@ -158,13 +161,13 @@ pub fn run(
             match exchange.next(answerer, &mut status) {
                 Ok(()) => pause = TRY_AGAIN_MIN,
                 Err(Trouble::Found) => {}
-                Err(Trouble::Later(why)) => wait(&mut status, why, &mut pause, say),
+                Err(Trouble::Later(why)) => wait(stream, &mut status, why, &mut pause, say),
                 Err(Trouble::Anew(why)) => {
-                    wait(&mut status, why, &mut pause, say);
+                    wait(stream, &mut status, why, &mut pause, say);
                     break;
                 }
             }
-            if said.elapsed() >= SAY_EVERY {
+            if said.elapsed() >= SAY_EVERY / stream.speedup.get() {
                 exchange.look(&mut status);
                 said = Instant::now();
                 say(&status);
@@ -174,10 +177,16 @@ pub fn run(
     }
 }
 
-fn wait(status: &mut StreamStatus, why: String, pause: &mut Duration, say: &mut dyn FnMut(&StreamStatus)) {
+fn wait(
+    stream: &Stream,
+    status: &mut StreamStatus,
+    why: String,
+    pause: &mut Duration,
+    say: &mut dyn FnMut(&StreamStatus),
+) {
     status.why = why;
     say(status);
-    std::thread::sleep(*pause);
+    std::thread::sleep(*pause / stream.speedup.get());
     *pause = (*pause * 2).min(TRY_AGAIN_MAX);
 }
 

@@ -23,6 +23,7 @@ use super::Job;
 use super::actor::{Message, WorkActor};
 use super::run::{Holder, KnownPart, KnownRun, Stage, part_name, run_name, runs_of};
 use crate::resources::all_of;
+use crate::test_speedup::shortened;
 use starling_serving::PythonSettings;
 use starling_serving::node_reports::NodeReports;
 
@@ -155,7 +156,7 @@ impl JobRunner {
             at_work.0.retain(|identity, (actor, ended)| {
                 let is_stopped = actor.get_status() == ActorStatus::Stopped;
                 let since = is_stopped.then(|| *ended.get_or_insert_with(Instant::now));
-                let is_lost = since.is_some_and(|since| since.elapsed() > RESTART_AFTER);
+                let is_lost = since.is_some_and(|since| since.elapsed() > shortened(RESTART_AFTER));
                 let goes_on = wanted.contains_key(identity) && !is_lost;
                 if !goes_on {
                     actor.kill();
@@ -178,7 +179,7 @@ impl JobRunner {
             };
             tokio::select! {
                 changed = applied.wait_for(another) => if changed.is_err() { return },
-                () = tokio::time::sleep(LOOK_AGAIN) => {}
+                () = tokio::time::sleep(shortened(LOOK_AGAIN)) => {}
             }
         }
     }

@@ -12,6 +12,8 @@ use starling_raft::consensus::{AppliedState, Consensus};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+use crate::test_speedup::shortened;
+
 /// Time limit for finding out the facts. If it is exceeded, the next round tries again.
 const FIND_OUT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +58,7 @@ pub async fn run<C: Controller>(consensus: Consensus, controller: Arc<C>) {
             changed = status.wait_for(|status| status.is_leader != leads) => if changed.is_err() { return },
             changed = applied.wait_for(another), if leads => if changed.is_err() { return },
             () = controller.news().notified(), if leads => {}
-            () = tokio::time::sleep(C::INTERVAL) => {}
+            () = tokio::time::sleep(shortened(C::INTERVAL)) => {}
         }
     }
 }

@@ -442,6 +442,7 @@ async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
         is_exactly_once: true,
         start: Start::Earliest,
         properties,
+        speedup: starling_control::test_speedup::speedup(),
     };
     let mut progress = StreamProgress::begin(&stream);
     Ok(stream::run(stream, answers, move |report| progress.show(&report), begin_again).await?)

@@ -1,0 +1,25 @@
+//! The hidden setting `STARLING_TEST_SPEEDUP`, with which the project's tests wait less for background work.
+//!
+//! It divides pauses between rounds and retries. It never shortens a timeout, Raft's timers, or a duration
+//! that a user has set, so a busy machine does not look like a failure.
+
+use std::num::NonZeroU32;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+static SPEEDUP: LazyLock<NonZeroU32> = LazyLock::new(|| {
+    let Ok(text) = std::env::var("STARLING_TEST_SPEEDUP") else { return NonZeroU32::MIN };
+    text.parse().unwrap_or_else(|_| {
+        tracing::warn!(text, "STARLING_TEST_SPEEDUP is not a whole number above 0, and is ignored");
+        NonZeroU32::MIN
+    })
+});
+
+/// The factor by which pauses are shorter; 1 outside tests.
+pub fn speedup() -> NonZeroU32 {
+    *SPEEDUP
+}
+
+pub(crate) fn shortened(pause: Duration) -> Duration {
+    pause / speedup().get()
+}
