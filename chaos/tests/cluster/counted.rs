@@ -88,7 +88,7 @@ async fn a_dry_run_says_what_would_happen_by_what_each_version_has_shown_so_far(
         ensure!(begin.elapsed() < SETTLE_LIMIT, "{said}");
     };
     assert_eq!(verdict, "passed", "{said}");
-    assert!(said.contains("next: v2 gets 100 %\n  waits for 60 s of log time"), "{said}");
+    assert!(said.contains("next: v2 gets 100 %\n  waits for 60 s to pass"), "{said}");
     let (code, said) = starling_exit(&mut cluster, &["rollout", "status", "good"]).await?;
     assert_eq!(code, Some(4), "a dry run starts nothing: {said}");
 

@@ -106,8 +106,8 @@ pub(super) fn decide_experiment(
     }
     let what = match recommended {
         Some(why) => format!("recommended: {why}"),
-        None if experiment.decide_automatically => "the better arm is promoted".to_owned(),
-        None => "the better arm is recommended".to_owned(),
+        None if experiment.decide_automatically => "a winner is promoted once there is one".to_owned(),
+        None => "a winner is recommended once there is one".to_owned(),
     };
     Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
 }

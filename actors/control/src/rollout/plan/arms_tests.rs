@@ -147,8 +147,7 @@ fn an_arm_that_makes_a_guardrail_worse_is_taken_out_however_good_it_is() {
     world.conversions_of(1, STABLE, 5_000, 4_000);
     world.conversions_of(1, CANDIDATE, 5_000, 3_000);
     let plan = world.step();
-    let expected =
-        "v2 gets nothing any more, and the others go on: guardrail basket: v2 is 19.8% worse than the control";
+    let expected = "v2 gets nothing any more, and the others go on: guardrail basket: v2 is 19.8% worse than the control";
     assert!(plan.next.what.starts_with(expected), "{}", plan.next.what);
     assert_eq!((ending(&world), weight(&world, CANDIDATE)), (None, 0));
     let evidence = &world.rollout().evidence[0];
@@ -203,7 +202,7 @@ fn p_values_of_rewards_that_were_dropped_are_forgotten() {
     world.conversions(CANDIDATE, 5_000, 2_650);
     world.conversions(THIRD, 5_000, 2_500);
     let plan = world.step();
-    assert_eq!(plan.next.what, "the better arm is recommended");
+    assert_eq!(plan.next.what, "a winner is recommended once there is one");
 }
 
 #[test]

@@ -20,7 +20,7 @@ pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Deci
         .then(|| format!("approval: `starling rollout promote {}`", rollout.name));
 
     let mut waits_for: Vec<String> = Vec::new();
-    waits_for.extend(not_before.map(|left| format!("{} s of log time", left.as_secs_f64().ceil())));
+    waits_for.extend(not_before.map(|left| format!("{} s to pass", left.as_secs_f64().ceil())));
     waits_for.extend(approval.clone());
     waits_for.extend(too_few.clone());
     waits_for.extend(open.iter().cloned());
