@@ -52,7 +52,10 @@ pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
         request_id: new_request_id(),
         uid: 0,
     };
-    resources(server).await?.delete_resource(request).await?;
+    let notice = resources(server).await?.delete_resource(request).await?.into_inner().notice;
+    if !notice.is_empty() {
+        output::remark(&format!("warning: {notice}"));
+    }
     output::print_done(&format!("{what}: {}", if dry_run { "would be deleted" } else { "deleted" }))
 }
 

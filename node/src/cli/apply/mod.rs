@@ -165,6 +165,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     documents::carry_out(server, &declared, false).await?;
     captured_names::mention(&mut client, &declared).await?;
     unknown_contacts::mention(server, &declared, &rollouts).await?;
+    super::alert::warn_about(server, &declared).await?;
     // Rollouts come last, because they may need the other documents.
     rollouts::carry_out(server, &rollouts, args.timeout).await
 }
