@@ -52,7 +52,7 @@ async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_
 
     load.phase("and back");
     let said = starling(&mut cluster, &["rollout", "undo", "swap"]).await?;
-    assert!(said.contains("undone: the route is what it was before"), "{said}");
+    assert!(said.contains("undone: the previous traffic split is restored"), "{said}");
     wait::until("blue to answer", SETTLE_LIMIT, || async {
         let answered = load.ledger()?.served_in("and back", "v1").count;
         ensure!(answered > 100, "{answered} times so far");

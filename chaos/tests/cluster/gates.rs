@@ -67,7 +67,7 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
     let rate = last.said.evidence.iter().find(|measure| measure.what == "errorRate").context("a number")?;
     assert!(rate.samples < GOOD, "the good answers of before are not among them: {rate}");
-    assert!(last.said.why.contains("of the last 3 s"), "{}", last.said.why);
+    assert!(last.said.why.contains("in the last 3s"), "{}", last.said.why);
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
 }
