@@ -5,6 +5,7 @@ import http.client
 import importlib.util
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -133,6 +134,10 @@ class Postgres:
         self._home = tempfile.TemporaryDirectory(prefix="starling-postgres-")
         self._user = {"user": "nobody", "extra_groups": []} if os.getuid() == 0 else {}
         if self._user:
+            # That user cannot read root's cache, where the package is.
+            for folder in (Path(package), Path(f"{package}.libs")):
+                shutil.copytree(folder, Path(self._home.name) / folder.name, symlinks=True)
+            self._programs = Path(self._home.name) / Path(package).name / "pginstall/bin"
             subprocess.run(["chown", "nobody", self._home.name], check=True)
         self._run("initdb", "--auth=trust", "--username=starling", "--no-sync", "-D", f"{self._home.name}/data")
         self.uri = f"postgresql:///postgres?host={self._home.name}&user=starling"

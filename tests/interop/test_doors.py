@@ -137,7 +137,7 @@ class Browsers(unittest.TestCase):
         link = ["--header", "sec-fetch-site: cross-site", "--header", "sec-fetch-mode: navigate"]
         self.assertIn("A link cannot sign you in", curl(address, *link)[1])
         self.assertIn("secret · admin", curl(address, *self.keeps_cookies)[1])
-        self.assertIn("This address works once", curl(address)[1])
+        self.assertIn("This link works only once", curl(address)[1])
 
 
 class Certificates(unittest.TestCase):
