@@ -1,11 +1,13 @@
 """Data directories that released builds wrote open whole: three nodes go on with them, and nothing in them has changed."""
 
 import json
+import os
 import tarfile
 import tempfile
 import unittest
 from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
 from node import ROOT, Node, eventually, listed
 
@@ -16,6 +18,11 @@ ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
 OF_THE_MOMENT = {"loaded_on", "traffic", "reported_by", "shadow_traffic"}
 # Documents, where a release had them already.
 KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
+
+
+def setUpModule():
+    # The stored Python model needs numpy.
+    unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
 
 
 def unpack(archive, folder):
