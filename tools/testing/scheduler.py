@@ -66,6 +66,8 @@ class Running:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                # Linux shares the CPUs between sessions. Without one, a suite's batch jobs, which run at
+                # idle priority, would starve beside the other suites.
                 start_new_session=True,
             )
 
