@@ -56,10 +56,14 @@ dist: wheel $(ONNXRUNTIME) packages-onnxruntime-wheel ## Build a release into di
 test-wheel: dist ## Install the wheel and unpack the tarball; score and serve with them
 	python3 -m unittest discover --start-directory tests/wheel
 
-# Without the crates for tables, which would double the first build. `make test` reuses the other crates.
+# The quickest first build: without the crates for tables, which would double it, and without optimising Raft.
+# `make test` reuses the dependencies.
+BUILD_DEMO := STARLING_FEW_CACHES=1 cargo build --locked --package starling-node --package starling-chaos \
+    --no-default-features --config profile.dev.package.starling-raft.opt-level=0
+
 .PHONY: demo
 demo: $(ORT_DYLIB_PATH) ## Three real nodes and a bad day, in a minute (KEEP=1 leaves them running)
-	cargo build --locked --package starling-node --package starling-chaos --no-default-features
+	$(BUILD_DEMO)
 	target/debug/starling-chaos demo $(if $(filter-out 0,$(KEEP)),--keep)
 
 .PHONY: demo-rollouts
@@ -68,7 +72,7 @@ demo-rollouts: release ## All five strategies under traffic, the leader killed i
 
 .PHONY: demo-alerts
 demo-alerts: $(ORT_DYLIB_PATH) $(ALERTMANAGER) ## A failing model, a killed leader, and the list of what people were told
-	cargo build --locked --package starling-node --package starling-chaos --no-default-features
+	$(BUILD_DEMO)
 	ALERTMANAGER=$(ALERTMANAGER) target/debug/starling-chaos alerts
 
 .PHONY: demo-jobs

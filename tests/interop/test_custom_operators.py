@@ -66,7 +66,7 @@ class CustomOperatorsTest(unittest.TestCase):
 
 
 class PretrainedTest(unittest.TestCase):
-    """The example of docs/serving.md: a graph with its tokenizer, on a table here and on a node."""
+    """The example of examples/custom-operators: a graph with its tokenizer, on a table here and on a node."""
 
     @classmethod
     def setUpClass(cls):

@@ -15,12 +15,6 @@ LINK = re.compile(r'\]\(([^)\s]+)(?: "[^"]*")?\)|\b(?:href|src|srcset)="([^"]+)"
 HEADING = re.compile(r"^#{1,6} +(.+?) *$", re.MULTILINE)
 HTML_ANCHOR = re.compile(r'<a (?:id|name)="([^"]+)"')
 NAMED_PAGE = re.compile(r"(?<![\w/.-])(?:\.\./|/\.\./)*(docs/[\w/.-]+\.md)(?:#([\w-]+))?")
-# The comments of these files still name pages of the first manual.
-NOT_CHECKED = {
-    "bench/python/in_starling.py",
-    "tests/interop/test_custom_operators.py",
-    "tests/interop/test_triton_answers.py",
-}
 GLOSSARY = ROOT / "docs/getting-started/concepts.md"
 # What an ML engineer would search for, whatever Starling calls it.
 TERMS = """
@@ -92,7 +86,7 @@ class LinksTest(unittest.TestCase):
             [
                 f"{file.relative_to(ROOT)}: {found[0]}"
                 for file in repository_files()
-                if file.suffix != ".md" and str(file.relative_to(ROOT)) not in NOT_CHECKED
+                if file.suffix != ".md"
                 for found in NAMED_PAGE.finditer(file.read_text(errors="replace"))
                 if not exists(ROOT / found[1], found[2])
             ]
