@@ -93,6 +93,8 @@ class Released(unittest.TestCase):
             eventually("every node is ready", lambda: node.ask("GET", "/readyz", port="metrics")[0] == 200)
 
         node = nodes[1]
+        versions = lambda: listed(json.loads(node.run("get", "versions", "-o", "json")))
+        eventually("every node has loaded its versions", lambda: not any(one["missing_on"] for one in versions()), 60)
         for kind in ("models", "versions", "routes"):
             answer = lasting(listed(json.loads(node.run("get", kind, "-o", "json"))))
             then = lasting(expected[kind])
