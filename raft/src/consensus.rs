@@ -1,5 +1,6 @@
 //! The handle through which the rest of the system uses the replicated log: propose, read, watch.
 
+pub(crate) mod heartbeats;
 pub(crate) mod log_clock;
 pub mod network;
 pub(crate) mod older_copy;
@@ -419,12 +420,14 @@ impl Core {
         }
     }
 
-    /// The voter with the longest log, among those that are not being drained and have answered recently.
+    /// The voter with the longest log, among those that are not drained or stopping and have answered recently.
     fn best_successor(&self) -> Option<NodeId> {
         let state = self.applied.state().state;
         let window = self.timing.election_timeout_max;
+        let stopping = self.peers.health().borrow().stopping.clone();
         let is_fit = |candidate: &NodeId| {
             *candidate != self.identity.node_id
+                && !stopping.contains(candidate)
                 && self.peers.was_reached_within(*candidate, window)
                 && state.members.get(*candidate).is_some_and(|member| !member.draining)
         };

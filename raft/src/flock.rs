@@ -23,24 +23,28 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
+use uuid::Uuid;
 
 use crate::artefacts::ArtefactStore;
-use crate::consensus::Consensus;
 use crate::consensus::proposals::time_until;
 use crate::consensus::state_machine::{SharedHistory, lock};
+use crate::consensus::{Consensus, ProposeError};
 use crate::flock::backup::BackupSource;
-use crate::flock::data_dir::DataDirLock;
 use crate::flock::peer_server::PeerServer;
 use crate::flock::watchdog::Watchdog;
 use crate::gossip::Gossip;
+use crate::health::monitor::HealthMonitor;
 use crate::log::history::{History, HistoryRecord, HistoryView, OlderEvents};
 use crate::log::log_store::{LogStore, LogStoreOptions};
 use crate::log::snapshots::SnapshotDir;
 use crate::peers::Peers;
 use crate::peers::tls::PeerTls;
-use starling_domain::{Addresses, EventClass, FeatureLevel, LogIndex, WallTime};
+use starling_domain::{
+    Addresses, Command, EventClass, FeatureLevel, LogIndex, MemberCommand, Principal, Rejection, RequestId,
+    WallTime,
+};
 
-pub use self::data_dir::make as make_data_dir;
+pub use self::data_dir::{DataDirLock, lock as lock_data_dir, make as make_data_dir};
 pub use self::peer_door::{FORWARDING_MARK, ForwardingDoor};
 pub use self::restore::WEBHOOKS_TOLD_FILE;
 pub use self::watchdog::Vital;
@@ -90,7 +94,7 @@ pub struct FlockConfig {
     pub log_entries_kept: u64,
     /// Most nodes that may vote: 3, 5 or 7.
     pub voters_max: usize,
-    /// A voter that is silent for this long is replaced by a healthy learner.
+    /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,
     /// A member without a vote that is silent for this long is removed.
     pub forget_after: Duration,
@@ -159,6 +163,8 @@ impl Fatal {
 struct Condition {
     load: AtomicU32,
     ready: AtomicBool,
+    /// The node has asked for its own removal.
+    is_leaving: AtomicBool,
 }
 
 /// A running member of a cluster.
@@ -170,6 +176,7 @@ pub struct Flock {
     history: SharedHistory,
     snapshots: SnapshotDir,
     condition: Arc<Condition>,
+    health: Arc<HealthMonitor>,
     watchdog: Watchdog,
     gossip: Arc<Gossip>,
     server: PeerServer,
@@ -312,6 +319,26 @@ impl Flock {
 
     pub fn data_dir(&self) -> &Path {
         &self.data_dir.path
+    }
+
+    /// Tells the cluster that this node is stopping. Returns when it no longer leads and has given up its vote if a
+    /// majority would be at risk, when nobody can take them, or after `limit`.
+    pub async fn hand_over(&self, limit: Duration) {
+        if tokio::time::timeout(limit, self.health.hand_over()).await.is_err() {
+            tracing::warn!(?limit, "the cluster has not taken over this node's vote or leadership in time");
+        }
+    }
+
+    /// Removes this node from the cluster for good.
+    pub async fn leave(&self, limit: Duration) -> Result<(), ProposeError> {
+        self.condition.is_leaving.store(true, Ordering::Relaxed);
+        let node_id = self.consensus.node_id();
+        let (principal, request_id) = (Principal::node(node_id), RequestId::new(Uuid::now_v7()));
+        let remove = Command::Member(MemberCommand::Remove { node_id });
+        match self.consensus.propose(&principal, request_id, remove, limit).await {
+            Ok(_) | Err(ProposeError::Rejected(Rejection::UnknownNode(_))) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Hands leadership over, then stops Raft, gossip and the peer server, and syncs the log. The node

@@ -5,6 +5,7 @@ pub mod artefacts;
 pub mod consensus;
 pub mod flock;
 pub mod gossip;
+pub mod health;
 pub mod log;
 pub mod membership;
 pub mod peers;

@@ -8,7 +8,7 @@ pub mod secret;
 pub mod tls;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -18,6 +18,8 @@ use tonic::transport::Channel;
 
 use crate::consensus::AppliedState;
 use crate::gossip::LivePeers;
+use crate::health::ClusterHealth;
+use crate::health::links::Links;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
 use starling_domain::{ClusterId, NodeId};
@@ -92,6 +94,8 @@ struct Inner {
     raft_addresses: Mutex<HashMap<NodeId, String>>,
     channels: Mutex<HashMap<(NodeId, Lane), Cached>>,
     contacts: Mutex<HashMap<NodeId, Instant>>,
+    links: Mutex<Links>,
+    health: watch::Sender<ClusterHealth>,
 }
 
 /// The channels to all other nodes. Cheap to clone.
@@ -116,6 +120,11 @@ impl Peers {
             raft_addresses: Mutex::default(),
             channels: Mutex::default(),
             contacts: Mutex::default(),
+            links: Mutex::default(),
+            health: watch::Sender::new(ClusterHealth {
+                healthy: [identity.node_id].into(),
+                ..ClusterHealth::default()
+            }),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -142,6 +151,35 @@ impl Peers {
     /// The live nodes according to gossip, this node included.
     pub fn live(&self) -> watch::Receiver<LivePeers> {
         self.inner.live.clone()
+    }
+
+    /// The health of all members. Use this, and not [`Peers::live`], to decide which nodes get work or are waited
+    /// for.
+    pub fn health(&self) -> watch::Receiver<ClusterHealth> {
+        self.inner.health.subscribe()
+    }
+
+    pub(crate) fn set_health(&self, health: &ClusterHealth) {
+        self.inner.health.send_if_modified(|known| std::mem::replace(known, health.clone()) != *health);
+    }
+
+    /// Records whether a call to a node has worked. A link that stays down is reported to the leader.
+    pub fn note_link(&self, to: NodeId, is_up: bool) {
+        self.links().note(to, is_up);
+    }
+
+    pub(crate) fn links(&self) -> MutexGuard<'_, Links> {
+        lock(&self.inner.links)
+    }
+
+    /// Drops the connections to nodes that were removed from the cluster.
+    pub(crate) fn forget_removed(&self) {
+        let state = Arc::clone(&self.inner.applied.borrow().state);
+        // A removed node that still answers may be needed to commit the change of the voters.
+        let is_gone =
+            |node: NodeId| state.members.was_removed(node) && !self.inner.live.borrow().contains_key(&node);
+        lock(&self.inner.channels).retain(|(node, _), _| !is_gone(*node));
+        lock(&self.inner.contacts).retain(|node, _| !is_gone(*node));
     }
 
     /// The newest known peer address of a node.
@@ -213,7 +251,7 @@ fn ascii(text: &str) -> MetadataValue<Ascii> {
 }
 
 /// A panic while the lock was held leaves the map intact, since every update is a single insert.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -2,7 +2,7 @@
 //! an artefact, it can be deleted at once. The versions of other artefacts may still be on their way into the
 //! log.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use starling_domain::{ArtefactDigest, Models};
 
@@ -18,21 +18,24 @@ pub(super) struct Registered {
 impl Registered {
     /// Notes the changes in the log.
     pub(super) fn look(&mut self, models: &Models) {
-        // This comparison is fast if both are the same object.
-        if self.models.as_ref() == Some(models) {
-            return;
-        }
-        let mut versions = BTreeMap::new();
-        for version in models.iter().flat_map(|model| model.versions.values()) {
-            *versions.entry(version.digest).or_default() += 1;
-        }
-        for (digest, count) in &versions {
-            if self.versions.get(digest).is_none_or(|before| before < count) {
-                self.since_their_push.insert(*digest);
+        let before = self.models.replace(models.clone()).unwrap_or_default();
+        let changed: BTreeSet<_> = models.changed_since(&before).collect();
+        let mut gained: BTreeMap<ArtefactDigest, isize> = BTreeMap::new();
+        for (models, change) in [(&before, -1), (models, 1)] {
+            let changed = changed.iter().filter_map(|name| models.get(name.as_str()));
+            for version in changed.flat_map(|model| model.versions.values()) {
+                *gained.entry(version.digest).or_default() += change;
             }
         }
-        self.models = Some(models.clone());
-        self.versions = versions;
+        for (digest, gained) in gained {
+            if gained > 0 {
+                self.since_their_push.insert(digest);
+            }
+            match self.versions.get(&digest).copied().unwrap_or_default().saturating_add_signed(gained) {
+                0 => self.versions.remove(&digest),
+                count => self.versions.insert(digest, count),
+            };
+        }
     }
 
     /// Called when the artefact was pushed: its next version is still to come.
@@ -90,6 +93,7 @@ mod tests {
             name: "digits".parse().expect("a name"),
             next_ordinal: Ordinal::new(versions + 1),
             replicas: 0,
+            idle_millis: 0,
             versions: (1..=versions)
                 .map(|number| (Ordinal::new(number), Arc::new(version(number))))
                 .collect(),

@@ -12,15 +12,17 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{BasicNode, RPCTypes, RaftLogReader, RaftNetworkFactory, RaftNetworkV2};
 use starling_proto::peer;
 use starling_proto::peer::raft_client::RaftClient;
 use tonic::{Code, Status};
 
 use super::older_copy::Acknowledgements;
 use super::raft_config::INSTALL_SNAPSHOT_TIMEOUT_MIN;
+use super::raft_status::LostQuorum;
 use super::raft_types::{SnapshotFile, TypeConfig};
 use super::wire;
+use crate::log::log_store::LogStore;
 use crate::log::snapshot_stream;
 use crate::peers::{PEER_MESSAGE_BYTES_MAX, PeerChannel, Peers};
 use starling_domain::NodeId;
@@ -31,9 +33,8 @@ type RpcError = RPCError<TypeConfig>;
 const APPEND_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX / 2;
 /// Slowest expected transfer of a snapshot. Its timeout grows with its size accordingly.
 const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
-/// openraft allows an append one heartbeat interval, which is meant for heartbeats. Entries wait for a disk,
-/// which may take longer.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// openraft allows an append as long as a heartbeat. Entries wait for two syncs of a disk, which may be slow.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pauses between calls to a node that does not answer: short enough for an election, long enough not to
 /// flood the program's log.
 const BACKOFF: [Duration; 4] = [
@@ -46,15 +47,12 @@ const BACKOFF: [Duration; 4] = [
 /// Creates the clients that openraft asks for.
 #[derive(Clone)]
 pub struct RaftNetwork {
-    peers: Peers,
-    acknowledged: Acknowledgements,
-}
-
-impl RaftNetwork {
-    /// `peers` connects the calls; `acknowledged` records their answers.
-    pub(crate) fn new(peers: Peers, acknowledged: Acknowledgements) -> Self {
-        Self { peers, acknowledged }
-    }
+    pub(crate) peers: Peers,
+    /// Records the answers.
+    pub(crate) acknowledged: Acknowledgements,
+    pub(crate) lost_quorum: LostQuorum,
+    /// Holds this node's newest vote.
+    pub(crate) log: LogStore,
 }
 
 impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
@@ -63,7 +61,8 @@ impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> RaftPeer {
         let target = NodeId::new(target);
         self.peers.learn_address(target, &node.addr);
-        RaftPeer { peers: self.peers.clone(), acknowledged: self.acknowledged.clone(), target }
+        let Self { peers, acknowledged, lost_quorum, log } = self.clone();
+        RaftPeer { peers, acknowledged, lost_quorum, log, target }
     }
 }
 
@@ -71,6 +70,8 @@ impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
 pub struct RaftPeer {
     peers: Peers,
     acknowledged: Acknowledgements,
+    lost_quorum: LostQuorum,
+    log: LogStore,
     target: NodeId,
 }
 
@@ -126,6 +127,11 @@ pub(crate) fn sized(client: RaftClient<PeerChannel>) -> RaftClient<PeerChannel> 
 #[error("its disk is an older copy of itself: it lacks entries that it had acknowledged")]
 struct LostEntries;
 
+/// Reason why an append is not sent.
+#[derive(Debug, thiserror::Error)]
+#[error("the append belongs to a term in which this node no longer leads")]
+struct FormerTerm;
+
 fn malformed(error: wire::WireError) -> RpcError {
     RPCError::Network(NetworkError::new(&error))
 }
@@ -159,6 +165,12 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         mut request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+        // openraft checks its leadership before it reads the commit index, so an append of a former term can carry
+        // the commit index of a later one (openraft #2245). The later vote is saved before that index exists.
+        // Checking again here, after the index was read, therefore rules the race out.
+        if self.log.read_vote().await.map_err(|error| NetworkError::new(&error))? > Some(request.vote) {
+            return Err(RPCError::Unreachable(Unreachable::new(&FormerTerm)));
+        }
         let cut_at = cut_to_size(&mut request, APPEND_BYTES_MAX);
         let limit = if request.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
         let (vote, previous) = (request.vote, request.prev_log_id);
@@ -167,6 +179,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let mut client = self.client()?;
         let answer = client.append_entries(peer::AppendEntriesRequest {
             lost_up_to: self.acknowledged.lost_by(self.target, &vote).as_ref().map(wire::log_id_to_wire),
+            has_lost_quorum: self.lost_quorum.get(),
             ..wire::append_request_to_wire(request)
         });
         let answer = self.call(RPCTypes::AppendEntries, limit, answer).await?;
@@ -200,7 +213,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let answer = client.vote(wire::vote_request_to_wire(&request));
-        let answer = self.call(RPCTypes::Vote, option.soft_ttl(), answer).await?;
+        let answer = self.call(RPCTypes::Vote, option.hard_ttl(), answer).await?;
         wire::vote_response_from_wire(&answer).map_err(malformed)
     }
 
@@ -211,7 +224,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let answer = client.pre_vote(wire::vote_request_to_wire(&request));
-        let answer = self.call(RPCTypes::Vote, option.soft_ttl(), answer).await?;
+        let answer = self.call(RPCTypes::Vote, option.hard_ttl(), answer).await?;
         wire::vote_response_from_wire(&answer).map_err(malformed)
     }
 
@@ -272,12 +285,23 @@ fn snapshot_time_limit(size_bytes: u64) -> Duration {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+    use std::sync::Arc;
+
     use bytes::Bytes;
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
+    use openraft::storage::RaftLogStorage;
+    use tokio::sync::watch;
+    use uuid::Uuid;
 
     use super::*;
+    use crate::consensus::AppliedState;
     use crate::consensus::raft_types::EnvelopeBytes;
+    use crate::gossip::LivePeers;
+    use crate::log::log_store::{self, LogStoreOptions};
+    use crate::peers::PeerIdentity;
+    use crate::peers::tls::PeerTls;
+    use starling_domain::{ClusterId, LogIndex};
 
     fn request(sizes: &[usize]) -> AppendEntriesRequest<TypeConfig> {
         let entries = sizes.iter().zip(1..).map(|(size, index)| {
@@ -311,6 +335,27 @@ mod tests {
         let mut append = request(&[100, 10]);
         let last = cut_to_size(&mut append, 29).unwrap();
         assert_eq!((last.index, append.entries.len()), (1, 1));
+    }
+
+    #[tokio::test]
+    async fn an_append_of_a_former_term_is_not_sent() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = log_store::open(dir.path(), LogStoreOptions::default()).unwrap().store;
+        let identity = PeerIdentity { cluster_id: ClusterId::new(Uuid::nil()), node_id: NodeId::new(1000) };
+        let nothing = AppliedState { index: LogIndex::new(0), state: Arc::default() };
+        let (live, applied) = (watch::channel(LivePeers::new()).1, watch::channel(nothing).1);
+        let mut peer = RaftPeer {
+            peers: Peers::new(identity, PeerTls::default(), live, applied),
+            acknowledged: Acknowledgements::default(),
+            lost_quorum: LostQuorum::default(),
+            log: log.clone(),
+            target: NodeId::new(1001),
+        };
+        for (term, expected) in [(1, "knows its address"), (3, "no longer leads")] {
+            log.save_vote(&wire::Vote::new_committed(term, 1000)).await.unwrap();
+            let error = peer.append_entries(request(&[1]), RPCOption::new(APPEND_TIMEOUT)).await.unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -11,6 +11,8 @@ const ENTRIES_PER_APPEND_MAX: u64 = 512;
 const ENTRIES_PER_LOG_WRITE_MAX: u64 = 4_096;
 /// Purging is cheaper in runs than entry by entry.
 const ENTRIES_PER_PURGE_MIN: u64 = 64;
+/// The leader waits at most this long for the answer to a heartbeat, unless heartbeats are even rarer.
+const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 /// Time limit for an empty snapshot. The sender adds time for the size.
 pub const INSTALL_SNAPSHOT_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
@@ -35,6 +37,12 @@ impl RaftTiming {
         self.election_timeout_max
     }
 
+    /// An answer to a heartbeat counts if it comes before the follower could start an election.
+    fn heartbeat_timeout(&self) -> Duration {
+        let before_election = self.election_timeout_min.saturating_sub(Duration::from_millis(1));
+        before_election.min(HEARTBEAT_TIMEOUT_MAX).max(self.heartbeat_interval)
+    }
+
     /// Longest time that an election should take while a quorum is connected, two split votes included.
     pub fn election_patience(&self) -> Duration {
         self.lease() + self.election_timeout_max * 3
@@ -49,7 +57,10 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
     let lease = millis(timing.lease());
     let config = Config {
         cluster_name: "starling".to_owned(),
-        heartbeat_interval: millis(timing.heartbeat_interval),
+        // openraft discards an answer that takes longer than its heartbeat interval. So it gets the timeout as
+        // its interval, and `heartbeats::send` triggers the heartbeats.
+        heartbeat_interval: millis(timing.heartbeat_timeout()),
+        enable_heartbeat: false,
         election_timeout_min: millis(timing.election_timeout_min),
         election_timeout_max,
         // A node that returns must not unseat a leader that works well.
@@ -94,6 +105,7 @@ mod tests {
     fn the_settings_that_correctness_hangs_on_are_made() {
         let config = openraft_config(&timing()).unwrap();
         assert_eq!(config.enable_pre_vote, Some(true));
+        assert_eq!(config.heartbeat_interval, 299);
         assert_eq!(config.quorum_loss_probe_interval, Some(2_400));
         assert_eq!(config.max_in_snapshot_log_to_keep, 100_000);
         assert_eq!(config.allow_log_reversion, Some(false));

@@ -22,6 +22,7 @@ use super::raft_types::{SnapshotFile, TypeConfig};
 use super::state_machine::SharedHistory;
 use super::wire;
 use crate::consensus::Consensus;
+use crate::health::monitor::HealthMonitor;
 use crate::log::history_transfer;
 use crate::log::snapshot_stream;
 use crate::log::snapshot_stream::ReceiveError;
@@ -39,6 +40,7 @@ pub(crate) struct Served {
     pub(crate) consensus: Consensus,
     pub(crate) contact: LeaderContact,
     pub(crate) own_copy: OwnCopy,
+    pub(crate) health: Arc<HealthMonitor>,
     pub(crate) snapshots: SnapshotDir,
     pub(crate) history: SharedHistory,
 }
@@ -97,12 +99,15 @@ impl Raft for RaftService {
         let served = self.served()?;
         let request = request.into_inner();
         let lost_up_to = request.lost_up_to.as_ref().map(wire::log_id_from_wire);
+        let leader_has_quorum = !request.has_lost_quorum;
         let request = wire::append_request_from_wire(request).map_err(malformed)?;
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let raft = served.consensus.raft();
         let answer = raft.append_entries(request).await.map_err(stopped)?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            served.contact.note();
+            if leader_has_quorum {
+                served.contact.note();
+            }
             let followed_to = last.filter(|_| matches!(answer, AppendEntriesResponse::Success));
             if let Some(may_stand) = served.own_copy.heard(lost_up_to, followed_to) {
                 raft.runtime_config().elect(may_stand);
@@ -206,6 +211,13 @@ impl Raft for RaftService {
             ))
         })?;
         Ok(Response::new(peer::CheckpointDigestResponse { digest: Bytes::copy_from_slice(&digest) }))
+    }
+
+    async fn check_health(
+        &self,
+        request: Request<peer::CheckHealthRequest>,
+    ) -> Result<Response<peer::CheckHealthResponse>, Status> {
+        Ok(Response::new(self.served()?.health.answer(request.get_ref())))
     }
 
     async fn fetch_history_segment(

@@ -1,5 +1,6 @@
 //! This node's view of Raft, from openraft's metrics and the leader's calls.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -28,10 +29,22 @@ impl LeaderContact {
     }
 }
 
+/// Whether this node has led without a quorum for a whole lease. Its followers are told, because its heartbeats
+/// would otherwise make them believe in a quorum. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LostQuorum(Arc<AtomicBool>);
+
+impl LostQuorum {
+    pub(crate) fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// Follows openraft's metrics until it stops. News of a quorum that is older than `lease` does not count.
 pub(crate) fn follow(
     raft: &Raft<TypeConfig, StateMachine>,
     contact: LeaderContact,
+    lost_quorum: LostQuorum,
     applied: Applied,
     lease: Duration,
     watchdog: &Watchdog,
@@ -42,6 +55,7 @@ pub(crate) fn follow(
     watchdog.spawn("what follows the state of Raft", async move {
         // A quorum is lost by silence, which changes no metric. So the metrics are also read at intervals.
         let mut clock = tokio::time::interval(lease / 4);
+        let mut without_quorum_since: Option<Instant> = None;
         loop {
             let changed = tokio::select! {
                 changed = metrics.changed() => changed,
@@ -49,6 +63,10 @@ pub(crate) fn follow(
                 () = publish.closed() => return,
             };
             let now = read(&metrics.borrow_watched());
+            without_quorum_since =
+                (now.is_leader && !now.has_quorum).then(|| without_quorum_since.unwrap_or_else(Instant::now));
+            let is_lost = without_quorum_since.is_some_and(|since| since.elapsed() >= lease);
+            lost_quorum.0.store(is_lost, Ordering::Relaxed);
             publish.send_if_modified(|known| {
                 let is_news = *known != now;
                 *known = now;

@@ -102,6 +102,7 @@ pub fn append_request_to_wire(request: AppendEntriesRequest<TypeConfig>) -> peer
         entries: request.entries.into_iter().map(entry_to_wire).collect(),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_wire),
         lost_up_to: None,
+        has_lost_quorum: false,
     }
 }
 

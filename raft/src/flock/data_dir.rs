@@ -11,13 +11,13 @@ const LOCK_FILE: &str = "LOCK";
 
 /// Dropping it releases the lock. The system also releases it when the process dies.
 #[derive(Debug)]
-pub(super) struct DataDirLock {
+pub struct DataDirLock {
     pub(super) path: PathBuf,
     _file: File,
 }
 
 /// Creates the directory and locks it. Blocks.
-pub(super) fn lock(data_dir: &Path) -> Result<DataDirLock, StartError> {
+pub fn lock(data_dir: &Path) -> Result<DataDirLock, StartError> {
     let unusable = |path: &Path, error: std::io::Error| StartError::DataDir {
         path: path.to_owned(),
         reason: format!("{error}; check its owner and mode, or choose another with --data-dir"),

@@ -22,13 +22,14 @@ use crate::consensus::proposals::PROPOSALS_IN_FLIGHT_MAX;
 use crate::consensus::raft_config::{RaftTiming, openraft_config};
 use crate::consensus::raft_service::{RaftService, Served};
 use crate::consensus::raft_status;
-use crate::consensus::raft_status::LeaderContact;
+use crate::consensus::raft_status::{LeaderContact, LostQuorum};
 use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::state_machine::{Applied, StateMachine};
-use crate::consensus::{Consensus, Core};
+use crate::consensus::{Consensus, Core, heartbeats};
 use crate::flock::housekeeping::keep_house;
 use crate::flock::storage::Storage;
 use crate::gossip::{Gossip, GossipConfig, GossipEnd};
+use crate::health::monitor::HealthMonitor;
 use crate::log::log_store::LogStoreOptions;
 use crate::membership::admission::LogAdmission;
 use crate::membership::bootstrap;
@@ -50,6 +51,9 @@ const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
 const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two reports of this node's condition to the other nodes.
 const CONDITION_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time without a quorum after which a node asks whether it is still a member.
+const CUT_OFF_ANNOUNCE_PAUSE: Duration = Duration::from_secs(15);
 
 type RaftCore = Raft<TypeConfig, StateMachine>;
 
@@ -108,7 +112,13 @@ pub(super) async fn start(
     } = storage;
     let own_log_end = log.store.last_index();
     let acknowledged = Acknowledgements::default();
-    let network = RaftNetwork::new(peers.clone(), acknowledged.clone());
+    let lost_quorum = LostQuorum::default();
+    let network = RaftNetwork {
+        peers: peers.clone(),
+        acknowledged: acknowledged.clone(),
+        lost_quorum: lost_quorum.clone(),
+        log: log.store.clone(),
+    };
     let raft =
         Raft::new(seat.node_id.get(), raft_config, network, log.store.clone(), state_machine).await.map_err(
             |fatal| StartError::Other(format!("the Raft core cannot start from what is on disk: {fatal}")),
@@ -119,15 +129,24 @@ pub(super) async fn start(
         identity,
         boot: identity_store.current().boot,
         applied: applied.clone(),
-        status: raft_status::follow(&raft, contact.clone(), applied.clone(), timing.lease(), &watchdog),
+        status: raft_status::follow(
+            &raft,
+            contact.clone(),
+            lost_quorum,
+            applied.clone(),
+            timing.lease(),
+            &watchdog,
+        ),
         peers: peers.clone(),
         timing,
         in_flight: Semaphore::new(PROPOSALS_IN_FLIGHT_MAX),
     });
+    let health = HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other)?;
     raft_service.begin(Served {
         consensus: consensus.clone(),
         contact,
         own_copy: own_copy.clone(),
+        health: health.clone(),
         snapshots: snapshots.clone(),
         history: history.clone(),
     });
@@ -148,16 +167,19 @@ pub(super) async fn start(
         &config.data_dir,
         raft.clone(),
         consensus.clone(),
-        gossip.live(),
+        health.clone(),
         acknowledged,
         autopilot_config,
     );
     let condition = Arc::new(Condition::default());
-    let mut tasks = vec![
+    let tasks = vec![
         watchdog.watch(watchdog::raft_has_died(raft)),
         watchdog.watch(watchdog::log_has_failed(log.fatal)),
         watchdog.watch(gossip_has_ended(gossip.clone())),
-        watchdog.watch(was_removed(consensus.clone())),
+        watchdog.watch(was_removed(consensus.clone(), condition.clone())),
+        watchdog.spawn("the leader's heartbeats", heartbeats::send(consensus.clone())),
+        watchdog.spawn("the health checks", health.clone().run()),
+        announce(&config, &identity_store, &consensus, seat.entry, &watchdog),
         watchdog.watch(async move { own_copy.hopeless().await.map(Fatal::passing) }),
         watchdog.spawn(
             "what tells the others how this node is",
@@ -165,9 +187,6 @@ pub(super) async fn start(
         ),
         tokio::spawn(keep_house(applied, own_log_end, history.clone(), artefacts.clone())),
     ];
-    if seat.entry == Entry::Returning {
-        tasks.push(announce(&config, &identity_store, &consensus, &peers, &watchdog));
-    }
     Ok(Flock {
         consensus,
         artefacts,
@@ -175,6 +194,7 @@ pub(super) async fn start(
         history,
         snapshots,
         condition,
+        health,
         watchdog,
         gossip,
         server,
@@ -304,14 +324,16 @@ async fn found(
     Ok(())
 }
 
-/// Tells the cluster the current addresses of this member, until a member has accepted them.
+/// Tells the cluster the current addresses of a returning member, until a member has accepted them. Does so again
+/// whenever the node is cut off, because a node that was removed meanwhile gets no log that would tell it.
 fn announce(
     config: &FlockConfig,
     identity: &IdentityStore,
     consensus: &Consensus,
-    peers: &Peers,
+    entry: Entry,
     watchdog: &Watchdog,
 ) -> JoinHandle<()> {
+    let (peers, mut status) = (&consensus.core().peers, consensus.watch_status());
     let request = introduction_of(config).returning(
         identity.current().node_uuid,
         consensus.cluster_id(),
@@ -336,13 +358,29 @@ fn announce(
         addresses
     };
     watchdog.watch(async move {
-        match join::announce(request, &tls, addresses, is_lost).await {
-            Ok(_) => None,
+        let refusal = |answer: Result<_, JoinError>| match answer {
             Err(JoinError::Refused(reason)) => {
                 Some(Fatal::lasting(format!("the cluster refuses this node: {reason}")))
             }
-            Err(JoinError::Unavailable(_)) => None,
+            Ok(_) | Err(JoinError::Unavailable(_)) => None,
+        };
+        if entry == Entry::Returning
+            && let Some(fatal) = refusal(join::announce(request.clone(), &tls, &addresses, is_lost).await)
+        {
+            return Some(fatal);
         }
+        while status.wait_for(|status| !status.has_quorum).await.is_ok() {
+            let asked = async {
+                tokio::time::sleep(CUT_OFF_ANNOUNCE_PAUSE).await;
+                refusal(join::announce(request.clone(), &tls, &addresses, |_| false).await)
+            };
+            let has_quorum = async { status.wait_for(|status| status.has_quorum).await.is_ok() };
+            tokio::select! {
+                fatal = asked => if fatal.is_some() { return fatal },
+                _ = has_quorum => {}
+            }
+        }
+        None
     })
 }
 
@@ -353,8 +391,11 @@ async fn gossip_has_ended(gossip: Arc<Gossip>) -> Option<Fatal> {
     })
 }
 
-async fn was_removed(consensus: Consensus) -> Option<Fatal> {
+async fn was_removed(consensus: Consensus, condition: Arc<Condition>) -> Option<Fatal> {
     membership::removed(&consensus).await;
+    if condition.is_leaving.load(Ordering::Relaxed) {
+        return None;
+    }
     Some(Fatal::lasting(format!(
         "node {} was removed from cluster {}; to let this machine in again, start it with an empty data directory and --join",
         consensus.node_id(),
@@ -388,7 +429,10 @@ impl Flockmates for Mates {
     }
 
     fn live(&self) -> Vec<NodeId> {
-        self.peers.live().borrow().keys().copied().collect()
+        // Gossip knows a new node first, and the leader knows the nodes whose gossip does not arrive here.
+        let mut live = self.peers.health().borrow().healthy.clone();
+        live.extend(self.peers.live().borrow().keys());
+        live.into_iter().collect()
     }
 
     fn channel(&self, node_id: NodeId) -> Result<PeerChannel, PeerUnavailable> {

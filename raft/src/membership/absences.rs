@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::whole_file;
 use starling_domain::NodeId;
@@ -18,6 +18,7 @@ use starling_domain::NodeId;
 const FILE: &str = "absent-members.json";
 /// Counts since the last write may be lost when this node is killed.
 const WRITE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most time that one look may add. A node that was suspended has heard nobody in the meantime.
 const STEP_MAX: Duration = Duration::from_secs(60);
 
@@ -74,7 +75,12 @@ impl Absences {
         }
         self.written_at = now;
         let (file, to_write) = (self.file.clone(), seconds.clone());
-        match spawn_blocking(move || write(&file, &to_write)).await {
+        // A leader whose disk hangs must still be able to hand over.
+        let Ok(written) = timeout(WRITE_TIMEOUT, spawn_blocking(move || write(&file, &to_write))).await
+        else {
+            return;
+        };
+        match written {
             Ok(Ok(())) => self.written = seconds,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "the absences of members cannot be written");

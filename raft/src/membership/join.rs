@@ -141,12 +141,13 @@ pub async fn announce(
     }
 }
 
-/// Whether a node without a vote is about to get the vote of a voter that nobody hears. Until then it must
-/// not count as the replacement of another machine.
+/// Whether a node without a vote is about to get the vote of a voter that nobody hears, and the loss of one
+/// more voter would end the quorum. Until then it must not count as the replacement of another machine.
 pub fn is_awaited_as_voter(own: NodeId, raft: &RaftStatus, live: &LivePeers) -> bool {
     let is_heard =
         |voter: &NodeId| live.contains_key(voter) || (raft.has_quorum && raft.leader == Some(*voter));
-    !raft.voters.contains(&own) && !raft.voters.iter().all(is_heard)
+    let (voters, heard) = (raft.voters.len(), raft.voters.iter().filter(|voter| is_heard(voter)).count());
+    !raft.voters.contains(&own) && heard < voters && heard <= voters / 2 + 1
 }
 
 /// Whether the node that answers belongs to this cluster.
@@ -174,5 +175,8 @@ mod tests {
         assert!(is_awaited(4, &[2, 4]));
         assert!(!is_awaited(4, &[2, 3, 4]), "the leader calls, and the others gossip");
         assert!(!is_awaited(2, &[2]), "it has a vote");
+        let five = RaftStatus { voters: nodes(&[1, 2, 3, 4, 5]), ..raft.clone() };
+        assert!(!is_awaited_as_voter(NodeId::new(6), &five, &live(&[2, 3, 4])), "another may fail");
+        assert!(is_awaited_as_voter(NodeId::new(6), &five, &live(&[2, 3])));
     }
 }

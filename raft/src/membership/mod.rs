@@ -15,6 +15,7 @@ pub mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -22,17 +23,16 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::storage::RaftStateMachine;
 use openraft::{BasicNode, ChangeMembers, Instant as _, Raft, RaftMetrics, ServerState};
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use uuid::Uuid;
 
 use self::absences::Absences;
-use self::plan::{Change, MemberView, View, plan};
+use self::plan::{Change, MemberView, View, may_stop, plan};
 use crate::consensus::older_copy::Acknowledgements;
 use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::{AppliedState, Consensus};
-use crate::gossip::LivePeers;
+use crate::health::monitor::HealthMonitor;
 use starling_domain::{ClusterCommand, Command, Member, MemberCommand, NodeId, Principal, RequestId};
 
 /// A change that takes longer is planned anew. Raft may still complete it.
@@ -41,12 +41,21 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 const CAUGHT_UP_ENTRIES: u64 = 500;
 /// A node that has answered Raft within this time counts as reached.
 const REACHED_WITHIN: Duration = Duration::from_secs(3);
+/// Longest silence of a non-voting member. Autoscalers replace such nodes, and do not bring them back.
+const NON_VOTING_FORGET_AFTER: Duration = Duration::from_secs(5 * 60);
+
+/// A member with this label set to `true` never gets a vote. `starling serve --non-voting` sets it.
+pub const NON_VOTING_LABEL: &str = "starling/non-voting";
+
+pub fn is_non_voting(member: &Member) -> bool {
+    member.labels.get(NON_VOTING_LABEL).is_some_and(|value| value == "true")
+}
 
 #[derive(Debug, Clone)]
 pub struct AutopilotConfig {
     /// Most nodes that may vote: 3, 5 or 7.
     pub voters_max: usize,
-    /// A voter that is silent for this long is replaced by a healthy learner.
+    /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,
     /// A member without a vote that is silent for this long is removed.
     pub forget_after: Duration,
@@ -61,7 +70,7 @@ pub(crate) fn start<SM>(
     data_dir: &Path,
     raft: Raft<TypeConfig, SM>,
     consensus: Consensus,
-    live: watch::Receiver<LivePeers>,
+    monitor: Arc<HealthMonitor>,
     acknowledged: Acknowledgements,
     config: AutopilotConfig,
 ) -> JoinHandle<()>
@@ -72,10 +81,21 @@ where
     tokio::spawn(async move {
         let mut clock = interval(config.interval);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut actor =
-            Autopilot { raft, consensus, live, acknowledged, config, heard: BTreeMap::new(), absences };
+        let mut health = consensus.core().peers.health();
+        let mut actor = Autopilot {
+            raft,
+            consensus,
+            monitor,
+            acknowledged,
+            config,
+            healthy_at: BTreeMap::new(),
+            absences,
+        };
         loop {
-            clock.tick().await;
+            tokio::select! {
+                _ = clock.tick() => {}
+                Ok(()) = health.changed() => {}
+            }
             actor.listen().await;
             // Rounds follow each other as long as they change something. Each round reads everything afresh,
             // even after a round that panicked. The panic is logged.
@@ -87,13 +107,13 @@ where
 struct Autopilot<SM: RaftStateMachine<TypeConfig>> {
     raft: Raft<TypeConfig, SM>,
     consensus: Consensus,
-    live: watch::Receiver<LivePeers>,
+    monitor: Arc<HealthMonitor>,
     /// Knows the nodes whose disk is an older copy.
     acknowledged: Acknowledgements,
     config: AutopilotConfig,
-    /// Time at which each node was last heard while this node leads. A new leader gives every node its full
+    /// Time at which each node was last healthy while this node leads. A new leader gives every node its full
     /// time again.
-    heard: BTreeMap<NodeId, Instant>,
+    healthy_at: BTreeMap<NodeId, Instant>,
     /// Counted on every node, so that the next leader knows the absences too.
     absences: Absences,
 }
@@ -106,7 +126,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let applied = self.consensus.applied();
         let members = applied.state.members.iter().map(|member| member.node_id).collect();
         let reached = reached(&self.raft.metrics().borrow_watched());
-        let live: BTreeSet<NodeId> = self.live.borrow().keys().copied().collect();
+        let live: BTreeSet<NodeId> = self.consensus.core().peers.live().borrow().keys().copied().collect();
         let now = Instant::now();
         self.absences.look(now, &members, |node| live.contains(&node) || reached.contains(&node));
         self.absences.keep(now).await;
@@ -116,14 +136,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     async fn round(&mut self) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader {
-            self.heard.clear();
+            self.healthy_at.clear();
             self.acknowledged.clear();
             return false;
         }
         let applied = self.consensus.applied();
         let view = self.look(&metrics, &applied);
         self.let_begin_anew(&view).await;
-        let Some(change) = plan(&view) else { return false };
+        let change = plan(&view);
+        self.monitor.allow_to_stop(may_stop(&view, change.as_ref()));
+        let Some(change) = change else { return false };
         tracing::info!(?change, "changes the cluster's membership");
         match timeout(CHANGE_DEADLINE, self.carry_out(&change, &metrics, &applied)).await {
             Ok(Ok(())) => true,
@@ -163,6 +185,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let is_applied =
             metrics.membership_config.log_id().is_some_and(|log_id| applied.index.get() >= log_id.index);
         let is_committed = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
+        let health = self.consensus.core().peers.health().borrow().clone();
+        let mut gone = self.absences.of_at_least(NON_VOTING_FORGET_AFTER);
+        gone.retain(|node| applied.state.members.get(*node).is_some_and(|member| is_non_voting(member)));
+        gone.extend(self.absences.of_at_least(self.config.forget_after));
         View {
             this_node: self.consensus.node_id(),
             members: applied.state.members.iter().map(|member| (member.node_id, seen(member))).collect(),
@@ -171,31 +197,26 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             learners,
             settled: is_committed && is_applied,
             caught_up: caught_up(metrics),
-            silent_for: self.silences(&known, &reached),
+            unhealthy_for: self.unhealthy_for(&known, &health.healthy),
+            stopping: health.stopping,
             reached,
             older_copies,
-            gone: self.absences.of_at_least(self.config.forget_after),
+            gone,
             voters_max: self.config.voters_max,
             dead_after: self.config.dead_after,
         }
     }
 
-    /// Time since each node was last heard, by Raft or by gossip.
-    fn silences(
+    /// The unhealthy nodes, each with the time since it was last healthy.
+    fn unhealthy_for(
         &mut self,
         known: &BTreeSet<NodeId>,
-        reached: &BTreeSet<NodeId>,
+        healthy: &BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, Duration> {
         let now = Instant::now();
-        let live = self.live.borrow();
-        self.heard.retain(|node, _| known.contains(node));
-        for node in known {
-            let heard = self.heard.entry(*node).or_insert(now);
-            if reached.contains(node) || live.contains_key(node) {
-                *heard = now;
-            }
-        }
-        self.heard.iter().map(|(node, heard)| (*node, now.duration_since(*heard))).collect()
+        self.healthy_at.retain(|node, _| known.contains(node) && !healthy.contains(node));
+        let since = |node: &NodeId| (*node, now.duration_since(*self.healthy_at.entry(*node).or_insert(now)));
+        known.difference(healthy).map(since).collect()
     }
 
     async fn carry_out(
@@ -265,7 +286,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
 }
 
 fn seen(member: &Member) -> MemberView {
-    MemberView { draining: member.draining, max_feature_level: member.max_feature_level }
+    MemberView {
+        draining: member.draining,
+        non_voting: is_non_voting(member),
+        max_feature_level: member.max_feature_level,
+    }
 }
 
 fn reached(metrics: &RaftMetrics<TypeConfig>) -> BTreeSet<NodeId> {

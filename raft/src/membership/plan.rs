@@ -2,12 +2,17 @@
 //!
 //! There is one change at a time. It removes at most one voter, and leaves neither the old nor the new voters
 //! without a living majority. The aim is an odd number of voters: an even number needs a larger majority and
-//! survives no more losses.
+//! survives no more losses. Faults and stops never take the voters below three.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use starling_domain::{FeatureLevel, NodeId};
+
+/// Fewer voters survive no loss, so a vote that nobody can take over is kept at this number.
+const VOTERS_MIN: usize = 3;
+/// A new leader may count as unhealthy for a moment, by the verdict of the former one.
+const LEADER_UNHEALTHY_FOR: Duration = Duration::from_secs(1);
 
 /// The cluster as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,13 +34,15 @@ pub struct View {
     pub older_copies: BTreeSet<NodeId>,
     /// Nodes whose log is nearly as long as the leader's.
     pub caught_up: BTreeSet<NodeId>,
-    /// Time since each node was last heard by Raft or gossip.
-    pub silent_for: BTreeMap<NodeId, Duration>,
+    /// The unhealthy nodes, each with the time since it was last healthy.
+    pub unhealthy_for: BTreeMap<NodeId, Duration>,
+    /// Nodes that were told to stop, and wait for the changes that this calls for.
+    pub stopping: BTreeSet<NodeId>,
     /// Members that have been silent for so long that they will not return.
     pub gone: BTreeSet<NodeId>,
     /// Most nodes that may vote.
     pub voters_max: usize,
-    /// A voter that is silent for this long is replaced.
+    /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,
 }
 
@@ -44,6 +51,8 @@ pub struct View {
 pub struct MemberView {
     /// The member should not lead.
     pub draining: bool,
+    /// The member must not vote.
+    pub non_voting: bool,
     /// Highest feature level that its binary can read.
     pub max_feature_level: FeatureLevel,
 }
@@ -60,7 +69,7 @@ pub enum Change {
     SetVoters(BTreeSet<NodeId>),
     /// Let another voter lead.
     TransferLeadership(NodeId),
-    /// Remove a member that has been silent for days and has no vote.
+    /// Remove a member that has been silent for a long time and has no vote.
     Forget(NodeId),
     /// Allow the commands that all members can read.
     RaiseFeatureLevel(FeatureLevel),
@@ -68,6 +77,10 @@ pub enum Change {
 
 /// Returns the next change, if one is due and safe.
 pub fn plan(view: &View) -> Option<Change> {
+    // An unhealthy leader may be unable to settle anything.
+    if let Some(change) = replace_unhealthy_leader(view) {
+        return Some(change);
+    }
     if !view.settled {
         return None;
     }
@@ -79,10 +92,39 @@ pub fn plan(view: &View) -> Option<Change> {
     drop_learner(view)
         .or_else(|| add_learner(view, voters))
         .or_else(|| replace_voter(view, voters))
-        .or_else(|| resize(view, voters))
+        .or_else(|| protect_majority(view, voters))
         .or_else(|| move_leadership(view, voters))
+        .or_else(|| resize(view, voters))
         .or_else(|| forget(view))
         .or_else(|| raise_feature_level(view))
+}
+
+/// Returns the stopping nodes that need not wait for `next`, the planned change, or for later ones.
+pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
+    let is_done = view.voter_sets.len() == 1
+        && !matches!(
+            next,
+            Some(
+                Change::SetVoters(_)
+                    | Change::TransferLeadership(_)
+                    | Change::AddLearner(_)
+                    | Change::DropLearner(_)
+            )
+        );
+    let is_free = |node: &&NodeId| is_done || (!view.votes(**node) && **node != view.this_node);
+    view.stopping.iter().filter(|node| view.settled && is_free(node)).copied().collect()
+}
+
+/// Hands over only if the successor can win without this node, whose vote may not arrive or not be synced.
+fn replace_unhealthy_leader(view: &View) -> Option<Change> {
+    if *view.unhealthy_for.get(&view.this_node)? < LEADER_UNHEALTHY_FOR {
+        return None;
+    }
+    let can_elect = |voters: &BTreeSet<NodeId>| {
+        voters.iter().filter(|node| view.is_healthy(**node)).count() > voters.len() / 2
+    };
+    let voters = view.voter_sets.last().filter(|_| view.voter_sets.iter().all(can_elect))?;
+    view.successor(voters).map(Change::TransferLeadership)
 }
 
 fn drop_learner(view: &View) -> Option<Change> {
@@ -95,7 +137,7 @@ fn add_learner(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
     view.members.keys().find(unknown).copied().map(Change::AddLearner)
 }
 
-/// Removes one voter that has left the cluster, has forgotten its votes or is dead.
+/// Removes one voter that has left the cluster, has forgotten its votes, is dead or must not vote.
 fn replace_voter(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
     let others = || voters.iter().filter(|node| **node != view.this_node);
     let spare = view.candidates().next();
@@ -109,13 +151,11 @@ fn replace_voter(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
     if let Some(older_copy) = others().find(|node| view.older_copies.contains(node)) {
         return view.set_voters_if_safe(voters, replaced(voters, *older_copy, spare));
     }
-    let dead = others().find(|node| view.is_dead(**node));
-    if let Some(dead) = dead
-        // Without a healthy replacement a dead voter stays, so that a death does not shrink the cluster. It
-        // goes only if the number of voters is even.
-        && (spare.is_some() || voters.len().is_multiple_of(2))
+    let unfit = others().find(|node| view.is_dead(**node) || view.is_non_voting(**node));
+    if let Some(unfit) = unfit
+        && (spare.is_some() || voters.len() > VOTERS_MIN)
     {
-        return view.set_voters_if_safe(voters, replaced(voters, *dead, spare));
+        return view.set_voters_if_safe(voters, replaced(voters, *unfit, spare));
     }
     if view.is_member(view.this_node) || !voters.contains(&view.this_node) {
         return None;
@@ -125,6 +165,22 @@ fn replace_voter(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
         Some(successor) => Some(Change::TransferLeadership(successor)),
         None => spare.and_then(|_| view.set_voters_if_safe(voters, replaced(voters, view.this_node, spare))),
     }
+}
+
+/// Takes the vote of one node that is stopping or down, if the voters that stay could not survive another loss.
+fn protect_majority(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
+    let staying = voters.iter().filter(|node| view.stays(**node)).count();
+    let is_at_risk = staying <= voters.len() / 2 + 1 && !voters.is_disjoint(&view.stopping);
+    // If the whole cluster stops, all votes stay where they are, so that any majority can start it again.
+    let can_be_saved = staying + view.candidates().count() > voters.len().min(VOTERS_MIN) / 2;
+    let spare = view.candidates().next();
+    if !is_at_risk || !can_be_saved || (spare.is_none() && voters.len() <= VOTERS_MIN) {
+        return None;
+    }
+    // A leader gives up its own vote only if it is the only voter. Otherwise its successor takes it.
+    let may_go = |node: &&NodeId| !view.stays(**node) && (**node != view.this_node || voters.len() == 1);
+    let going = voters.iter().filter(may_go).min_by_key(|node| view.is_reached(**node))?;
+    view.set_voters_if_safe(voters, replaced(voters, *going, spare))
 }
 
 fn replaced(voters: &BTreeSet<NodeId>, out: NodeId, spare: Option<NodeId>) -> BTreeSet<NodeId> {
@@ -148,7 +204,7 @@ fn resize(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
         let others = voters.iter().filter(|node| **node != view.this_node);
         let demoted = others.max_by_key(|node| {
             let draining = view.members.get(node).is_some_and(|member| member.draining);
-            (!view.is_reached(**node), draining, **node)
+            (!view.is_reached(**node), !view.stays(**node), draining, **node)
         })?;
         return view.set_voters_if_safe(voters, replaced(voters, *demoted, None));
     }
@@ -160,12 +216,12 @@ fn odd_at_most(count: usize) -> usize {
 }
 
 fn move_leadership(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
-    if !view.members.get(&view.this_node)?.draining {
-        return None;
-    }
     let successor = view.successor(voters)?;
-    let draining = view.members.get(&successor)?.draining;
-    (!draining).then_some(Change::TransferLeadership(successor))
+    let must_go = view.stopping.contains(&view.this_node)
+        || view.is_non_voting(view.this_node)
+        || !voters.contains(&view.this_node);
+    let is_better = view.members.get(&view.this_node)?.draining && !view.members.get(&successor)?.draining;
+    (must_go || is_better).then_some(Change::TransferLeadership(successor))
 }
 
 fn forget(view: &View) -> Option<Change> {
@@ -193,36 +249,48 @@ impl View {
     }
 
     fn is_dead(&self, node: NodeId) -> bool {
-        !self.is_reached(node)
-            && self.silent_for.get(&node).is_some_and(|silence| *silence >= self.dead_after)
+        self.unhealthy_for.get(&node).is_some_and(|time| *time >= self.dead_after)
+    }
+
+    fn is_healthy(&self, node: NodeId) -> bool {
+        self.is_reached(node) && !self.unhealthy_for.contains_key(&node)
+    }
+
+    fn stays(&self, node: NodeId) -> bool {
+        self.is_healthy(node) && !self.stopping.contains(&node)
+    }
+
+    fn is_non_voting(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.non_voting)
+    }
+
+    /// Whether a node could be given a vote, apart from its health and its log.
+    fn may_vote(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| !member.draining && !member.non_voting)
+            && !self.stopping.contains(&node)
     }
 
     /// Learners that could vote at once.
     fn candidates(&self) -> impl Iterator<Item = NodeId> {
-        self.learners.iter().copied().filter(|node| {
-            let member = self.members.get(node);
-            member.is_some_and(|member| !member.draining)
-                && self.is_reached(*node)
-                && self.caught_up.contains(node)
-        })
+        let is_ready = |node: &NodeId| self.is_healthy(*node) && self.caught_up.contains(node);
+        self.learners.iter().copied().filter(move |node| self.may_vote(*node) && is_ready(node))
     }
 
-    /// Number of living learners whose log is still too short.
+    /// Number of living learners that have yet to catch up.
     fn on_their_way(&self) -> usize {
         let is_coming = |node: &&NodeId| {
-            let member = self.members.get(node).is_some_and(|member| !member.draining);
-            member
-                && !self.caught_up.contains(node)
+            self.may_vote(**node)
+                && !(self.caught_up.contains(node) && self.is_healthy(**node))
                 && (self.is_reached(**node) || self.older_copies.contains(node))
         };
         self.learners.iter().filter(is_coming).count()
     }
 
-    /// The next leader: a living voter with a complete log, not draining if possible.
+    /// The next leader: a healthy voter that stays and has a complete log, not draining if possible.
     fn successor(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
         voters
             .iter()
-            .filter(|node| **node != self.this_node && self.is_reached(**node))
+            .filter(|node| **node != self.this_node && self.stays(**node) && !self.is_non_voting(**node))
             .filter(|node| self.caught_up.contains(node))
             .filter_map(|node| self.members.get(node).map(|member| (member.draining, *node)))
             .min()
@@ -241,313 +309,4 @@ impl View {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const DEAD_AFTER: Duration = Duration::from_secs(300);
-
-    fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
-        ids.iter().copied().map(NodeId::new).collect()
-    }
-
-    /// A healthy cluster, led by the first voter.
-    fn view(voters: &[u64], learners: &[u64]) -> View {
-        let all: BTreeSet<NodeId> = nodes(voters).into_iter().chain(nodes(learners)).collect();
-        let member = MemberView { draining: false, max_feature_level: FeatureLevel::new(1) };
-        View {
-            this_node: NodeId::new(voters[0]),
-            members: all.iter().map(|node| (*node, member)).collect(),
-            feature_level: FeatureLevel::new(1),
-            voter_sets: vec![nodes(voters)],
-            learners: nodes(learners),
-            settled: true,
-            reached: all.clone(),
-            older_copies: BTreeSet::new(),
-            caught_up: all.clone(),
-            silent_for: all.into_iter().map(|node| (node, Duration::ZERO)).collect(),
-            gone: BTreeSet::new(),
-            voters_max: 5,
-            dead_after: DEAD_AFTER,
-        }
-    }
-
-    impl View {
-        fn without_member(mut self, node: u64) -> Self {
-            self.members.remove(&NodeId::new(node));
-            self
-        }
-
-        fn silent(mut self, node: u64, silence: Duration) -> Self {
-            self.reached.remove(&NodeId::new(node));
-            self.silent_for.insert(NodeId::new(node), silence);
-            self
-        }
-
-        fn older_copy(mut self, node: u64) -> Self {
-            self.reached.remove(&NodeId::new(node));
-            self.caught_up.remove(&NodeId::new(node));
-            self.older_copies.insert(NodeId::new(node));
-            self
-        }
-
-        fn draining(mut self, node: u64) -> Self {
-            self.members.get_mut(&NodeId::new(node)).unwrap().draining = true;
-            self
-        }
-    }
-
-    fn set(voters: &[u64]) -> Option<Change> {
-        Some(Change::SetVoters(nodes(voters)))
-    }
-
-    #[test]
-    fn a_cluster_in_which_all_is_well_is_left_alone() {
-        for (voters, learners) in [
-            (&[1][..], &[][..]),
-            (&[1], &[2]),
-            (&[1, 2, 3], &[]),
-            (&[1, 2, 3], &[4]),
-            (&[1, 2, 3, 4, 5], &[6, 7]),
-        ] {
-            assert_eq!(plan(&view(voters, learners)), None, "{voters:?} {learners:?}");
-        }
-    }
-
-    #[test]
-    fn learners_vote_as_soon_as_that_makes_an_odd_number() {
-        assert_eq!(plan(&view(&[1], &[2, 3])), set(&[1, 2, 3]));
-        assert_eq!(plan(&view(&[1], &[2, 3, 4])), set(&[1, 2, 3]));
-        assert_eq!(plan(&view(&[1], &[2, 3, 4, 5])), set(&[1, 2, 3, 4, 5]));
-        assert_eq!(plan(&view(&[1, 2, 3], &[4, 5, 6])), set(&[1, 2, 3, 4, 5]));
-        assert_eq!(plan(&view(&[1, 2], &[3])), set(&[1, 2, 3]));
-    }
-
-    #[test]
-    fn an_even_number_of_voters_loses_its_highest_but_never_the_leader() {
-        assert_eq!(plan(&view(&[1, 2], &[])), set(&[1]));
-        assert_eq!(plan(&view(&[2, 1], &[])), set(&[2]));
-        assert_eq!(plan(&view(&[1, 2, 3, 4], &[])), set(&[1, 2, 3]));
-        assert_eq!(plan(&view(&[1, 2, 3, 4], &[]).draining(2)), set(&[1, 3, 4]));
-    }
-
-    #[test]
-    fn no_more_vote_than_the_limit_allows() {
-        let three = View { voters_max: 3, ..view(&[1, 2, 3], &[4, 5]) };
-        assert_eq!(plan(&three), None);
-        let lowered = View { voters_max: 3, ..view(&[1, 2, 3, 4, 5], &[]) };
-        assert_eq!(plan(&lowered), set(&[1, 2, 3, 4]));
-        let even = View { voters_max: 4, ..view(&[1, 2, 3], &[4, 5]) };
-        assert_eq!(plan(&even), None);
-    }
-
-    #[test]
-    fn a_learner_that_lags_is_silent_or_drains_does_not_vote() {
-        let mut lagging = view(&[1], &[2, 3]);
-        lagging.caught_up.remove(&NodeId::new(3));
-        assert_eq!(plan(&lagging), None);
-        assert_eq!(plan(&view(&[1], &[2, 3]).silent(3, Duration::from_secs(1))), None);
-        assert_eq!(plan(&view(&[1], &[2, 3]).draining(3)), None);
-    }
-
-    #[test]
-    fn members_that_raft_does_not_know_become_learners_and_strangers_go() {
-        let mut joined = view(&[1], &[]);
-        joined
-            .members
-            .insert(NodeId::new(2), MemberView { draining: false, max_feature_level: FeatureLevel::new(1) });
-        assert_eq!(plan(&joined), Some(Change::AddLearner(NodeId::new(2))));
-        assert_eq!(
-            plan(&view(&[1, 2, 3], &[4]).without_member(4)),
-            Some(Change::DropLearner(NodeId::new(4)))
-        );
-    }
-
-    #[test]
-    fn a_removed_voter_leaves_and_a_learner_takes_its_seat() {
-        assert_eq!(plan(&view(&[1, 2, 3], &[4]).without_member(3)), set(&[1, 2, 4]));
-        assert_eq!(plan(&view(&[1, 2, 3], &[]).without_member(3)), set(&[1, 2]));
-    }
-
-    #[test]
-    fn of_two_removed_voters_the_dead_one_leaves_first() {
-        let view =
-            view(&[1, 2, 3, 4, 5], &[]).without_member(2).without_member(3).silent(3, Duration::from_secs(1));
-        assert_eq!(plan(&view), set(&[1, 2, 4, 5]));
-    }
-
-    #[test]
-    fn a_removed_leader_hands_over_or_is_replaced_by_a_learner() {
-        assert_eq!(
-            plan(&view(&[1, 2, 3], &[]).without_member(1)),
-            Some(Change::TransferLeadership(NodeId::new(2)))
-        );
-        assert_eq!(plan(&view(&[1], &[2]).without_member(1)), set(&[2]));
-    }
-
-    #[test]
-    fn a_dead_voter_is_replaced_only_after_its_time_and_only_by_a_healthy_learner() {
-        let almost = DEAD_AFTER - Duration::from_secs(1);
-        assert_eq!(plan(&view(&[1, 2, 3], &[4]).silent(3, almost)), None);
-        assert_eq!(plan(&view(&[1, 2, 3], &[4]).silent(3, DEAD_AFTER)), set(&[1, 2, 4]));
-        assert_eq!(plan(&view(&[1, 2, 3], &[]).silent(3, DEAD_AFTER)), None);
-        assert_eq!(plan(&view(&[1, 2, 3], &[4]).silent(3, DEAD_AFTER).silent(4, DEAD_AFTER)), None);
-    }
-
-    #[test]
-    fn an_older_copy_loses_its_seat_at_once_and_gets_one_when_it_has_caught_up() {
-        assert_eq!(plan(&view(&[1, 2, 3], &[]).older_copy(3)), set(&[1, 2]));
-        assert_eq!(plan(&view(&[1, 2, 3], &[4]).older_copy(3)), set(&[1, 2, 4]));
-        let one_is_silent = view(&[1, 2, 3], &[]).older_copy(3).silent(2, Duration::from_secs(1));
-        assert_eq!(plan(&one_is_silent), None, "the leader alone is no majority");
-        // Two nodes vote while the third catches up. Neither of them loses its vote.
-        assert_eq!(plan(&view(&[1, 2], &[3]).older_copy(3)), None);
-        let mut catching_up = view(&[1, 2], &[3]);
-        catching_up.caught_up.remove(&NodeId::new(3));
-        assert_eq!(plan(&catching_up), None);
-        assert_eq!(plan(&view(&[1, 2], &[3])), set(&[1, 2, 3]));
-    }
-
-    #[test]
-    fn one_dead_voter_at_a_time() {
-        let two_dead = view(&[1, 2, 3, 4, 5], &[6, 7]).silent(2, DEAD_AFTER).silent(3, DEAD_AFTER);
-        assert_eq!(plan(&two_dead), set(&[1, 3, 4, 5, 6]));
-    }
-
-    #[test]
-    fn nothing_changes_without_a_living_majority() {
-        let minority = view(&[1, 2, 3], &[4]).silent(2, DEAD_AFTER).silent(3, DEAD_AFTER);
-        assert_eq!(plan(&minority), None);
-    }
-
-    #[test]
-    fn nothing_changes_while_another_change_is_under_way() {
-        let unsettled = View { settled: false, ..view(&[1], &[2, 3]) };
-        assert_eq!(plan(&unsettled), None);
-        let mut joint = view(&[1], &[2, 3]);
-        joint.voter_sets.push(nodes(&[1, 2, 3]));
-        assert_eq!(plan(&joint), Some(Change::FinishJoint));
-    }
-
-    #[test]
-    fn a_draining_leader_hands_over_to_one_that_does_not_drain_and_keeps_its_seat() {
-        assert_eq!(
-            plan(&view(&[1, 2, 3], &[]).draining(1).draining(2)),
-            Some(Change::TransferLeadership(NodeId::new(3)))
-        );
-        assert_eq!(plan(&view(&[1, 2, 3], &[]).draining(2)), None);
-        assert_eq!(plan(&view(&[1, 2, 3], &[]).draining(1).draining(2).draining(3)), None);
-    }
-
-    #[test]
-    fn the_feature_level_rises_once_every_member_can_read_it() {
-        let mut mixed = view(&[1, 2, 3], &[]);
-        for (node, level) in [(1, 3), (2, 2), (3, 1)] {
-            mixed.members.get_mut(&NodeId::new(node)).unwrap().max_feature_level = FeatureLevel::new(level);
-        }
-        assert_eq!(plan(&mixed), None);
-        mixed.members.get_mut(&NodeId::new(3)).unwrap().max_feature_level = FeatureLevel::new(2);
-        assert_eq!(plan(&mixed), Some(Change::RaiseFeatureLevel(FeatureLevel::new(2))));
-    }
-
-    #[test]
-    fn who_is_gone_for_good_is_removed_unless_it_votes_or_was_just_heard() {
-        let gone = |view: View| View { gone: nodes(&[3, 4]), ..view };
-        let silent = view(&[1, 2, 3], &[4]).silent(3, Duration::ZERO).silent(4, DEAD_AFTER);
-        assert_eq!(plan(&gone(silent.clone())), Some(Change::Forget(NodeId::new(4))));
-        assert_eq!(
-            plan(&gone(silent.without_member(4).silent(4, DEAD_AFTER))),
-            Some(Change::DropLearner(NodeId::new(4)))
-        );
-        assert_eq!(plan(&gone(view(&[1, 2, 3], &[4]))), None);
-    }
-
-    /// Any cluster of up to nine nodes, some of them silent, draining, removed or behind.
-    fn any_view() -> impl Strategy<Value = View> {
-        let node = (0..3_u8, any::<[bool; 4]>(), 0..600_u64);
-        (proptest::collection::vec(node, 1..10), 1..4_usize).prop_map(|(nodes, third)| {
-            let mut drawn = view(&[1], &[]);
-            drawn.voters_max = [3, 5, 7][third - 1];
-            for (at, (role, [reached, member, caught_up, draining], silence)) in nodes.into_iter().enumerate()
-            {
-                let node = NodeId::new(at as u64 + 2);
-                match role {
-                    0 => drawn.learners.insert(node),
-                    _ => drawn.voter_sets[0].insert(node),
-                };
-                if member {
-                    let level = FeatureLevel::new(1);
-                    drawn.members.insert(node, MemberView { draining, max_feature_level: level });
-                }
-                if reached {
-                    drawn.reached.insert(node);
-                }
-                if caught_up {
-                    drawn.caught_up.insert(node);
-                }
-                let silence = if reached { 0 } else { silence };
-                drawn.silent_for.insert(node, Duration::from_secs(silence));
-            }
-            drawn
-        })
-    }
-
-    fn carry_out(view: &mut View, change: &Change) {
-        match change {
-            Change::AddLearner(node) => {
-                view.learners.insert(*node);
-            }
-            Change::DropLearner(node) => {
-                view.learners.remove(node);
-            }
-            Change::SetVoters(new) => {
-                let old = std::mem::replace(&mut view.voter_sets[0], new.clone());
-                view.learners.extend(old);
-                view.learners.retain(|node| !new.contains(node));
-            }
-            other => panic!("not to be carried out here: {other:?}"),
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn every_change_of_voters_keeps_a_living_majority_and_removes_one_at_most(view in any_view()) {
-            let Some(Change::SetVoters(new)) = plan(&view) else { return Ok(()) };
-            let old = &view.voter_sets[0];
-            prop_assert!(old.difference(&new).count() <= 1);
-            for voters in [old, &new] {
-                let living = voters.iter().filter(|node| view.is_reached(**node)).count();
-                prop_assert!(2 * living > voters.len(), "{living} of {voters:?}");
-            }
-            for promoted in new.difference(old) {
-                prop_assert!(view.reached.contains(promoted) && view.caught_up.contains(promoted));
-                prop_assert!(!view.members[promoted].draining);
-            }
-            prop_assert!(new.len() <= old.len().max(view.voters_max));
-        }
-
-        #[test]
-        fn the_changes_come_to_an_end_with_an_odd_number_of_voters_that_are_members(view in any_view()) {
-            let mut view = view;
-            let everyone: Vec<NodeId> = view.silent_for.keys().copied().collect();
-            view.reached.extend(&everyone);
-            view.caught_up.extend(&everyone);
-            for _ in 0..60 {
-                match plan(&view) {
-                    Some(change) => carry_out(&mut view, &change),
-                    None => {
-                        let voters = &view.voter_sets[0];
-                        prop_assert_eq!(voters.len() % 2, 1);
-                        prop_assert!(voters.len() <= view.voters_max);
-                        prop_assert!(voters.iter().all(|node| view.is_member(*node)));
-                        return Ok(());
-                    }
-                }
-            }
-            prop_assert!(false, "still changing: {view:?}");
-        }
-    }
-}
+mod tests;

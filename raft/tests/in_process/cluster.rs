@@ -85,6 +85,24 @@ async fn a_stopping_leader_hands_over_and_a_write_waits_for_its_successor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_leader_gives_its_vote_to_a_spare_node_before_it_goes() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, second, third] = three_voters(dir.path()).await;
+    let spare = Node::start(&dir.path().join("3"), &[&first.address]).await;
+    spare.status_where("the log", |status| status.has_quorum && status.learners == [spare.id()]).await;
+    let health = first.flock.peers.health();
+    eventually("four healthy nodes", || health.borrow().is_confirmed && health.borrow().healthy.len() == 4)
+        .await;
+    first.flock.hand_over(PATIENCE).await;
+    first.flock.shutdown(Duration::ZERO).await;
+    second.flock.shutdown(Duration::ZERO).await;
+    // Two of the three former voters are gone.
+    third.checkpoint().await;
+    third.flock.shutdown(Duration::ZERO).await;
+    spare.flock.shutdown(Duration::ZERO).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_refuses_writes_with_the_reason_and_still_reads_what_it_knows() {
     let dir = tempfile::tempdir().unwrap();
     let [first, second, third] = three_voters(dir.path()).await;

@@ -1,0 +1,270 @@
+//! Keeps [`ClusterHealth`] up to date on this node. While the node leads, it also checks all members and sends
+//! them its verdict.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver;
+use starling_proto::peer::membership_client::MembershipClient;
+use starling_proto::peer::raft_client::RaftClient;
+use starling_proto::peer::{CheckHealthRequest, CheckHealthResponse, ProbeRequest};
+use tokio::sync::{Notify, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tonic::{Code, Status};
+
+use super::disk::DiskCheck;
+use super::judge::{LocalKnowledge, Report, Verdict, combine, judge};
+use super::observations::Observations;
+use super::{ClusterHealth, Problem, wire};
+use crate::consensus::{Consensus, RaftStatus};
+use crate::flock::Durability;
+use crate::peers::Peers;
+use starling_domain::NodeId;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A member that is catching up is judged this often, because a starting node waits to be called healthy.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Shortest time for which a member may be silent, behind or unable to connect. It is also the time for which a
+/// verdict holds, so it must outlast an election.
+const TOLERANCE_MIN: Duration = Duration::from_secs(5);
+
+pub(crate) struct HealthMonitor {
+    consensus: Consensus,
+    disk: DiskCheck,
+    tolerance: Duration,
+    is_stopping: AtomicBool,
+    /// The newest verdict, and when it arrived.
+    verdict: watch::Sender<Option<(Instant, Verdict)>>,
+    /// On the leader, the stopping members that the membership plan no longer needs.
+    may_stop: watch::Sender<BTreeSet<NodeId>>,
+    /// Wakes the leader's checks before their time.
+    changed: Notify,
+}
+
+impl HealthMonitor {
+    /// The disk is checked only if the log waits for it.
+    pub(crate) fn new(
+        consensus: Consensus,
+        data_dir: &Path,
+        durability: Durability,
+    ) -> io::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            disk: match durability {
+                Durability::PowerLoss => DiskCheck::start(data_dir)?,
+                Durability::ProcessCrash => DiskCheck::default(),
+            },
+            tolerance: TOLERANCE_MIN.max(consensus.core().timing.lease() * 2),
+            consensus,
+            is_stopping: AtomicBool::new(false),
+            verdict: watch::Sender::new(None),
+            may_stop: watch::Sender::default(),
+            changed: Notify::new(),
+        }))
+    }
+
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.publish_changes(), self.check_while_leading(), self.probe_leader());
+    }
+
+    /// Takes a leader's verdict, and answers with this node's report.
+    pub(crate) fn answer(&self, request: &CheckHealthRequest) -> CheckHealthResponse {
+        if request.term >= self.consensus.status().term {
+            self.verdict.send_replace(Some((Instant::now(), wire::verdict_from_wire(request))));
+        }
+        wire::report_to_wire(&self.report())
+    }
+
+    /// Lets these stopping members go.
+    pub(crate) fn allow_to_stop(&self, nodes: BTreeSet<NodeId>) {
+        if self.may_stop.send_replace(nodes) != *self.may_stop.borrow() {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Tells the cluster that this node is stopping. Returns when the leader lets it go, or when there is no
+    /// leader that could.
+    pub(crate) async fn hand_over(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.changed.notify_one();
+        let this_node = self.consensus.node_id();
+        let mut verdicts = self.verdict.subscribe();
+        loop {
+            let (health, raft) = (self.publish(), self.consensus.status());
+            let available = health.available();
+            let others = raft.voters.iter().filter(|voter| available.contains(voter)).count();
+            let can_have_leader = raft.has_quorum || others + 1 > raft.voters.len() / 2;
+            let verdict = self.recent_verdict().filter(|_| can_have_leader);
+            if verdict.is_none_or(|verdict| verdict.may_stop.contains(&this_node)) {
+                return;
+            }
+            let _ = timeout(CHECK_INTERVAL, verdicts.changed()).await;
+        }
+    }
+
+    fn peers(&self) -> &Peers {
+        &self.consensus.core().peers
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            disk: self.disk.problem(),
+            cannot_connect_to: self.peers().links().down_for(self.tolerance),
+            applied_index: self.consensus.applied().index.get(),
+            is_stopping: self.is_stopping.load(Ordering::Relaxed),
+        }
+    }
+
+    fn recent_verdict(&self) -> Option<Verdict> {
+        let newest = self.verdict.borrow();
+        newest.as_ref().filter(|(at, _)| at.elapsed() <= self.tolerance).map(|(_, verdict)| verdict.clone())
+    }
+
+    fn members(&self) -> BTreeSet<NodeId> {
+        self.consensus.applied().state.members.iter().map(|member| member.node_id).collect()
+    }
+
+    fn gossiping(&self) -> BTreeSet<NodeId> {
+        self.peers().live().borrow().keys().copied().collect()
+    }
+
+    async fn publish_changes(&self) {
+        let (mut verdicts, mut live) = (self.verdict.subscribe(), self.peers().live());
+        loop {
+            let (health, raft) = (self.publish(), self.consensus.status());
+            // Failed calls say nothing about a link while one of its ends is cut off or down.
+            self.peers()
+                .links()
+                .retain(|to| raft.has_quorum && (health.healthy.contains(&to) || raft.leader == Some(to)));
+            tokio::select! {
+                Ok(()) = verdicts.changed() => {}
+                Ok(()) = live.changed() => {}
+                () = sleep(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    fn publish(&self) -> ClusterHealth {
+        let local = LocalKnowledge {
+            this_node: self.consensus.node_id(),
+            report: &self.report(),
+            members: self.members(),
+            gossiping: self.gossiping(),
+        };
+        let health = combine(&local, self.recent_verdict().as_ref());
+        self.peers().set_health(&health);
+        health
+    }
+
+    /// Finds out whether this node's writes would reach the leader.
+    async fn probe_leader(&self) {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            self.peers().forget_removed();
+            let leader = self.consensus.core().usable_leader();
+            let Some(leader) = leader.filter(|leader| *leader != self.consensus.node_id()) else { continue };
+            let Ok(channel) = self.peers().channel(leader) else { continue };
+            let answer =
+                timeout(CALL_TIMEOUT, MembershipClient::new(channel).probe(ProbeRequest::default())).await;
+            self.peers().note_link(leader, matches!(answer, Ok(Ok(_))));
+        }
+    }
+
+    async fn check_while_leading(&self) {
+        let mut status = self.consensus.watch_status();
+        loop {
+            let leads = |status: &RaftStatus| status.is_leader && status.has_quorum;
+            let Ok(term) = status.wait_for(leads).await.map(|status| status.term) else { return };
+            self.may_stop.send_replace(BTreeSet::new());
+            let ended = async {
+                let _ = status.wait_for(|status| !status.is_leader || status.term != term).await;
+            };
+            tokio::select! {
+                () = self.check_members(term) => {}
+                () = ended => {}
+            }
+        }
+    }
+
+    /// Calls each member at every interval, and at once when the verdict changes. A member that does not answer
+    /// delays no other.
+    async fn check_members(&self, term: u64) {
+        let leader = self.consensus.node_id();
+        let mut observations = Observations::new(self.tolerance);
+        let mut clock = interval(CHECK_INTERVAL);
+        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut calls, mut calling, mut called) =
+            (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
+        let mut last = Verdict::default();
+        loop {
+            tokio::select! {
+                _ = clock.tick() => called.clear(),
+                () = self.changed.notified() => {}
+                () = sleep(CATCH_UP_INTERVAL), if last.problems.values().any(|problem| *problem == Problem::Behind) => {}
+                Some((node, answer)) = calls.next() => {
+                    calling.remove(&node);
+                    if let Some(report) = answer {
+                        observations.answered(node, report);
+                    }
+                }
+            }
+            let Some(verdict) = self.judge_members(&mut observations) else { continue };
+            if verdict != last {
+                log_changes(&last.problems, &verdict.problems);
+                called.clear();
+            }
+            for node in verdict.members.iter().copied().filter(|node| *node != leader) {
+                if !calling.contains(&node) && called.insert(node) {
+                    calling.insert(node);
+                    let request = wire::verdict_to_wire(&verdict, leader, term);
+                    calls.push(async move { (node, self.call(node, request).await.ok()) });
+                }
+            }
+            self.verdict.send_replace(Some((Instant::now(), verdict.clone())));
+            last = verdict;
+        }
+    }
+
+    /// A leader without a quorum judges nobody, because it may be the one that is cut off.
+    fn judge_members(&self, observations: &mut Observations) -> Option<Verdict> {
+        let (leader, raft) = (self.consensus.node_id(), self.consensus.status());
+        if !raft.has_quorum {
+            return None;
+        }
+        observations.answered(leader, Some(self.report()));
+        let (members, gossiping) = (self.members(), self.gossiping());
+        let before = self.peers().health().borrow().clone();
+        let metrics = self.consensus.raft().metrics();
+        let observed = observations.observe(&members, &gossiping, &metrics.borrow_watched(), &before);
+        Some(Verdict { may_stop: self.may_stop.borrow().clone(), ..judge(leader, &raft.voters, &observed) })
+    }
+
+    /// Returns the member's report, or `None` if it is of an older release.
+    #[allow(clippy::result_large_err)]
+    async fn call(&self, node: NodeId, request: CheckHealthRequest) -> Result<Option<Report>, Status> {
+        let channel = self.peers().raft_channel(node).map_err(|error| Status::unavailable(error.reason))?;
+        let answer = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
+        match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {
+            Ok(answer) => Ok(Some(wire::report_from_wire(answer.get_ref(), self.consensus.node_id()))),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+}
+
+fn log_changes(before: &BTreeMap<NodeId, Problem>, now: &BTreeMap<NodeId, Problem>) {
+    for (node, problem) in now.iter().filter(|(node, problem)| before.get(node) != Some(problem)) {
+        tracing::info!(%node, %problem, "a node is unhealthy");
+    }
+    for node in before.keys().filter(|node| !now.contains_key(node)) {
+        tracing::info!(%node, "a node is no longer unhealthy");
+    }
+}

@@ -1,0 +1,112 @@
+//! What a leader has observed of the members during its term: their answers, and how far Raft has got with them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use openraft::{Instant as _, RaftMetrics};
+
+use super::ClusterHealth;
+use super::judge::{Observed, Replication, Report};
+use crate::consensus::raft_types::TypeConfig;
+use starling_domain::NodeId;
+
+/// A member that has answered a health check within this time counts as answering.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct Observations {
+    /// Time for which a member may be silent or behind.
+    tolerance: Duration,
+    members: BTreeMap<NodeId, Watched>,
+    /// The commit index over time. The first one is what every member should have by now.
+    commits: VecDeque<(Instant, u64)>,
+}
+
+#[derive(Debug)]
+struct Watched {
+    since: Instant,
+    answered_at: Option<Instant>,
+    report: Option<Report>,
+}
+
+impl Observations {
+    pub(super) fn new(tolerance: Duration) -> Self {
+        Self { tolerance, members: BTreeMap::new(), commits: VecDeque::new() }
+    }
+
+    /// Notes the answer to a health check. A node of an older release answers without a report.
+    pub(super) fn answered(&mut self, node: NodeId, report: Option<Report>) {
+        let now = Instant::now();
+        let since = self.members.get(&node).map_or(now, |watched| watched.since);
+        self.members.insert(node, Watched { since, answered_at: Some(now), report });
+    }
+
+    /// Returns the present state of each member. One that this leader has only begun to watch keeps the health
+    /// that it had `before`, so that an election does not hide a problem.
+    pub(super) fn observe(
+        &mut self,
+        members: &BTreeSet<NodeId>,
+        gossiping: &BTreeSet<NodeId>,
+        metrics: &RaftMetrics<TypeConfig>,
+        before: &ClusterHealth,
+    ) -> BTreeMap<NodeId, Observed> {
+        let now = Instant::now();
+        let due_index = self.due_index(now, metrics.local_committed.map_or(0, |log_id| log_id.index));
+        self.members.retain(|node, _| members.contains(node));
+        let mut observed = BTreeMap::new();
+        for node in members {
+            let watched =
+                self.members.entry(*node).or_insert(Watched { since: now, answered_at: None, report: None });
+            let id = node.get();
+            let acknowledged = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
+            let is_heard = id == metrics.id || acknowledged.is_some_and(|at| at.elapsed() <= self.tolerance);
+            let stored =
+                metrics.replication.as_ref().and_then(|all| *all.get(&id)?).map_or(0, |log| log.index);
+            let applied = watched.report.as_ref().map_or(stored, |report| report.applied_index);
+            let is_new = now.duration_since(watched.since) < self.tolerance;
+            let replication = if is_new && !before.problems.contains_key(node) {
+                Replication::Current
+            } else if !is_heard {
+                Replication::Silent
+            } else if stored.min(applied) < due_index {
+                Replication::Behind
+            } else {
+                Replication::Current
+            };
+            let is_stopping = watched.answered_at.is_none() && before.stopping.contains(node);
+            let seen = Observed {
+                is_gossiping: gossiping.contains(node),
+                answers: watched.answered_at.is_some_and(|at| now.duration_since(at) <= ANSWERS_WITHIN),
+                replication,
+                report: watched.report.clone().unwrap_or_else(|| Report { is_stopping, ..Report::default() }),
+            };
+            observed.insert(*node, seen);
+        }
+        observed
+    }
+
+    /// Notes the commit index, and returns the one of `tolerance` ago.
+    fn due_index(&mut self, now: Instant, committed: u64) -> u64 {
+        if self.commits.back().is_none_or(|(_, last)| *last != committed) {
+            self.commits.push_back((now, committed));
+        }
+        while self.commits.get(1).is_some_and(|(at, _)| now.duration_since(*at) >= self.tolerance) {
+            self.commits.pop_front();
+        }
+        self.commits.front().map_or(committed, |(_, index)| *index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_is_due_on_every_member_once_the_tolerance_has_passed() {
+        let (mut observations, start) = (Observations::new(Duration::from_secs(5)), Instant::now());
+        let samples = [(0, 10), (1, 20), (5, 30), (6, 30), (9, 30), (10, 30)];
+        let due =
+            samples.map(|(second, index)| observations.due_index(start + Duration::from_secs(second), index));
+        assert_eq!(due, [10, 10, 10, 20, 20, 30]);
+    }
+}

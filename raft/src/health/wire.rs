@@ -1,0 +1,94 @@
+//! Converts verdicts and reports to and from their protobuf messages.
+
+use std::collections::BTreeSet;
+
+use starling_proto::peer::check_health_request::{BrokenLink, MemberProblem};
+use starling_proto::peer::{CheckHealthRequest, CheckHealthResponse, HealthProblem};
+
+use super::Problem;
+use super::judge::{Report, Verdict};
+use starling_domain::NodeId;
+
+pub(super) fn verdict_to_wire(verdict: &Verdict, leader: NodeId, term: u64) -> CheckHealthRequest {
+    let problem = |(node, problem): (&NodeId, &Problem)| MemberProblem {
+        node_id: node.get(),
+        problem: problem_to_wire(*problem).into(),
+    };
+    let link = |(from, to): &(NodeId, NodeId)| BrokenLink { from: from.get(), to: to.get() };
+    CheckHealthRequest {
+        term,
+        leader_id: leader.get(),
+        members: numbers(&verdict.members),
+        problems: verdict.problems.iter().map(problem).collect(),
+        stopping: numbers(&verdict.stopping),
+        broken_links: verdict.broken_links.iter().map(link).collect(),
+        may_stop: numbers(&verdict.may_stop),
+    }
+}
+
+pub(super) fn verdict_from_wire(request: &CheckHealthRequest) -> Verdict {
+    let leader = NodeId::new(request.leader_id);
+    let problem = |member: &MemberProblem| {
+        // A problem that only a newer release knows still makes the member unhealthy.
+        (NodeId::new(member.node_id), problem_from_wire(member.problem(), leader).unwrap_or(Problem::Down))
+    };
+    let link = |link: &BrokenLink| (NodeId::new(link.from), NodeId::new(link.to));
+    Verdict {
+        members: nodes(&request.members),
+        problems: request.problems.iter().map(problem).collect(),
+        stopping: nodes(&request.stopping),
+        broken_links: request.broken_links.iter().map(link).collect(),
+        may_stop: nodes(&request.may_stop),
+    }
+}
+
+pub(super) fn report_to_wire(report: &Report) -> CheckHealthResponse {
+    CheckHealthResponse {
+        disk: report.disk.map_or(HealthProblem::Unspecified, problem_to_wire).into(),
+        cannot_connect_to: numbers(&report.cannot_connect_to),
+        applied_index: report.applied_index,
+        is_stopping: report.is_stopping,
+    }
+}
+
+pub(super) fn report_from_wire(response: &CheckHealthResponse, leader: NodeId) -> Report {
+    Report {
+        disk: problem_from_wire(response.disk(), leader),
+        cannot_connect_to: nodes(&response.cannot_connect_to),
+        applied_index: response.applied_index,
+        is_stopping: response.is_stopping,
+    }
+}
+
+fn problem_to_wire(problem: Problem) -> HealthProblem {
+    match problem {
+        Problem::Down => HealthProblem::Down,
+        Problem::NotReachedBy(_) => HealthProblem::NotReachedByLeader,
+        Problem::CannotConnectTo(_) => HealthProblem::CannotConnectToLeader,
+        Problem::UnreachableLeader => HealthProblem::UnreachableLeader,
+        Problem::Behind => HealthProblem::Behind,
+        Problem::DiskHangs => HealthProblem::DiskHangs,
+        Problem::DiskSlow => HealthProblem::DiskSlow,
+    }
+}
+
+fn problem_from_wire(problem: HealthProblem, leader: NodeId) -> Option<Problem> {
+    Some(match problem {
+        HealthProblem::Unspecified => return None,
+        HealthProblem::Down => Problem::Down,
+        HealthProblem::NotReachedByLeader => Problem::NotReachedBy(leader),
+        HealthProblem::CannotConnectToLeader => Problem::CannotConnectTo(leader),
+        HealthProblem::UnreachableLeader => Problem::UnreachableLeader,
+        HealthProblem::Behind => Problem::Behind,
+        HealthProblem::DiskHangs => Problem::DiskHangs,
+        HealthProblem::DiskSlow => Problem::DiskSlow,
+    })
+}
+
+fn numbers(nodes: &BTreeSet<NodeId>) -> Vec<u64> {
+    nodes.iter().map(|node| node.get()).collect()
+}
+
+fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
+    numbers.iter().copied().map(NodeId::new).collect()
+}
