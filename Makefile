@@ -14,6 +14,8 @@ NGINX := $(or $(shell command -v nginx),$(CACHE)/debian/usr/sbin/nginx)
 CHROMIUM := $(or $(shell command -v chromium),$(SHARED)/chromium/chromium)
 OTELCOL := $(SHARED)/otelcol/otelcol
 ACTIONLINT := $(SHARED)/go/actionlint
+HELM := $(or $(shell command -v helm),$(SHARED)/kubernetes-helm/bin/helm)
+COMPOSE := $(or $(shell command -v docker-compose),$(SHARED)/docker-compose/bin/docker-compose)
 TEST_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/debug/starling STARLING_TEST_SPEEDUP=3 \
     PROMETHEUS=$(PROMETHEUS) ALERTMANAGER=$(ALERTMANAGER) NGINX=$(NGINX) CHROMIUM=$(CHROMIUM)
 
@@ -91,7 +93,7 @@ demo-record: build packages-interop ## What two nodes were asked and answered, i
 bench: release ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-page bench-routing bench-alerts bench-factors)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -129,6 +131,22 @@ bench-routing: ## Measure what it costs to choose a version: plain, and with arm
 bench-alerts: ## Measure a round of 10,000 alerts over 1,000 models
 	cargo test --locked --release --package starling-control --lib -- --nocapture ten_thousand_alerts
 
+.PHONY: bench-models
+bench-models: release ## Measure idle and registered models, and a cold start (ONLY=idle,registered,cold LOADED=1000 REGISTERED=10000)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=tests/interop \
+	    python3 bench/models/measure.py $(if $(filter-out 0,$(QUICK)),--quick) $(if $(ONLY),--only $(ONLY)) \
+	    $(if $(LOADED),--loaded $(LOADED)) $(if $(REGISTERED),--registered $(REGISTERED))
+
+.PHONY: bench-scaling
+bench-scaling: release packages-interop ## Count failed requests while a cluster grows from 3 to 9 nodes and back (ROUNDS=10)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
+	    python3 bench/scale_in/measure.py --rounds $(or $(ROUNDS),$(if $(filter-out 0,$(QUICK)),1,10))
+
+.PHONY: bench-autoscaling
+bench-autoscaling: release packages-interop ## Follow nodesWanted with real nodes through a load spike and back (9 minutes)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
+	    python3 bench/autoscaling/measure.py $(if $(filter-out 0,$(QUICK)),--quick)
+
 .PHONY: bench-factors
 bench-factors: release packages-interop ## Measure what it costs to explain an answer of 100 trees, and what other requests feel of it
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
@@ -138,6 +156,10 @@ bench-factors: release packages-interop ## Measure what it costs to explain an a
 bench-python: release packages-interop packages-triton ## Measure Python models beside plain Python, Triton's Python backend and KServe's server
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
 	    python3 bench/python/compare.py target/release/starling $(CACHE)/triton $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-failover
+bench-failover: release ## Measure the time from a killed leader to the next acknowledged write, over 30 kills
+	target/release/starling-chaos failover --kills $(if $(filter-out 0,$(QUICK)),3,30)
 
 .PHONY: bench-report
 bench-report: ## Print the figures of the last `make bench` as Markdown
@@ -181,16 +203,29 @@ $(RELEASED_SOURCE)/starling:
 	    cargo build --locked --package starling-node --no-default-features
 	mv $(@D)/source/target/debug/starling $@ && rm -rf $(@D)/source
 
+SEEDS ?= 1-30
+PARALLEL ?= 4
+FOR ?= 2m
+
+.PHONY: prove
+prove: build ## Run random faults against five nodes and check the histories: SEEDS=1-30 PARALLEL=4 FOR=2m
+	target/debug/starling-chaos prove --seeds $(SEEDS) --parallel $(PARALLEL) --for $(FOR) --report target/prove
+
 .PHONY: interop
 interop: ## Run only the Python suites: official clients, browsers, brokers, bad input
 	@$(MAKE) check P='test_*'
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
-test-outside: build packages-interop packages-outside $(OTELCOL) $(ACTIONLINT) ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
+test-outside: build test-deploy packages-interop packages-outside $(OTELCOL) $(ACTIONLINT) ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
 	PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling OTELCOL=$(OTELCOL) \
 	    ACTIONLINT=$(ACTIONLINT) \
 	    python3 -m unittest discover --start-directory tests/outside
+
+.PHONY: test-deploy
+test-deploy: build packages-kubernetes $(HELM) $(COMPOSE) ## Check the Helm chart and the Compose file, and start nodes from their command lines
+	PYTHONPATH=$(CACHE)/kubernetes:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling HELM=$(HELM) COMPOSE=$(COMPOSE) \
+	    python3 -m unittest discover --start-directory tests/outside/deploy
 
 .PHONY: picture
 picture: release packages-interop $(CHROMIUM) ## Take the picture in README anew, of three nodes under traffic (8 minutes)
@@ -234,6 +269,7 @@ clean-shared: clean ## Also remove the dependencies and downloads that all clone
 # `packages-NAME` installs the Python packages in PACKAGES_NAME, and links them as .cache/NAME.
 PACKAGES_interop := --requirement tests/interop/requirements.txt
 PACKAGES_outside := --requirement tests/outside/requirements.txt
+PACKAGES_kubernetes := kubernetes-validate==1.37.0
 PACKAGES_linters := --requirement tools/requirements.txt
 PACKAGES_models := --requirement models/digits/requirements.txt
 PACKAGES_datafusion := datafusion==55.0.0
@@ -273,3 +309,8 @@ $(OTELCOL): tests/outside/collector-builder.yaml
 
 $(ACTIONLINT):
 	GOBIN=$(@D) go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+
+# Each folder is named after its package on conda-forge.
+$(SHARED)/kubernetes-helm/bin/helm $(SHARED)/docker-compose/bin/docker-compose:
+	@command -v micromamba >/dev/null || { echo "$(@F) is missing: put it on the PATH, or install micromamba to have it fetched"; exit 1; }
+	micromamba create --quiet --yes --prefix $(@D:/bin=) --channel conda-forge $(notdir $(@D:/bin=))

@@ -1,6 +1,7 @@
-# The image of a Starling node; see docs/guides/operate/containers-and-systemd.md.
-# Build it from the root of the repository:
+# The images of a Starling node, without and with Python; see docs/guides/operate/containers-and-systemd.md.
+# Build them from the root of the repository:
 #   docker build --file deploy/Dockerfile --tag starling:0.1.0 .
+#   docker build --file deploy/Dockerfile --tag starling:0.1.0-python --target python .
 #   docker run --publish 127.0.0.1:8000-8002:8000-8002 --volume starling-data:/data starling:0.1.0
 FROM rust:1.95-bookworm AS build
 RUN apt-get update \
@@ -12,9 +13,10 @@ RUN deploy/fetch-onnxruntime.sh /onnxruntime \
     && cp /onnxruntime/*/libonnxruntime.so /usr/lib/libonnxruntime.so
 RUN cargo build --release --locked --package starling-node
 
-FROM debian:bookworm-slim
+FROM debian:bookworm-slim AS base
+# The Compose file's health check and the Helm chart's token Job need curl and openssl.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates libstdc++6 locales \
+    && apt-get install --yes --no-install-recommends ca-certificates curl libstdc++6 locales openssl \
     # The string operators of ONNX Runtime need this locale.
     && localedef --inputfile en_US --charmap UTF-8 en_US.UTF-8 \
     && rm -rf /var/lib/apt/lists/* \
@@ -37,3 +39,22 @@ EXPOSE 8000 8001 8002 8003
 # STARLING_SECRET_FILE to its path. Commands run inside the container then use that secret too.
 ENTRYPOINT ["starling"]
 CMD ["serve", "--data-dir", "/data", "--host", "0.0.0.0", "--insecure"]
+
+# Adds Python and numpy. For the packages of your models, build an image from this one with `pip install`.
+FROM base AS python
+USER root
+# LightGBM and other libraries need libgomp.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends libgomp1 python3 python3-venv \
+    && rm -rf /var/lib/apt/lists/* \
+    && python3 -m venv /opt/python \
+    && /opt/python/bin/pip install --no-cache-dir numpy==2.4.6
+ENV PATH=/opt/python/bin:$PATH \
+    STARLING_PYTHON=/opt/python/bin/python \
+    STARLING_DATA_DIR=/data
+USER starling
+# This image runs the code that is pushed to it, so it requires TLS and tokens by default.
+CMD ["serve", "--host", "0.0.0.0"]
+
+# The last stage is built if no --target is given.
+FROM base

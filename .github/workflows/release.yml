@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 becomes a draft release with the files of `make dist`, and an image in the repository's
+# A tag such as v0.1.0 becomes a draft release with the files of `make dist`, and two images in the repository's
 # container registry. Nothing is uploaded to PyPI.
 name: Release
 
@@ -48,12 +48,15 @@ jobs:
       packages: write
     steps:
       - uses: actions/checkout@v5
-      - name: Build, try and push the image
+      - name: Build, try and push the images
         env:
           TOKEN: ${{ github.token }}
         run: |
           image="ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
           docker build --file deploy/Dockerfile --tag "$image" .
+          docker build --file deploy/Dockerfile --tag "$image-python" --target python .
           docker run --rm "$image" --version
+          docker run --rm --entrypoint python "$image-python" -c "import numpy"
           echo "$TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
           docker push "$image"
+          docker push "$image-python"

@@ -1,5 +1,5 @@
-# Three Starling nodes that form a cluster by themselves.
-# See docs/guides/operate/containers-and-systemd.md.
+# Three Starling nodes that form a cluster by themselves, without TLS or tokens.
+# The Helm chart in deploy/helm has both, and autoscaling. See docs/guides/operate/kubernetes.md.
 #
 #   kubectl apply --filename deploy/kubernetes/statefulset.yaml
 #   kubectl port-forward service/starling 8000 8001
@@ -90,7 +90,7 @@ spec:
         prometheus.io/port: "8002"
     spec:
       # After SIGTERM a node reports that it is not ready and keeps serving for 3 s (`shutdown_delay`).
-      # Running requests then get 20 s (`shutdown_grace`). Transferring leadership and flushing take extra time.
+      # Within 20 s more (`shutdown_grace`) it hands over its vote and its models, and lets running requests finish.
       terminationGracePeriodSeconds: 60
       # Otherwise a Service named starling-metrics would set STARLING_METRICS_PORT, which configures the node.
       enableServiceLinks: false

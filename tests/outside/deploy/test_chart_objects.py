@@ -1,0 +1,134 @@
+"""The Helm chart renders valid Kubernetes objects, and refuses values that would not work."""
+
+import re
+import tomllib
+import unittest
+
+import kubernetes_validate
+import yaml
+from chart import Release, helm, of_kind, render, the
+
+from node import ROOT
+
+KEDA = {"nonVoting": {"autoscaler": "keda"}, "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}}
+HPA = {"nonVoting": {"autoscaler": "hpa", "minReplicas": 1}, "existingSecret": "mine", "tls": {"existingSecret": "tls"}}
+GPU = {
+    "voters": {"replicas": 5, "storageClassName": "ssd"},
+    "nonVoting": {"minReplicas": 2, "nodeSelector": {"pool": "spot"}, "tolerations": [{"operator": "Exists"}]},
+    "resources": {"limits": {"nvidia.com/gpu": 1}},
+    "runtimeClassName": "nvidia",
+    "serviceAccountName": "models",
+    "service": {"type": "LoadBalancer", "annotations": {"example.com/internal": "true"}},
+    "imagePullSecrets": [{"name": "registry"}],
+    "podLabels": {"team": "ml"},
+    "podAnnotations": {"example.com/owner": "ml"},
+    "extraEnv": [{"name": "AWS_REGION", "value": "eu-west-1"}],
+    "extraEnvFrom": [{"secretRef": {"name": "storage"}}],
+    "extraVolumes": [{"name": "shared", "persistentVolumeClaim": {"claimName": "shared"}}],
+    "extraVolumeMounts": [{"name": "shared", "mountPath": "/shared"}],
+}
+# Kubernetes has no schemas for these.
+CUSTOM_RESOURCES = {"ScaledObject", "TriggerAuthentication", "ServiceMonitor"}
+
+
+def container(objects, kind):
+    return the(objects, kind)["spec"]["template"]["spec"]["containers"][0]
+
+
+class ChartObjectsTest(unittest.TestCase):
+    def test_each_set_of_values_passes_lint_and_the_schemas_of_kubernetes(self):
+        for name, values in {"default": {}, "keda": KEDA, "hpa": HPA, "gpu": GPU}.items():
+            with self.subTest(name):
+                linted = helm("lint", "--strict", values=values)
+                self.assertEqual(linted.returncode, 0, linted.stdout)
+                for one in render(values):
+                    for version in ("1.27", "1.37") if one["kind"] not in CUSTOM_RESOURCES else ():
+                        kubernetes_validate.validate(one, version, strict=True)
+
+    def test_wrong_values_are_refused_by_name(self):
+        for values, named in [
+            ({"voters": {"replicas": 1}}, "replicas"),
+            ({"voters": {"replicas": 4}}, "replicas"),
+            ({"voter": {"replicas": 3}}, "voter"),
+            ({"nonVoting": {"maxReplica": 3}}, "maxReplica"),
+            ({"nonVoting": {"autoscaler": "KEDA"}}, "autoscaler"),
+            ({"nonVoting": {"autoscaler": "hpa"}}, "minReplicas must be 1"),
+            ({"nonVoting": {"autoscaler": "keda", "minReplicas": 11}}, "must not exceed"),
+            ({"resources": {"limit": {"cpu": 2}}}, "limit"),
+            ({"config": {"recordPlace": "s3://lake"}}, "recordPlace"),
+            ({"config": {"trust_loopback": True}}, "config.trust_loopback"),
+            ({"tls": {"names": ["example.com"], "existingSecret": "tls"}}, "tls.names"),
+        ]:
+            with self.subTest(values):
+                done = helm("template", "starling", values=values)
+                self.assertNotEqual(done.returncode, 0)
+                self.assertIn(named, done.stderr)
+
+    def test_the_secret_is_random_and_survives_an_upgrade(self):
+        release = Release(self, {})
+        installed = the(release.objects, "Secret")["data"]
+        self.assertNotEqual(the(render(), "Secret")["data"], installed)
+        self.assertEqual(the(release.render_upgrade(), "Secret")["data"], installed)
+
+    def test_with_an_existing_secret_every_rendering_is_the_same(self):
+        values = {**KEDA, "existingSecret": "mine"}
+        self.assertEqual(render(values), render(values))
+
+    def test_an_upgrade_does_not_reset_the_replicas_of_an_autoscaler(self):
+        for values, kind in (KEDA, "ScaledObject"), (HPA, "HorizontalPodAutoscaler"):
+            objects = render(values)
+            deployment = the(objects, "Deployment")
+            self.assertNotIn("replicas", deployment["spec"])
+            self.assertEqual(the(objects, kind)["spec"]["scaleTargetRef"]["name"], deployment["metadata"]["name"])
+
+    def test_selectors_match_the_intended_objects(self):
+        objects = render(KEDA)
+        templates = {kind: the(objects, kind)["spec"]["template"] for kind in ("StatefulSet", "Deployment", "Job")}
+
+        def selected(selector, candidates=templates):
+            labels = {name: one.get("metadata", {}).get("labels", {}) for name, one in candidates.items()}
+            return [name for name in labels if selector.items() <= labels[name].items()]
+
+        services = {service["metadata"]["name"]: service for service in of_kind(objects, "Service")}
+        for service in services.values():
+            self.assertEqual(selected(service["spec"]["selector"]), ["StatefulSet", "Deployment"])
+        budget, monitor = (the(objects, kind)["spec"] for kind in ("PodDisruptionBudget", "ServiceMonitor"))
+        self.assertEqual(selected(budget["selector"]["matchLabels"]), ["StatefulSet"])
+        self.assertEqual(selected(monitor["selector"]["matchLabels"], services), ["starling-peers"])
+
+    def test_voters_start_together_and_find_each_other_before_they_are_ready(self):
+        objects = render()
+        voters = the(objects, "StatefulSet")["spec"]
+        [peers] = [one for one in of_kind(objects, "Service") if one["metadata"]["name"] == voters["serviceName"]]
+        self.assertEqual(voters["podManagementPolicy"], "Parallel")
+        self.assertIs(peers["spec"]["publishNotReadyAddresses"], True)
+
+    def test_kubernetes_waits_longer_than_a_stop_takes(self):
+        objects = render({"shutdown": {"delaySeconds": 30, "graceSeconds": 600}})
+        for kind in "StatefulSet", "Deployment":
+            self.assertLess({"--shutdown-delay=30s", "--shutdown-grace=600s"}, set(container(objects, kind)["args"]))
+            self.assertGreater(the(objects, kind)["spec"]["template"]["spec"]["terminationGracePeriodSeconds"], 630)
+
+    def test_the_values_in_the_guide_are_accepted(self):
+        guide = (ROOT / "docs/guides/operate/kubernetes.md").read_text().partition("## Without Helm")[0]
+        examples = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)
+        self.assertTrue(examples)
+        for example in examples:
+            render(yaml.safe_load(example))
+
+    def test_every_node_gets_the_gpu(self):
+        objects = render(GPU)
+        for kind in "StatefulSet", "Deployment":
+            self.assertEqual(container(objects, kind)["resources"]["limits"]["nvidia.com/gpu"], 1)
+
+    def test_the_longest_release_name_gives_valid_names(self):
+        for one in render(KEDA, release="a" * 53):
+            self.assertLessEqual(len(one["metadata"]["name"]), 52 if one["kind"] == "StatefulSet" else 63)
+
+    def test_the_image_has_the_version_of_this_release(self):
+        version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        self.assertEqual(container(render(), "StatefulSet")["image"], f"starling:{version}")
+
+
+if __name__ == "__main__":
+    unittest.main()
