@@ -13,7 +13,7 @@ use super::outbox::Parcel;
 use super::replicated::Judge;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-const ITEMS_PER_PARCEL: usize = 5_000;
+pub(super) const ITEMS_PER_PARCEL: usize = 5_000;
 const CARRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between updates of the size metrics.
 const SIZES_INTERVAL: Duration = Duration::from_secs(1);

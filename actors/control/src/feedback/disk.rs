@@ -141,8 +141,13 @@ impl Disk for FolderDisk {
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.open.remove(name);
         match fs::remove_file(self.folder.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            other => other?,
         }
+        if let Some((folder, _)) = name.rsplit_once('/') {
+            // Folders are named after nodes, which come and go. This fails unless the folder is empty.
+            let _ = fs::remove_dir(self.folder.join(folder));
+        }
+        Ok(())
     }
 }

@@ -221,6 +221,7 @@ impl Intake {
 
     fn note_silent(&self, judge: NodeId) {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        silent.retain(|_, since| since.elapsed() < SILENCE);
         silent.insert(judge, Instant::now());
     }
 

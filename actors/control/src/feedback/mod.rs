@@ -70,6 +70,7 @@ use self::replicated::{Carrier, Replicated};
 use self::reward_journal::JournalLimits;
 use self::sender::Sender;
 use self::store::{Store, StoreConfig};
+use crate::peer_health::custodian;
 use starling_serving::task_keeper::TaskKeeper;
 
 pub use self::learnt::Sealed;
@@ -216,6 +217,28 @@ impl FeedbackDesk {
         deadline: Instant,
     ) -> Result<Vec<Answer>, FeedbackError> {
         self.intake.record(items, wait_counted, deadline).await
+    }
+
+    /// Prepares the removal of this node, which must have closed its ports to clients. From now on other nodes
+    /// keep their feedback for its successor. After a success, the log has all its rewards and an ordinary node
+    /// has its outbox. May be repeated and cancelled. Waits for a quorum without a limit.
+    pub async fn hand_over(&self, flock: &Flock) -> Result<(), FeedbackError> {
+        let store = &self.intake.store;
+        self.tasks.stop();
+        store.close().await?;
+        self.sender.send_all().await?;
+        for home in store.waiting().await? {
+            while let Some(parcel) = store.first(home, delivery::ITEMS_PER_PARCEL).await? {
+                let (state, health) =
+                    (flock.consensus.applied().state, flock.peers.health().borrow().clone());
+                let to = custodian(&state, &health, flock.consensus.node_id());
+                let to = to.map_err(FeedbackError::Unavailable)?;
+                let kept = peer_service::keep_at(&flock.peers, to, home, parcel.items).await;
+                kept.map_err(|why| FeedbackError::Unavailable(format!("node {to} has not taken it: {why}")))?;
+                store.delivered(home, parcel.until).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Called when this node makes no more decisions. Sends the remaining rewards to the log, marks the end

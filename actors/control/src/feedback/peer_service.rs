@@ -1,14 +1,14 @@
-//! Both sides of the call that brings feedback from the node that received it to the node that judges it.
+//! Both sides of the calls that bring feedback from the node that received it to the node that judges it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
 use starling_proto::feedback::RecordResponse;
-use starling_proto::peer::RecordHereRequest;
 use starling_proto::peer::peer_feedback_client::PeerFeedbackClient;
 use starling_proto::peer::peer_feedback_server::{PeerFeedback, PeerFeedbackServer};
-use starling_raft::peers::Peers;
+use starling_proto::peer::{KeepForRequest, KeepForResponse, RecordHereRequest};
+use starling_raft::peers::{PeerChannel, Peers};
 use tonic::{Request, Response, Status};
 
 use super::FeedbackError;
@@ -16,6 +16,7 @@ use super::intake::Intake;
 use super::item::{Answer, Feedback, ITEMS_MAX};
 use super::replicated::Carrier;
 use super::wire::{answer_from_wire, answer_to_wire, from_wire, to_wire};
+use crate::peer_health::while_healthy;
 
 /// Enough for [`ITEMS_MAX`] items with the longest words.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -40,6 +41,11 @@ impl PeerFeedbackService {
     pub(super) fn attach(&self, intake: Arc<Intake>) -> bool {
         self.intake.set(intake).is_ok()
     }
+
+    fn intake(&self) -> Result<&Intake, FeedbackError> {
+        let starting = || FeedbackError::Unavailable("feedback has not started on this node yet".to_owned());
+        self.intake.get().map(Arc::as_ref).ok_or_else(starting)
+    }
 }
 
 #[tonic::async_trait]
@@ -48,10 +54,7 @@ impl PeerFeedback for PeerFeedbackService {
         &self,
         request: Request<RecordHereRequest>,
     ) -> Result<Response<RecordResponse>, Status> {
-        let intake = self
-            .intake
-            .get()
-            .ok_or_else(|| Status::unavailable("feedback has not started on this node yet"))?;
+        let intake = self.intake().map_err(|error| status(&error))?;
         let RecordHereRequest { items, wait_counted, timeout_us } = request.into_inner();
         if items.len() > ITEMS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -66,12 +69,47 @@ impl PeerFeedback for PeerFeedbackService {
             return Err(Status::invalid_argument("feedback about decisions of another node"));
         }
         let answers = intake.record_here(items, wait_counted, Instant::now() + timeout).await;
-        let answers = answers.map_err(|error| match &error {
-            FeedbackError::Overloaded { .. } => Status::resource_exhausted(error.to_string()),
-            _ => Status::unavailable(error.to_string()),
-        })?;
+        let answers = answers.map_err(|error| status(&error))?;
         Ok(Response::new(RecordResponse { results: answers.into_iter().map(answer_to_wire).collect() }))
     }
+
+    async fn keep_for(&self, request: Request<KeepForRequest>) -> Result<Response<KeepForResponse>, Status> {
+        let intake = self.intake().map_err(|error| status(&error))?;
+        let KeepForRequest { home, items } = request.into_inner();
+        let items: Result<Vec<Feedback>, Answer> = items.into_iter().map(from_wire).collect();
+        let items = items.map_err(|answer| Status::invalid_argument(answer.reason))?;
+        intake.store.put(NodeId::new(home), items).await.map_err(|error| status(&error))?;
+        Ok(Response::new(KeepForResponse {}))
+    }
+}
+
+fn status(error: &FeedbackError) -> Status {
+    match error {
+        FeedbackError::Overloaded { .. } => Status::resource_exhausted(error.to_string()),
+        _ => Status::unavailable(error.to_string()),
+    }
+}
+
+fn client(peers: &Peers, node: NodeId) -> Result<PeerFeedbackClient<PeerChannel>, String> {
+    let channel = peers.channel(node).map_err(|error| error.to_string())?;
+    Ok(PeerFeedbackClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+/// Puts feedback about the decisions of `home` into the outbox of the node `to`.
+pub(super) async fn keep_at(
+    peers: &Peers,
+    to: NodeId,
+    home: NodeId,
+    items: Vec<Feedback>,
+) -> Result<(), String> {
+    let mut client = client(peers, to)?;
+    let request = KeepForRequest { home: home.get(), items: items.into_iter().map(to_wire).collect() };
+    let call = Box::pin(tokio::time::timeout(TIMEOUT_DEFAULT, client.keep_for(request)));
+    let answer = while_healthy(peers, to, call).await?;
+    let answer = answer.map_err(|_| format!("no answer within {TIMEOUT_DEFAULT:?}"))?;
+    answer.map(drop).map_err(|status| status.message().to_owned())
 }
 
 /// Carries feedback over the channels between nodes.
@@ -88,10 +126,7 @@ impl Carrier for PeerCarrier {
         wait_counted: bool,
         timeout: Duration,
     ) -> Result<Vec<Answer>, String> {
-        let channel = self.peers.channel(judge).map_err(|error| error.to_string())?;
-        let mut client = PeerFeedbackClient::new(channel)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client = client(&self.peers, judge)?;
         let count = items.len();
         let request = RecordHereRequest {
             items: items.into_iter().map(to_wire).collect(),
@@ -101,7 +136,8 @@ impl Carrier for PeerCarrier {
         // A caller that waits until its rewards are committed also gets an answer at the deadline, so the
         // call may take a little longer.
         let call = tokio::time::timeout(timeout + Duration::from_millis(500), client.record_here(request));
-        let answer = call.await.map_err(|_| format!("no answer within {timeout:?}"))?;
+        let answer = while_healthy(&self.peers, judge, Box::pin(call)).await?;
+        let answer = answer.map_err(|_| format!("no answer within {timeout:?}"))?;
         let results = answer.map_err(|status| status.message().to_owned())?.into_inner().results;
         let answers: Vec<Answer> = results.into_iter().filter_map(answer_from_wire).collect();
         match answers.len() == count {

@@ -56,10 +56,18 @@ impl Sender {
         if !*self.has_place.borrow() {
             return;
         }
-        let sent = async { while self.send_next().await.is_ok_and(|sent| sent) {} };
-        if tokio::time::timeout(timeout, sent).await.is_err() {
+        if tokio::time::timeout(timeout, self.send_all()).await.is_err() {
             tracing::info!("rewards of this node wait on its disk until it is back");
         }
+    }
+
+    /// Returns once the log has all rewards that were credited until now. Waits for a quorum without a limit.
+    pub(super) async fn send_all(&self) -> Result<(), FeedbackError> {
+        if !*self.has_place.borrow() {
+            self.find_place().await;
+        }
+        while self.send_next().await? {}
+        Ok(())
     }
 
     /// Finds the number of the last delta in the log. A home that has lost its files must not number its

@@ -80,6 +80,7 @@ enum Order {
     HeardUntil { until: LogIndex },
     Succeed { node: NodeId, newest: DecisionNumber, reply: oneshot::Sender<()> },
     Sizes { reply: oneshot::Sender<Sizes> },
+    Close { reply: oneshot::Sender<()> },
     End { reply: oneshot::Sender<()> },
 }
 
@@ -104,7 +105,7 @@ impl Store {
         let outbox = Outbox::open(disk("outbox")?, config.outbox_bytes_max)?;
         let (orders, receiver) = mpsc::channel(ORDERS_WAITING_MAX);
         let failure = Arc::new(OnceLock::new());
-        let writer = Writer { home, outbox, replicated, counts };
+        let writer = Writer { home, outbox, replicated, counts, is_closed: false };
         let noted = Arc::clone(&failure);
         std::thread::Builder::new().name("feedback".to_owned()).spawn(move || {
             if let Err(error) = writer.run(receiver) {
@@ -207,6 +208,12 @@ impl Store {
         self.ask(|reply| Order::Sizes { reply }).await
     }
 
+    /// Counts the last decisions, and refuses all later calls of [`Store::take`]. Once the remaining deltas
+    /// are confirmed, the log has every reward that this node has acknowledged.
+    pub(super) async fn close(&self) -> Result<(), FeedbackError> {
+        self.ask(|reply| Order::Close { reply }).await
+    }
+
     /// Called when this node makes no more decisions. Marks the end on disk and ends the thread.
     pub(super) async fn end(&self) -> Result<(), FeedbackError> {
         self.ask(|reply| Order::End { reply }).await
@@ -254,6 +261,8 @@ struct Writer<D> {
     outbox: Outbox<D>,
     replicated: Arc<dyn Replicated>,
     counts: NodeCounts,
+    /// Whether the node is leaving the cluster, and judges no more feedback.
+    is_closed: bool,
 }
 
 /// Sends an answer after the flush.
@@ -373,11 +382,19 @@ impl<D: Disk> Writer<D> {
                 let sizes = Sizes { store_bytes: self.home.bytes(), outbox_bytes: self.outbox.bytes() };
                 later(reply, sizes)
             }
+            Order::Close { reply } => {
+                self.is_closed = true;
+                self.count_arms()?;
+                later(reply, ())
+            }
             Order::End { .. } => None,
         })
     }
 
     fn take(&mut self, items: &[Feedback]) -> Result<Result<Vec<Taken>, FeedbackError>, LaneError> {
+        if self.is_closed {
+            return Ok(Err(FeedbackError::Unavailable("this node is leaving the cluster".to_owned())));
+        }
         if self.home.has_lost_its_place() {
             return Ok(Err(FeedbackError::Unavailable(
                 "this node has no memory of its rewards and asks the cluster where it was; try again"

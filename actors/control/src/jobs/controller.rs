@@ -10,17 +10,19 @@ use starling_domain::{LogIndex, NodeId, Resource, ResourceCommand, ResourceKey, 
 use starling_proto::peer::NodeReport;
 use starling_raft::consensus::Consensus;
 use starling_raft::flock::Flock;
-use tokio::sync::Notify;
+use starling_raft::health::ClusterHealth;
+use tokio::sync::{Notify, watch};
 
-use super::next::{Declared, Now, Worker, is_reached, next, unreached};
+use super::next::{Declared, Now, Worker, is_reached, next, removed_consumers, unreached};
 use super::run::{Holder, KnownRun, Part, Stage, runs_of};
 use super::{Job, schedule};
+use crate::peer_health::problem;
 use crate::resources::all_of;
 use crate::resources::controller::{Controller, set_statuses};
 use crate::resources::document::spec_of;
 use starling_serving::node_reports::NodeReports;
 
-/// A node that has been silent for this long loses its parts.
+/// Older reports are not used. A node loses its parts sooner, when it becomes unhealthy.
 const HEARD_WITHIN: Duration = Duration::from_secs(20);
 /// A node that uses more of its memory than this gets no new work.
 const MEMORY_MAX: f64 = 0.9;
@@ -31,6 +33,7 @@ const FAILURES_MIN: u32 = 2;
 pub struct JobController {
     consensus: Consensus,
     reports: Arc<NodeReports>,
+    health: watch::Receiver<ClusterHealth>,
     news: Notify,
 }
 
@@ -58,7 +61,12 @@ struct JobStatus {
 
 impl JobController {
     pub fn new(flock: &Flock, reports: Arc<NodeReports>) -> Self {
-        Self { consensus: flock.consensus.clone(), reports, news: Notify::new() }
+        Self {
+            consensus: flock.consensus.clone(),
+            reports,
+            health: flock.peers.health(),
+            news: Notify::new(),
+        }
     }
 }
 
@@ -68,7 +76,8 @@ impl Controller for JobController {
 
     async fn find_out(&self, state: &Arc<State>) -> News {
         let now = Now { wall: Timestamp::now(), log_micros: self.consensus.log_time_now().as_micros() };
-        let workers = workers(state, &self.reports.latest(HEARD_WITHIN));
+        let health = self.health.borrow().clone();
+        let workers = workers(state, &self.reports.latest(HEARD_WITHIN), &health);
         let state = Arc::clone(state);
         // Looking after many jobs takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || look(&state, &workers, now)).await.unwrap_or_else(|panic| {
@@ -90,16 +99,20 @@ impl Controller for JobController {
     }
 }
 
-/// Returns the members that have reported and may use at least one place.
-fn workers(state: &State, reports: &[NodeReport]) -> Vec<Worker> {
+/// Returns the healthy members that have reported and may use at least one place.
+fn workers(state: &State, reports: &[NodeReport], health: &ClusterHealth) -> Vec<Worker> {
     let worker = |report: &NodeReport| {
         let member = state.members.get(NodeId::new(report.node_id))?;
+        if problem(health, member.node_id).is_some() {
+            return None;
+        }
+        let is_stopping = health.stopping.contains(&member.node_id);
+        let is_draining = member.draining || is_stopping;
         let places = report.work.as_ref()?.places.clone();
         let memory = report.machine.as_ref().and_then(|machine| machine.memory);
-        let is_full = member.draining || memory.is_some_and(|memory| memory > MEMORY_MAX);
+        let is_full = is_draining || memory.is_some_and(|memory| memory > MEMORY_MAX);
         let holder = Holder { node: report.node_id, boot: report.boot };
-        let is_draining = member.draining;
-        (!places.is_empty()).then_some(Worker { holder, places, is_full, is_draining })
+        (!places.is_empty()).then_some(Worker { holder, places, is_full, is_draining, is_stopping })
     };
     reports.iter().filter_map(worker).collect()
 }
@@ -117,7 +130,10 @@ fn look(state: &State, workers: &[Worker], now: Now) -> News {
         one.resource.is_going && runs_of(&one.resource).iter().all(|run| run.run.state.is_over())
     };
     let ended = declared.iter().filter(is_over).map(|one| (one.resource.key.clone(), one.resource.uid));
-    News { details: next(&declared, workers, now), statuses: statuses.collect(), ended: ended.collect() }
+    let mut details = next(&declared, workers, now);
+    let is_member = |node| state.members.get(NodeId::new(node)).is_some();
+    details.extend(declared.iter().flat_map(|one| removed_consumers(one, is_member)));
+    News { details, statuses: statuses.collect(), ended: ended.collect() }
 }
 
 /// Label and digest of the version that a run would use now.
@@ -171,7 +187,8 @@ pub fn failed_jobs(state: &State) -> Vec<(String, String)> {
 /// Returns the streams that cannot begin, with the reason, based on the reports of all nodes. A process may
 /// have begun to work since then.
 pub fn blocked_streams(state: &State, reports: &[NodeReport]) -> Vec<(String, String)> {
-    let workers = workers(state, reports);
+    // A node that is unhealthy is a finding of its own.
+    let workers = workers(state, reports, &ClusterHealth::default());
     let blocked = |resource: &Arc<Resource>| {
         let job = spec_of::<Job>(resource).filter(Job::is_stream)?;
         Some((format!("job {}", resource.key.name), what_blocks(resource, &job, &workers)?))

@@ -50,6 +50,8 @@ pub(super) struct Worker {
     pub is_full: bool,
     /// Whether the node is being drained, and gives up its streams too.
     pub is_draining: bool,
+    /// Whether the node was told to stop. Other nodes take over its parts at once.
+    pub is_stopping: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +80,8 @@ pub(super) fn next(declared: &[Declared], workers: &[Worker], now: Now) -> Vec<D
         declared.iter().map(|one| (one, runs_of(&one.resource))).collect();
     let mut free: BTreeMap<Holder, &Worker> =
         workers.iter().filter(|worker| !worker.is_full).map(|worker| (worker.holder, worker)).collect();
-    let there: BTreeSet<Holder> = workers.iter().map(|worker| worker.holder).collect();
+    let staying = workers.iter().filter(|worker| !worker.is_stopping);
+    let there: BTreeSet<Holder> = staying.map(|worker| worker.holder).collect();
     let mut open = Vec::new();
     for (declared, runs) in &known {
         news.extend(scheduled(declared, runs, now));
@@ -280,6 +283,26 @@ fn streaming(declared: &Declared, runs: &[KnownRun], workers: &[Worker], now: No
         if on != member.part.on {
             let part = Part { on, ..member.part };
             news.push(update(resource, part_name(&known.id, number), member.index, &part));
+        }
+    }
+    news
+}
+
+/// Deletes the consumers of a stream whose nodes were removed from the cluster.
+pub(super) fn removed_consumers(declared: &Declared, is_member: impl Fn(u64) -> bool) -> Vec<DetailUpdate> {
+    if !declared.job.as_ref().is_some_and(Job::is_stream) {
+        return Vec::new();
+    }
+    let resource = &declared.resource;
+    let mut news = Vec::new();
+    // The parts of a stream are numbered by their nodes.
+    for run in
+        runs_of(resource).iter().filter(|run| run.run.state == Stage::Scoring && run.run.plan.is_none())
+    {
+        for number in run.parts.keys().filter(|number| !is_member(u64::from(**number))) {
+            let about = part_name(&run.id, *number);
+            let detail = resource.details.get_key_value(about.as_str());
+            news.extend(detail.map(|(about, detail)| forget(resource, about, detail)));
         }
     }
     news

@@ -11,7 +11,7 @@ use starling_domain::{LogIndex, LogTime, Resource, ResourceKey};
 
 use super::Job;
 use super::controller::what_blocks;
-use super::next::{Declared, Now, Worker, begun, ended_by, next};
+use super::next::{Declared, Now, Worker, begun, ended_by, next, removed_consumers};
 use super::run::{Holder, Part, PlanPlace, Run, Stage, next_id, runs_of, update};
 
 pub(super) fn job(spec: &str) -> Job {
@@ -51,7 +51,8 @@ impl Log {
 
     fn boot(&mut self, node: u64, boot: u64) {
         let (holder, places) = (Holder { node, boot }, vec!["/data".to_owned()]);
-        self.workers.insert(node, Worker { holder, places, is_full: false, is_draining: false });
+        self.workers
+            .insert(node, Worker { holder, places, is_full: false, is_draining: false, is_stopping: false });
     }
 
     fn now(&self) -> Now {
@@ -183,6 +184,34 @@ fn what_a_dead_node_had_goes_to_another_and_its_late_words_are_void() {
     log.look();
     let part = runs_of(&log.job)[0].parts[&1].part.clone();
     assert_eq!(part.on, Some(Holder { node: 1, boot: 2 }));
+}
+
+#[test]
+fn the_part_of_a_stopping_node_goes_to_another_at_once() {
+    let mut log = Log::new(SPEC, &[1, 2]);
+    log.start("A");
+    log.look();
+    log.planned("A", 1);
+    log.look();
+    assert_eq!(log.held("A"), [(0, 1)]);
+    let stopping = log.workers.get_mut(&1).unwrap();
+    (stopping.is_full, stopping.is_draining, stopping.is_stopping) = (true, true, true);
+    log.look();
+    assert_eq!(log.held("A"), [(0, 2)]);
+}
+
+#[test]
+fn a_stream_keeps_nothing_of_a_removed_node() {
+    let spec = r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#;
+    let mut log = Log::new(spec, &[1, 2]);
+    log.workers.values_mut().for_each(|worker| worker.places = vec!["kafka://b:9092".to_owned()]);
+    while log.look() > 0 {}
+    let id = runs_of(&log.job).remove(0).id;
+    assert_eq!(log.held(&id), [(1, 1), (2, 2)]);
+    let declared =
+        Declared { resource: Arc::clone(&log.job), job: Some(job(spec)), version: log.version.clone() };
+    log.take(removed_consumers(&declared, |node| node == 1));
+    assert_eq!(log.held(&id), [(1, 1)]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! `starling forget`: deletes rows from every part of the record, on all members of the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
@@ -33,15 +33,16 @@ impl RecordKeeper {
     /// some; the other nodes then have none.
     pub async fn forget(&self, model: &str, condition: String) -> Result<u64, RecordError> {
         let (record, me) = (&self.record, self.record.consensus.node_id());
-        let (heard, silent) = record.others();
-        let mut problems: BTreeMap<NodeId, String> =
-            silent.iter().map(|node| (*node, format!("node {node} is not heard"))).collect();
-        let searched = [me].into_iter().chain(heard).map(|node| {
+        let (heard, mut problems) = record.others();
+        let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
+        let search = |node: NodeId| {
             let condition = &condition;
             async move { (node, record.find_on(node, model, condition).await) }
-        });
+        };
+        let mut results = join_all(non_voting.into_iter().map(search)).await;
+        results.extend(join_all(ordinary.into_iter().map(search)).await);
         let (mut found, mut members) = (Found::default(), Vec::new());
-        for (node, searched) in join_all(searched).await {
+        for (node, searched) in results {
             match searched {
                 Ok(of_node) => {
                     found.add(of_node);
@@ -161,7 +162,7 @@ impl Record {
             }
             let owed: Owed = serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
             let (heard, silent) = self.others();
-            if silent.contains(&owed.node) {
+            if silent.contains_key(&owed.node) {
                 continue;
             }
             // A node that was removed is not asked any more, so there is nothing to do.

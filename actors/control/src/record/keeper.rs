@@ -14,6 +14,7 @@ use starling_domain::{NodeId, State};
 use starling_proto::admin::AnswerFormat;
 use starling_raft::consensus::Consensus;
 use starling_raft::flock::Flock;
+use starling_raft::membership::is_non_voting;
 use starling_raft::peers::Peers;
 use tokio::sync::Mutex;
 
@@ -24,6 +25,7 @@ use super::journal::Journal;
 use super::order::{Drifted, Order, REWARDS, SHADOWS, Said, Tables};
 use super::peers::{self, PeerRecordService};
 use super::writing::Writing;
+use crate::peer_health::obstacle;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::work_process::{self, Lost};
@@ -43,6 +45,8 @@ pub struct RecordConfig {
     pub place: Option<String>,
     /// Time between two writes of the journal to the tables.
     pub interval: Duration,
+    /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
+    pub is_non_voting: bool,
 }
 
 /// A query on the record.
@@ -171,6 +175,11 @@ impl RecordKeeper {
         self.record.query(question, is_allowed).await
     }
 
+    /// Writes all predictions that were logged until now to the tables. Call it before [`Self::stop`].
+    pub async fn flush(&self) -> Result<(), RecordError> {
+        self.record.write().await
+    }
+
     /// Writes what is in the queue, and takes nothing more.
     pub fn stop(&self) {
         self.tasks.stop();
@@ -187,8 +196,10 @@ async fn follow(consensus: Consensus, inference: Inference) {
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
         inference.capturing().go_by(rules.collect::<HashMap<_, _>>());
         let is_other = |applied: &starling_raft::consensus::AppliedState| {
-            let models = |state: &State| state.models.iter().map(|model| model.id).collect::<Vec<_>>();
-            !applied.state.resources.is_same(&state.resources) || models(&applied.state) != models(&state)
+            let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
+            let mut changed = applied.state.models.changed_since(&state.models);
+            !applied.state.resources.is_same(&state.resources)
+                || changed.any(|name| id(&applied.state, name.as_str()) != id(&state, name.as_str()))
         };
         if applied.wait_for(is_other).await.is_err() {
             return;
@@ -201,13 +212,26 @@ pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)>
 }
 
 impl Record {
-    /// Returns the other members: first those that are heard, then those that are not.
-    pub(super) fn others(&self) -> (Vec<NodeId>, Vec<NodeId>) {
-        let (me, live) = (self.consensus.node_id(), self.peers.live());
-        let live = live.borrow();
+    /// Returns the other members: first the healthy ones, then the rest, each with a message that says what is
+    /// wrong.
+    pub(super) fn others(&self) -> (Vec<NodeId>, BTreeMap<NodeId, String>) {
+        let (me, health) = (self.consensus.node_id(), self.peers.health().borrow().clone());
         let state = self.consensus.applied().state;
-        let others = state.members.iter().map(|member| member.node_id).filter(|id| *id != me);
-        others.partition(|id| live.contains_key(id))
+        let (mut healthy, mut unhealthy) = (Vec::new(), BTreeMap::new());
+        for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
+            match obstacle(&health, me, node) {
+                None => healthy.push(node),
+                Some(why) => drop(unhealthy.insert(node, format!("node {node} is not heard ({why})"))),
+            }
+        }
+        (healthy, unhealthy)
+    }
+
+    /// Splits nodes into the non-voting and the ordinary ones. Rows move from the first to the second, so work
+    /// that must see every row visits them in this order.
+    pub(super) fn non_voting_first(&self, nodes: Vec<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
+        let state = self.consensus.applied().state;
+        nodes.into_iter().partition(|node| state.members.get(*node).is_some_and(|one| is_non_voting(one)))
     }
 
     pub(super) async fn query(
@@ -220,13 +244,13 @@ impl Record {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
         }
-        let (copies, mut missing) = (self.copy_others(&mut notes).await, self.missing());
-        missing += copies.iter().map(|(_, missing)| missing).sum::<u64>();
+        let (copies, missing_elsewhere) = self.copy_others(&mut notes).await;
+        let missing = self.missing() + missing_elsewhere;
         if missing > 0 {
             notes.push(format!("{missing} predictions could not be recorded since their nodes started"));
         }
         let mut places = vec![self.place()];
-        places.extend(copies.into_iter().map(|(copy, _)| copy));
+        places.extend(copies);
         let tables = |name: &str| places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
         let models = self.recorded_models(&places)?.into_iter().filter(|model| is_allowed(model));
         let tables = Tables {
@@ -243,31 +267,31 @@ impl Record {
     }
 
     /// Copies the tables of other nodes. Returns the path of each copy, and the number of predictions that
-    /// are missing there.
-    async fn copy_others(&self, notes: &mut Vec<String>) -> Vec<(String, u64)> {
-        let _copying = self.copying.lock().await;
+    /// the other nodes could not log.
+    async fn copy_others(&self, notes: &mut Vec<String>) -> (Vec<String>, u64) {
         let copies = self.folder.join(COPIES);
         let (heard, silent) = self.others();
-        notes.extend(
-            silent.iter().map(|node| format!("node {node} is not heard: what is new there is missing")),
-        );
-        let copied = heard.into_iter().map(|node| {
+        notes.extend(silent.values().map(|problem| format!("{problem}: what is new there is missing")));
+        let copy = |node: NodeId| {
             let folder = copies.join(node.to_string());
             async move { (node, peers::copy(&self.peers, node, &folder).await) }
-        });
-        let mut missing: BTreeMap<String, u64> = BTreeMap::new();
-        for (node, copied) in join_all(copied).await {
+        };
+        // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
+        // may be the receiver, so it must hold no lock meanwhile.
+        let (non_voting, ordinary) = self.non_voting_first(heard);
+        let mut results = join_all(non_voting.into_iter().map(copy)).await;
+        let _copying = self.copying.lock().await;
+        results.extend(join_all(ordinary.into_iter().map(copy)).await);
+        let mut missing = 0;
+        for (node, copied) in results {
             match copied {
-                Ok(of_node) => drop(missing.insert(node.to_string(), of_node)),
+                Ok(of_node) => missing += of_node,
                 Err(error) => notes.push(format!("what is new on node {node} is missing: {error}")),
             }
         }
         // Copies of removed nodes are included, because they may be all that is left.
-        let known = self.copies().unwrap_or_default().into_iter().filter_map(|copy| {
-            let missing = missing.get(copy.file_name()?.to_str()?).copied().unwrap_or_default();
-            Some((copy.display().to_string(), missing))
-        });
-        if self.config.place.is_some() { Vec::new() } else { known.collect() }
+        let known = self.copies().unwrap_or_default().into_iter().map(|copy| copy.display().to_string());
+        (if self.config.place.is_some() { Vec::new() } else { known.collect() }, missing)
     }
 
     /// Returns `None` if the tables are in a bucket.
@@ -301,7 +325,7 @@ impl Record {
         self.write().await?;
         // Data that other nodes do not provide is left out.
         let mut places = vec![self.place()];
-        places.extend(self.copy_others(&mut Vec::new()).await.into_iter().map(|(copy, _)| copy));
+        places.extend(self.copy_others(&mut Vec::new()).await.0);
         let tables = places.iter().map(|place| table(place, &model)).collect();
         match ask(&Order::Drift { model, tables }).await? {
             Said::Looked(drifted) => Ok(drifted),

@@ -10,6 +10,7 @@ mod cases;
 pub(crate) mod drift;
 mod entry;
 mod forgetting;
+mod forwarding;
 mod freezing;
 pub mod journal;
 pub mod keeper;

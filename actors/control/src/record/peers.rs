@@ -17,19 +17,22 @@ use starling_proto::peer::peer_record_server::{PeerRecord, PeerRecordServer};
 use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{
     FetchRecordFileRequest, FetchRecordFileResponse, FindHereRequest, FindHereResponse, ForgetHereRequest,
-    ForgetHereResponse, RecordFilesRequest, RecordFilesResponse,
+    ForgetHereResponse, RecordFilesRequest, RecordFilesResponse, StoreSegmentRequest, StoreSegmentResponse,
 };
 use starling_raft::peers::{PeerChannel, Peers};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
 use super::keeper::{Record, RecordError};
 use super::order::Found;
+use crate::peer_health::while_healthy;
 
-const CHUNK_BYTES: usize = 256 * 1024;
+pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 /// Time for another node to list its files. It writes its journal to its tables first.
 const LISTED_WITHIN: Duration = Duration::from_secs(30);
+/// Time for the next chunk of a file.
+const CHUNK_WITHIN: Duration = Duration::from_secs(30);
 const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
 /// Most decisions in one message.
 const DECISIONS_AT_ONCE: usize = 10_000;
@@ -138,6 +141,15 @@ impl PeerRecord for PeerRecordService {
         let rows = forgotten.map_err(|error| status(&error))?;
         Ok(Response::new(ForgetHereResponse { rows }))
     }
+
+    async fn store_segment(
+        &self,
+        request: Request<Streaming<StoreSegmentRequest>>,
+    ) -> Result<Response<StoreSegmentResponse>, Status> {
+        let record = self.record().map_err(|status| *status)?;
+        record.store_forwarded(request.into_inner()).await?;
+        Ok(Response::new(StoreSegmentResponse {}))
+    }
 }
 
 fn status(error: &RecordError) -> Status {
@@ -177,7 +189,7 @@ fn listed(folder: &Path) -> io::Result<BTreeMap<String, u64>> {
     Ok(files)
 }
 
-fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<PeerChannel>, String> {
+pub(super) fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<PeerChannel>, String> {
     let channel = peers.channel(node).map_err(|error| error.to_string())?;
     Ok(PeerRecordClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
 }
@@ -185,6 +197,10 @@ fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<PeerChannel>, 
 /// Makes a folder the copy of a node's tables, with everything that the node has answered until now. Returns
 /// the number of predictions that are missing there.
 pub(super) async fn copy(peers: &Peers, node: NodeId, folder: &Path) -> Result<u64, String> {
+    while_healthy(peers, node, Box::pin(copy_files(peers, node, folder))).await?
+}
+
+async fn copy_files(peers: &Peers, node: NodeId, folder: &Path) -> Result<u64, String> {
     let mut client = client(peers, node)?;
     let listing = tokio::time::timeout(LISTED_WITHIN, client.files(RecordFilesRequest {}));
     let listing = listing.await.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))?;
@@ -220,13 +236,14 @@ pub(super) async fn fetch_background(
     folder: &Path,
 ) -> Result<(), String> {
     let (mut client, path) = (client(peers, node)?, format!("{BACKGROUNDS}/{sha256}"));
-    let fetched = tokio::time::timeout(LISTED_WITHIN, fetch(&mut client, &path, folder)).await;
-    fetched.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))?
+    while_healthy(peers, node, Box::pin(fetch(&mut client, &path, folder))).await?
 }
 
 async fn fetch(client: &mut PeerRecordClient<PeerChannel>, path: &str, folder: &Path) -> Result<(), String> {
     let wrong = |error: io::Error| error.to_string();
-    let answer = client.fetch_file(FetchRecordFileRequest { path: path.to_owned() }).await;
+    let late = |_| format!("no answer within {CHUNK_WITHIN:?}");
+    let answer = client.fetch_file(FetchRecordFileRequest { path: path.to_owned() });
+    let answer = tokio::time::timeout(CHUNK_WITHIN, answer).await.map_err(late)?;
     let mut chunks = match answer {
         // The file was removed from the table after it was listed.
         Err(status) if status.code() == tonic::Code::NotFound => return Ok(()),
@@ -236,7 +253,9 @@ async fn fetch(client: &mut PeerRecordClient<PeerChannel>, path: &str, folder: &
     let aside = place.with_extension("part");
     fs::create_dir_all(place.parent().unwrap_or(folder)).map_err(wrong)?;
     let mut file = tokio::fs::File::create(&aside).await.map_err(wrong)?;
-    while let Some(part) = chunks.message().await.map_err(|status| status.message().to_owned())? {
+    loop {
+        let part = tokio::time::timeout(CHUNK_WITHIN, chunks.message()).await.map_err(late)?;
+        let Some(part) = part.map_err(|status| status.message().to_owned())? else { break };
         file.write_all(&part.chunk).await.map_err(wrong)?;
     }
     file.flush().await.map_err(wrong)?;
@@ -262,7 +281,8 @@ pub(super) async fn find(
         }
         Ok::<_, Status>(found)
     };
-    let answer = tokio::time::timeout(FORGOTTEN_WITHIN, asked).await;
+    let answer = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, asked));
+    let answer = while_healthy(peers, node, answer).await.map_err(RecordError::Failed)?;
     let answer = answer.map_err(|_| RecordError::Failed(format!("no answer within {FORGOTTEN_WITHIN:?}")))?;
     answer.map_err(|status: Status| match status.code() {
         tonic::Code::InvalidArgument => RecordError::Mistake(status.message().to_owned()),
@@ -285,7 +305,8 @@ pub(super) async fn drop_copies(peers: &Peers, node: NodeId) -> Result<(), Strin
 
 async fn forget_there(peers: &Peers, node: NodeId, request: ForgetHereRequest) -> Result<u64, String> {
     let mut client = client(peers, node)?;
-    let answer = tokio::time::timeout(FORGOTTEN_WITHIN, client.forget_here(request)).await;
+    let answer = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, client.forget_here(request)));
+    let answer = while_healthy(peers, node, answer).await?;
     let answer = answer.map_err(|_| format!("no answer within {FORGOTTEN_WITHIN:?}"))?;
     Ok(answer.map_err(|status| status.message().to_owned())?.into_inner().rows)
 }

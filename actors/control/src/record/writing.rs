@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_domain::State;
+use starling_domain::{NodeId, State};
 
 use super::keeper::{Record, RecordError, captures, work};
 use super::order::{Order, REWARDS, SHADOWS};
@@ -65,18 +65,19 @@ impl Record {
     async fn bring(&self, tries: Tries) -> Result<(), RecordError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
-        let mut at_once = PIECES_AT_ONCE;
+        let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
         loop {
             let mut pieces = self.journal.pieces()?;
             pieces.truncate(at_once);
             if pieces.is_empty() {
                 return Ok(());
             }
-            let cluster = self.consensus.cluster_id().uuid().simple().to_string();
-            let writer = format!("starling-{}-{}", &cluster[..8], self.consensus.node_id());
-            let order = Order::Write { pieces: pieces.clone(), writer, place: self.place() };
-            match (work(&order).await, &pieces[..]) {
-                (Ok(_), _) => {
+            let written = match self.forwards_journal() {
+                true => self.forward(&pieces[0]).await,
+                false => self.append(self.consensus.node_id(), pieces.clone()).await,
+            };
+            match (written, &pieces[..]) {
+                (Ok(()), _) => {
                     for piece in pieces {
                         fs::remove_file(piece)?;
                     }
@@ -92,6 +93,20 @@ impl Record {
                 (Err(error), _) => return Err(error),
             }
         }
+    }
+
+    /// Writes a file of another node's journal to the tables of this node.
+    pub(super) async fn write_for(&self, node: NodeId, piece: PathBuf) -> Result<(), RecordError> {
+        let mut writing = self.writing.lock().await;
+        writing.commits += 1;
+        self.append(node, vec![piece]).await
+    }
+
+    /// The tables remember the last file of each node, and skip those that they have.
+    async fn append(&self, node: NodeId, pieces: Vec<PathBuf>) -> Result<(), RecordError> {
+        let cluster = self.consensus.cluster_id().uuid().simple().to_string();
+        let writer = format!("starling-{}-{node}", &cluster[..8]);
+        work(&Order::Write { pieces, writer, place: self.place() }).await.map(drop)
     }
 
     /// Merges small files and deletes old rows, if that is due.

@@ -1,0 +1,86 @@
+//! Applies the cluster's health to calls between nodes: which node can be called, how long to wait for it, and
+//! which node takes over the data of a non-voting one.
+
+use std::future::Future;
+use std::time::Duration;
+
+use starling_domain::{NodeId, State};
+use starling_raft::health::{ClusterHealth, Problem};
+use starling_raft::membership::is_non_voting;
+use starling_raft::peers::Peers;
+
+/// Time that a call gets even if its node is unhealthy, because health lags behind a node that has returned.
+const CALL_TIME_MIN: Duration = Duration::from_secs(1);
+
+/// The reason why a member gets no work. `None` also for a new member that has not been judged yet.
+pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&Problem> {
+    health.problems.get(&node).filter(|_| !health.healthy.contains(&node))
+}
+
+/// Says why `from` should not wait for `to`. `None` if nothing is known to be wrong.
+pub(crate) fn obstacle(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<String> {
+    let is_cut = health.broken_links.contains(&(from, to));
+    let broken_link = || is_cut.then(|| format!("the link from node {from} to node {to} is down"));
+    problem(health, to).map(ToString::to_string).or_else(broken_link)
+}
+
+/// Runs a call to another node. Gives up with the reason if that node is or becomes unhealthy.
+pub(crate) async fn while_healthy<T>(
+    peers: &Peers,
+    to: NodeId,
+    call: impl Future<Output = T>,
+) -> Result<T, String> {
+    let (from, mut health) = (peers.identity().node_id, peers.health());
+    let unhealthy = async {
+        tokio::time::sleep(CALL_TIME_MIN).await;
+        loop {
+            let found = obstacle(&health.borrow_and_update(), from, to);
+            if let Some(reason) = found {
+                return reason;
+            }
+            if health.changed().await.is_err() {
+                return "this node is stopping".to_owned();
+            }
+        }
+    };
+    tokio::select! {
+        answer = call => Ok(answer),
+        reason = unhealthy => Err(reason),
+    }
+}
+
+/// Chooses the ordinary member that stores data for the non-voting node `from`. The choice stays the same
+/// while members and health do, so that a repeated call reaches the node that may have the data already.
+pub(crate) fn custodian(state: &State, health: &ClusterHealth, from: NodeId) -> Result<NodeId, String> {
+    let ordinary = state.members.iter().filter(|member| !is_non_voting(member)).map(|member| member.node_id);
+    choose(ordinary, health, from).ok_or_else(|| "no node without `non_voting` can be reached".to_owned())
+}
+
+fn choose(ordinary: impl Iterator<Item = NodeId>, health: &ClusterHealth, from: NodeId) -> Option<NodeId> {
+    let reachable = ordinary.filter(|node| *node != from && obstacle(health, from, *node).is_none());
+    // The hash spreads the non-voting nodes over the others.
+    let rank = |node: &NodeId| xxhash_rust::xxh3::xxh3_64_with_seed(&node.get().to_le_bytes(), from.get());
+    reachable.min_by_key(|node| (health.stopping.contains(node), rank(node)))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn data_goes_to_a_reachable_node_and_to_a_stopping_one_only_if_there_is_no_other() {
+        let (from, nodes) = (NodeId::new(9), [1, 2].map(NodeId::new));
+        let chosen = |health: &ClusterHealth| choose(nodes.into_iter(), health, from);
+        let mut health = ClusterHealth::default();
+        let first = chosen(&health).unwrap();
+        health.stopping.insert(first);
+        let second = chosen(&health).unwrap();
+        assert_ne!(second, first);
+        health.broken_links.insert((from, second));
+        assert_eq!(chosen(&health), Some(first));
+        health.broken_links.insert((from, first));
+        assert_eq!(chosen(&health), None);
+    }
+}
