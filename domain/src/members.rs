@@ -21,6 +21,9 @@ pub const FOUNDER_NODE_ID: NodeId = NodeId::new(NODE_ID_OFFSET);
 /// Most ids of removed nodes in the state. They serve to refuse a removed node with the reason.
 pub const REMOVED_MAX: usize = 10_000;
 
+/// Feature level from which a leader gives no vote to a non-voting member.
+pub const NON_VOTING_SINCE: FeatureLevel = FeatureLevel::new(12);
+
 pub const MEMBERS_MAX: usize = 1_000;
 pub const LABELS_MAX: usize = 64;
 /// Most bytes in a label key, a label value, an address or the version of a member.

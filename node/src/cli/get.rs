@@ -176,11 +176,16 @@ const MODEL_COLUMNS: &[&str] = &["model", "versions", "route", "replicas"];
 fn model_row(model: &Model) -> Vec<String> {
     let versions: Vec<&str> = model.versions.iter().map(|version| version.label.as_str()).collect();
     let route = model.route.as_ref().map_or_else(|| "none".to_owned(), |route| weights(&route.weights));
-    vec![model.name.clone(), versions.join(", "), route, replicas(model.replicas)]
+    vec![model.name.clone(), versions.join(", "), route, placement(model)]
 }
 
-fn replicas(count: u32) -> String {
-    if count == 0 { "every node".to_owned() } else { count.to_string() }
+/// The number of replicas, and the idle time if there is one.
+pub fn placement(model: &Model) -> String {
+    let replicas = if model.replicas == 0 { "every node".to_owned() } else { model.replicas.to_string() };
+    match model.idle_ms {
+        0 => replicas,
+        millis => format!("{replicas}, 0 when idle for {}", starling_control::duration::from_millis(millis)),
+    }
 }
 
 const VERSION_COLUMNS: &[&str] = &["model", "version", "phase", "loaded on", "size"];
@@ -195,7 +200,7 @@ fn version_row(version: &Version, wide: bool) -> Vec<String> {
     }
     row.extend([
         version.phase.clone(),
-        joined(&version.loaded_on),
+        if version.idle { "idle".to_owned() } else { joined(&version.loaded_on) },
         indicatif::HumanBytes(version.size_bytes).to_string(),
     ]);
     if wide {
@@ -232,10 +237,20 @@ pub fn node_rows(nodes: &[Node]) -> Vec<Vec<String>> {
     nodes.iter().map(|node| node_row(node, false)).collect()
 }
 
+/// The role that tables show. It is more specific than the field `role`.
+pub fn node_role(node: &Node) -> &str {
+    match (node.leader, node.non_voting) {
+        (true, _) => "leader",
+        (false, true) => "non-voting",
+        (false, false) => &node.role,
+    }
+}
+
 fn node_row(node: &Node, wide: bool) -> Vec<String> {
-    let role = if node.leader { "leader" } else { &node.role };
+    let role = node_role(node);
     let state = match (node.alive, node.draining) {
         (false, _) => "unreachable",
+        (true, _) if !node.problem.is_empty() => "unhealthy",
         (true, true) => "draining",
         (true, false) => "alive",
     };

@@ -31,6 +31,7 @@ pub(crate) struct Settings {
     pub(crate) join: Vec<String>,
     /// 0 if not given.
     pub(crate) bootstrap_expect: u64,
+    pub(crate) non_voting: bool,
     pub(crate) restore: Option<PathBuf>,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) voters_max: String,
@@ -55,6 +56,7 @@ pub(crate) struct Settings {
     pub(crate) busy_poll: Duration,
     /// Empty to use the GPUs that are found, or else the CPU.
     pub(crate) devices: Vec<String>,
+    pub(crate) cuda_tf32: bool,
     pub(crate) custom_op_libraries: Vec<String>,
     pub(crate) preload_libraries: Vec<String>,
     /// `None` to use the usual one on loopback, and none elsewhere.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
+use starling_raft::membership::NON_VOTING_LABEL;
 use starling_serving::{machine, text_file};
 
 use super::keys::{KEYS, Key};
@@ -165,6 +166,28 @@ fn check_together(settings: &Settings) -> Result<(), ConfigError> {
     let bad = |name: &str, problem: String| {
         Err(ConfigError::BadValue { origin: "configuration".into(), name: name.into(), problem })
     };
+    if settings.labels.contains_key(NON_VOTING_LABEL) {
+        return bad(
+            "labels",
+            format!("has '{NON_VOTING_LABEL}', which is reserved; use --non-voting instead"),
+        );
+    }
+    if settings.non_voting {
+        let founders =
+            [("bootstrap_expect", settings.bootstrap_expect > 0), ("restore", settings.restore.is_some())];
+        if let Some((name, _)) = founders.into_iter().find(|(_, is_set)| *is_set) {
+            return bad(
+                name,
+                "starts a new cluster, which a node with non_voting never does; remove one of the two".into(),
+            );
+        }
+        if settings.join.is_empty() {
+            return bad(
+                "non_voting",
+                "requires join, with the peer address of at least one voting node".into(),
+            );
+        }
+    }
     if settings.jwt_issuer.is_some() && (settings.jwt_audience.is_none() || settings.jwt_roles.is_empty()) {
         return bad("jwt_issuer", "also requires jwt_audience and jwt_roles".to_owned());
     }
@@ -249,6 +272,22 @@ mod tests {
     fn refusal_of_file(text: &str) -> String {
         let (_directory, given) = with_file(text);
         resolve(&given).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_non_voting_node_only_joins() {
+        let joining = "non_voting = true\njoin = [\"a:1\"]";
+        for (file, refusal) in [
+            ("non_voting = true".to_owned(), "key 'non_voting' requires join"),
+            (format!("{joining}\nbootstrap_expect = 3"), "key 'bootstrap_expect' starts a new cluster"),
+            (format!("{joining}\nrestore = \"backup\""), "key 'restore' starts a new cluster"),
+            (format!("labels = {{ \"{NON_VOTING_LABEL}\" = \"true\" }}"), "is reserved; use --non-voting"),
+        ] {
+            let text = refusal_of_file(&file);
+            assert!(text.contains(refusal), "{text}");
+        }
+        let given = environment(&[("STARLING_NON_VOTING", "true"), ("STARLING_JOIN", "a:1")]);
+        assert!(resolve(&given).unwrap().non_voting);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::{Addresses, FeatureLevel};
 use starling_raft::flock::{Durability, FlockConfig, ForwardingDoor};
 use starling_raft::log::log_store::LogStoreOptions;
+use starling_raft::membership::NON_VOTING_LABEL;
 use starling_raft::peers::tls::PeerTls;
 use starling_serving::InferenceConfig;
 use starling_serving::request::decision_records::RecordLimits;
@@ -33,13 +34,17 @@ pub(super) fn flock_config(
         .voters_max
         .parse()
         .map_err(|_| CannotStart::AsItIsSet("key 'voters_max' is no number".into()))?;
+    let mut labels = settings.labels.clone();
+    if settings.non_voting {
+        labels.insert(NON_VOTING_LABEL.to_owned(), "true".to_owned());
+    }
     Ok(FlockConfig {
         data_dir: settings.data_dir.clone(),
         peer_listener,
         addresses,
         join: settings.join.clone(),
         bootstrap_expect: u32::try_from(settings.bootstrap_expect).ok().filter(|expect| *expect > 0),
-        labels: settings.labels.clone(),
+        labels,
         max_feature_level: feature_level(settings),
         starling_version: env!("CARGO_PKG_VERSION").into(),
         durability: match settings.durability.as_str() {
@@ -113,7 +118,11 @@ pub(super) fn feedback_config(settings: &Settings) -> FeedbackConfig {
 }
 
 pub(super) fn record_config(settings: &Settings) -> RecordConfig {
-    RecordConfig { place: settings.record_place.clone(), interval: settings.record_interval }
+    RecordConfig {
+        place: settings.record_place.clone(),
+        interval: settings.record_interval,
+        is_non_voting: settings.non_voting,
+    }
 }
 
 pub(super) fn runner_config(
@@ -133,6 +142,7 @@ pub(super) fn runner_config(
         secret_file,
         databases: node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect(),
         devices: node.onnx.devices().iter().map(ToString::to_string).collect(),
+        cuda_tf32: node.settings.cuda_tf32,
         preload_libraries: node.settings.preload_libraries.clone(),
         custom_op_libraries: node.settings.custom_op_libraries.clone(),
         python: node.onnx.python().cloned(),

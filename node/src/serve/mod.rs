@@ -7,12 +7,16 @@ mod conditions;
 mod equip;
 mod job_places;
 mod listen;
+mod non_voting;
+mod non_voting_dir;
 mod open_files;
 mod running;
 mod stop;
 pub mod tls;
 
-use std::process::ExitCode;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 pub use args::ServeArgs;
@@ -52,9 +56,22 @@ impl CannotStart {
     }
 }
 
+/// What the process does after its node has stopped.
+enum Ending {
+    Exit(ExitCode),
+    /// Start again with the same flags. This is for a non-voting node that was removed while it was away.
+    Rejoin,
+}
+
 /// Runs a node until it receives a signal.
 pub fn run(args: ServeArgs) -> ExitCode {
-    match start(args) {
+    // The start adds variables that name temporary folders.
+    let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
+    let outcome = start(args).and_then(|ending| match ending {
+        Ending::Exit(code) => Ok(code),
+        Ending::Rejoin => Err(replace_process(environment)),
+    });
+    match outcome {
         Ok(code) => code,
         Err(error) => {
             let one_line = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
@@ -64,11 +81,25 @@ pub fn run(args: ServeArgs) -> ExitCode {
     }
 }
 
-fn start(args: ServeArgs) -> Result<ExitCode, CannotStart> {
+/// Runs the same command line again under the same process id. Returns only if that fails.
+fn replace_process(environment: Vec<(OsString, OsString)>) -> CannotStart {
+    let error = match std::env::current_exe() {
+        Ok(program) => {
+            Command::new(program).args(std::env::args_os().skip(1)).env_clear().envs(environment).exec()
+        }
+        Err(error) => error,
+    };
+    CannotStart::AsThingsAre(format!(
+        "this node was removed from its cluster and cannot restart itself: {error}; start it again, and it joins as a new member"
+    ))
+}
+
+fn start(args: ServeArgs) -> Result<Ending, CannotStart> {
     let settings =
         crate::config::resolve(&args.given()).map_err(|error| CannotStart::AsItIsSet(error.to_string()))?;
     let listeners = Listeners::bind(&settings)?;
     let tls = NodeTls::find(&settings, listeners.host, &listeners.addresses)?;
+    let was_member = non_voting_dir::prepare(&settings.data_dir, settings.non_voting)?;
     // The locale is set before any thread starts, and lies in a folder that other users cannot read.
     let locale =
         make_data_dir(&settings.data_dir).and_then(|()| text_locale::lend(&settings.data_dir.join("locale")));
@@ -82,6 +113,11 @@ fn start(args: ServeArgs) -> Result<ExitCode, CannotStart> {
         .map_err(CannotStart::AsItIsSet)?;
     for reason in wrong_variables {
         tracing::warn!(reason, "a variable of OpenTelemetry is wrong");
+    }
+    if was_member {
+        tracing::info!(
+            "deleted the data of a non-voting node that has left its cluster; starts as a new node"
+        );
     }
     open_files::raise_limit(&settings);
     if let Err(error) = locale {
@@ -134,7 +170,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, CannotStart> {
         Ok(outcome) => outcome,
         Err(panic) => {
             tracing::error!(%panic, "the node has panicked");
-            Ok(ExitCode::from(crate::exit::FAILED))
+            Ok(Ending::Exit(ExitCode::from(crate::exit::FAILED)))
         }
     };
     runtime.block_on(exports.finish());
@@ -143,7 +179,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, CannotStart> {
     outcome
 }
 
-/// Total time that a clean stop may take.
+/// Time that a clean stop may take after `shutdown_delay`.
 fn grace(settings: &Settings) -> Duration {
     settings.shutdown_grace
 }

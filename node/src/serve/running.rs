@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use starling_control::contacts::speaker::node_url;
 use starling_control::feedback::{FeedbackDesk, NodeCounts, PeerFeedbackService};
@@ -23,11 +23,10 @@ use super::certificate_health::CertificateHealth;
 use super::conditions::{
     feedback_config, flock_config, inference_config, log_store_options, record_config, runner_config,
 };
-use super::job_places;
 use super::listen::Listeners;
-use super::stop::{Stopping, stop};
+use super::stop::{Stopping, Told, hand_over, stop};
 use super::tls::NodeTls;
-use super::{CannotStart, grace};
+use super::{CannotStart, Ending, grace, job_places, non_voting, non_voting_dir};
 use crate::config::Settings;
 use crate::data_plane::{self, DataPlane, Forwarding, Port, Wire};
 use crate::ready_file::{self, ReadyFile};
@@ -51,7 +50,7 @@ pub(super) async fn run(
     gpus: Option<Gpus>,
     large_messages: Handle,
     exporter: Exporter,
-) -> Result<ExitCode, CannotStart> {
+) -> Result<Ending, CannotStart> {
     let mut stop_signal = Stopping::listen()?;
     let metrics = Metrics::new().map_err(|error| CannotStart::AsThingsAre(format!("metrics: {error}")))?;
     if let Some(gpus) = &gpus {
@@ -89,11 +88,11 @@ pub(super) async fn run(
         joined = join(&node, flock_config, &service, &announcer, runner, (gpus, tls.health.clone())) => joined,
         _ = stop_signal.told() => {
             tracing::info!("told to stop before this node has joined a cluster");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(Ending::Exit(ExitCode::SUCCESS));
         }
     };
     if let Err(failure) = joined {
-        return failure;
+        return failure.map(Ending::Exit);
     }
     let threads = data_plane::thread_count(settings);
     let client_ports = vec![(grpc.open()?, grpc_port), (rest.open()?, rest_port)];
@@ -108,28 +107,55 @@ pub(super) async fn run(
     sayers.spawn(follow_readiness(node.clone(), announcer));
     sayers.spawn(servers::follow_readiness(health.clone(), node.clone()));
 
-    let told = tokio::select! {
-        told = stop_signal.told() => told,
-        fatal = failure(&node, &mut plane, &mut sayers) => end(&fatal),
+    let reason = tokio::select! {
+        told = stop_signal.told() => Reason::Told(told),
+        refusal = non_voting::unsupported(&node) => Reason::Unsupported(refusal),
+        fatal = failure(&node, &mut plane, &mut sayers) => match non_voting::rejoins_after(&node, &fatal) {
+            true => Reason::Removed,
+            false => end(&fatal),
+        },
     };
     node.leave();
-    let delay = told.delay(node.settings.shutdown_delay);
-    if !delay.is_zero() {
-        tracing::info!(?delay, "told to stop: says that it is not ready, and answers until the ports close");
+    let grace = grace(&node.settings);
+    let mut deadline = Instant::now() + grace;
+    if let Reason::Told(told) = &reason {
+        let delay = told.delay(node.settings.shutdown_delay);
+        deadline += delay;
+        tracing::info!(
+            ?delay,
+            "told to stop: reports that it is not ready, and serves while it hands over its work"
+        );
         tokio::select! {
-            () = tokio::time::sleep(delay) => {}
+            () = hand_over(&node, delay) => {}
             _ = stop_signal.told() => tracing::info!("told to stop again; the ports close now"),
             fatal = failure(&node, &mut plane, &mut sayers) => end(&fatal),
         }
+        deadline = deadline.min(Instant::now() + grace);
     }
-    tracing::info!(grace = ?grace(&node.settings), "the ports close; running requests may finish");
+    let left = deadline.saturating_duration_since(Instant::now());
+    tracing::info!(grace = ?left, "the ports close; running requests may finish");
+    let leaves = node.settings.non_voting && !matches!(reason, Reason::Removed);
     tokio::select! {
-        () = stop(&node, plane, beside, health) => Ok(ExitCode::SUCCESS),
+        () = Box::pin(stop(&node, plane, beside, health, deadline, leaves)) => {}
         _ = stop_signal.told() => {
             tracing::warn!("told to stop again; ending at once");
-            Ok(ExitCode::from(crate::exit::FAILED))
+            return Ok(Ending::Exit(ExitCode::from(crate::exit::FAILED)));
         }
     }
+    match reason {
+        Reason::Told(_) => Ok(Ending::Exit(ExitCode::SUCCESS)),
+        Reason::Unsupported(refusal) => Err(CannotStart::AsItIsSet(refusal)),
+        Reason::Removed => Ok(Ending::Rejoin),
+    }
+}
+
+/// Why a node stops in order.
+enum Reason {
+    Told(Told),
+    /// The node is non-voting, and a member is too old for that.
+    Unsupported(String),
+    /// The node is non-voting, and was removed while it was down or cut off.
+    Removed,
 }
 
 /// Joins the cluster, starts inference, and makes both available to the handlers.
@@ -155,6 +181,9 @@ async fn join(
         .await
         .map_err(|error| Err(unable(&error)))?;
     // From here on this process is the only one that uses the data directory.
+    if node.settings.non_voting {
+        non_voting_dir::note_joined(&node.settings.data_dir);
+    }
     let (data_dir, places) = (node.settings.data_dir.clone(), node.settings.job_places.clone());
     tokio::task::spawn_blocking(move || {
         if let Err(error) = scratch::remove_leftovers(&data_dir) {

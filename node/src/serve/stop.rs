@@ -1,16 +1,18 @@
 //! Handles signals, and stops the parts of a node in order.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::{CannotStart, grace};
+use super::{CannotStart, grace, non_voting};
 use crate::data_plane::DataPlane;
 use crate::servers::{HealthReporter, Node};
 
 /// Metrics are still served while the rest stops. This is the time for their last answers, which are short.
 const METRICS_GRACE: Duration = Duration::from_millis(200);
+/// Time that a step of the stop gets even if earlier steps have used up the grace period.
+const STEP_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// The signal that was received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,24 +58,59 @@ impl Stopping {
     }
 }
 
-/// Closes the ports, answers the open requests, frees the sessions, hands over leadership and flushes the
-/// log. The node remains a member of the cluster.
-pub(super) async fn stop(node: &Arc<Node>, plane: DataPlane, beside: DataPlane, health: HealthReporter) {
+/// Longest time from the signal until the ports close. It leaves two fifths of the grace period: one for
+/// running requests, and one in which a non-voting node leaves.
+fn hand_over_limit(delay: Duration, grace: Duration) -> Duration {
+    delay + grace * 3 / 5
+}
+
+/// Gives up what other nodes depend on, while the node still serves: leadership, its vote and its models.
+/// Takes at least `delay`.
+pub(super) async fn hand_over(node: &Node, delay: Duration) {
+    let limit = hand_over_limit(delay, grace(&node.settings));
+    let Ok(running) = node.running() else { return };
+    let vote = async {
+        if let Some(flock) = running.flock.read().await.as_ref() {
+            flock.hand_over(limit).await;
+        }
+    };
+    let models = running.inference.hand_over_models(limit);
+    tokio::join!(Box::pin(vote), Box::pin(models), tokio::time::sleep(delay));
+}
+
+/// Closes the ports, answers the open requests, frees the sessions and flushes the log, by about `deadline`.
+/// The node remains a member of the cluster, unless it `leaves`.
+pub(super) async fn stop(
+    node: &Arc<Node>,
+    plane: DataPlane,
+    beside: DataPlane,
+    health: HealthReporter,
+    deadline: Instant,
+    leaves: bool,
+) {
     let grace = grace(&node.settings);
+    let for_leaving = if leaves { grace / 5 } else { Duration::ZERO };
+    let time_left = |reserved: Duration| {
+        let left = deadline.saturating_duration_since(Instant::now());
+        left.saturating_sub(reserved).max(STEP_TIME_MIN.min(grace))
+    };
     node.leave();
     node.stopping.cancel();
     crate::servers::say_not_serving(&health).await;
-    plane.stop(grace).await;
+    plane.stop(time_left(for_leaving)).await;
     let Ok(running) = node.running() else { return };
     running.rollouts.stop();
     running.resources.stop();
-    running.inference.shutdown(grace).await;
+    running.inference.shutdown(time_left(for_leaving)).await;
+    if leaves {
+        non_voting::leave(node, time_left(Duration::ZERO)).await;
+    }
     running.feedback.shutdown().await;
     running.record.stop();
     // Streams of the event history hold this lock for short moments only.
     let flock = running.flock.write().await.take();
     if let Some(flock) = flock {
-        flock.shutdown(grace).await;
+        flock.shutdown(time_left(Duration::ZERO)).await;
     }
     beside.stop(METRICS_GRACE).await;
     tracing::info!("stopped");

@@ -92,7 +92,7 @@ pub(super) fn shortcoming(node: &Node) -> Option<String> {
     if !inference.has_caught_up() {
         return Some("this node has not caught up with its cluster yet".to_owned());
     }
-    if !node.ready() && running.awaits_vote() {
+    if !node.ready() && !node.settings.non_voting && running.awaits_vote() {
         return Some("this node is about to get the vote of one that is silent".to_owned());
     }
     in_words(&inference.missing_versions(None))

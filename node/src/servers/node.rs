@@ -11,6 +11,7 @@ use starling_control::rollout::RolloutDesk;
 use starling_raft::artefacts::ArtefactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::flock::Flock;
+use starling_raft::health::ClusterHealth;
 use starling_raft::membership::join::is_awaited_as_voter;
 use starling_raft::peers::Peers;
 use starling_serving::{Inference, OnnxRuntime};
@@ -29,6 +30,8 @@ use crate::ui::codes::Codes;
 
 /// Time after which a new node is ready even if it has not become a voter.
 const VOTE_AWAITED_MAX: Duration = Duration::from_secs(30);
+/// A leader of an older release never says that a node is healthy.
+const HEALTH_AWAITED_MAX: Duration = Duration::from_secs(3);
 
 /// State that all servers of this process share.
 pub(crate) struct Node {
@@ -74,6 +77,15 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Whether a starting node still waits for the leader to call it healthy. Until then the other nodes leave it
+    /// out, for example of queries.
+    fn awaits_health(&self) -> bool {
+        let is_healthy = |health: &ClusterHealth| {
+            health.is_confirmed && health.healthy.contains(&self.consensus.node_id())
+        };
+        self.joined_at.elapsed() < HEALTH_AWAITED_MAX && !is_healthy(&self.peers.health().borrow())
+    }
+
     /// Whether a new node is still within the time in which it should become a voter. Tools that replace
     /// machines one by one continue once the new node is ready. By then it must have the vote of the old one,
     /// or the next replacement loses the quorum.
@@ -164,7 +176,9 @@ impl Node {
     pub(crate) fn update_readiness(&self) {
         let can_answer = |running: &Running| {
             // A ready node stays ready if another voter stops responding.
-            running.inference.ready() && (self.ready() || !running.awaits_vote())
+            let is_awaited =
+                || running.awaits_health() || (!self.settings.non_voting && running.awaits_vote());
+            running.inference.ready() && (self.ready() || !is_awaited())
         };
         let ready = !self.is_leaving() && self.running.get().is_some_and(can_answer);
         self.ready.send_if_modified(|known| std::mem::replace(known, ready) != ready);

@@ -110,7 +110,8 @@ fn show(page: &NodePage, view: &View) -> Markup {
     let role = match (node.leads, node.votes) {
         (true, _) => "Leader",
         (false, true) => "Voting member",
-        (false, false) => "Non-voting member",
+        (false, false) if node.is_non_voting => "Non-voting member",
+        (false, false) => "Learner, which votes when a place is free",
     };
     html! {
         div.lead {

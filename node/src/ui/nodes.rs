@@ -21,7 +21,10 @@ pub(super) struct Node {
     pub(super) id: String,
     pub(super) leads: bool,
     pub(super) votes: bool,
+    /// Whether it was started with `--non-voting`. Other nodes without a vote may get one.
+    pub(super) is_non_voting: bool,
     pub(super) is_alive: bool,
+    pub(super) is_unhealthy: bool,
     pub(super) is_draining: bool,
     pub(super) version: String,
     /// Used share of the processors, and of the memory.
@@ -104,7 +107,9 @@ impl From<admin::Node> for Node {
             id: node.node_id.to_string(),
             leads: node.leader,
             votes: node.role == "voter",
+            is_non_voting: node.non_voting,
             is_alive: node.alive,
+            is_unhealthy: !node.problem.is_empty(),
             is_draining: node.draining,
             version: node.starling_version,
             cpu: load.cpu,
@@ -120,7 +125,8 @@ fn name(node: &Node, view: &View) -> Markup {
     let role = match (node.leads, node.votes) {
         (true, _) => " leader",
         (false, true) => "",
-        (false, false) => " non-voting",
+        (false, false) if node.is_non_voting => " non-voting",
+        (false, false) => " learner",
     };
     html! { a href=(view.link(&["nodes", &node.id])) { (node.id) } span.soft { (role) } }
 }
@@ -128,6 +134,7 @@ fn name(node: &Node, view: &View) -> Markup {
 fn word(node: &Node) -> (Option<Look>, &'static str) {
     match (node.is_alive, node.is_draining) {
         (false, _) => (Some(Look::Wrong), "unreachable"),
+        (true, _) if node.is_unhealthy => (Some(Look::Wrong), "unhealthy"),
         (true, true) => (Some(Look::Waits), "draining"),
         (true, false) => (None, "alive"),
     }

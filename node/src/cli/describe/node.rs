@@ -4,6 +4,7 @@ use starling_proto::admin::series_request::About;
 use starling_proto::admin::{ListRequest, Node, Version};
 
 use super::super::connection::admin;
+use super::super::get::node_role;
 use super::super::{CliError, output};
 use super::model::section;
 use super::{plots, signals};
@@ -27,10 +28,11 @@ pub async fn describe(server: &str, id: &str) -> Result<(), CliError> {
 fn lines(node: &Node, versions: &[Version]) -> Vec<String> {
     let state = match (node.alive, node.draining) {
         (false, _) => "unreachable",
+        (true, _) if !node.problem.is_empty() => &format!("unhealthy: {}", node.problem),
         (true, true) => "draining: it gets no work",
         (true, false) => "alive",
     };
-    let role = if node.leader { "leader" } else { &node.role };
+    let role = node_role(node);
     let mut lines = vec![
         format!("node {}, {role}, {state}", node.node_id),
         String::new(),

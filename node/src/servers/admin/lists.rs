@@ -15,6 +15,8 @@ use starling_proto::admin::{
 use starling_proto::peer::NodeReport;
 use starling_raft::consensus::{AppliedState, RaftStatus};
 use starling_raft::gossip::LivePeers;
+use starling_raft::health::ClusterHealth;
+use starling_raft::membership::is_non_voting;
 use starling_serving::engine::text::is_prompt_name;
 use starling_serving::placement::absence::Absence;
 use tonic::Status;
@@ -61,6 +63,7 @@ pub(super) async fn models(
         .map(|model| ModelWire {
             name: model.name.to_string(),
             replicas: model.replicas,
+            idle_ms: model.idle_millis,
             versions: versions_wire(running, &applied.state, model),
             created_at_index: model.id,
             route: applied
@@ -113,7 +116,9 @@ pub(super) async fn routes(
     for wire in &mut routes {
         let (model, route) = (applied.state.models.get(&wire.model), applied.state.routes.get(&wire.model));
         if let Some((model, route)) = model.zip(route) {
-            let RouteWire { rules, shadows, fence, .. } = route_out::route(model, route);
+            // The routing table follows the log with a delay, so only the state makes this read linearizable.
+            let RouteWire { epoch, weights, rules, shadows, fence, .. } = route_out::route(model, route);
+            (wire.epoch, wire.weights) = (epoch, weights);
             (wire.rules, wire.shadows, wire.fence) = (rules, shadows, fence);
         }
         wire.owner = owner(&applied.state, &wire.model);
@@ -158,12 +163,13 @@ fn add_load(nodes: &mut [NodeWire], reports: &[NodeReport]) {
 /// All members, with what Raft and gossip on this node report about each.
 pub(super) fn all_nodes(running: &Running, state: &State) -> Vec<NodeWire> {
     let status = running.consensus.status();
+    let health = running.peers.health().borrow().clone();
     let live = running.peers.live();
     let live = live.borrow();
-    state.members.iter().map(|member| node_wire(member, &status, &live)).collect()
+    state.members.iter().map(|member| node_wire(member, &status, &live, &health)).collect()
 }
 
-fn node_wire(member: &Member, status: &RaftStatus, live: &LivePeers) -> NodeWire {
+fn node_wire(member: &Member, status: &RaftStatus, live: &LivePeers, health: &ClusterHealth) -> NodeWire {
     let seen = live.get(&member.node_id);
     let addresses = seen.map_or(&member.addresses, |peer| &peer.addresses);
     let role = if status.voters.contains(&member.node_id) { "voter" } else { "learner" };
@@ -176,6 +182,8 @@ fn node_wire(member: &Member, status: &RaftStatus, live: &LivePeers) -> NodeWire
         role: role.into(),
         leader: status.leader == Some(member.node_id),
         draining: member.draining,
+        non_voting: is_non_voting(member),
+        problem: health.problems.get(&member.node_id).map(ToString::to_string).unwrap_or_default(),
         alive: seen.is_some(),
         max_feature_level: member.max_feature_level.get(),
         starling_version: member.starling_version.clone(),
@@ -195,8 +203,8 @@ fn route_wire(state: &State, model: &Model, route: &Route) -> RouteWire {
 }
 
 fn versions_wire(running: &Running, state: &State, model: &Model) -> Vec<VersionWire> {
-    let live = running.peers.live().borrow().keys().copied().collect();
-    let mut absences = running.inference.absences(state, &live, model);
+    let healthy = running.peers.health().borrow().healthy.clone();
+    let mut absences = running.inference.absences(state, &healthy, model);
     let versions = model.versions.values().map(|version| {
         let missing_on = absences.remove(&version.ordinal).unwrap_or_default().into_iter();
         let missing_on =
@@ -239,6 +247,7 @@ fn version_wire(running: &Running, model: &Model, version: &Version) -> VersionW
         outputs: version.signature.outputs.iter().map(tensor_wire).collect(),
         loaded_on: loaded_on.into_iter().map(|node_id| node_id.get()).collect(),
         missing_on: Vec::new(),
+        idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
         batching_notice: running
             .inference
             .batching_notice(model.name.as_str(), version.ordinal.get())
