@@ -2,6 +2,7 @@
 //! cores.
 
 pub mod admission;
+pub(super) mod attention;
 pub(super) mod batch_size;
 pub(super) mod batcher;
 pub mod load_gate;

@@ -2,6 +2,7 @@
 //! outlives the instances that take requests from it.
 
 mod calls;
+mod parking;
 mod refusals;
 mod time_limits;
 mod waiting;
@@ -22,6 +23,7 @@ use crate::answer::Answer;
 use crate::engine::tensor::check::CheckedRequest;
 use crate::request_terms::RequestTerms;
 use calls::{Call, Present};
+pub(crate) use parking::Parked;
 pub(crate) use time_limits::TimeLimits;
 use waiting::Waiting;
 
@@ -162,8 +164,10 @@ struct State {
     waiting: Waiting,
     next_id: u64,
     batches: u64,
-    /// Number of instances that wait for work.
+    /// Number of threads that wait for work.
     idle: usize,
+    /// Instances without a thread.
+    parked: Vec<Arc<dyn Parked>>,
     present: Present,
     crew: Crew,
     pace: RunPace,
@@ -179,14 +183,29 @@ enum Open {
     Failed(String),
 }
 
+/// Result of waiting for a batch.
+pub(crate) enum Taken {
+    Batch(Vec<Job>),
+    /// No request has come in time.
+    Nothing,
+    /// The caller is stopped, or the queue is drained.
+    End,
+}
+
+/// Place of a request that was queued, and how it gets an instance.
+struct Queued {
+    place: (u32, u64),
+    limits: TimeLimits,
+    call: Call,
+    /// No thread waits for work, so the call goes to a parked instance.
+    needs_thread: bool,
+}
+
 /// A request's position in the queue and the channel for its answer. Dropping the ticket removes the request,
 /// unless an instance has already taken it.
 pub(crate) struct Ticket<'a> {
     queue: &'a RequestQueue,
-    place: (u32, u64),
-    limits: TimeLimits,
-    /// Whether a waiting instance has to be called.
-    call: Call,
+    queued: Queued,
     answer: oneshot::Receiver<Result<Answer, InferError>>,
     answered: bool,
 }
@@ -199,6 +218,7 @@ impl RequestQueue {
             next_id: 0,
             batches: 0,
             idle: 0,
+            parked: Vec::new(),
             present: Present::default(),
             crew,
             pace: RunPace::default(),
@@ -228,20 +248,22 @@ impl RequestQueue {
     /// other requests that have arrived on this core are queued, or it would run with the first one alone.
     pub(crate) async fn answer(&self, arrival: &Arrival) -> Result<Answer, InferError> {
         let mut ticket = self.enter(arrival)?;
-        match ticket.call {
-            Call::Nobody => {}
+        match ticket.queued.call {
+            Call::Nobody => return ticket.wait().await,
             Call::Now => {
                 if core::here().is_some() && core::others_have_arrived() {
                     core::let_others_get_in_line().await;
                 }
-                self.arrived.notify_one();
             }
             Call::Later => {
                 if let Some(answer) = ticket.answer_by(Instant::now() + calls::LATER).await {
                     return answer;
                 }
-                self.arrived.notify_one();
             }
+        }
+        self.arrived.notify_one();
+        if ticket.queued.needs_thread {
+            parking::wake_one_if_needed(self.lock());
         }
         ticket.wait().await
     }
@@ -250,16 +272,16 @@ impl RequestQueue {
     /// could not be answered in time at the current pace. Wakes no instance.
     pub(crate) fn enter(&self, arrival: &Arrival) -> Result<Ticket<'_>, InferError> {
         let (reply, answer) = oneshot::channel();
-        let (place, limits, call) = self.push(arrival, reply)?;
+        let queued = self.push(arrival, reply)?;
         self.ticketed.fetch_add(1, Relaxed);
-        Ok(Ticket { queue: self, place, limits, call, answer, answered: false })
+        Ok(Ticket { queue: self, queued, answer, answered: false })
     }
 
     fn push(
         &self,
         arrival: &Arrival,
         reply: oneshot::Sender<Result<Answer, InferError>>,
-    ) -> Result<((u32, u64), TimeLimits, Call), InferError> {
+    ) -> Result<Queued, InferError> {
         let queued_at = Instant::now();
         let RequestTerms { class, timeout } = arrival.terms;
         let limits = TimeLimits { deadline: arrival.deadline, timeout, queued_at };
@@ -289,13 +311,15 @@ impl RequestQueue {
             alone: false,
         });
         state.present.note(self.ticketed.load(Relaxed) + 1);
-        let call = state.present.call(state.waiting.len(), state.idle, state.crew.instances);
+        let free = state.idle + state.parked.len();
+        let call = state.present.call(state.waiting.len(), free, state.crew.instances);
+        let needs_thread = state.idle == 0;
         let retry_after = displaced.is_some().then(|| self.retry_after(&state, queued_at));
         drop(state);
         if let (Some(displaced), Some(retry_after)) = (displaced, retry_after) {
             let _ = displaced.reply.send(Err(refusals::displaced(&self.model, retry_after)));
         }
-        Ok(((class, id), limits, call))
+        Ok(Queued { place: (class, id), limits, call, needs_thread })
     }
 
     fn check_open(&self, open: &Open, kind: ArrivalKind) -> Result<(), InferError> {
@@ -360,21 +384,32 @@ impl RequestQueue {
         Ok(None)
     }
 
-    /// Blocks until there is a batch to run. Returns `None` if the caller should end, because `stopped`
-    /// returns true or the queue is drained.
-    pub(crate) fn take(&self, limits: BatchLimits, stopped: impl Fn() -> bool) -> Option<Vec<Job>> {
+    /// Blocks until there is a batch to run, the queue has been empty for `idle_max`, `stopped` returns true,
+    /// or the queue is drained.
+    pub(crate) fn take_within(
+        &self,
+        limits: BatchLimits,
+        idle_max: Duration,
+        stopped: impl Fn() -> bool,
+    ) -> Taken {
+        let mut has_timed_out = idle_max.is_zero();
         let mut state = self.lock();
         state.crew.max_rows = limits.max_rows;
         loop {
             if stopped() {
-                return None;
+                return Taken::End;
             }
             if state.waiting.is_empty() {
                 if !matches!(state.open, Open::Yes) {
-                    return None;
+                    return Taken::End;
+                }
+                if has_timed_out {
+                    return Taken::Nothing;
                 }
                 state.idle += 1;
-                state = self.arrived.wait(state).unwrap_or_else(PoisonError::into_inner);
+                let (woken, wait) =
+                    self.arrived.wait_timeout(state, idle_max).unwrap_or_else(PoisonError::into_inner);
+                (state, has_timed_out) = (woken, wait.timed_out());
                 state.idle -= 1;
                 continue;
             }
@@ -388,8 +423,19 @@ impl RequestQueue {
             }
             let batch = self.take_live(&mut state, limits);
             if !batch.is_empty() {
-                return Some(batch);
+                // The requests that are left may have called this thread too.
+                parking::wake_one_if_needed(state);
+                return Taken::Batch(batch);
             }
+        }
+    }
+
+    /// Blocks until there is a batch; `None` if the caller should end.
+    #[cfg(test)]
+    pub(crate) fn take(&self, limits: BatchLimits, stopped: impl Fn() -> bool) -> Option<Vec<Job>> {
+        match self.take_within(limits, Duration::from_hours(1), stopped) {
+            Taken::Batch(jobs) => Some(jobs),
+            Taken::Nothing | Taken::End => None,
         }
     }
 
@@ -451,17 +497,17 @@ impl RequestQueue {
             state.waiting.insert(job);
         }
         drop(state);
-        self.arrived.notify_all();
+        self.wake_all();
     }
 
-    /// Refuses new requests. `take` ends once the queued ones are taken.
+    /// Refuses new requests. `take_within` ends once the queued ones are taken.
     pub(crate) fn drain(&self) {
         let mut state = self.lock();
         if matches!(state.open, Open::Yes) {
             state.open = Open::Draining;
         }
         drop(state);
-        self.arrived.notify_all();
+        self.wake_all();
     }
 
     /// Answers all waiting and all later requests with the reason.
@@ -471,13 +517,7 @@ impl RequestQueue {
         let jobs = state.waiting.take_all();
         drop(state);
         refuse_all(jobs, reason);
-        self.arrived.notify_all();
-    }
-
-    /// Makes every caller of `take` check `stopped` again.
-    pub(crate) fn wake_all(&self) {
-        drop(self.lock());
-        self.arrived.notify_all();
+        self.wake_all();
     }
 
     /// Number of waiting requests, including copies.
@@ -490,10 +530,11 @@ impl RequestQueue {
         self.lock().waiting.ahead_of(COPY_CLASS - 1).0
     }
 
-    /// Number of instances that wait for work.
+    /// Number of instances that wait for work, with or without a thread.
     #[cfg(test)]
     pub(crate) fn idle_instances(&self) -> usize {
-        self.lock().idle
+        let state = self.lock();
+        state.idle + state.parked.len()
     }
 
     /// Records the time of a run, including all work around it. Estimates of waits are based on it.
@@ -567,12 +608,12 @@ impl Ticket<'_> {
     /// Waits for the answer. A request whose time runs out while it waits is not run. If it is already
     /// running, it is answered when its run ends.
     pub(crate) async fn wait(mut self) -> Result<Answer, InferError> {
-        if let Some(start_by) = self.limits.start_by() {
+        if let Some(start_by) = self.queued.limits.start_by() {
             if let Some(answer) = self.answer_by(start_by).await {
                 return answer;
             }
             if self.give_up() {
-                return Err(self.limits.exceeded(&self.queue.model, Instant::now()));
+                return Err(self.queued.limits.exceeded(&self.queue.model, Instant::now()));
             }
         }
         let received = (&mut self.answer).await;
@@ -606,7 +647,7 @@ impl Ticket<'_> {
 
     /// Removes the request. Returns true if it was still waiting.
     pub(crate) fn give_up(&mut self) -> bool {
-        let removed = self.queue.lock().waiting.remove(self.place);
+        let removed = self.queue.lock().waiting.remove(self.queued.place);
         self.answered |= removed;
         removed
     }
@@ -616,7 +657,7 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.queue.ticketed.fetch_sub(1, Relaxed);
         if !self.answered {
-            self.queue.lock().waiting.remove(self.place);
+            self.queue.lock().waiting.remove(self.queued.place);
         }
     }
 }

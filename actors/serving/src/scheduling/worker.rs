@@ -4,13 +4,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_proto::inference::ModelInferResponse;
 
 use super::batcher;
 use super::local::reply_queues::RunReplies;
-use super::queue::{ArrivalKind, Job};
+use super::queue::{ArrivalKind, Job, Taken};
 use super::run_slot::RunSlot;
 use crate::InferError;
 use crate::answer::Answer;
@@ -22,6 +22,9 @@ use crate::engine::tensor::respond::respond;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
 
+/// Time without a request after which an instance gives up its thread.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+
 /// In tests, a request with this id makes its worker panic.
 #[cfg(test)]
 pub(crate) const PANICKING_ID: &str = "panic, please";
@@ -31,6 +34,15 @@ pub(crate) struct Worker<'a> {
     pub version: &'a ServedVersion,
     pub slot: &'a RunSlot,
     pub session: &'a mut ModelSession,
+}
+
+/// Reason why a worker has stopped taking batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stopped {
+    /// No request has come for a while.
+    Idle,
+    /// The queue is drained, or the slot is closed.
+    ForGood,
 }
 
 /// Outcome of a batch.
@@ -64,16 +76,30 @@ struct Group {
 }
 
 impl Worker<'_> {
-    /// Blocks until the queue is drained or the slot is closed.
-    pub(crate) fn work(&mut self) {
+    /// Runs batches for as long as there are any. Blocks.
+    pub(crate) fn work(&mut self) -> Stopped {
+        let queue = &self.version.queue;
+        let (mut idle_max, mut has_run_requests) = (IDLE_MAX, false);
         loop {
             let limits = self.version.batch_limits();
-            let Some(jobs) = self.version.queue.take(limits, || self.slot.is_closed()) else { return };
+            let jobs = match queue.take_within(limits, idle_max, || self.slot.is_closed()) {
+                Taken::Batch(jobs) => jobs,
+                Taken::Nothing => return Stopped::Idle,
+                Taken::End => return Stopped::ForGood,
+            };
             let began = Instant::now();
             match self.serve(jobs) {
-                Served::Answered(measured) => self.version.queue.note_run(began.elapsed(), measured),
-                Served::NotBegun(jobs) => return self.version.queue.put_back(jobs),
-                Served::Closed => return,
+                Served::Answered(measured) => {
+                    queue.note_run(began.elapsed(), measured);
+                    // No request follows a probe. A node that loads many versions would pile up threads.
+                    has_run_requests |= !matches!(measured, Measured::Nothing);
+                    idle_max = if has_run_requests { IDLE_MAX } else { Duration::ZERO };
+                }
+                Served::NotBegun(jobs) => {
+                    queue.put_back(jobs);
+                    return Stopped::ForGood;
+                }
+                Served::Closed => return Stopped::ForGood,
             }
         }
     }
@@ -200,9 +226,12 @@ impl Worker<'_> {
             compute_output: answered_at - ran.ended,
             ..Phases::default()
         };
-        let metrics = &self.version.metrics;
+        let mut metrics = None;
         if !jobs.iter().all(|job| job.kind.is_unasked()) {
             self.version.statistics.run(&run_phases, rows);
+            metrics = self.version.metrics.of_requests();
+        }
+        if let Some(metrics) = metrics {
             metrics.compute_seconds.observe(run_phases.compute_infer.as_secs_f64());
             metrics.batch_rows.observe(rows as f64);
         }
@@ -213,7 +242,7 @@ impl Worker<'_> {
                 compute_input: run_phases.compute_input + job.check,
                 ..run_phases
             };
-            if !job.kind.is_unasked() {
+            if let Some(metrics) = metrics.filter(|_| !job.kind.is_unasked()) {
                 metrics.queue_seconds.observe(phases.queue.as_secs_f64());
             }
             let answer = Answer {

@@ -1,5 +1,7 @@
 //! The Prometheus series of inference on this node, by model and version.
 
+use std::sync::OnceLock;
+
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
@@ -37,27 +39,45 @@ pub(crate) struct InferenceMetrics {
 
 /// The series of one version.
 pub(crate) struct VersionMetrics {
-    pub queue_seconds: Histogram,
-    pub compute_seconds: Histogram,
-    pub batch_rows: Histogram,
     pub in_flight: IntGauge,
     pub instance_restarts: IntCounter,
     pub healthy: IntGauge,
+    /// Created for the first request. `None` if the version was unloaded before.
+    of_requests: OnceLock<Option<RequestSeries>>,
+    families: InferenceMetrics,
+    key: VersionKey,
+}
+
+/// The series of a version that has had a request. They take over sixty lines of a scrape.
+pub(crate) struct RequestSeries {
+    pub queue_seconds: Histogram,
+    pub compute_seconds: Histogram,
+    pub batch_rows: Histogram,
     refusals: Vec<IntCounter>,
     too_late: IntCounter,
 }
 
 impl VersionMetrics {
+    pub(crate) fn of_requests(&self) -> Option<&RequestSeries> {
+        self.of_requests.get_or_init(|| Some(self.families.request_series(&self.key))).as_ref()
+    }
+
+    /// Called before the series are removed, so that a late request does not create them again.
+    pub(crate) fn close(&self) {
+        let _ = self.of_requests.set(None);
+    }
+
     /// Counts a request that was not run for lack of time or capacity.
     pub(crate) fn refused(&self, error: &InferError) {
+        let Some(series) = self.of_requests() else { return };
         match error {
             InferError::Overloaded { reason, .. } => {
                 let place = Overload::ALL.iter().position(|other| other == reason);
-                if let Some(counter) = place.and_then(|place| self.refusals.get(place)) {
+                if let Some(counter) = place.and_then(|place| series.refusals.get(place)) {
                     counter.inc();
                 }
             }
-            InferError::DeadlineExceeded(_) => self.too_late.inc(),
+            InferError::DeadlineExceeded(_) => series.too_late.inc(),
             _ => {}
         }
     }
@@ -134,15 +154,25 @@ impl InferenceMetrics {
     pub(crate) fn of_version(&self, key: &VersionKey) -> VersionMetrics {
         let version = key.ordinal.to_string();
         let labels = [key.model.as_str(), version.as_str()];
-        let refusals =
-            |reason: &str| self.refusals.with_label_values(&[key.model.as_str(), version.as_str(), reason]);
         VersionMetrics {
-            queue_seconds: self.queue_seconds.with_label_values(&labels),
-            compute_seconds: self.compute_seconds.with_label_values(&labels),
-            batch_rows: self.batch_rows.with_label_values(&labels),
             in_flight: self.in_flight.with_label_values(&labels),
             instance_restarts: self.instance_restarts.with_label_values(&labels),
             healthy: self.healthy.with_label_values(&labels),
+            of_requests: OnceLock::new(),
+            families: self.clone(),
+            key: key.clone(),
+        }
+    }
+
+    fn request_series(&self, key: &VersionKey) -> RequestSeries {
+        let version = key.ordinal.to_string();
+        let labels = [key.model.as_str(), version.as_str()];
+        let refusals =
+            |reason: &str| self.refusals.with_label_values(&[key.model.as_str(), version.as_str(), reason]);
+        RequestSeries {
+            queue_seconds: self.queue_seconds.with_label_values(&labels),
+            compute_seconds: self.compute_seconds.with_label_values(&labels),
+            batch_rows: self.batch_rows.with_label_values(&labels),
             refusals: Overload::ALL.iter().map(|reason| refusals(reason.as_str())).collect(),
             too_late: refusals(TOO_LATE),
         }

@@ -3,11 +3,11 @@
 //! Only existing models and versions become label values. An unknown name from a client is counted under
 //! empty labels.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use imbl::HashMap;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
@@ -234,11 +234,7 @@ impl RequestMetrics {
             model,
             label,
         });
-        self.by_version.rcu(|by_version| {
-            let mut by_version = HashMap::clone(by_version);
-            by_version.insert(version.id, Arc::clone(&metrics));
-            by_version
-        });
+        self.by_version.rcu(|by_version| by_version.update(version.id, Arc::clone(&metrics)));
         metrics
     }
 }

@@ -122,6 +122,19 @@ impl RunStatistics {
         (self.queue.count.load(Relaxed), self.queue.nanos.load(Relaxed) / 1_000)
     }
 
+    /// Number of runs that gave answers.
+    pub(crate) fn runs(&self) -> u64 {
+        self.runs.load(Relaxed)
+    }
+
+    /// Total time of these runs. Adds up the counters of all batch sizes.
+    pub(crate) fn run_time(&self) -> Duration {
+        let oversize = self.oversize.lock().unwrap_or_else(PoisonError::into_inner);
+        let sizes = self.batches.iter().chain(oversize.values());
+        let phases = sizes.flat_map(|size| [&size.compute_input, &size.compute_infer, &size.compute_output]);
+        Duration::from_nanos(phases.map(|phase| phase.nanos.load(Relaxed)).sum())
+    }
+
     pub(crate) fn new(max_batch: usize) -> Self {
         Self {
             last_inference_millis: AtomicU64::new(0),

@@ -1,6 +1,9 @@
 //! Monitors the versions that are loaded on this node. If no request shows that a version works, a probe is
 //! sent through its queue. If the probe fails, the version is marked. The monitor runs apart from the data
 //! plane, and no answer about health waits for it.
+//!
+//! Only versions that are in use, in doubt or not working are watched. Idle ones take turns at a fixed number
+//! of probes, so their cost does not grow with their number.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,8 +16,10 @@ use super::version_health::{HealthRules, Observed};
 use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
 
-/// Time between two checks of all versions.
+/// Time between two checks of the watched versions.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Most idle versions that are probed in one probe interval.
+const IDLE_PROBES_MAX: usize = 16;
 
 /// One version, with its current probe.
 struct Patient {
@@ -32,27 +37,54 @@ impl Drop for Patient {
     }
 }
 
-/// Checks all versions again and again, and never returns.
+/// Checks the versions again and again, and never returns.
 pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
     let mut patients: HashMap<VersionId, Patient> = HashMap::new();
+    let all_ids = || local.all().into_iter().map(|(id, _)| id).collect::<Vec<_>>();
+    // An earlier run of this task may have been watching any version.
+    let mut called = all_ids();
+    let (mut waiting_for_turn, mut last_turn) = (Vec::new(), Instant::now());
     loop {
-        let all = local.all();
+        let now = Instant::now();
         patients.retain(|id, patient| {
-            all.iter().any(|(other, version)| other == id && Arc::ptr_eq(version, &patient.version))
+            local.get(*id).is_some_and(|version| Arc::ptr_eq(&version, &patient.version))
         });
+        let mut admit = |id: VersionId, ended| {
+            if let Some(version) = local.get(id) {
+                patients.entry(id).or_insert_with(|| Patient { version, probe: None, ended });
+            }
+        };
+        // The requests have one interval to show that the version works.
+        called.into_iter().for_each(|id| admit(id, Some((now, Ok(())))));
+        if now.duration_since(last_turn) >= probe_interval {
+            last_turn = now;
+            if waiting_for_turn.is_empty() {
+                waiting_for_turn = all_ids();
+            }
+            let first = waiting_for_turn.len().saturating_sub(IDLE_PROBES_MAX);
+            waiting_for_turn.drain(first..).for_each(|id| admit(id, None));
+        }
         let mut changed = false;
-        for (id, version) in all {
-            let patient = patients.entry(id).or_insert_with(|| Patient { version, probe: None, ended: None });
+        for patient in patients.values_mut() {
             changed |= patient.look_after(probe_interval).await;
         }
+        patients.retain(|_, patient| patient.needs_another_look());
         if changed {
             local.health_changed();
         }
         tokio::time::sleep(LOOK_AGAIN).await;
+        called = local.take_called();
     }
 }
 
 impl Patient {
+    /// If this returns false, the next request or failure of the version calls the monitor.
+    fn needs_another_look(&self) -> bool {
+        let (version, pulse) = (&self.version, self.version.pulse());
+        let is_busy = self.probe.is_some() || version.in_flight() > 0;
+        pulse.attention.goes_on(is_busy || pulse.is_in_doubt() || !version.is_well())
+    }
+
     /// Updates the health of the version. Returns true if it has changed.
     async fn look_after(&mut self, probe_interval: Duration) -> bool {
         if let Some(probe) = self.probe.take_if(|probe| probe.is_finished()) {

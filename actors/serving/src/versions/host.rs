@@ -3,12 +3,10 @@
 
 mod explaining;
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::Signature;
@@ -22,6 +20,7 @@ use super::supervisor::{
     InferenceSupervisor, LoadRequest, SupervisorArguments, SupervisorMessage, VersionTable,
 };
 use super::version_actor::VersionMessage;
+use super::version_pulse::VersionPulse;
 use crate::answer::Answer;
 use crate::engine::tensor::restore::Unplaced;
 use crate::scheduling::queue::QueueDefaults;
@@ -133,6 +132,24 @@ impl LoadedVersion {
         self.version.statistics.queued()
     }
 
+    /// Number of runs that gave answers.
+    pub(crate) fn runs(&self) -> u64 {
+        self.version.statistics.runs()
+    }
+
+    /// Total time of these runs.
+    pub(crate) fn run_time(&self) -> Duration {
+        self.version.statistics.run_time()
+    }
+
+    /// Number of runs that can be in progress at once.
+    pub(crate) fn parallel_runs(&self) -> usize {
+        match &self.version.lanes {
+            Some(lanes) if !lanes.is_closed() => self.version.plan.cores,
+            _ => self.version.plan.instances_in_all(),
+        }
+    }
+
     /// Cumulative counts, and times in nanoseconds, in Triton's format. Name and version are set.
     pub fn statistics(&self) -> ModelStatistics {
         self.version.statistics.read(self.key.model.as_str(), self.key.ordinal.get())
@@ -168,6 +185,10 @@ impl LoadedVersion {
     /// Takes no longer than a request may.
     pub(crate) async fn probe(&self) -> Result<(), String> {
         self.version.pulse.probe(&self.version.queue).await
+    }
+
+    pub(super) fn pulse(&self) -> &VersionPulse {
+        &self.version.pulse
     }
 
     /// Longest time that a request can be in flight here.
@@ -259,7 +280,7 @@ impl VersionHost {
             InferError::Internal(format!("the metrics of inference cannot be registered: {error}"))
         })?;
         let refused_for_memory = metrics.refused_for_memory();
-        let table = Arc::new(ArcSwap::from_pointee(HashMap::new()));
+        let table = Arc::new(VersionTable::default());
         let arguments =
             SupervisorArguments { runtime, metrics, queue_defaults, table: Arc::clone(&table), cores, vital };
         let (supervisor, _) = Actor::spawn(None, InferenceSupervisor, arguments)
@@ -279,7 +300,12 @@ impl VersionHost {
         signature: Arc<Signature>,
         settings: VersionSettings,
     ) -> Result<Arc<LoadedVersion>, InferError> {
-        let request = LoadRequest { key: key.clone(), file, signature, settings };
+        self.load_as(LoadRequest { key, file, signature, settings, is_awaited: false }).await
+    }
+
+    /// Like [`Self::load`], for a version that requests may be waiting for.
+    pub(crate) async fn load_as(&self, request: LoadRequest) -> Result<Arc<LoadedVersion>, InferError> {
+        let key = request.key.clone();
         let message = |reply| SupervisorMessage::Load { request, reply };
         match self.supervisor.call(message, Some(LOAD_TIME_MAX)).await {
             Ok(ractor::rpc::CallResult::Success(result)) => result,

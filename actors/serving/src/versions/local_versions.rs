@@ -1,14 +1,15 @@
 //! Lists the versions for which this node answers requests, by an id that is never used twice. A version that
 //! is not listed gets no new requests, though the host may still be answering old ones.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
+use imbl::HashMap;
 use tokio::sync::watch;
 
 use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
+use crate::traffic::sharded::lock;
 
 /// The list is read on every request, and changed when a version comes or goes.
 #[derive(Default)]
@@ -16,6 +17,8 @@ pub struct LocalVersions {
     by_id: ArcSwap<HashMap<VersionId, Arc<LoadedVersion>>>,
     /// Changes when a version fails or recovers.
     health: watch::Sender<()>,
+    /// Versions that were added, or were idle and are in use again, since the health monitor last asked.
+    called: Arc<Mutex<Vec<VersionId>>>,
 }
 
 impl LocalVersions {
@@ -39,6 +42,11 @@ impl LocalVersions {
         self.by_id.load().values().any(|version| version.requests_wait())
     }
 
+    /// Returns the versions that the health monitor must begin to watch.
+    pub(super) fn take_called(&self) -> Vec<VersionId> {
+        std::mem::take(&mut *lock(&self.called))
+    }
+
     /// Tells the watchers that a version has failed or recovered.
     pub(crate) fn health_changed(&self) {
         self.health.send_replace(());
@@ -51,19 +59,14 @@ impl LocalVersions {
 
     /// Lets the version get requests from now on.
     pub fn insert(&self, id: VersionId, version: &Arc<LoadedVersion>) {
-        self.by_id.rcu(|by_id| {
-            let mut by_id = HashMap::clone(by_id);
-            by_id.insert(id, Arc::clone(version));
-            by_id
-        });
+        self.by_id.rcu(|by_id| by_id.update(id, Arc::clone(version)));
+        let called = Arc::clone(&self.called);
+        version.pulse().attention.call_when_used(move || lock(&called).push(id));
+        lock(&self.called).push(id);
     }
 
     /// Lets the version get no more requests.
     pub fn remove(&self, id: VersionId) {
-        self.by_id.rcu(|by_id| {
-            let mut by_id = HashMap::clone(by_id);
-            by_id.remove(&id);
-            by_id
-        });
+        self.by_id.rcu(|by_id| by_id.without(&id));
     }
 }

@@ -8,6 +8,7 @@ pub mod host;
 pub(super) mod in_flight_ages;
 pub(super) mod instance;
 pub(super) mod instance_failures;
+pub(super) mod instance_thread;
 pub mod local_versions;
 pub(super) mod own_sample;
 pub(super) mod served_version;

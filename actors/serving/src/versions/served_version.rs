@@ -13,6 +13,7 @@ use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::Suspect;
 use super::in_flight_ages::Stretch;
+use super::instance_thread::ThreadStarter;
 use super::own_sample::OwnSample;
 use super::version_pulse::VersionPulse;
 use crate::answer::Answer;
@@ -62,6 +63,7 @@ pub(crate) struct VersionPlan {
     pub queue_defaults: QueueDefaults,
     /// Cores of the data plane; 0 if there is none.
     pub cores: usize,
+    pub starter: ThreadStarter,
 }
 
 /// A Python model whose signature allows batches, but that is not known or declared to treat rows independently.
@@ -194,8 +196,8 @@ pub(crate) struct ServedVersion {
     pub own_sample: OwnSample,
     /// Set when outputs did not have the rows of their batch.
     pub concatenation_off: AtomicBool,
-    /// Number of threads, including those of instances that were given up during a run.
-    pub live_threads: AtomicUsize,
+    /// Number of instances, including those that were given up during a run and whose thread is still in it.
+    pub live_workers: AtomicUsize,
     /// Number of dedicated instances that can run requests.
     pub open_sessions: AtomicUsize,
     in_flight: AtomicUsize,
@@ -228,7 +230,7 @@ impl ServedVersion {
             pulse,
             own_sample: OwnSample::default(),
             concatenation_off: AtomicBool::new(false),
-            live_threads: AtomicUsize::new(0),
+            live_workers: AtomicUsize::new(0),
             open_sessions: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             failure: ArcSwapOption::empty(),
@@ -275,6 +277,7 @@ impl ServedVersion {
                 (Err(NotAnswered { error, .. }), _) => {
                     self.statistics.failure(arrived.elapsed(), error);
                     self.metrics.refused(error);
+                    self.pulse.doubt();
                 }
             }
             outcome
@@ -336,6 +339,9 @@ impl ServedVersion {
 
     /// Whether there are more requests than those that run or run next.
     pub(crate) fn requests_wait(&self) -> bool {
+        if self.in_flight() == 0 {
+            return false;
+        }
         if self.lanes.is_some() && self.in_flight() > self.plan.cores * REQUESTS_PER_CORE {
             return true;
         }
@@ -382,6 +388,7 @@ impl ServedVersion {
     /// Gives the version up. Waiting and new requests get the reason.
     pub(crate) fn fail(&self, reason: &str) {
         self.failure.store(Some(Arc::new(reason.to_owned())));
+        self.pulse.doubt();
         self.queue.fail(reason);
         if let Some(lanes) = &self.lanes {
             lanes.fail(reason);
@@ -402,6 +409,7 @@ impl<'a> InFlight<'a> {
     fn enter(version: &'a ServedVersion, arrived: Instant) -> Self {
         version.in_flight.fetch_add(1, Relaxed);
         version.metrics.in_flight.inc();
+        version.pulse.attention.ask();
         Self { version, arrived, stretch: version.pulse.ages.enter(arrived), ended: false }
     }
 

@@ -1,7 +1,7 @@
 //! The root of the supervision tree. Only the supervisor changes the table of loaded versions.
 //!
 //! ```text
-//! InferenceSupervisor → VersionActor per version → InstanceActor per instance → thread
+//! InferenceSupervisor → VersionActor per version → InstanceActor per instance → thread, while it has work
 //! ```
 //!
 //! Actors have no names, because ractor has one registry per process, and a process may hold several hosts.
@@ -17,6 +17,7 @@ use starling_domain::models::VersionSettings;
 use starling_raft::flock::Vital;
 
 use super::host::LoadedVersion;
+use super::instance_thread::ThreadStarter;
 use super::served_version::VersionPlan;
 use super::version_actor::{VersionActor, VersionArguments, VersionMessage};
 use crate::engine::bundle::ModelKind;
@@ -27,8 +28,8 @@ use crate::traffic::metrics::InferenceMetrics;
 use crate::version_key::VersionKey;
 use crate::{InferError, OnnxRuntime};
 
-/// All loaded versions, replaced as a whole.
-pub(crate) type VersionTable = ArcSwap<HashMap<VersionKey, Arc<LoadedVersion>>>;
+/// All loaded versions, replaced as a whole. A new table shares most of its memory with the one before.
+pub(crate) type VersionTable = ArcSwap<imbl::HashMap<VersionKey, Arc<LoadedVersion>>>;
 
 type LoadReply = RpcReplyPort<Result<Arc<LoadedVersion>, InferError>>;
 
@@ -61,6 +62,8 @@ pub(crate) struct LoadRequest {
     pub file: PathBuf,
     pub signature: Arc<Signature>,
     pub settings: VersionSettings,
+    /// Requests are waiting for the version, so loading it does not give way to other requests.
+    pub is_awaited: bool,
 }
 
 pub(crate) struct SupervisorState {
@@ -69,7 +72,10 @@ pub(crate) struct SupervisorState {
     queue_defaults: QueueDefaults,
     table: Arc<VersionTable>,
     cores: usize,
+    starter: ThreadStarter,
     versions: HashMap<ActorId, (VersionKey, ActorRef<VersionMessage>)>,
+    /// Number of actors of each version. One may still drain while the next one loads.
+    actors: HashMap<VersionKey, usize>,
     /// Callers that wait for a load.
     loading: HashMap<VersionKey, (ActorId, Vec<LoadReply>)>,
     /// Whether `GiveBackMemory` is on its way.
@@ -95,7 +101,9 @@ impl Actor for InferenceSupervisor {
             queue_defaults,
             table,
             cores,
+            starter: ThreadStarter::new()?,
             versions,
+            actors: HashMap::new(),
             loading,
             memory_is_due: false,
             vital,
@@ -159,7 +167,7 @@ impl SupervisorState {
         }
         // A version that has failed makes room for the new attempt.
         self.take_out(&request.key, None);
-        let LoadRequest { key, file, signature, settings } = request;
+        let LoadRequest { key, file, signature, settings, is_awaited } = request;
         let plan = VersionPlan {
             key: key.clone(),
             runtime: self.runtime.for_version(key.clone(), self.metrics.texts_cut(&key)),
@@ -170,11 +178,14 @@ impl SupervisorState {
             unbatched: None,
             queue_defaults: self.queue_defaults,
             cores: self.cores,
+            starter: self.starter.clone(),
         };
-        let arguments = VersionArguments { plan, metrics: self.metrics.clone(), supervisor: myself.clone() };
+        let arguments =
+            VersionArguments { plan, is_awaited, metrics: self.metrics.clone(), supervisor: myself.clone() };
         match Actor::spawn_linked(None, VersionActor, arguments, myself.get_cell()).await {
             Ok((actor, _)) => {
                 self.loading.insert(key.clone(), (actor.get_id(), vec![reply]));
+                *self.actors.entry(key.clone()).or_default() += 1;
                 self.versions.insert(actor.get_id(), (key, actor));
             }
             Err(error) => {
@@ -187,9 +198,7 @@ impl SupervisorState {
     fn load_ended(&mut self, key: VersionKey, result: &Result<Arc<LoadedVersion>, InferError>) {
         let Some((_, replies)) = self.loading.remove(&key) else { return };
         if let Ok(loaded) = result {
-            let mut table = HashMap::clone(&self.table.load());
-            table.insert(key, Arc::clone(loaded));
-            self.table.store(Arc::new(table));
+            self.table.store(Arc::new(self.table.load().update(key, Arc::clone(loaded))));
         }
         for reply in replies {
             let _ = reply.send(result.clone());
@@ -220,8 +229,7 @@ impl SupervisorState {
 
     /// Removes the version from the table, so that new requests do not find it. Its actor drains it and ends.
     fn take_out(&mut self, key: &VersionKey, reply: Option<RpcReplyPort<()>>) {
-        let mut table = HashMap::clone(&self.table.load());
-        let Some(loaded) = table.remove(key) else {
+        let Some((loaded, table)) = self.table.load().extract(key) else {
             if let Some(reply) = reply {
                 let _ = reply.send(());
             }
@@ -242,12 +250,14 @@ impl SupervisorState {
         if let Some(loaded) = table.get(&key).filter(|loaded| loaded.actor().get_id() == actor_id) {
             tracing::error!(model = %key.model, version = %key.ordinal, reason, "the actor of a version died");
             loaded.fail("its supervisor died");
-            let mut table = HashMap::clone(&table);
-            table.remove(&key);
-            self.table.store(Arc::new(table));
+            self.table.store(Arc::new(table.without(&key)));
         }
-        if !self.versions.values().any(|(other, _)| *other == key) {
-            self.metrics.forget_version(&key);
+        match self.actors.get_mut(&key) {
+            Some(actors) if *actors > 1 => *actors -= 1,
+            _ => {
+                self.actors.remove(&key);
+                self.metrics.forget_version(&key);
+            }
         }
     }
 }

@@ -44,13 +44,14 @@ pub(crate) struct VersionActor;
 
 pub(crate) struct VersionArguments {
     pub plan: VersionPlan,
+    pub is_awaited: bool,
     pub metrics: InferenceMetrics,
     pub supervisor: ActorRef<SupervisorMessage>,
 }
 
 pub(crate) enum VersionMessage {
-    /// Opens the session, warms it, and starts the instances.
-    Load,
+    /// Opens the session, warms it, and starts the instances. Gives way to requests unless some await it.
+    Load { is_awaited: bool },
     /// Starts an instance in place of one that ended on this device.
     Restart(Device),
     /// Accepts no more requests. Replies and ends when all requests are answered.
@@ -86,7 +87,7 @@ impl Actor for VersionActor {
         arguments: Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
         // Loading takes long, and must not hold up the supervisor, which waits for this function.
-        myself.cast(VersionMessage::Load)?;
+        myself.cast(VersionMessage::Load { is_awaited: arguments.is_awaited })?;
         Ok(VersionState {
             phase: Phase::Planned(Some(Box::new((arguments.plan, arguments.metrics)))),
             supervisor: arguments.supervisor,
@@ -104,7 +105,7 @@ impl Actor for VersionActor {
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            VersionMessage::Load => state.load(&myself).await,
+            VersionMessage::Load { is_awaited } => state.load(&myself, is_awaited).await,
             VersionMessage::Restart(device) => state.restart(&myself, device).await,
             VersionMessage::Drain(reply) => {
                 state.drain(&myself, reply);
@@ -147,7 +148,11 @@ impl Actor for VersionActor {
 }
 
 impl VersionState {
-    async fn load(&mut self, myself: &ActorRef<VersionMessage>) -> Result<(), ActorProcessingErr> {
+    async fn load(
+        &mut self,
+        myself: &ActorRef<VersionMessage>,
+        is_awaited: bool,
+    ) -> Result<(), ActorProcessingErr> {
         let Phase::Planned(planned) = &mut self.phase else { return Ok(()) };
         let Some(planned) = planned.take() else { return Ok(()) };
         let (mut plan, metrics) = *planned;
@@ -160,7 +165,7 @@ impl VersionState {
         // live.
         let starts_no_threads = plan.may_share_sessions(first_device);
         let open = move || open_and_warm(plan, first_device);
-        let opened = match starts_no_threads {
+        let opened = match starts_no_threads && !is_awaited {
             true => beside_requests(open).await,
             false => tokio::task::spawn_blocking(open).await,
         };
@@ -274,7 +279,7 @@ impl VersionState {
         if version.failure().is_some() {
             return Ok(());
         }
-        let abandoned = version.live_threads.load(Relaxed).saturating_sub(self.instances.len());
+        let abandoned = version.live_workers.load(Relaxed).saturating_sub(self.instances.len());
         if abandoned > ABANDONED_THREADS_MAX {
             myself.send_after(RESTART_DELAY_MAX, move || VersionMessage::Restart(device));
             return Ok(());
@@ -290,6 +295,7 @@ impl VersionState {
             self.answer_drained(myself);
             return;
         };
+        version.metrics.close();
         if let Some(lanes) = &version.lanes {
             lanes.drain();
         }

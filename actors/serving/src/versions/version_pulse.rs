@@ -1,7 +1,7 @@
 //! Collects the signs that a loaded version works: the ages of its requests, its latest answer, and the probe
 //! that is sent if there are no requests.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use crate::InferError;
 use crate::engine::probe_request::{is_small, made_up};
 use crate::engine::tensor::check::CheckedRequest;
 use crate::request_terms::RequestTerms;
+use crate::scheduling::attention::Attention;
 use crate::scheduling::queue::{Arrival, ArrivalKind, RequestQueue};
 
 /// Time that a request may take in addition to waiting and running.
@@ -21,6 +22,10 @@ const PROBE_TERMS: RequestTerms = RequestTerms { class: 1, timeout: None };
 
 pub(crate) struct VersionPulse {
     pub ages: InFlightAges,
+    /// Calls the health monitor, which does not watch idle versions.
+    pub attention: Attention,
+    /// Whether something has failed since the last probe began.
+    is_in_doubt: AtomicBool,
     max_run_time: Duration,
     /// A made-up request for probes; `None` if none can be created.
     made_up: Option<Arc<CheckedRequest>>,
@@ -38,6 +43,8 @@ impl VersionPulse {
         let made_up = made_up(signature).map(Arc::new);
         Self {
             ages: InFlightAges::new(Instant::now(), max_run_time / 8),
+            attention: Attention::default(),
+            is_in_doubt: AtomicBool::new(false),
             max_run_time,
             lacks_sample: AtomicBool::new(made_up.is_none()),
             made_up,
@@ -64,6 +71,18 @@ impl VersionPulse {
         }
     }
 
+    /// Notes that a request has failed or an instance has ended. The version is watched until it is probed.
+    pub(crate) fn doubt(&self) {
+        if !self.is_in_doubt() {
+            self.is_in_doubt.store(true, SeqCst);
+        }
+        self.attention.ask();
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt.load(SeqCst)
+    }
+
     /// Longest time that a request can be in flight, which is waiting and running together.
     pub(crate) fn patience(&self, queue: &RequestQueue) -> Duration {
         self.max_run_time + queue.longest_wait().unwrap_or(self.max_run_time) + SLACK
@@ -73,6 +92,7 @@ impl VersionPulse {
     /// refuses a made-up request and no probe has worked before, this is not an error, because everything
     /// else has worked.
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
+        self.is_in_doubt.store(false, SeqCst);
         let Some(request) = self.sample.get().or(self.made_up.as_ref()) else { return Ok(()) };
         let arrival = Arrival {
             request: Arc::clone(request),

@@ -1,15 +1,15 @@
 //! The lanes of a version, one for each core of the data plane, and the reasons to close them for good.
 
+use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{OnceLock, PoisonError};
 use std::time::Duration;
 
-use super::attention::Attention;
 use super::core;
 use super::lane::Lane;
 use crate::InferError;
 use crate::answer::Answer;
 use crate::engine::session::ModelSession;
+use crate::scheduling::attention::Attention;
 use crate::scheduling::queue::{Arrival, QueueRules};
 use crate::versions::served_version::ServedVersion;
 
@@ -34,7 +34,6 @@ pub(crate) struct Lanes {
     slow_runs: SlowRuns,
     broken_sessions: AtomicU32,
     attention: Attention,
-    call: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 /// Counts runs that were much slower than those of a local model should be.
@@ -81,7 +80,6 @@ impl Lanes {
             slow_runs: SlowRuns::new(may_be_slow),
             broken_sessions: AtomicU32::new(0),
             attention: Attention::default(),
-            call: OnceLock::new(),
         })
     }
 
@@ -105,11 +103,7 @@ impl Lanes {
         let is_usual = self.slow_runs.accepted || version.usual_size.has(&arrival.request);
         match self.here().filter(|_| is_usual) {
             Some((lane, slow_runs)) => {
-                if self.attention.ask()
-                    && let Some(call) = self.call.get()
-                {
-                    call();
-                }
+                self.attention.ask();
                 lane.answer(version, slow_runs, arrival).await
             }
             None => version.queue.answer(arrival).await,
@@ -119,7 +113,7 @@ impl Lanes {
     /// Sets the callback for a request that finds the lanes unwatched. It must soon lead to a call of
     /// [`Lanes::watch`]. Only the first callback is kept.
     pub(crate) fn call_when_used(&self, call: impl Fn() + Send + Sync + 'static) {
-        let _ = self.call.set(Box::new(call));
+        self.attention.call_when_used(call);
     }
 
     /// Returns, after a look, whether another one is needed soon. If not, the next request calls the
@@ -225,7 +219,6 @@ impl Lanes {
         }
     }
 
-    #[cfg(test)]
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(SeqCst)
     }

@@ -5,7 +5,6 @@
 //! every request that a core cannot run, because its session is being replaced, a run had to be ended, or the
 //! request came on another thread.
 
-mod attention;
 pub mod core;
 mod lane;
 mod lanes;

@@ -389,3 +389,27 @@ async fn a_request_is_not_left_to_an_instance_that_hangs() {
     assert!(matches!(answer, Ok(Err(InferError::Internal(text))) if text == "by the second"));
     helper.join().unwrap();
 }
+
+/// An instance on a node that cannot start threads.
+struct Threadless(Arc<RequestQueue>);
+
+impl Parked for Threadless {
+    fn wake(self: Arc<Self>) {
+        self.0.park_after_failure(Arc::<Self>::clone(&self), "no thread can be started", || false);
+    }
+}
+
+#[tokio::test]
+async fn requests_get_the_reason_if_no_thread_can_be_started_and_each_tries_again() {
+    let queue = Arc::new(new_queue(10));
+    assert!(queue.park(Arc::new(Threadless(Arc::clone(&queue))), || false));
+    for id in ["a", "b"] {
+        let answer = queue.answer(&arrival(id, ONE_CLASS, None)).await;
+        assert!(
+            matches!(&answer, Err(InferError::Unavailable(text)) if text.contains("no thread")),
+            "{answer:?}"
+        );
+    }
+    queue.drain();
+    assert_eq!(queue.parked_instances(), 0);
+}

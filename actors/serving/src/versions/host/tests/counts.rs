@@ -40,7 +40,6 @@ async fn metrics_are_there_while_the_version_is() {
     let registry = prometheus::Registry::new();
     let host = VersionHost::start(runtime(), &registry).await.unwrap();
     let version = load(&host, "matmul", VersionSettings::default()).await;
-    version.infer(raw_request("x", "FP32", &[2, 64], vec![0; 512]), None).await.unwrap();
     let series = |name: &str| {
         let families = registry.gather();
         let family = families.into_iter().find(|family| family.name() == name);
@@ -58,6 +57,9 @@ async fn metrics_are_there_while_the_version_is() {
             )
         })
     };
+    version.probe().await.unwrap();
+    assert!(series("starling_inference_batch_rows").is_none(), "histograms begin with the first request");
+    version.infer(raw_request("x", "FP32", &[2, 64], vec![0; 512]), None).await.unwrap();
     let (labels, count, sum) = series("starling_inference_batch_rows").unwrap();
     assert_eq!((labels.as_str(), count, sum), ("model=matmul,version=1", 1, 2.0));
     for name in ["starling_inference_queue_seconds", "starling_inference_compute_seconds"] {

@@ -25,7 +25,7 @@ async fn unloading_answers_what_was_accepted_and_then_frees_it() {
         assert_eq!(trips_made(&accepted.await.unwrap().unwrap()), A_FIFTH_OF_A_SECOND + n as i64);
     }
     unloading.await.unwrap();
-    assert_eq!(version.version.live_threads.load(std::sync::atomic::Ordering::Relaxed), 0);
+    assert_eq!(version.version.live_workers.load(std::sync::atomic::Ordering::Relaxed), 0);
 }
 
 #[tokio::test]

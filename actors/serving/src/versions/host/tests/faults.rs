@@ -95,7 +95,7 @@ async fn a_run_beyond_its_time_is_ended_and_the_instance_replaced() {
     );
     behind.await.unwrap().expect("the one behind it is run by the new instance");
     eventually("the thread of the ended run is gone", || {
-        version.version.live_threads.load(std::sync::atomic::Ordering::Relaxed) == 1
+        version.version.live_workers.load(std::sync::atomic::Ordering::Relaxed) == 1
     })
     .await;
 }

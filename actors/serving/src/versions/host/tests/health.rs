@@ -94,3 +94,22 @@ async fn the_monitor_finds_an_idle_version_that_does_not_work_and_one_that_works
     eventually("it works again", || local.is_well(id)).await;
     monitor.abort();
 }
+
+#[tokio::test]
+async fn the_monitor_finds_a_version_that_breaks_while_it_is_idle() {
+    let with_notice: fn(&LoadedVersion) = |version| version.fail("it is broken");
+    let only_a_probe_finds_it: fn(&LoadedVersion) = |version| version.version.queue.fail("it is broken");
+    for (breaks, probe_interval) in
+        [(with_notice, Duration::from_hours(1)), (only_a_probe_finds_it, Duration::from_millis(100))]
+    {
+        let version = load(&host().await, "matmul", VersionSettings::default()).await;
+        let local = Arc::new(LocalVersions::default());
+        local.insert(VersionId { model_id: 1, ordinal: version.key.ordinal }, &version);
+        let monitor = tokio::spawn(health_monitor::run(local, probe_interval));
+        eventually("the monitor has seen it", || version.version.metrics.healthy.get() == 1).await;
+        breaks(&version);
+        eventually("the monitor has noticed", || version.version.metrics.healthy.get() == 0).await;
+        assert!(version.ailment().unwrap().contains("it is broken"));
+        monitor.abort();
+    }
+}

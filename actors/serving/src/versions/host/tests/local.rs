@@ -301,7 +301,7 @@ async fn unloading_answers_what_the_cores_have_accepted() {
     }
     let late = infer_all(&version, vec![slow(1)]).await.remove(0);
     assert!(matches!(late, Err(InferError::Unavailable(_))), "{late:?}");
-    assert_eq!(version.version.live_threads.load(std::sync::atomic::Ordering::Relaxed), 0);
+    assert_eq!(version.version.live_workers.load(std::sync::atomic::Ordering::Relaxed), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,177 @@
+//! Gives an instance a thread while it has work. An idle instance keeps its session and parks in the queue of
+//! its version, which wakes it for the next request.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, mpsc};
+use std::{io, thread};
+
+use ractor::ActorRef;
+
+use super::instance::{Ending, InstanceLife, InstanceMessage};
+use super::served_version::ServedVersion;
+use crate::engine::runtime::panic_text;
+use crate::engine::session::ModelSession;
+use crate::scheduling::queue::Parked;
+use crate::scheduling::run_slot::RunSlot;
+use crate::scheduling::worker::{Stopped, Worker};
+use crate::traffic::sharded::lock;
+
+/// Starts the threads of all instances of a host, on a thread of its own. A new thread inherits the priority
+/// of the one that starts it, and the copies for shadows come from a thread with the lowest. An actor would
+/// make requests wait for whatever else runs on its runtime.
+#[derive(Clone)]
+pub(crate) struct ThreadStarter(mpsc::Sender<Arc<InstanceThread>>);
+
+impl ThreadStarter {
+    /// The starter's thread ends when the last clone is dropped. An instance is in its channel once at most.
+    pub(crate) fn new() -> io::Result<Self> {
+        let (sender, woken) = mpsc::channel::<Arc<InstanceThread>>();
+        let start_all = move || woken.into_iter().for_each(InstanceThread::start);
+        thread::Builder::new().name("start instances".to_owned()).spawn(start_all)?;
+        Ok(Self(sender))
+    }
+}
+
+/// The part of an instance that passes from one of its threads to the next.
+pub(super) struct InstanceThread {
+    pub version: Arc<ServedVersion>,
+    pub life: Arc<InstanceLife>,
+    pub slot: RunSlot,
+    actor: ActorRef<InstanceMessage>,
+    /// `None` while a thread uses the session, and until it is opened.
+    session: Mutex<Option<OpenSession>>,
+    /// Briefly two, if the next thread starts before the last one has ended.
+    threads: AtomicUsize,
+}
+
+impl InstanceThread {
+    /// An instance with a `session` is parked until its first request. Without one, it opens a session at once.
+    pub(super) fn begin(
+        version: Arc<ServedVersion>,
+        life: Arc<InstanceLife>,
+        session: Option<ModelSession>,
+        actor: ActorRef<InstanceMessage>,
+    ) -> ort::Result<Arc<Self>> {
+        let (slot, threads) = (RunSlot::new()?, AtomicUsize::new(0));
+        version.live_workers.fetch_add(1, Relaxed);
+        let instance = Arc::new(Self { version, life, slot, actor, session: Mutex::default(), threads });
+        if !session.is_some_and(|session| instance.park(instance.adopt(session))) {
+            Arc::clone(&instance).wake();
+        }
+        Ok(instance)
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.threads.load(SeqCst) > 0
+    }
+
+    fn start(self: Arc<Self>) {
+        self.threads.fetch_add(1, SeqCst);
+        let instance = Arc::clone(&self);
+        // Linux shows only 15 bytes of the name.
+        let spawned =
+            thread::Builder::new().name(format!("infer {}", self.version.model())).spawn(move || {
+                let _ = instance.actor.cast(InstanceMessage::ThreadStarted);
+                let ending = instance.run();
+                instance.threads.fetch_sub(1, SeqCst);
+                if let Some(ending) = ending {
+                    instance.end(ending);
+                }
+            });
+        if let Err(error) = spawned {
+            self.threads.fetch_sub(1, SeqCst);
+            self.go_without_thread(&error);
+        }
+    }
+
+    /// Returns `None` if the instance has parked.
+    fn run(self: &Arc<Self>) -> Option<Ending> {
+        loop {
+            let kept = lock(&self.session).take();
+            let mut open = match kept.map_or_else(|| self.open(), Ok) {
+                Ok(open) => open,
+                Err(reason) => return Some(Ending::Died(reason)),
+            };
+            let mut worker = Worker { version: &self.version, slot: &self.slot, session: &mut open.session };
+            match catch_unwind(AssertUnwindSafe(|| worker.work())) {
+                Ok(Stopped::Idle) => {}
+                Ok(Stopped::ForGood) => {
+                    return Some(open.session.loss().map_or(Ending::Drained, Ending::Died));
+                }
+                Err(panic) => {
+                    return Some(Ending::Died(format!(
+                        "its thread panicked: {}",
+                        panic_text(panic.as_ref())
+                    )));
+                }
+            }
+            if self.park(open) {
+                return None;
+            }
+        }
+    }
+
+    /// Keeps the session for the next thread. Returns false if there is work.
+    fn park(self: &Arc<Self>, session: OpenSession) -> bool {
+        *lock(&self.session) = Some(session);
+        self.version.queue.park(Arc::<Self>::clone(self), || self.slot.is_closed())
+    }
+
+    fn go_without_thread(self: &Arc<Self>, error: &io::Error) {
+        let reason = format!(
+            "no thread can be started for model '{}': {error}; raise the node's limit on processes (`ulimit -u`, `pids.max`) or on memory",
+            self.version.model()
+        );
+        // Requests get the reason, and the health monitor logs it once.
+        if !self.version.queue.park_after_failure(Arc::<Self>::clone(self), &reason, || self.slot.is_closed())
+        {
+            let session = lock(&self.session).take();
+            drop(session);
+            self.end(Ending::Drained);
+        }
+    }
+
+    fn end(&self, ending: Ending) {
+        self.version.live_workers.fetch_sub(1, Relaxed);
+        let _ = self.actor.cast(InstanceMessage::Ended(ending));
+    }
+
+    fn open(&self) -> Result<OpenSession, String> {
+        let plan = &self.version.plan;
+        let options = plan.session_options(self.life.device);
+        let _at_work = self.version.suspect.at_work();
+        let opened =
+            catch_unwind(AssertUnwindSafe(|| ModelSession::open(&plan.runtime, &plan.file, &options)));
+        opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref()))).map(|session| self.adopt(session))
+    }
+
+    fn adopt(&self, session: ModelSession) -> OpenSession {
+        self.life.at_work.store(true, Relaxed);
+        // Between runs, nothing else would notice the end of the process.
+        let actor = self.actor.clone();
+        session.when_lost(move |reason| drop(actor.cast(InstanceMessage::Ended(Ending::Died(reason)))));
+        self.version.open_sessions.fetch_add(1, Relaxed);
+        OpenSession { session, version: Arc::clone(&self.version) }
+    }
+}
+
+impl Parked for InstanceThread {
+    fn wake(self: Arc<Self>) {
+        // The starter runs for as long as this sender exists.
+        let _ = self.version.plan.starter.0.send(Arc::clone(&self));
+    }
+}
+
+/// A session, which its version counts until this is dropped.
+struct OpenSession {
+    session: ModelSession,
+    version: Arc<ServedVersion>,
+}
+
+impl Drop for OpenSession {
+    fn drop(&mut self) {
+        self.version.open_sessions.fetch_sub(1, Relaxed);
+        self.version.pulse.doubt();
+    }
+}
