@@ -233,7 +233,7 @@ fn counted(state: &State, rollouts: &[Arc<Rollout>]) -> ClusterTraffic {
                 }
             }
         }
-        let cells = recorder.read(|_| true).to_wire();
+        let cells = recorder.read().to_wire();
         let report = NodeReport { node_id, boot: 1, sequence: 1, cells, ..NodeReport::default() };
         cluster.accept(&report);
     }

@@ -250,7 +250,7 @@ fn counting(criterion: &mut Criterion) {
                 counts.count(one, Ending::Answered(Duration::from_micros(300 + counted % 64)));
             }
             let took = began.elapsed();
-            counts.drawn.read(|_| true);
+            counts.drawn.read();
             counts.exposures.collect();
             took
         };

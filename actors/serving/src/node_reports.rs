@@ -1,9 +1,11 @@
 //! Sends this node's report to the leader, keeps the latest report of each node, and asks the leader for all
 //! reports.
 //!
-//! A section of the report is filled and read by the part of the node that it is about. Traffic is in every
-//! report, because its counts add up. All other sections come every few seconds.
+//! A section of the report is filled and read by the part of the node that it is about. Changes of the traffic
+//! counts are in every report. All other sections come every few seconds.
 
+mod changes;
+pub mod latest_scale;
 pub mod notified;
 mod pieces;
 
@@ -13,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use starling_domain::NodeId;
+use starling_proto::peer::node_report::Scale;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{NodeReport, NodeReportResponse, NodeReportsRequest};
 use starling_raft::consensus::Consensus;
@@ -21,8 +24,11 @@ use starling_raft::peers::Peers;
 use tokio::time::Instant;
 
 use crate::InferError;
+use crate::node_reports::changes::Delivered;
+use crate::node_reports::latest_scale::LatestScale;
 use crate::node_reports::notified::NotifiedMark;
 use crate::traffic::exposure_recorder::Listener;
+use crate::traffic::ledgers::Ledgers;
 use crate::traffic::sharded::lock;
 use crate::traffic::traffic_section::TrafficSection;
 use crate::traffic::windows::{MARK_EVERY, has_windows};
@@ -43,6 +49,7 @@ pub struct NodeReports {
     pub traffic: TrafficSection,
     /// Progress of the rollouts' webhook notifications, learnt from the answers to reports.
     pub notified: Arc<NotifiedMark>,
+    pub scale: LatestScale,
     consensus: Consensus,
     peers: Peers,
     sections: Mutex<Vec<Section>>,
@@ -71,32 +78,37 @@ fn is_whole(report: &NodeReport) -> bool {
     !report.windows.is_empty()
 }
 
-/// Keeps a report that arrives `now`. `take_counts` returns false if the node's newer report came first.
+/// Keeps a report that arrives `now`. Returns false, as `take_counts` does, if the node's newer report came
+/// first, or the report has only changes and the one before is missing.
 fn keep(
     latest: &mut LatestReports,
     mut report: NodeReport,
     now: Instant,
     take_counts: impl FnOnce(&mut NodeReport) -> bool,
-) {
+) -> bool {
     let node_id = NodeId::new(report.node_id);
     if latest.len() >= NODES_MAX && !latest.contains_key(&node_id) {
         tracing::warn!(node = %node_id, limit = NODES_MAX, "the report of one node too many is ignored");
-        return;
+        return false;
     }
     let known = latest.entry(node_id).or_insert(Latest { heard: now, whole: None });
     known.heard = now;
-    if take_counts(&mut report) && is_whole(&report) {
+    let before = known.whole.as_ref().map_or(&[][..], |(_, whole)| &whole.windows);
+    let is_kept = take_counts(&mut report) && changes::complete(&mut report.windows, before);
+    if is_kept && is_whole(&report) {
         known.whole = Some((now, report));
     }
+    is_kept
 }
 
 impl NodeReports {
-    pub(crate) fn new(flock: &Flock, traffic: TrafficSection) -> Self {
+    pub(crate) fn new(flock: &Flock, traffic: TrafficSection, interval: Duration) -> Self {
         let notified = Arc::new(NotifiedMark::open(&flock.data_dir().join(WEBHOOKS_TOLD_FILE)));
         let (consensus, peers) = (flock.consensus.clone(), flock.peers.clone());
         let (sections, sequence, latest) = (Mutex::default(), AtomicU64::default(), Mutex::default());
         let looked_at = tokio::sync::Mutex::default();
-        Self { traffic, notified, consensus, peers, sections, sequence, latest, looked_at }
+        let scale = LatestScale::new(interval);
+        Self { traffic, notified, scale, consensus, peers, sections, sequence, latest, looked_at }
     }
 
     /// From now on, `fill` adds a section to this node's reports.
@@ -109,31 +121,46 @@ impl NodeReports {
     pub(crate) async fn run(self: Arc<Self>, interval: Duration) {
         let mut rounds = tokio::time::interval(interval);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut delivered, mut delivered_in_term) = (None, 0);
         loop {
             rounds.tick().await;
             self.traffic.requests.exposures.collect();
             // Made without a leader too, since plots go on.
-            let report = self.own_report();
-            let Some(leader) = self.consensus.status().leader else { continue };
-            if let Err(reason) = self.report_to(leader, report).await {
-                tracing::debug!(%leader, %reason, "the leader did not get this node's report");
+            let (report, ledgers) = self.own_report();
+            let status = self.consensus.status();
+            let Some(leader) = status.leader else { continue };
+            let known = delivered.take().filter(|_| delivered_in_term == status.term);
+            match self.report_to(leader, report, ledgers, known).await {
+                Ok(known) => (delivered, delivered_in_term) = (known, status.term),
+                Err(reason) => tracing::debug!(%leader, %reason, "the leader did not get this node's report"),
             }
         }
     }
 
-    async fn report_to(&self, leader: NodeId, mut report: NodeReport) -> Result<(), String> {
+    /// Leaves out the counts that are `known` to the leader. Returns those that the next report can leave out.
+    async fn report_to(
+        &self,
+        leader: NodeId,
+        mut report: NodeReport,
+        ledgers: Ledgers,
+        known: Option<Delivered>,
+    ) -> Result<Option<Delivered>, String> {
         let units = self.traffic.add_units(&mut report, leader);
-        let listener = if leader == self.consensus.node_id() {
-            self.accept(report);
-            self.listener()
+        let (listener, delivered) = if leader == self.consensus.node_id() {
+            self.accept_own((report, ledgers));
+            (self.listener(), None)
         } else {
+            let delivered = changes::write(&mut report, ledgers, known);
             let answer = self.send(leader, report).await?;
             self.notified.learn(&answer);
+            if let Some(scale) = answer.scale {
+                self.scale.set(scale);
+            }
             self.traffic.want_windows(answer.windows_ms.iter().copied().map(Duration::from_millis));
-            Listener { node: leader, boot: answer.boot }
+            (Listener { node: leader, boot: answer.boot }, answer.accepts_changes.then_some(delivered))
         };
         self.traffic.requests.exposures.told(listener, &units);
-        Ok(())
+        Ok(delivered)
     }
 
     async fn send(&self, to: NodeId, report: NodeReport) -> Result<NodeReportResponse, String> {
@@ -164,22 +191,37 @@ impl NodeReports {
         NodeReport { node_id: node.get(), boot, ..NodeReport::default() }
     }
 
-    fn own_report(&self) -> NodeReport {
+    /// Returns the report, and beside it the counts.
+    fn own_report(&self) -> (NodeReport, Ledgers) {
         let mut report = self.empty_report();
-        self.traffic.fill(&mut report);
+        let ledgers = self.traffic.fill(&mut report);
         if is_whole(&report) {
             for fill in lock(&self.sections).iter() {
                 fill(&mut report);
             }
+            report.scale = self.scale_as_leader();
             self.traffic.history.note(&report);
         }
         report.sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        report
+        (report, ledgers)
     }
 
-    /// Keeps a node's report. Every node does this, in case it becomes the leader.
-    pub(crate) fn accept(&self, report: NodeReport) {
-        keep(&mut lock(&self.latest), report, Instant::now(), |report| self.traffic.take_counts(report));
+    /// The current `nodesWanted`, if this node has computed it as the leader. A number that it has only received
+    /// is not passed on, so that it expires on all nodes.
+    pub(crate) fn scale_as_leader(&self) -> Option<Scale> {
+        let raft = self.consensus.status();
+        self.scale.current().filter(|scale| raft.is_leader && scale.term == raft.term)
+    }
+
+    /// Keeps a node's report. Every node does this, in case it becomes the leader. Returns true if the next
+    /// report may have only the changes since this one.
+    pub(crate) fn accept(&self, report: NodeReport) -> bool {
+        keep(&mut lock(&self.latest), report, Instant::now(), |report| self.traffic.take_counts(report, None))
+    }
+
+    fn accept_own(&self, (report, ledgers): (NodeReport, Ledgers)) {
+        let take_counts = |report: &mut NodeReport| self.traffic.take_counts(report, Some(ledgers));
+        keep(&mut lock(&self.latest), report, Instant::now(), take_counts);
     }
 
     /// Identifies this node to those that report to it.
@@ -205,7 +247,7 @@ impl NodeReports {
     pub fn refresh(&self) -> bool {
         let leads = self.consensus.status().is_leader;
         if leads && !self.heard_within(self.consensus.node_id(), OWN_REPORT_MAX_AGE) {
-            self.accept(self.own_report());
+            self.accept_own(self.own_report());
         }
         leads
     }
@@ -217,7 +259,7 @@ impl NodeReports {
         if !self.consensus.status().is_leader {
             return Err(InferError::Unavailable("this node does not lead; ask the leader".to_owned()));
         }
-        self.accept(self.own_report());
+        self.accept_own(self.own_report());
         let state = self.consensus.applied().state;
         let mut latest = lock(&self.latest);
         latest.retain(|node_id, _| state.members.get(*node_id).is_some());
@@ -276,12 +318,12 @@ impl NodeReports {
         }
     }
 
-    /// Whether all live nodes have reported these windows.
+    /// Whether all healthy nodes have reported these windows.
     fn have_counted(&self, reports: &[NodeReport], windows: &[Duration]) -> bool {
         let has_all = |node_id: &NodeId| {
             reports.iter().any(|report| report.node_id == node_id.get() && has_windows(report, windows))
         };
-        windows.is_empty() || self.peers.live().borrow().keys().all(has_all)
+        windows.is_empty() || self.peers.health().borrow().healthy.iter().all(has_all)
     }
 
     async fn ask(

@@ -11,6 +11,7 @@ pub mod exposure_recorder;
 pub mod exposures;
 pub mod history;
 pub mod latency_sketch;
+pub(super) mod ledgers;
 pub(super) mod metrics;
 pub mod request_metrics;
 pub mod route_traffic;
@@ -23,11 +24,13 @@ pub mod tally;
 pub mod traffic_section;
 pub mod windows;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Mutex;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use starling_domain::Ordinal;
 use starling_proto::peer::node_report::Cell as WireCell;
 
@@ -41,9 +44,9 @@ pub const EPOCHS_KEPT_MAX: usize = 8;
 /// The same limit for counts that span several boots of a node. It is larger than the number of epochs in one
 /// boot.
 const EPOCHS_ADDED_UP_MAX: usize = 4 * EPOCHS_KEPT_MAX;
-/// Most cells of one ledger, enough for a thousand rollouts with a few versions at a few epochs each.
-/// Requests beyond it are counted as dropped.
-pub const CELLS_MAX: usize = 16_384;
+/// Most cells of one ledger, enough for ten thousand models with a few versions or epochs each. Requests
+/// beyond it are counted as dropped.
+pub const CELLS_MAX: usize = 65_536;
 /// Stands for all epochs that are no longer kept separate, and for requests to a model without a route.
 pub const OLDER_EPOCHS: u64 = 0;
 
@@ -75,7 +78,7 @@ pub struct Cell {
 }
 
 /// Counts in a ledger, which must merge exactly in any order.
-pub trait Counts: Clone + Default {
+pub trait Counts: Clone + Default + Eq {
     /// Most cells of one ledger.
     const CELLS_MAX: usize;
     fn merge(&mut self, other: &Self);
@@ -83,16 +86,17 @@ pub trait Counts: Clone + Default {
     fn requests(&self) -> u64;
 }
 
-/// Counts of one node, bounded in size.
+/// Counts of one node, bounded in size. Clones share their cells, so cloning a ledger and comparing it with a
+/// clone cost no time for cells that have not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ledger<C = Cell> {
-    cells: BTreeMap<CellKey, C>,
+    cells: OrdMap<CellKey, Arc<C>>,
     dropped: u64,
 }
 
 impl<C> Default for Ledger<C> {
     fn default() -> Self {
-        Self { cells: BTreeMap::new(), dropped: 0 }
+        Self { cells: OrdMap::new(), dropped: 0 }
     }
 }
 
@@ -114,6 +118,13 @@ pub struct TrafficRecorder {
 }
 
 impl Cell {
+    fn from_wire(wire: &WireCell) -> (CellKey, Self) {
+        let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
+        let latency = wire.latency.as_ref().map(LatencySketch::from_wire).unwrap_or_default();
+        let WireCell { epoch, requests, errors, turned_away, refused, .. } = *wire;
+        (CellKey { version, epoch }, Self { requests, errors, turned_away, refused, latency })
+    }
+
     fn count(&mut self, ending: Ending) {
         self.requests += 1;
         match ending {
@@ -166,14 +177,53 @@ impl Counts for Cell {
 impl<C: Counts> Ledger<C> {
     /// Adds cells, then merges epochs that are too old.
     pub fn absorb(&mut self, cells: impl IntoIterator<Item = (CellKey, C)>) {
+        if self.add(cells) {
+            self.fold(EPOCHS_ADDED_UP_MAX, &StageStarts::new());
+        }
+    }
+
+    /// Returns true if there are new keys.
+    fn add(&mut self, cells: impl IntoIterator<Item = (CellKey, C)>) -> bool {
+        let keys_before = self.cells.len();
         for (key, cell) in cells {
             if self.cells.len() >= C::CELLS_MAX && !self.cells.contains_key(&key) {
                 self.dropped = self.dropped.saturating_add(cell.requests());
                 continue;
             }
-            self.cells.entry(key).or_default().merge(&cell);
+            Arc::make_mut(self.cells.entry(key).or_default()).merge(&cell);
         }
-        self.fold(EPOCHS_ADDED_UP_MAX, &StageStarts::new());
+        self.cells.len() > keys_before
+    }
+
+    /// Each cell that differs from an older clone, as it was and as it is. `None` if it is missing there.
+    pub(crate) fn differences<'a>(
+        &'a self,
+        older: &'a Self,
+    ) -> impl Iterator<Item = (CellKey, Option<&'a C>, Option<&'a C>)> {
+        older.cells.diff(&self.cells).map(|item| match item {
+            DiffItem::Add(key, cell) => (*key, None, Some(&**cell)),
+            DiffItem::Update { old: (key, old), new: (_, new) } => (*key, Some(&**old), Some(&**new)),
+            DiffItem::Remove(key, cell) => (*key, Some(&**cell), None),
+        })
+    }
+
+    /// The cells that differ from an older clone. Those that were removed are empty.
+    pub(crate) fn changes_since(&self, older: &Self) -> Self {
+        let changes =
+            self.differences(older).map(|(key, _, cell)| (key, Arc::new(cell.cloned().unwrap_or_default())));
+        Self { cells: changes.collect(), dropped: 0 }
+    }
+
+    /// Applies the result of [`Self::changes_since`].
+    pub(crate) fn apply_changes(&mut self, changes: impl Iterator<Item = (CellKey, C)>) {
+        let mut kept = Vec::new();
+        for (key, cell) in changes {
+            self.cells.remove(&key);
+            if cell.requests() > 0 {
+                kept.push((key, cell));
+            }
+        }
+        self.add(kept);
     }
 
     /// The cell for a key; `None` if there is no room for a new one.
@@ -182,7 +232,7 @@ impl<C: Counts> Ledger<C> {
             self.dropped = self.dropped.saturating_add(1);
             return None;
         }
-        Some(self.cells.entry(key).or_default())
+        Some(Arc::make_mut(self.cells.entry(key).or_default()))
     }
 
     /// Merges old epochs. Keeps the newest epochs of each model separate, and the counts from before the
@@ -212,19 +262,30 @@ impl<C: Counts> Ledger<C> {
         }
         for (key, epoch) in into {
             if let Some(cell) = self.cells.remove(&key) {
-                self.cells.entry(CellKey { epoch, ..key }).or_default().merge(&cell);
+                Arc::make_mut(self.cells.entry(CellKey { epoch, ..key }).or_default()).merge(&cell);
             }
         }
     }
 
     /// Removes the counts of deleted models.
     pub fn retain_models(&mut self, exists: impl Fn(u64) -> bool) {
-        self.cells.retain(|key, _| exists(key.version.model_id));
+        let gone: Vec<CellKey> =
+            self.cells.keys().filter(|key| !exists(key.version.model_id)).copied().collect();
+        for key in &gone {
+            self.cells.remove(key);
+        }
     }
 
     /// Sorted by version and epoch.
     pub fn cells(&self) -> impl Iterator<Item = (&CellKey, &C)> {
-        self.cells.iter()
+        self.cells.iter().map(|(key, cell)| (key, &**cell))
+    }
+
+    /// The cells of one model, sorted by version and epoch.
+    pub fn cells_of(&self, model_id: u64) -> impl Iterator<Item = (&CellKey, &C)> {
+        let first = CellKey { version: VersionId { model_id, ordinal: Ordinal::new(0) }, epoch: 0 };
+        let from_first = self.cells.range(first..).map(|(key, cell)| (key, &**cell));
+        from_first.take_while(move |(key, _)| key.version.model_id == model_id)
     }
 
     /// Number of requests that were not counted because the ledger was full.
@@ -245,19 +306,13 @@ impl Ledger<Cell> {
             refused: cell.refused,
             latency: Some(cell.latency.to_wire()),
         };
-        self.cells.iter().map(to_wire).collect()
+        self.cells().map(to_wire).collect()
     }
 
     /// Reads the cells of a report. Cells beyond the limits are merged or dropped.
     pub fn from_wire(cells: &[WireCell]) -> Self {
         let mut ledger = Self::default();
-        ledger.absorb(cells.iter().map(|cell| {
-            let version = VersionId { model_id: cell.model_id, ordinal: Ordinal::new(cell.ordinal) };
-            let latency = cell.latency.as_ref().map(LatencySketch::from_wire).unwrap_or_default();
-            let key = CellKey { version, epoch: cell.epoch };
-            let WireCell { requests, errors, turned_away, refused, .. } = *cell;
-            (key, Cell { requests, errors, turned_away, refused, latency })
-        }));
+        ledger.absorb(cells.iter().map(Cell::from_wire));
         ledger
     }
 }
@@ -273,22 +328,25 @@ impl TrafficRecorder {
         fresh.entry(key).or_default().count(ending);
     }
 
-    /// All counts since the start, without those of deleted models.
-    pub fn read(&self, exists: impl Fn(u64) -> bool) -> Ledger {
-        self.read_by_stage(exists, &StageStarts::new())
+    /// All counts since the start.
+    pub fn read(&self) -> Ledger {
+        self.read_by_stage(&StageStarts::new())
     }
 
     /// Like [`Self::read`], but keeps the current stages of rollouts separate from what came before them.
-    pub fn read_by_stage(&self, exists: impl Fn(u64) -> bool, stages: &StageStarts) -> Ledger {
+    pub fn read_by_stage(&self, stages: &StageStarts) -> Ledger {
         let fresh = self.fresh.take_all();
         let mut ledger = lock(&self.ledger);
-        for cells in fresh {
-            ledger.absorb(cells);
+        if ledger.add(fresh.into_iter().flatten()) {
+            ledger.fold_old_epochs(stages);
         }
-        ledger.fold_old_epochs(stages);
         ledger.dropped = ledger.dropped.saturating_add(self.dropped.swap(0, Ordering::Relaxed));
-        ledger.retain_models(exists);
         ledger.clone()
+    }
+
+    /// Removes the counts of deleted models, as far as they have been read.
+    pub fn retain_models(&self, exists: impl Fn(u64) -> bool) {
+        lock(&self.ledger).retain_models(exists);
     }
 }
 
@@ -296,16 +354,10 @@ impl TrafficRecorder {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-    use std::sync::Arc;
-
     use super::*;
 
     fn key(model_id: u64, ordinal: u64, epoch: u64) -> CellKey {
         CellKey { version: VersionId { model_id, ordinal: Ordinal::new(ordinal) }, epoch }
-    }
-
-    fn everything(_: u64) -> bool {
-        true
     }
 
     #[test]
@@ -317,7 +369,7 @@ mod tests {
             recorder.record(key(1, 1, 5), Ending::Failed(fault));
         }
         recorder.record(key(1, 2, 5), Ending::Failed(Fault::Version));
-        let ledger = recorder.read(everything);
+        let ledger = recorder.read();
         let counts: Vec<_> = ledger
             .cells()
             .map(|(key, cell)| {
@@ -332,10 +384,10 @@ mod tests {
     fn reading_twice_counts_once() {
         let recorder = TrafficRecorder::default();
         recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
-        let first = recorder.read(everything);
-        assert_eq!(recorder.read(everything), first);
+        let first = recorder.read();
+        assert_eq!(recorder.read(), first);
         recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
-        assert_eq!(recorder.read(everything).cells().next().unwrap().1.requests, 2);
+        assert_eq!(recorder.read().cells().next().unwrap().1.requests, 2);
     }
 
     #[test]
@@ -354,7 +406,7 @@ mod tests {
         for thread in threads {
             thread.join().unwrap();
         }
-        assert_eq!(recorder.read(everything).cells().next().unwrap().1.latency.count(), 8_000);
+        assert_eq!(recorder.read().cells().next().unwrap().1.latency.count(), 8_000);
     }
 
     #[test]
@@ -362,9 +414,9 @@ mod tests {
         let recorder = TrafficRecorder::default();
         for epoch in 1..=20 {
             recorder.record(key(1, 1, epoch), Ending::Answered(Duration::from_micros(epoch)));
-            recorder.read(everything);
+            recorder.read();
         }
-        let ledger = recorder.read(everything);
+        let ledger = recorder.read();
         let epochs: Vec<u64> = ledger.cells().map(|(key, _)| key.epoch).collect();
         assert_eq!(epochs, [0, 13, 14, 15, 16, 17, 18, 19, 20]);
         assert_eq!(ledger.cells().map(|(_, cell)| cell.requests).sum::<u64>(), 20);
@@ -376,9 +428,9 @@ mod tests {
         let stages = StageStarts::from([(1, 5)]);
         for epoch in 1..=20 {
             recorder.record(key(1, 1, epoch), Ending::Answered(Duration::from_micros(epoch)));
-            recorder.read_by_stage(everything, &stages);
+            recorder.read_by_stage(&stages);
         }
-        let ledger = Ledger::<Cell>::from_wire(&recorder.read_by_stage(everything, &stages).to_wire());
+        let ledger = Ledger::<Cell>::from_wire(&recorder.read_by_stage(&stages).to_wire());
         let counts: Vec<_> = ledger.cells().map(|(key, cell)| (key.epoch, cell.requests)).collect();
         assert_eq!(counts[..3], [(0, 4), (5, 8), (13, 1)]);
         assert_eq!(counts.len(), 10);
@@ -407,7 +459,9 @@ mod tests {
         let recorder = TrafficRecorder::default();
         recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
         recorder.record(key(2, 1, 5), Ending::Failed(Fault::Version));
-        assert_eq!(recorder.read(|model_id| model_id == 2).cells().count(), 1);
+        assert_eq!(recorder.read().cells_of(1).count(), 1);
+        recorder.retain_models(|model_id| model_id == 2);
+        assert_eq!(recorder.read().cells().count(), 1);
     }
 
     #[test]
@@ -417,7 +471,7 @@ mod tests {
         for fault in [Fault::Version, Fault::Shortage, Fault::Request] {
             recorder.record(key(1, 1, 5), Ending::Failed(fault));
         }
-        let ledger = recorder.read(everything);
+        let ledger = recorder.read();
         assert_eq!(Ledger::<Cell>::from_wire(&ledger.to_wire()), ledger);
     }
 }

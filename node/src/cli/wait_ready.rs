@@ -8,7 +8,10 @@ use starling_proto::admin::{ListRequest, Version};
 use super::{CliError, output};
 use crate::cli::connection::Channel;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause doubles from poll to poll. A small model is ready within milliseconds, and `apply` may wait for
+/// thousands of them.
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The connected node may learn a little later than the leader why another node lacks a version.
 const REASONS_TAKE_MAX: Duration = Duration::from_secs(2);
 
@@ -22,7 +25,7 @@ pub async fn wait_until_ready(
     timeout: Duration,
 ) -> Result<(), CliError> {
     let deadline = Instant::now() + timeout;
-    let mut ready_at = None;
+    let (mut ready_at, mut pause) = (None, POLL_PAUSE_MIN);
     loop {
         let request = ListRequest { model: model.to_owned(), stale: false };
         let versions = client.list_versions(request).await?.into_inner().versions;
@@ -53,7 +56,8 @@ pub async fn wait_until_ready(
                 timeout.as_secs()
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(POLL_PAUSE_MAX);
     }
 }
 

@@ -2,7 +2,7 @@
 //! the log.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -26,7 +26,7 @@ use crate::resources::controller::{Controller, set_statuses};
 use crate::resources::document::spec_of;
 use starling_serving::Inference;
 use starling_serving::node_reports::NodeReports;
-use starling_serving::placement::absence::absences;
+use starling_serving::placement::absence::{self, absences};
 use starling_serving::placement::readiness::ReadinessBoard;
 
 /// Longest time that a new leader waits for the reports of all live nodes before it evaluates alerts.
@@ -140,8 +140,9 @@ impl Controller for AlertController {
 }
 
 impl Parts {
-    fn look(&self, state: &State) -> News {
-        let live: BTreeSet<NodeId> = self.peers.live().borrow().keys().copied().collect();
+    fn look(&self, state: &Arc<State>) -> News {
+        let health = self.peers.health().borrow().clone();
+        let live = health.in_contact();
         let watched = self.watched(state);
         self.reports.traffic.want_windows(watched.iter().flat_map(|one| one.policy.condition.windows()));
         let reports = self.reports.latest(self.heard_within);
@@ -151,11 +152,10 @@ impl Parts {
             return News::default();
         }
         let view = self.board.view();
-        let absences = |model: &Model| absences(state, &live, &view, model);
-        let mut sight = Sight::new(state, &live, &reports, &absences);
+        let absences = |model: &Model| absences(state, &health.healthy, &view, model);
+        let mut sight = Sight::new(state, &live, &reports, &absences).with_health(&health);
         let now = Now { log_time: self.consensus.log_time_now(), wall: Timestamp::now() };
         let details = judge(&watched, &silences(state), &mut sight, now);
-        self.metrics.show(Shown { signals: measured(&mut sight), alerts: shown(&watched) });
         let contacts = unreachable::contacts(state);
         // An alert whose first episode is about to be written must not become `ok` for one round.
         let changing: BTreeSet<LogIndex> = details.iter().map(|update| update.uid).collect();
@@ -167,15 +167,23 @@ impl Parts {
             .filter_map(|one| status::update(one, &mut sight, &contacts, (now.wall, is_new)));
         let ended = all_of::<Alert>(state).filter(|alert| alert.is_going && alert.details.is_empty());
         let ended = ended.map(|alert| (alert.key.clone(), alert.uid)).collect();
-        News { details, statuses: statuses.collect(), ended }
+        let news = News { details, statuses: statuses.collect(), ended };
+        let state = Arc::clone(state);
+        let signals = move || {
+            let absences = |model: &Model| absence::absences(&state, &health.healthy, &view, model);
+            measured(&mut Sight::new(&state, &live, &reports, &absences).with_health(&health))
+        };
+        self.metrics.show(Shown { signals: LazyLock::new(Box::new(signals)), alerts: shown(&watched) });
+        news
     }
 
     /// The reminders of everything that still fires, by contact.
     fn standing(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
-        let live: BTreeSet<NodeId> = self.peers.live().borrow().keys().copied().collect();
+        let health = self.peers.health().borrow().clone();
+        let live = health.in_contact();
         let (reports, view) = (self.reports.latest(self.heard_within), self.board.view());
-        let absences = |model: &Model| absences(state, &live, &view, model);
-        told::standing(&mut Sight::new(state, &live, &reports, &absences), at)
+        let absences = |model: &Model| absences(state, &health.healthy, &view, model);
+        told::standing(&mut Sight::new(state, &live, &reports, &absences).with_health(&health), at)
     }
 
     /// Parses each revision of an alert only once.

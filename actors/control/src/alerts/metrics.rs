@@ -1,7 +1,7 @@
 //! Exports signals and alerts of the whole cluster to Prometheus, under the names that alerts use. Only the
 //! leader exports them, so that nothing is counted twice.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use prometheus::core::{Collector, Desc};
@@ -20,10 +20,13 @@ const SIGNAL: (&str, &str) = (
 );
 const ALERT: (&str, &str) = ("starling_alert", "1 for each alert that is pending or firing; from the leader");
 
+/// The value of each signal for each subject.
+type Signals = Vec<(Signal, String, f64)>;
+
 /// Result of the last round.
-#[derive(Debug, Default)]
 pub(super) struct Shown {
-    pub signals: Vec<(Signal, String, f64)>,
+    /// Computed only if they are scraped, because that takes a pass over all models.
+    pub signals: LazyLock<Signals, Box<dyn FnOnce() -> Signals + Send>>,
     /// Name, subject, severity and state of each alert.
     pub alerts: Vec<[String; 4]>,
 }

@@ -162,7 +162,11 @@ impl RolloutMetrics {
 
     /// Updates the series from the counts of this node and the replicated state. Called about once a second.
     pub fn observe(&self, state: &State, own: &Ledger) {
-        let traffic = Traffic::from(own);
+        let models =
+            state.rollouts.active().filter_map(|rollout| state.models.get(rollout.spec.model.as_str()));
+        let requests =
+            models.flat_map(|model| own.cells_of(model.id)).map(|(key, cell)| (*key, cell.clone()));
+        let traffic = Traffic { requests: requests.collect(), ..Traffic::default() };
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let mut active: BTreeSet<&RolloutName> = BTreeSet::new();
         for rollout in state.rollouts.active().take(ROLLOUTS_MAX) {
@@ -442,7 +446,7 @@ mod tests {
             world.apply(RolloutCommand::Publish { step, weights }).unwrap();
             let epoch = world.rollout().epochs.last().unwrap().epoch.get();
             recorder.record(CellKey { version, epoch }, Ending::Answered(Duration::from_millis(1)));
-            let own = recorder.read_by_stage(|_| true, &stage_starts(&world.cluster.state));
+            let own = recorder.read_by_stage(&stage_starts(&world.cluster.state));
             world.traffic.requests = own.cells().map(|(key, cell)| (*key, cell.clone())).collect();
             metrics.observe(&world.cluster.state, &own);
         }

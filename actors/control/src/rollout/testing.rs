@@ -107,7 +107,7 @@ impl World {
         let recorder = TrafficRecorder::default();
         let key = CellKey { version: VersionId { model_id: self.model_id(), ordinal: version }, epoch };
         (0..requests).for_each(|_| recorder.record(key, ending));
-        for (key, cell) in recorder.read(|_| true).cells() {
+        for (key, cell) in recorder.read().cells() {
             self.traffic.requests.entry(*key).or_default().merge(cell);
         }
     }

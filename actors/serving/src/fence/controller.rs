@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_domain::routes::fence::FenceCommand;
-use starling_domain::{Command, Principal, RequestId, RouteCommand};
+use starling_domain::{Command, ModelName, Principal, RequestId, RouteCommand, State};
 use starling_raft::consensus::Consensus;
 use uuid::Uuid;
 
 use super::LEASE_OUTLASTED;
 use super::lease_book::LeaseBook;
-use super::plan::{Departures, FirstSeen, Scene, plan};
+use super::plan::{Departures, FirstSeen, Scene, Steps, plan};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a proposal that was not accepted, and longest pause in any case.
@@ -26,6 +26,8 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseBook>) {
     let mut leading: Option<(u64, Instant)> = None;
     let mut seen = FirstSeen::new();
     let mut departures = Departures::default();
+    // The last state in which no route had a step to take.
+    let mut settled: Option<Arc<State>> = None;
     loop {
         let (leads, term) = {
             let status = status.borrow_and_update();
@@ -41,12 +43,17 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseBook>) {
             leading = leads.then_some((term, now));
         }
         let mut wait = LOOK_AGAIN;
+        let is_settled =
+            |name: &ModelName| state.routes.get(name.as_str()).is_none_or(|route| route.is_settled());
+        let is_still_settled =
+            settled.take().is_some_and(|before| state.models_changed_since(&before).iter().all(is_settled));
         if let Some((_, leads_since)) = leading {
             let is_member = |node| state.members.get(node).is_some();
             book.retain(|node, word| is_member(node) || now < word.at + LEASE_OUTLASTED);
             let words = book.words();
             let scene = Scene { state: &state, words: &words, departures: &departures, leads_since, now };
-            let steps = plan(&scene, &mut seen);
+            let steps = if is_still_settled { Steps::default() } else { plan(&scene, &mut seen) };
+            settled = seen.is_empty().then(|| Arc::clone(&state));
             for command in steps.commands {
                 if !propose(&consensus, command).await {
                     break;

@@ -1,7 +1,7 @@
 //! The newest counts of every node, kept by the leader. Reports may be lost, repeated or overtaken, but each
 //! request is counted once.
 //!
-//! A report is cumulative since the node's boot. When a node restarts, the counts of its earlier boots are
+//! Counts are cumulative since the node's boot. When a node restarts, the counts of its earlier boots are
 //! kept beside the current ones. They are kept only in the leader's memory: a new leader knows only of boots
 //! that ended while it was the leader.
 
@@ -11,6 +11,7 @@ use starling_domain::{NodeId, State};
 use starling_proto::peer::NodeReport;
 
 use super::exposures::Exposures;
+use super::ledgers::Ledgers;
 use super::{Cell, CellKey, Counts, Ledger};
 use crate::traffic::shadow_cells::ShadowCell;
 
@@ -22,36 +23,6 @@ struct NodeTraffic {
     earlier_boots: Ledgers,
 }
 
-/// All counts of a node.
-#[derive(Debug, Default, Clone)]
-struct Ledgers {
-    drawn: Ledger<Cell>,
-    directed: Ledger<Cell>,
-    shadows: Ledger<ShadowCell>,
-}
-
-impl Ledgers {
-    fn from_wire(report: &NodeReport) -> Self {
-        Self {
-            drawn: Ledger::<Cell>::from_wire(&report.cells),
-            directed: Ledger::<Cell>::from_wire(&report.directed),
-            shadows: Ledger::<ShadowCell>::from_wire(&report.shadows),
-        }
-    }
-
-    fn absorb(&mut self, other: &Self) {
-        self.drawn.absorb(other.drawn.cells().map(|(key, cell)| (*key, cell.clone())));
-        self.directed.absorb(other.directed.cells().map(|(key, cell)| (*key, cell.clone())));
-        self.shadows.absorb(other.shadows.cells().map(|(key, cell)| (*key, cell.clone())));
-    }
-
-    fn retain_models(&mut self, exists: impl Fn(u64) -> bool) {
-        self.drawn.retain_models(&exists);
-        self.directed.retain_models(&exists);
-        self.shadows.retain_models(&exists);
-    }
-}
-
 /// The counts of all nodes.
 #[derive(Debug, Default)]
 pub struct ClusterTraffic {
@@ -61,12 +32,32 @@ pub struct ClusterTraffic {
 }
 
 impl ClusterTraffic {
-    /// Applies a report. Older or repeated reports change nothing; for them, this returns false.
+    /// Applies a report. Returns false, and changes nothing, if it is older or repeated, or has only the changes
+    /// since a report that is not the newest one here.
     pub fn accept(&mut self, report: &NodeReport) -> bool {
+        let Some(current) = self.advance_to(report) else { return false };
+        match report.changes_since {
+            0 => *current = Ledgers::from_wire(report),
+            _ => current.apply_changes(report),
+        }
+        true
+    }
+
+    /// Like [`Self::accept`], for this node's own report, whose counts need not be written into it.
+    pub(crate) fn accept_own(&mut self, report: &NodeReport, ledgers: Ledgers) -> bool {
+        let Some(current) = self.advance_to(report) else { return false };
+        *current = ledgers;
+        true
+    }
+
+    /// Makes the report the newest of its node, and returns the counts that it must update.
+    fn advance_to(&mut self, report: &NodeReport) -> Option<&mut Ledgers> {
         self.exposures.add_from_wire(&report.exposures);
         let known = self.by_node.entry(NodeId::new(report.node_id)).or_default();
-        if (report.boot, report.sequence) <= (known.boot, known.sequence) {
-            return false;
+        let newest = (known.boot, known.sequence);
+        let lacks_base = report.changes_since > 0 && (report.boot, report.changes_since) != newest;
+        if lacks_base || (report.boot, report.sequence) <= newest {
+            return None;
         }
         if report.boot > known.boot {
             let ended = std::mem::take(&mut known.current);
@@ -74,8 +65,7 @@ impl ClusterTraffic {
         }
         known.boot = report.boot;
         known.sequence = report.sequence;
-        known.current = Ledgers::from_wire(report);
-        true
+        Some(&mut known.current)
     }
 
     /// Removes the counts of models and nodes that no longer exist.
@@ -115,7 +105,7 @@ impl ClusterTraffic {
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, Cell> {
         let mut directed: BTreeMap<CellKey, Cell> = BTreeMap::new();
         for ledgers in self.by_node.values().flat_map(|known| [&known.earlier_boots, &known.current]) {
-            for (key, cell) in ledgers.directed.cells().filter(|(key, _)| key.version.model_id == model_id) {
+            for (key, cell) in ledgers.directed.cells_of(model_id) {
                 directed.entry(*key).or_default().merge(cell);
             }
         }
@@ -127,15 +117,14 @@ impl ClusterTraffic {
         let to_wire = |(node_id, known): (&NodeId, &NodeTraffic)| {
             let mut ledgers = known.earlier_boots.clone();
             ledgers.absorb(&known.current);
-            NodeReport {
+            let mut report = NodeReport {
                 node_id: node_id.get(),
                 boot: known.boot,
                 sequence: known.sequence,
-                cells: ledgers.drawn.to_wire(),
-                shadows: ledgers.shadows.to_wire(),
-                directed: ledgers.directed.to_wire(),
                 ..without_counts(*node_id).unwrap_or_default()
-            }
+            };
+            ledgers.write(&mut report);
+            report
         };
         self.by_node.iter().map(to_wire).collect()
     }
@@ -194,7 +183,7 @@ mod tests {
         for _ in 0..requests {
             recorder.record(key, Ending::Answered(Duration::from_micros(50)));
         }
-        NodeReport { node_id, boot, sequence, cells: recorder.read(|_| true).to_wire(), ..Default::default() }
+        NodeReport { node_id, boot, sequence, cells: recorder.read().to_wire(), ..Default::default() }
     }
 
     fn requests(traffic: &ClusterTraffic) -> u64 {

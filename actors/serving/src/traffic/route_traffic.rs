@@ -128,7 +128,7 @@ mod tests {
                 recorder.record(key, Ending::Failed(Fault::Version));
                 recorder.record(key, Ending::Failed(Fault::Request));
                 recorder.record(key, Ending::Failed(Fault::Shortage));
-                let cells = recorder.read(|_| true).to_wire();
+                let cells = recorder.read().to_wire();
                 NodeReport { node_id, boot: 1, sequence: 1, cells, ..NodeReport::default() }
             })
             .collect();

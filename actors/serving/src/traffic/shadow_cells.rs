@@ -171,7 +171,7 @@ impl ShadowCell {
     }
 
     /// Reads a cell of a report. Copies dropped for a reason unknown to this binary count only in `copies`.
-    fn from_wire(wire: &WireCell) -> Self {
+    pub(super) fn from_wire(wire: &WireCell) -> (CellKey, Self) {
         let mut cell = Self {
             copies: wire.copies,
             compared: wire.compared,
@@ -191,7 +191,8 @@ impl ShadowCell {
             let count = OutputCount { compared: output.compared, agreed: output.agreed };
             cell.add_output(&output.name, count);
         }
-        cell
+        let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
+        (CellKey { version, epoch: wire.epoch }, cell)
     }
 }
 
@@ -227,10 +228,7 @@ impl Ledger<ShadowCell> {
     /// Reads the cells of a report. Cells beyond the limits are merged or dropped.
     pub fn from_wire(cells: &[WireCell]) -> Self {
         let mut ledger = Self::default();
-        ledger.absorb(cells.iter().map(|wire| {
-            let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
-            (CellKey { version, epoch: wire.epoch }, ShadowCell::from_wire(wire))
-        }));
+        ledger.absorb(cells.iter().map(ShadowCell::from_wire));
         ledger
     }
 }

@@ -170,7 +170,7 @@ mod tests {
     }
 
     fn requests(recorder: &TrafficRecorder) -> u64 {
-        recorder.read(|_| true).cells().map(|(_, cell)| cell.requests).sum()
+        recorder.read().cells().map(|(_, cell)| cell.requests).sum()
     }
 
     #[test]

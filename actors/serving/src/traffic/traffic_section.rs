@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use starling_domain::NodeId;
+use starling_domain::{Models, NodeId};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{Exposures, Window};
-use starling_raft::consensus::Consensus;
+use starling_raft::consensus::{AppliedState, Consensus};
 
 use super::cluster_traffic::{ClusterCounts, ClusterTraffic};
 use super::history::kept::KeptHistory;
+use super::ledgers::Ledgers;
 use super::shadow_cells::ShadowRecorder;
 use super::sharded::lock;
 use super::stage_traffic::stage_starts;
 use super::tally::RequestCounts;
-use super::windows::{WINDOWS, Windows, total};
+use super::windows::{Totals, WINDOWS, Windows};
 use super::{Cell, CellKey, Ledger};
-use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
 
 /// Readers of a time window must ask for it again within this time.
@@ -31,7 +31,8 @@ pub struct TrafficSection {
     /// Counts and signals of this node, for plots.
     pub(crate) history: KeptHistory,
     consensus: Consensus,
-    routing: Arc<RoutingFeed>,
+    /// The models that existed when the counts of all others were last removed.
+    tidied_for: Mutex<Models>,
     queues: QueueTimes,
     windows: Mutex<Windows>,
     /// Time windows that the leader needs.
@@ -46,18 +47,13 @@ pub struct TrafficSection {
 pub(crate) type QueueTimes = Box<dyn Fn() -> Vec<(VersionId, u64, u64)> + Send + Sync>;
 
 impl TrafficSection {
-    pub(crate) fn new(
-        consensus: Consensus,
-        routing: Arc<RoutingFeed>,
-        queues: QueueTimes,
-        history: KeptHistory,
-    ) -> Self {
+    pub(crate) fn new(consensus: Consensus, queues: QueueTimes, history: KeptHistory) -> Self {
         Self {
             requests: RequestCounts::default(),
             shadows: Arc::default(),
             history,
             consensus,
-            routing,
+            tidied_for: Mutex::default(),
             queues,
             windows: Mutex::default(),
             wanted: Mutex::new(vec![WINDOWS[0]]),
@@ -66,24 +62,41 @@ impl TrafficSection {
         }
     }
 
-    /// Adds this node's counts to its report, and the windows unless they were refreshed a moment ago.
-    pub(crate) fn fill(&self, report: &mut NodeReport) {
-        let models = self.model_ids();
-        self.shadows.fold_old_epochs(&stage_starts(&self.consensus.applied().state));
-        let ledgers = [self.own_ledger(), self.requests.directed.read(|model_id| models.contains(&model_id))];
+    /// Returns this node's counts, and adds the windows to its report unless they were refreshed a moment ago.
+    pub(crate) fn fill(&self, report: &mut NodeReport) -> Ledgers {
+        let applied = self.consensus.applied();
+        let stages = stage_starts(&applied.state);
+        self.shadows.fold_old_epochs(&stages);
+        let RequestCounts { drawn, directed, .. } = &self.requests;
+        let ledgers = Ledgers {
+            drawn: drawn.read_by_stage(&stages),
+            directed: directed.read(),
+            shadows: self.shadows.read(|_| true),
+        };
         report.windows = self.due_windows(&ledgers);
-        let [drawn, directed] = &ledgers;
-        (report.cells, report.directed) = (drawn.to_wire(), directed.to_wire());
-        report.shadows = self.shadows.read(|model_id| models.contains(&model_id)).to_wire();
+        let mut tidied_for = lock(&self.tidied_for);
+        if *tidied_for != applied.state.models {
+            tidied_for.clone_from(&applied.state.models);
+            let exists = model_exists(&applied);
+            drawn.retain_models(&exists);
+            directed.retain_models(&exists);
+            self.shadows.read(&exists);
+        }
+        ledgers
     }
 
-    fn due_windows(&self, ledgers: &[Ledger]) -> Vec<Window> {
+    fn due_windows(&self, ledgers: &Ledgers) -> Vec<Window> {
         let now = Instant::now();
         let mut windows = lock(&self.windows);
         if !windows.is_due(now) {
             return Vec::new();
         }
-        if let Some((passed, came)) = windows.mark(now, total(ledgers, (self.queues)())) {
+        let used = (self.queues)().into_iter().filter(|(_, queued, _)| *queued > 0);
+        let totals = Totals {
+            ledgers: [ledgers.drawn.clone(), ledgers.directed.clone()],
+            queues: used.map(|(version, queued, micros)| (version, (queued, micros))).collect(),
+        };
+        if let Some((passed, came)) = windows.mark(now, totals) {
             self.history.add(passed, &came);
         }
         self.wanted_windows().into_iter().map(|over| windows.to_wire(now, over)).collect()
@@ -95,12 +108,16 @@ impl TrafficSection {
         report.exposures.clone()
     }
 
-    /// Moves the counts from a node's report to those of the cluster. Returns false if the report is older
-    /// than another one, or repeated.
-    pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
-        let is_news = lock(&self.cluster).accept(report);
+    /// Moves the counts from a node's report to those of the cluster. This node's own report has them in `own`.
+    /// Returns false if [`ClusterTraffic::accept`] does.
+    pub(crate) fn take_counts(&self, report: &mut NodeReport, own: Option<Ledgers>) -> bool {
+        let is_news = match own {
+            Some(ledgers) => lock(&self.cluster).accept_own(report, ledgers),
+            None => lock(&self.cluster).accept(report),
+        };
         (report.cells, report.directed) = (Vec::new(), Vec::new());
         (report.shadows, report.exposures) = (Vec::new(), Vec::new());
+        report.changes_since = 0;
         is_news
     }
 
@@ -109,9 +126,9 @@ impl TrafficSection {
         &self,
         without_counts: impl Fn(NodeId) -> Option<NodeReport>,
     ) -> Vec<NodeReport> {
-        let (models, state) = (self.model_ids(), self.consensus.applied().state);
+        let applied = self.consensus.applied();
         let mut cluster = lock(&self.cluster);
-        cluster.retain(|model_id| models.contains(&model_id), |node_id| state.members.get(node_id).is_some());
+        cluster.retain(model_exists(&applied), |node_id| applied.state.members.get(node_id).is_some());
         cluster.to_wire(without_counts)
     }
 
@@ -139,9 +156,7 @@ impl TrafficSection {
 
     /// This node's own counts of requests whose version was drawn by weight.
     pub fn own_ledger(&self) -> Ledger {
-        let models = self.model_ids();
-        let stages = stage_starts(&self.consensus.applied().state);
-        self.requests.drawn.read_by_stage(|model_id| models.contains(&model_id), &stages)
+        self.requests.drawn.read_by_stage(&stage_starts(&self.consensus.applied().state))
     }
 
     /// Reported counts of the `wanted` models for all nodes.
@@ -155,8 +170,12 @@ impl TrafficSection {
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, Cell> {
         lock(&self.cluster).directed_to(model_id)
     }
+}
 
-    fn model_ids(&self) -> HashSet<u64> {
-        self.routing.table().models().map(|model| model.model.id).collect()
-    }
+/// The id of a model is the index of the entry that created it. Counts of a model that is newer than the state
+/// must be kept, because they are not reported again.
+fn model_exists(applied: &AppliedState) -> impl Fn(u64) -> bool {
+    let ids: HashSet<u64> = applied.state.models.iter().map(|model| model.id).collect();
+    let index = applied.index.get();
+    move |model_id| model_id > index || ids.contains(&model_id)
 }

@@ -1,7 +1,7 @@
 //! Recent requests of this node by version, in windows from a minute to three days. Each node keeps its own,
 //! so that a new leader has the same data as the one before. Pure.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use starling_domain::Ordinal;
@@ -52,11 +52,20 @@ pub struct Recent {
 
 pub type ByVersion = BTreeMap<VersionId, Recent>;
 
+/// Cumulative counts of one node.
+#[derive(Debug, Default)]
+pub struct Totals {
+    /// Requests whose version was drawn by weight, and all others.
+    pub ledgers: [Ledger; 2],
+    /// For each version that has run requests here, their number and the sum of their waits in microseconds.
+    pub queues: HashMap<VersionId, (u64, u64)>,
+}
+
 /// All windows of one node.
 #[derive(Debug)]
 pub struct Windows {
-    /// Cumulative counts up to the last reading.
-    total: ByVersion,
+    /// The last reading.
+    totals: Totals,
     marked: Option<Instant>,
     /// From fine to coarse.
     tiers: [Tier; 3],
@@ -124,26 +133,41 @@ fn part(part: u64, of: u64) -> Option<f64> {
     (of > 0).then(|| part as f64 / of as f64)
 }
 
-/// Cumulative counts of each version over all epochs. For each version that runs here, `queues` has the
-/// number of requests that waited and the sum of their waits in microseconds.
-pub fn total(ledgers: &[Ledger<Cell>], queues: impl IntoIterator<Item = (VersionId, u64, u64)>) -> ByVersion {
-    let mut total = ByVersion::new();
-    for (key, cell) in ledgers.iter().flat_map(Ledger::cells) {
-        let of_version = total.entry(key.version).or_default();
-        of_version.merge_counts(&Recent {
+impl From<&Cell> for Recent {
+    fn from(cell: &Cell) -> Self {
+        Self {
             requests: cell.requests,
             answered: cell.latency.count(),
             errors: cell.errors,
             turned_away: cell.turned_away,
-            ..Recent::default()
-        });
-        of_version.latency.merge(&cell.latency);
+            latency: cell.latency.clone(),
+            ..Self::default()
+        }
     }
-    for (version, queued, queue_micros) in queues {
-        let of_version = total.entry(version).or_default();
-        (of_version.queued, of_version.queue_micros) = (queued, queue_micros);
+}
+
+impl Totals {
+    /// The counts of each version that has had requests since an earlier reading.
+    fn since(&self, before: &Self) -> ByVersion {
+        // Counts move between the cells of a version when its old epochs are merged.
+        let mut changed: BTreeMap<VersionId, (Recent, Recent)> = BTreeMap::new();
+        let ledgers = self.ledgers.iter().zip(&before.ledgers);
+        for (key, was, is) in ledgers.flat_map(|(ledger, older)| ledger.differences(older)) {
+            let (older, newer) = changed.entry(key.version).or_default();
+            older.merge(&was.map(Recent::from).unwrap_or_default());
+            newer.merge(&is.map(Recent::from).unwrap_or_default());
+        }
+        for (version, is) in &self.queues {
+            let was = before.queues.get(version).copied().unwrap_or_default();
+            if was != *is {
+                let (older, newer) = changed.entry(*version).or_default();
+                (older.queued, older.queue_micros) = was;
+                (newer.queued, newer.queue_micros) = *is;
+            }
+        }
+        let came = changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));
+        came.filter(|(_, came)| came.requests > 0 || came.queued > 0).collect()
     }
-    total
 }
 
 impl Default for Windows {
@@ -155,7 +179,7 @@ impl Default for Windows {
             tier(minute, Duration::from_hours(1), LATENCY_WINDOW_MAX),
             tier(Duration::from_mins(10), days, Duration::ZERO),
         ];
-        Self { total: ByVersion::new(), marked: None, tiers }
+        Self { totals: Totals::default(), marked: None, tiers }
     }
 }
 
@@ -165,17 +189,11 @@ impl Windows {
         self.marked.is_none_or(|marked| now.saturating_duration_since(marked) >= MARK_EVERY)
     }
 
-    /// Adds the difference since the last reading, and returns it with the time that has passed. `total` holds
-    /// the cumulative counts.
-    pub fn mark(&mut self, now: Instant, total: ByVersion) -> Option<(Duration, ByVersion)> {
-        let none = Recent::default();
-        let came = total.iter().filter_map(|(version, counts)| {
-            let came = counts.without(self.total.get(version).unwrap_or(&none));
-            (came.requests > 0 || came.queued > 0).then_some((*version, came))
-        });
-        let came: ByVersion = came.collect();
+    /// Adds the difference since the last reading, and returns it with the time that has passed.
+    pub fn mark(&mut self, now: Instant, totals: Totals) -> Option<(Duration, ByVersion)> {
+        let came = totals.since(&self.totals);
         let marked = self.marked.replace(now);
-        self.total = total;
+        self.totals = totals;
         // The time of requests before the first reading is unknown.
         let marked = marked?;
         for tier in &mut self.tiers {
@@ -216,7 +234,7 @@ impl Windows {
             queue_us: recent.queue_micros,
         };
         let counts = counts.into_iter().map(to_wire).collect();
-        WireWindow { over_ms: millis(over), seen_ms: millis(seen), counts }
+        WireWindow { over_ms: millis(over), seen_ms: millis(seen), counts, only_changes: false }
     }
 }
 
@@ -278,6 +296,7 @@ impl Tier {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::traffic::CellKey;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -285,12 +304,15 @@ mod tests {
         VersionId { model_id, ordinal: Ordinal::new(1) }
     }
 
-    fn so_far(requests: u64, errors: u64) -> ByVersion {
+    fn so_far(requests: u64, errors: u64) -> Totals {
         let mut latency = LatencySketch::default();
         (errors..requests).for_each(|_| latency.record(Duration::from_millis(3)));
-        let answered = requests - errors;
-        let recent = Recent { requests, answered, errors, latency, ..Recent::default() };
-        ByVersion::from([(version(7), recent), (version(8), Recent::default())])
+        // The counts move from epoch to epoch, as they do when old epochs are merged.
+        let key = |model_id| CellKey { version: version(model_id), epoch: requests / 100 };
+        let mut totals = Totals::default();
+        let cell = Cell { requests, errors, latency, ..Cell::default() };
+        totals.ledgers[0].absorb([(key(7), cell), (key(8), Cell::default())]);
+        totals
     }
 
     /// Simulates one request a second and an error each minute.

@@ -131,8 +131,8 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     let mut plans: Vec<(ModelManifest, Option<Model>, Plan)> = Vec::with_capacity(models.len());
     for mut manifest in models {
         let current = current_model(&mut client, &manifest.name).await?;
-        let is_created = plans.iter().any(|(earlier, ..)| earlier.name == manifest.name);
-        if !manifest.lists_versions && current.is_none() && !is_created {
+        let is_created = || plans.iter().any(|(earlier, ..)| earlier.name == manifest.name);
+        if !manifest.lists_versions && current.is_none() && !is_created() {
             return Err(CliError::Local(format!(
                 "model '{}' does not exist, so its manifest needs `spec.versions`, such as `versions: {{ v1: {{ artifact: ./model.onnx }} }}`; `starling get models` lists the existing models",
                 manifest.name

@@ -1,0 +1,182 @@
+//! Leaves out of a report what the leader already has, so that an idle node's reports do not grow with the
+//! number of models that were ever asked. Pure.
+//!
+//! A node sends changes only after the leader has confirmed the report before. After a lost report or answer,
+//! after an election, and to a leader of an older release, it sends everything.
+
+use std::collections::BTreeMap;
+
+use starling_proto::peer::NodeReport;
+use starling_proto::peer::node_report::Window;
+use starling_proto::peer::node_report::window::Counts;
+
+use crate::traffic::ledgers::Ledgers;
+
+/// The counts that a leader has of this node.
+#[derive(Debug)]
+pub(super) struct Delivered {
+    sequence: u64,
+    ledgers: Ledgers,
+    /// Those of the last report that had any.
+    windows: Vec<Window>,
+}
+
+/// Writes the counts into a report, without those that were `delivered`. Returns what the leader has once it
+/// confirms this report.
+pub(super) fn write(report: &mut NodeReport, ledgers: Ledgers, delivered: Option<Delivered>) -> Delivered {
+    let (sequence, windows) = (report.sequence, report.windows.clone());
+    let Some(before) = delivered else {
+        ledgers.write(report);
+        return Delivered { sequence, ledgers, windows };
+    };
+    report.changes_since = before.sequence;
+    ledgers.changes_since(&before.ledgers).write(report);
+    for window in &mut report.windows {
+        if let Some(known) = before.windows.iter().find(|known| known.over_ms == window.over_ms) {
+            keep_changes(window, known);
+        }
+    }
+    Delivered { sequence, ledgers, windows: if windows.is_empty() { before.windows } else { windows } }
+}
+
+fn keep_changes(window: &mut Window, known: &Window) {
+    let mut left: BTreeMap<_, _> = known.counts.iter().map(|counts| (version_of(counts), counts)).collect();
+    window.counts.retain(|counts| left.remove(&version_of(counts)) != Some(counts));
+    window.counts.extend(left.into_keys().map(|(model_id, ordinal)| Counts {
+        model_id,
+        ordinal,
+        ..Counts::default()
+    }));
+    window.only_changes = true;
+}
+
+/// Adds to the windows of a report what has not changed since those `before`. Returns false if one is missing
+/// there.
+pub(super) fn complete(windows: &mut [Window], before: &[Window]) -> bool {
+    for window in windows.iter_mut().filter(|window| window.only_changes) {
+        let Some(known) = before.iter().find(|known| known.over_ms == window.over_ms) else { return false };
+        let all = known.counts.iter().cloned().chain(std::mem::take(&mut window.counts));
+        let mut newest = BTreeMap::new();
+        for counts in all {
+            newest.insert(version_of(&counts), counts);
+        }
+        window.counts =
+            newest.into_values().filter(|counts| counts.requests > 0 || counts.queued > 0).collect();
+        window.only_changes = false;
+    }
+    true
+}
+
+fn version_of(counts: &Counts) -> (u64, u64) {
+    (counts.model_id, counts.ordinal)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::time::{Duration, Instant};
+
+    use proptest::prelude::*;
+    use prost::Message;
+    use starling_domain::Ordinal;
+
+    use super::*;
+    use crate::routing::routing_table::VersionId;
+    use crate::traffic::cluster_traffic::ClusterTraffic;
+    use crate::traffic::windows::{Totals, WINDOWS, Windows};
+    use crate::traffic::{CellKey, Ending, TrafficRecorder};
+
+    /// A follower, and what its leader knows of it.
+    #[derive(Default)]
+    struct Pair {
+        recorder: TrafficRecorder,
+        windows: Windows,
+        now: Option<Instant>,
+        sequence: u64,
+        delivered: Option<Delivered>,
+        leader: ClusterTraffic,
+        leader_windows: Vec<Window>,
+    }
+
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum Fate {
+        Delivered,
+        Lost,
+        AnswerLost,
+        LeaderForgets,
+    }
+
+    impl Pair {
+        fn ask(&self, model_id: u64, epoch: u64) {
+            let key = CellKey { version: VersionId { model_id, ordinal: Ordinal::new(1) }, epoch };
+            self.recorder.record(key, Ending::Answered(Duration::from_micros(50)));
+        }
+
+        /// Sends a report ten seconds after the last, and returns its size. If the leader confirms it, it must
+        /// have all counts.
+        fn report(&mut self, fate: Fate) -> usize {
+            let now = *self.now.insert(self.now.unwrap_or_else(Instant::now) + Duration::from_secs(10));
+            self.sequence += 1;
+            let ledgers = Ledgers { drawn: self.recorder.read(), ..Ledgers::default() };
+            let both = [ledgers.drawn.clone(), ledgers.directed.clone()];
+            self.windows.mark(now, Totals { ledgers: both, ..Totals::default() });
+            let windows = vec![self.windows.to_wire(now, WINDOWS[0]), self.windows.to_wire(now, WINDOWS[1])];
+            let (sequence, sent) = (self.sequence, windows.clone());
+            let mut report =
+                NodeReport { node_id: 1, boot: 1, sequence, windows: sent, ..NodeReport::default() };
+            let delivered = write(&mut report, ledgers.clone(), self.delivered.take());
+            let bytes = report.encoded_len();
+            if fate == Fate::LeaderForgets {
+                (self.leader, self.leader_windows) = Default::default();
+            }
+            if fate != Fate::Lost
+                && self.leader.accept(&report)
+                && complete(&mut report.windows, &self.leader_windows)
+            {
+                self.leader_windows = report.windows;
+                assert_eq!(self.leader_windows, windows);
+                assert_eq!(Ledgers::from_wire(&self.leader.to_wire(|_| None)[0]), ledgers);
+                self.delivered = Some(delivered).filter(|_| fate != Fate::AnswerLost);
+            }
+            bytes
+        }
+    }
+
+    #[test]
+    fn the_report_of_an_idle_node_does_not_grow_with_the_models_that_were_asked() {
+        let idle_bytes = |models: u64| {
+            let mut pair = Pair::default();
+            pair.report(Fate::Delivered);
+            (1..=models).for_each(|model_id| pair.ask(model_id, 1));
+            pair.report(Fate::Delivered);
+            pair.report(Fate::Delivered)
+        };
+        assert_eq!(idle_bytes(300), idle_bytes(1));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
+        #[test]
+        fn the_leader_has_all_counts_whatever_was_lost_merged_or_deleted(
+            rounds in prop::collection::vec(
+                (
+                    prop::collection::vec((1..5_u64, 1..14_u64), 0..10),
+                    prop::option::weighted(0.1, 1..5_u64),
+                    prop_oneof![7 => Just(Fate::Delivered), 1 => Just(Fate::Lost), 1 => Just(Fate::AnswerLost), 1 => Just(Fate::LeaderForgets)],
+                ),
+                1..25,
+            ),
+        ) {
+            let mut pair = Pair::default();
+            for (requests, deleted, fate) in rounds {
+                requests.into_iter().for_each(|(model_id, epoch)| pair.ask(model_id, epoch));
+                pair.recorder.retain_models(|model_id| Some(model_id) != deleted);
+                pair.report(fate);
+            }
+            pair.report(Fate::Delivered);
+            prop_assert!(pair.delivered.is_some());
+        }
+    }
+}
