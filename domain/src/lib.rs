@@ -5,6 +5,7 @@
 //! no result of floating-point arithmetic. Every node must fold the same log to the same state, bit for bit.
 
 pub mod bucket;
+pub mod changes;
 pub mod clock;
 pub mod cluster;
 pub mod codec;
@@ -77,6 +78,7 @@ impl Command {
             Self::Resource(_) => resources::RESOURCES_SINCE,
             Self::Model(ModelCommand::Recall { .. }) => FeatureLevel::new(5),
             Self::Model(ModelCommand::SetOrigin { .. }) => models::ORIGINS_SINCE,
+            Self::Model(ModelCommand::SetPlacement { idle_millis: Some(_), .. }) => placement::IDLE_SINCE,
             Self::Cluster(_) | Self::Member(_) | Self::Model(_) | Self::Route(_) => FeatureLevel::new(1),
         }
     }

@@ -3,9 +3,15 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Model, NodeId};
+use super::{FeatureLevel, Model, NodeId};
 
-/// Expects in `candidates` the nodes that are alive and not draining. Returns all of them, or the `replicas`
+/// Feature level from which a model can have an idle time. Members of this level also hand their models over
+/// when they stop, and know non-voting members.
+pub const IDLE_SINCE: FeatureLevel = FeatureLevel::new(12);
+/// Longest idle time: a year.
+pub const IDLE_MILLIS_MAX: u64 = 365 * 86_400_000;
+
+/// Expects in `candidates` the nodes that are healthy and not draining. Returns all of them, or the `replicas`
 /// with the highest score. The first one is the most preferred.
 pub fn placed_on(model: &Model, candidates: &[NodeId]) -> Vec<NodeId> {
     let mut scored: Vec<(u64, NodeId)> = candidates

@@ -17,9 +17,9 @@ use crate::{
 };
 
 /// Highest feature level that this binary can read and decide.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(11);
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(12);
 /// Newest version of the state.
-pub(super) const STATE_NEWEST: u16 = 11;
+pub(super) const STATE_NEWEST: u16 = 12;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -191,6 +191,8 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let descriptions: Vec<_> = descriptions.filter(|(_, text)| !text.is_empty()).collect();
     let memory_limits: Vec<_> = state.models.iter().flat_map(|model| memory_limits(model)).collect();
     let origins: Vec<_> = state.models.iter().flat_map(|model| origins(model)).collect();
+    let idle_times = state.models.iter().filter(|model| model.idle_millis > 0);
+    let idle_times: Vec<_> = idle_times.map(|model| (&model.name, model.idle_millis)).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -206,6 +208,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (9, !descriptions.is_empty(), freeze(&descriptions)),
         (10, !memory_limits.is_empty(), freeze(&memory_limits)),
         (11, !origins.is_empty(), freeze(&origins)),
+        (12, !idle_times.is_empty(), freeze(&idle_times)),
     ]
 }
 
@@ -269,6 +272,11 @@ pub(super) fn add_parts(state: &mut State, found: &mut Found<'_>) -> Result<(), 
     if found.version >= 11 {
         for (model, ordinal, origin) in found.next_of_state::<Vec<(ModelName, Ordinal, Origin)>>()? {
             state.models.set_origin(&model, ordinal, origin);
+        }
+    }
+    if found.version >= 12 {
+        for (model, idle_millis) in found.next_of_state::<Vec<(ModelName, u64)>>()? {
+            state.models.set_idle_time(&model, idle_millis);
         }
     }
     Ok(())

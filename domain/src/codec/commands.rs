@@ -47,21 +47,28 @@ numbered! {
         0x0303 MarkFailed { model, ordinal, reason },
         0x0304 DeleteVersion { model, version },
         0x0305 DeleteModel { model },
-        0x0306 SetPlacement { model, replicas },
         0x0307 Recall { model, version },
         0x0308 SetOrigin { model, ordinal, origin },
     }
-    others [(0x0301, 1), (0x0301, 2), (0x0301, 3)]
+    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0306, 1), (0x0306, 2)]
     store {
         Self::RegisterVersion { model, label, digest, size_bytes, signature, settings } => {
             store_settings(0x0301, (model, label, digest, size_bytes, signature), settings)
         }
+        Self::SetPlacement { model, replicas, idle_millis } => match idle_millis {
+            None => stored(0x0306, 1, &(model, replicas)),
+            Some(idle_millis) => stored(0x0306, 2, &(model, replicas, idle_millis)),
+        },
     }
     restore(found) {
         (0x0301, 1..=3) => {
             let (model, label, digest, size_bytes, signature) = found.next()?;
             let settings = restore_settings(found)?;
             Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings })
+        }
+        (0x0306, 1..=2) => {
+            let (model, replicas) = found.next()?;
+            Some(Self::SetPlacement { model, replicas, idle_millis: found.part_since(2)? })
         }
     }
 }

@@ -51,6 +51,7 @@ numbered! {
         0x8307 PlacementSet { model, replicas },
         0x8308 VersionRetired { model, ordinal },
         0x8309 OriginSet { model, ordinal, origin },
+        0x830a IdleTimeSet { model, idle_millis },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3)]
     store {

@@ -92,7 +92,7 @@ fn models<V>(state: &State, version: impl Fn(&Arc<Version>) -> V) -> Vec<ModelOf
 fn restored_model<V>(model: ModelOf<V>, version: impl Fn(V) -> Version) -> Model {
     let (id, name, next_ordinal, replicas, versions) = model;
     let versions = versions.into_iter().map(version).map(|version| (version.ordinal, Arc::new(version)));
-    Model { id, name, next_ordinal, replicas, versions: versions.collect() }
+    Model { id, name, next_ordinal, replicas, idle_millis: 0, versions: versions.collect() }
 }
 
 fn version_v1(live: &Arc<Version>) -> VersionV1 {

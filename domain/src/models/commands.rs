@@ -46,11 +46,13 @@ pub enum ModelCommand {
     DeleteModel {
         model: ModelName,
     },
-    /// Sets the number of nodes that load each version.
+    /// Sets the number of nodes that load each version, and the idle time.
     SetPlacement {
         model: ModelName,
         /// 0 for all nodes.
         replicas: u32,
+        /// `None` leaves the idle time as it is, and 0 removes it.
+        idle_millis: Option<u64>,
     },
     /// Says where a version came from.
     SetOrigin {
@@ -107,6 +109,12 @@ pub enum ModelEvent {
         /// 0 for all nodes.
         replicas: u32,
     },
+    /// Versions are unloaded after this time without a request.
+    IdleTimeSet {
+        model: ModelName,
+        /// 0 if they stay loaded.
+        idle_millis: u64,
+    },
     OriginSet {
         model: ModelName,
         ordinal: Ordinal,
@@ -127,6 +135,7 @@ impl ModelEvent {
             Self::VersionDeleted { .. } => "VersionDeleted",
             Self::ModelDeleted { .. } => "ModelDeleted",
             Self::PlacementSet { .. } => "PlacementSet",
+            Self::IdleTimeSet { .. } => "IdleTimeSet",
             Self::OriginSet { .. } => "OriginSet",
         }
     }

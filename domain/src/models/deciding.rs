@@ -1,5 +1,6 @@
 //! Turns commands about models into events or rejections.
 
+use super::super::placement::IDLE_MILLIS_MAX;
 use super::super::rollouts;
 use super::super::{
     ArtefactDigest, Event, ModelName, Ordinal, PartsPerMillion, Rejection, RouteEvent, State, VersionLabel,
@@ -54,13 +55,8 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             rollouts::require_no_owner(state, model)?;
             Ok(vec![Event::Model(ModelEvent::ModelDeleted { model: model.clone() })])
         }
-        ModelCommand::SetPlacement { model, replicas } => {
-            let found =
-                state.models.get(model.as_str()).ok_or_else(|| Rejection::UnknownModel(model.clone()))?;
-            if found.replicas == *replicas {
-                return Ok(vec![]);
-            }
-            Ok(vec![Event::Model(ModelEvent::PlacementSet { model: model.clone(), replicas: *replicas })])
+        ModelCommand::SetPlacement { model, replicas, idle_millis } => {
+            decide_placement(state, model, *replicas, *idle_millis)
         }
         ModelCommand::SetOrigin { model, ordinal, origin } => {
             let version = find(state, model, &VersionRef::Ordinal(*ordinal))?;
@@ -72,6 +68,27 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             Ok(vec![Event::Model(ModelEvent::OriginSet { model, ordinal, origin })])
         }
     }
+}
+
+fn decide_placement(
+    state: &State,
+    model: &ModelName,
+    replicas: u32,
+    idle_millis: Option<u64>,
+) -> Result<Vec<Event>, Rejection> {
+    let found = state.models.get(model.as_str()).ok_or_else(|| Rejection::UnknownModel(model.clone()))?;
+    let mut events = Vec::new();
+    if found.replicas != replicas {
+        events.push(Event::Model(ModelEvent::PlacementSet { model: model.clone(), replicas }));
+    }
+    if let Some(idle_millis) = idle_millis.filter(|idle_millis| *idle_millis != found.idle_millis) {
+        if idle_millis > IDLE_MILLIS_MAX {
+            let what = "the idle time of a model in milliseconds".to_owned();
+            return Err(Rejection::LimitReached { what, limit: IDLE_MILLIS_MAX });
+        }
+        events.push(Event::Model(ModelEvent::IdleTimeSet { model: model.clone(), idle_millis }));
+    }
+    Ok(events)
 }
 
 fn decide_register(

@@ -17,6 +17,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                     name: model.clone(),
                     next_ordinal: Ordinal::new(1),
                     replicas: 0,
+                    idle_millis: 0,
                     versions: OrdMap::new(),
                 });
             }
@@ -65,6 +66,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         ModelEvent::PlacementSet { model, replicas } => {
             state.models.update(model, |model| model.replicas = *replicas);
         }
+        ModelEvent::IdleTimeSet { model, idle_millis } => state.models.set_idle_time(model, *idle_millis),
         ModelEvent::OriginSet { model, ordinal, origin } => {
             state.models.set_origin(model, *ordinal, origin.clone());
         }

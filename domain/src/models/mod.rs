@@ -22,6 +22,7 @@ pub use settings::{
 };
 pub use signature::{AXES_MAX, DataType, Signature, TENSOR_NAME_BYTES_MAX, TENSORS_MAX, TensorSpec};
 
+use super::changes::differences;
 use super::{ArtefactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
 
 pub const MODELS_MAX: usize = 10_000;
@@ -65,6 +66,8 @@ pub struct Model {
     pub next_ordinal: Ordinal,
     /// Number of nodes that load each version; 0 for all nodes.
     pub replicas: u32,
+    /// Time without a request after which a version is unloaded; 0 if versions stay loaded.
+    pub idle_millis: u64,
     pub versions: OrdMap<Ordinal, Arc<Version>>,
 }
 
@@ -138,6 +141,16 @@ impl Models {
     /// Notes where a version came from, for snapshots and folding.
     pub(crate) fn set_origin(&mut self, name: &ModelName, ordinal: Ordinal, origin: Origin) {
         self.update_version(name, ordinal, |version| version.origin = Some(Arc::new(origin)));
+    }
+
+    /// Sets the idle time of a model, for snapshots and folding.
+    pub(crate) fn set_idle_time(&mut self, name: &ModelName, idle_millis: u64) {
+        self.update(name, |model| model.idle_millis = idle_millis);
+    }
+
+    /// Names of the models that were added, changed or deleted since an older state.
+    pub fn changed_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a ModelName> {
+        differences(&older.by_name, &self.by_name).map(|(name, _)| name)
     }
 
     fn update(&mut self, name: &ModelName, change: impl FnOnce(&mut Model)) {

@@ -159,7 +159,7 @@ fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Prob
 /// Checks everything in a plan that does not depend on its model. Returns the path of the wrong field.
 pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
     let (name, next_ordinal) = (spec.model.clone(), Ordinal::default());
-    check(&Model { id: 0, name, next_ordinal, replicas: 0, versions: OrdMap::new() }, spec)
+    check(&Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() }, spec)
 }
 
 fn check(model: &Model, spec: &RolloutSpec) -> Result<(), Problem> {

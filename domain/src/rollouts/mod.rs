@@ -374,6 +374,11 @@ impl Rollouts {
         self.owners.values().filter_map(|name| self.by_name.get(name))
     }
 
+    /// Names of the models whose rollouts began, changed or ended since an older state.
+    pub(crate) fn changed_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a ModelName> {
+        crate::changes::differences(&older.by_name, &self.by_name).map(|(_, rollout)| &rollout.spec.model)
+    }
+
     /// Number of rollouts that are not over.
     pub fn active_count(&self) -> usize {
         self.owners.len()

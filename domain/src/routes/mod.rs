@@ -11,6 +11,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::Serialize;
 
+use super::changes::differences;
 use super::ownership::OwnershipTable;
 use super::rollouts;
 use super::{
@@ -73,6 +74,11 @@ impl Routes {
     /// Inserts a route without a check, for snapshots.
     pub(crate) fn insert(&mut self, model: ModelName, route: Route) {
         self.by_model.insert(model, Arc::new(route));
+    }
+
+    /// Names of the models whose routes were added, changed or removed since an older state.
+    pub(crate) fn changed_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a ModelName> {
+        differences(&older.by_model, &self.by_model).map(|(name, _)| name)
     }
 
     pub(super) fn remove(&mut self, model: &ModelName) {

@@ -24,8 +24,8 @@ use crate::log::{
 };
 use crate::rollouts::{by_decision, described, steered};
 use crate::{
-    golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, memory_limits,
-    origins,
+    golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, idle_times,
+    memory_limits, origins,
 };
 
 /// If this variable is set, missing files are written. Existing files are never changed.
@@ -212,7 +212,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             }),
         ),
         ("command-0305-v1", Command::Model(ModelCommand::DeleteModel { model: digits() })),
-        ("command-0306-v1", Command::Model(ModelCommand::SetPlacement { model: digits(), replicas: 2 })),
+        ("command-0306-v1", set_placement("digits", 2)),
         (
             "command-0401-v1",
             Command::Route(RouteCommand::Set {
@@ -515,14 +515,22 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
     let earlier = named(commands()).chain(golden_rollouts::commands()).chain(golden_additions::commands());
     let earlier = earlier.chain(golden_credits::commands()).chain(golden_fences::commands());
     let earlier = earlier.chain(golden_resources::commands()).chain(described::commands());
-    earlier.chain(steered::commands()).chain(memory_limits::commands()).chain(origins::commands())
+    earlier
+        .chain(steered::commands())
+        .chain(memory_limits::commands())
+        .chain(origins::commands())
+        .chain(idle_times::commands())
 }
 
 fn all_events() -> impl Iterator<Item = (String, Event)> {
     let earlier = named(events()).chain(named(later_events())).chain(golden_rollouts::events());
     let earlier = earlier.chain(golden_additions::events()).chain(golden_credits::events());
     let earlier = earlier.chain(golden_fences::events()).chain(golden_resources::events());
-    earlier.chain(described::events()).chain(memory_limits::events()).chain(origins::events())
+    earlier
+        .chain(described::events())
+        .chain(memory_limits::events())
+        .chain(origins::events())
+        .chain(idle_times::events())
 }
 
 fn all_outcomes() -> impl Iterator<Item = (String, Outcome)> {
@@ -543,6 +551,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v9", described::full_state()),
         ("state-0601-v10", memory_limits::full_state()),
         ("state-0601-v11", origins::full_state()),
+        ("state-0601-v12", idle_times::full_state()),
     ]
 }
 

@@ -236,7 +236,7 @@ pub fn delete_model(name: &str) -> Command {
 }
 
 pub fn set_placement(name: &str, replicas: u32) -> Command {
-    Command::Model(ModelCommand::SetPlacement { model: model(name), replicas })
+    Command::Model(ModelCommand::SetPlacement { model: model(name), replicas, idle_millis: None })
 }
 
 pub fn set_route(name: &str, weights: &[(&str, u32)]) -> Command {

@@ -1,5 +1,6 @@
 //! Carries out a plan step by step, and prints each result.
 
+use starling_control::duration::from_millis;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{
     ConfigureRouteRequest, ListRequest, RouteRules, RouteShadows, SetPlacementRequest, SetRouteRequest,
@@ -31,15 +32,19 @@ pub async fn carry_out(
                 let answer = model::upload(client, name, label, desired.settings, &desired.artefact).await?;
                 output::print_done(&format!("model {name}: pushed {label} (ordinal {})", answer.ordinal))?;
             }
-            Step::SetPlacement(replicas) => {
+            Step::SetPlacement { replicas, idle_millis } => {
                 let request = SetPlacementRequest {
                     model: name.clone(),
                     replicas: *replicas,
+                    idle_ms: *idle_millis,
                     request_id: new_request_id(),
                 };
                 client.set_placement(request).await?;
                 let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes.len();
                 output::print_done(&format!("model {name}: {}", placement(*replicas, nodes)))?;
+                if let Some(idle_millis) = idle_millis {
+                    confirm_idle_time(client, name, *idle_millis).await?;
+                }
             }
             Step::SetFence(fence) => {
                 // A model has a route once its first version is ready.
@@ -130,6 +135,26 @@ pub async fn carry_out(
         (true, false) => "versions and traffic split unchanged",
     };
     output::print_done(&format!("model {name}: {result}{kept}"))
+}
+
+/// Reads the idle time back, because a node of an older release ignores the field without an error.
+async fn confirm_idle_time(
+    client: &mut AdminClient<Channel>,
+    name: &str,
+    idle_millis: u64,
+) -> Result<(), CliError> {
+    let models = client.list_models(ListRequest { model: name.to_owned(), stale: false }).await?;
+    if models.get_ref().models.iter().any(|model| model.idle_ms != idle_millis) {
+        return Err(CliError::No(format!(
+            "spec.placement.idle of model '{name}' was not applied; upgrade all nodes, and apply it again"
+        )));
+    }
+    output::print_done(&match idle_millis {
+        0 => format!("model {name}: versions stay loaded"),
+        _ => {
+            format!("model {name}: a version is unloaded after {} without requests", from_millis(idle_millis))
+        }
+    })
 }
 
 /// Describes a placement in a cluster of `nodes` nodes.

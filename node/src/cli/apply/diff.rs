@@ -4,6 +4,7 @@
 use std::fmt::Write;
 
 use similar::TextDiff;
+use starling_control::duration::from_millis;
 use starling_proto::admin::{Model, RouteFence, RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 
 use super::super::percent::Percent;
@@ -51,7 +52,7 @@ fn describe_current(model: &Model) -> String {
         lines.beside_weights(&route.rules, &route.shadows);
         lines.fence(route.fence.as_ref().map_or(WhenCutOff::NoFence, RouteFence::when_cut_off));
     }
-    lines.replicas(model.replicas);
+    lines.placement(model.replicas, model.idle_ms);
     text
 }
 
@@ -94,7 +95,9 @@ fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &Pla
     let fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let fence = fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
     lines.fence(manifest.fence.unwrap_or(fence));
-    lines.replicas(manifest.replicas.unwrap_or_else(|| current.map_or(0, |model| model.replicas)));
+    let kept = current.map_or((0, 0), |model| (model.replicas, model.idle_ms));
+    let (replicas, idle_millis) = manifest.replicas.map_or(kept, |replicas| (replicas, manifest.idle_millis));
+    lines.placement(replicas, idle_millis);
     text
 }
 
@@ -139,10 +142,13 @@ impl Lines<'_> {
         }
     }
 
-    fn replicas(&mut self, replicas: u32) {
+    fn placement(&mut self, replicas: u32, idle_millis: u64) {
         match replicas {
             0 => self.line(format_args!("placement: every node")),
             count => self.line(format_args!("placement: {count} replicas")),
+        }
+        if idle_millis > 0 {
+            self.line(format_args!("  idle: {}", from_millis(idle_millis)));
         }
     }
 }

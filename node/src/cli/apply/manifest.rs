@@ -48,6 +48,8 @@ pub struct ModelManifest {
     pub fence: Option<WhenCutOff>,
     /// Number of nodes that load the model; 0 for every node. `None` leaves the placement as it is.
     pub replicas: Option<u32>,
+    /// Time without a request after which a version is unloaded; 0 for never. It counts only with `replicas`.
+    pub idle_millis: u64,
 }
 
 /// The desired state of a version.
@@ -254,12 +256,12 @@ mod tests {
         let manifests = parse_with_artefact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    \
              z: { artefact: ./a.onnx, batching: { maxBatch: 32, maxQueueDelay: 2ms }, instances: 2, maxRunTime: 10s }\n    \
-             a: { artefact: ./a.onnx }\n  route: { z: 90%, a: 10 }\n  placement: { replicas: 2 }\n",
+             a: { artefact: ./a.onnx }\n  route: { z: 90%, a: 10 }\n  placement: { replicas: 2, idle: 1h }\n",
         )
         .unwrap();
         let manifest = &manifests[0];
         assert_eq!(manifest.name, "digits");
-        assert_eq!(manifest.replicas, Some(2));
+        assert_eq!((manifest.replicas, manifest.idle_millis), (Some(2), 3_600_000));
         let labels: Vec<&str> = manifest.versions.iter().map(|version| version.label.as_str()).collect();
         assert_eq!(labels, ["z", "a"]);
         let z = &manifest.versions[0];

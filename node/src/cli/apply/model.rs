@@ -7,10 +7,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use starling_control::duration::Lasting;
 use starling_control::factors::Factors;
 use starling_control::manifest::aliases::with_aliases;
 use starling_control::record::Capture;
 use starling_control::resources::FieldError;
+use starling_domain::placement::IDLE_MILLIS_MAX;
 use starling_domain::{ModelName, VersionLabel};
 use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionSettings, WhenCutOff};
 
@@ -21,7 +23,7 @@ use super::fence::Fence;
 use super::manifest::{DesiredVersion, ModelManifest};
 use super::reader::Read;
 use super::rules_and_shadows::{RuleForm, ShadowForm, rules, shadows};
-use super::values::{Micros, Size, Weight, Word, at, parse};
+use super::values::{Micros, Size, Weight, Word, at, millis, parse};
 use super::whole;
 
 const WHOLE_PPM: u64 = 1_000_000;
@@ -56,6 +58,9 @@ pub struct ModelForm {
 struct Placement {
     /// On how many nodes each version is loaded. Default: every node.
     replicas: Option<u32>,
+    /// A version is unloaded after this time without a request, and the next request loads it again. Default:
+    /// versions stay loaded.
+    idle: Option<Lasting>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -134,6 +139,7 @@ pub fn read(document: &Value, written: &Value, folder: &Path) -> Read<ModelManif
 fn manifest(name: String, form: ModelForm, folder: &Path) -> Read<ModelManifest> {
     let version = |(label, form): (String, VersionForm)| at(&label, version(&label, form, folder));
     let lists_versions = form.versions.is_some();
+    let idle = form.placement.as_ref().and_then(|placement| placement.idle);
     let replicas = form.placement.map(|placement| placement.replicas.unwrap_or(0));
     Ok(ModelManifest {
         name,
@@ -144,7 +150,18 @@ fn manifest(name: String, form: ModelForm, folder: &Path) -> Read<ModelManifest>
         shadows: at("shadows", form.shadows.map(shadows).transpose())?,
         fence: form.fence.map(WhenCutOff::from),
         replicas: replicas.or_else(|| lists_versions.then_some(0)),
+        idle_millis: at("placement", at("idle", idle.map_or(Ok(0), idle_millis)))?,
     })
+}
+
+fn idle_millis(idle: Lasting) -> Read<u64> {
+    match millis(idle).0 {
+        millis @ 1_000..=IDLE_MILLIS_MAX => Ok(millis),
+        _ => Err(FieldError::new(
+            "",
+            format!("is {idle} and must be from 1s to 365d; leave it out to keep the versions loaded"),
+        )),
+    }
 }
 
 fn weights(route: BTreeMap<String, Weight>) -> Read<Vec<(String, Percent)>> {

@@ -18,8 +18,12 @@ pub enum Step {
         position: usize,
         label: String,
     },
-    /// Loads the model on this many nodes; 0 for every node.
-    SetPlacement(u32),
+    SetPlacement {
+        /// Number of nodes that load the model; 0 for every node.
+        replicas: u32,
+        /// `None` leaves the idle time as it is, which also works while older nodes are in the cluster.
+        idle_millis: Option<u64>,
+    },
     /// Adds or removes the fence of the route. This comes before the weights, which may need it.
     SetFence(WhenCutOff),
     /// Waits until these versions are ready, then sets the weights.
@@ -105,11 +109,13 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<Plan, P
         require_possible(&manifest.name, desired)?;
         steps.push(Step::Push { position, label: desired.label.clone() });
     }
-    let current_replicas = current.map_or(0, |model| model.replicas);
-    if let Some(replicas) = manifest.replicas.filter(|replicas| *replicas != current_replicas) {
+    let (current_replicas, current_idle) = current.map_or((0, 0), |model| (model.replicas, model.idle_ms));
+    let idle_millis = (manifest.idle_millis != current_idle).then_some(manifest.idle_millis);
+    let differs = |replicas: &u32| *replicas != current_replicas || idle_millis.is_some();
+    if let Some(replicas) = manifest.replicas.filter(differs) {
         // The placement follows the first upload, because a new model does not exist before.
         let after_first_push = usize::from(current.is_none()).min(steps.len());
-        steps.insert(after_first_push, Step::SetPlacement(replicas));
+        steps.insert(after_first_push, Step::SetPlacement { replicas, idle_millis });
     }
     let current_fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let current_fence = current_fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
@@ -257,6 +263,7 @@ mod tests {
             shadows: None,
             fence: None,
             replicas: Some(replicas),
+            idle_millis: 0,
         }
     }
 
@@ -276,6 +283,7 @@ mod tests {
         Model {
             name: manifest.name.clone(),
             replicas: manifest.replicas.unwrap_or(0),
+            idle_ms: manifest.idle_millis,
             versions: manifest.versions.iter().enumerate().map(version).collect(),
             route: Some(Route {
                 weights: weights.collect(),
@@ -296,11 +304,24 @@ mod tests {
             steps,
             [
                 Step::Push { position: 0, label: "v1".into() },
-                Step::SetPlacement(2),
+                Step::SetPlacement { replicas: 2, idle_millis: None },
                 Step::Push { position: 1, label: "v2".into() },
                 Step::SetRoute(manifest.route.unwrap()),
             ]
         );
+    }
+
+    #[test]
+    fn an_idle_time_is_set_once_and_removed_by_a_placement_without_it() {
+        let without = || manifest(vec![desired("v1", b"1")], &[("v1", "100%")], 0);
+        let with = ModelManifest { idle_millis: 60_000, ..without() };
+        let steps = |wanted: &ModelManifest, current: &ModelManifest| {
+            plan(wanted, Some(&applied(current))).unwrap().steps
+        };
+        assert_eq!(steps(&with, &without()), [Step::SetPlacement { replicas: 0, idle_millis: Some(60_000) }]);
+        assert_eq!(steps(&with, &with), []);
+        assert_eq!(steps(&without(), &with), [Step::SetPlacement { replicas: 0, idle_millis: Some(0) }]);
+        assert_eq!(steps(&ModelManifest { replicas: None, ..without() }, &with), []);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use starling_proto::admin::{
 };
 
 use super::super::connection::admin;
-use super::super::get::percent;
+use super::super::get::{percent, placement};
 use super::super::output::OutputFormat;
 use super::super::resource::resources;
 use super::super::{CliError, captured_names, output, route_words, version_settings};
@@ -84,6 +84,9 @@ pub async fn describe(
     match wanted {
         None => {
             lines.extend(section("versions", version_table(&model).into_iter()));
+            if model.replicas > 0 || model.idle_ms > 0 {
+                lines.extend(section("replicas", std::iter::once(placement(&model))));
+            }
             if let Some(route) = &model.route {
                 let beside = route_words::lines(route);
                 lines.extend(section("route", beside.into_iter()));
@@ -147,7 +150,7 @@ fn how_to_ask(
     wanted: Option<&str>,
 ) -> Vec<String> {
     let name = &model.name;
-    let has_it = |node: &&Node| node.alive && version.loaded_on.contains(&node.node_id);
+    let has_it = |node: &&Node| node.alive && (version.idle || version.loaded_on.contains(&node.node_id));
     let address = nodes.iter().find(has_it).map_or("HOST:8000", |node| &node.rest_address);
     let of_version = wanted.map(|_| format!("/versions/{}", version.ordinal)).unwrap_or_default();
     let url = format!("http://{address}/v2/models/{name}{of_version}/infer");
@@ -176,7 +179,8 @@ fn version_table(model: &Model) -> Vec<String> {
     };
     let nodes = |version: &Version| {
         let ids: Vec<String> = version.loaded_on.iter().map(u64::to_string).collect();
-        if ids.is_empty() { "none".to_owned() } else { ids.join(",") }
+        let none = if version.idle { "none (idle)" } else { "none" };
+        if ids.is_empty() { none.to_owned() } else { ids.join(",") }
     };
     let row = |version: &Version| {
         vec![version.label.clone(), version.phase.clone(), share(version), nodes(version)]
@@ -192,11 +196,12 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
     let ppm =
         weights.filter(|weighted| weighted.version == version.label).map(|weighted| weighted.weight_ppm);
     let reason = if version.reason.is_empty() { String::new() } else { format!(": {}", version.reason) };
+    let none = if version.idle { "no node (idle; the next request loads it)" } else { "no node" };
     let mut facts = vec![
         format!("ordinal    {}", version.ordinal),
         format!("phase      {}{reason}", version.phase),
         format!("traffic    {}", percent(ppm.sum())),
-        format!("loaded on  {}", if ids.is_empty() { "no node".to_owned() } else { ids.join(", ") }),
+        format!("loaded on  {}", if ids.is_empty() { none.to_owned() } else { ids.join(", ") }),
         format!("settings   {}", if settings.is_empty() { "defaults".to_owned() } else { settings }),
         format!("size       {}", indicatif::HumanBytes(version.size_bytes)),
         format!("sha256     {}", version.sha256),

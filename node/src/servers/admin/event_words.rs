@@ -51,7 +51,7 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        ModelDeleted, OriginSet, PlacementSet, VersionDeleted, VersionFailed, VersionReady,
+        IdleTimeSet, ModelDeleted, OriginSet, PlacementSet, VersionDeleted, VersionFailed, VersionReady,
         VersionRegistered, VersionRetired, VersionRetried,
     };
     let model = match event {
@@ -64,6 +64,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | VersionDeleted { model, .. }
             | ModelDeleted { model }
             | PlacementSet { model, .. }
+            | IdleTimeSet { model, .. }
             | OriginSet { model, .. },
         )
         | Event::Route(
@@ -156,6 +157,11 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
         ModelEvent::PlacementSet { model, replicas: 0 } => format!("{model}: every node loads it"),
         ModelEvent::PlacementSet { model, replicas: 1 } => format!("{model}: 1 node loads it"),
         ModelEvent::PlacementSet { model, replicas } => format!("{model}: {replicas} nodes load it"),
+        ModelEvent::IdleTimeSet { model, idle_millis: 0 } => format!("{model}: its versions stay loaded"),
+        ModelEvent::IdleTimeSet { model, idle_millis } => {
+            let idle = starling_control::duration::from_millis(*idle_millis);
+            format!("{model}: a version is unloaded after {idle} without requests")
+        }
         ModelEvent::OriginSet { model, ordinal, origin } => {
             let run = origin.run.as_ref().map(|run| format!(", run {run}")).unwrap_or_default();
             format!("{model}: {} came from {}{run}", label(*ordinal), origin.source)
@@ -405,6 +411,10 @@ mod tests {
             of(ModelEvent::ModelDeleted { model: model.clone() }, "eta was deleted"),
             of(ModelEvent::PlacementSet { model: model.clone(), replicas: 0 }, "eta: every node loads it"),
             of(ModelEvent::PlacementSet { model: model.clone(), replicas: 2 }, "eta: 2 nodes load it"),
+            of(
+                ModelEvent::IdleTimeSet { model: model.clone(), idle_millis: 3_600_000 },
+                "eta: a version is unloaded after 1h without requests",
+            ),
             of(ModelEvent::OriginSet { model, ordinal, origin }, "eta: v5 came from mlflow:eta/5, run eb04"),
         ]
     }

@@ -166,7 +166,11 @@ pub(super) fn configure_route(request: &ConfigureRouteRequest) -> Result<Write, 
 
 pub(super) fn set_placement(request: SetPlacementRequest) -> Result<Write, Status> {
     let model = request.model.parse().map_err(invalid)?;
-    let command = Command::Model(ModelCommand::SetPlacement { model, replicas: request.replicas });
+    let (replicas, idle_millis) = (request.replicas, request.idle_ms);
+    if let Some(millis @ 1..1_000) = idle_millis {
+        return Err(Status::invalid_argument(format!("idle_ms is {millis} and must be 0, or at least 1000")));
+    }
+    let command = Command::Model(ModelCommand::SetPlacement { model, replicas, idle_millis });
     Write::new(&request.request_id, command)
 }
 

@@ -67,9 +67,14 @@ pub(super) fn favoured(model: &Model) -> Option<&Version> {
     by_weight.or_else(|| model.versions.last())
 }
 
-/// Versions that some node has loaded, the newest first.
+/// Versions that some node has loaded or that a request would load, the newest first.
 pub(super) fn loaded(model: &Model) -> impl Iterator<Item = &Version> {
-    model.versions.iter().rev().filter(|version| !version.loaded_on.is_empty()).take(VERSIONS_MAX)
+    model
+        .versions
+        .iter()
+        .rev()
+        .filter(|version| version.idle || !version.loaded_on.is_empty())
+        .take(VERSIONS_MAX)
 }
 
 /// Number of elements, if axes of any length have the length 1.

@@ -26,6 +26,8 @@ pub(super) struct Version {
     pub(super) phase: String,
     pub(super) reason: String,
     pub(super) nodes: usize,
+    /// It is unloaded until the next request.
+    pub(super) is_idle: bool,
     /// Nodes that should have it.
     pub(super) missing_on: Vec<VersionAbsence>,
     /// For each process that runs it; 0 for no limit.
@@ -107,7 +109,10 @@ impl Version {
             _ => {}
         }
         html! {
-            @if self.nodes == 0 && self.weight_ppm > 0 {
+            @if self.is_idle {
+                span.soft { "idle" } br;
+                span.small.soft { "the next request loads it" }
+            } @else if self.nodes == 0 && self.weight_ppm > 0 {
                 (state(Look::Wrong, "no node"))
             } @else {
                 (several(self.nodes, "node"))
@@ -148,6 +153,7 @@ pub(super) fn of(
             phase: version.phase.clone(),
             reason: version.reason.clone(),
             nodes: version.loaded_on.len(),
+            is_idle: version.idle,
             missing_on: version.missing_on.clone(),
             max_memory_bytes: version.settings.unwrap_or_default().max_memory_bytes,
             weight_ppm: weights.iter().filter(|one| one.version == label).map(|one| one.weight_ppm).sum(),
