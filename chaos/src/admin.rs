@@ -204,8 +204,22 @@ impl Admin {
 
     /// Sets how many nodes hold a model; 0 means all of them.
     pub async fn set_placement(&self, model: &str, replicas: u32) -> Result<wire::WriteResponse> {
-        let request =
-            wire::SetPlacementRequest { model: model.to_owned(), replicas, request_id: request_id() };
+        self.set_placement_with(model, replicas, None).await
+    }
+
+    /// Also sets the time without requests after which a version is unloaded, unless it is `None`.
+    pub async fn set_placement_with(
+        &self,
+        model: &str,
+        replicas: u32,
+        idle_ms: Option<u64>,
+    ) -> Result<wire::WriteResponse> {
+        let request = wire::SetPlacementRequest {
+            model: model.to_owned(),
+            replicas,
+            request_id: request_id(),
+            idle_ms,
+        };
         self.write(|mut client| {
             let request = request.clone();
             async move { client.set_placement(request).await }

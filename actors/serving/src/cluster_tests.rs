@@ -190,7 +190,8 @@ impl Node {
     }
 
     fn replicas(&self, model: &str, replicas: u32) {
-        self.propose(Command::Model(ModelCommand::SetPlacement { model: model.parse().unwrap(), replicas }));
+        let model = model.parse().unwrap();
+        self.propose(Command::Model(ModelCommand::SetPlacement { model, replicas, idle_millis: None }));
     }
 
     fn infer(

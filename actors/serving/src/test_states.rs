@@ -188,8 +188,16 @@ impl TestState {
 
     /// Sets the number of nodes that load a model.
     pub(crate) fn replicas(&mut self, model: &str, replicas: u32) {
+        self.place(model, replicas, None);
+    }
+
+    /// Sets the number of nodes that load a model, and its idle time.
+    pub(crate) fn place(&mut self, model: &str, replicas: u32, idle_millis: Option<u64>) {
+        if idle_millis.is_some() {
+            self.raise(12);
+        }
         let model = model.parse().unwrap();
-        self.apply(Command::Model(ModelCommand::SetPlacement { model, replicas }));
+        self.apply(Command::Model(ModelCommand::SetPlacement { model, replicas, idle_millis }));
     }
 
     pub(crate) fn delete_version(&mut self, model: &str, ordinal: Ordinal) {

@@ -147,7 +147,7 @@ pub(crate) fn http(address: SocketAddr, request: &str) -> Result<(u16, String)> 
     Ok((status, answer))
 }
 
-fn get(address: SocketAddr, path: &str) -> Result<u16> {
+pub(crate) fn get(address: SocketAddr, path: &str) -> Result<u16> {
     let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n");
     Ok(http(address, &request)?.0)
 }

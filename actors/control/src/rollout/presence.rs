@@ -120,8 +120,8 @@ mod tests {
     fn loading(model: &Model) -> NodeReadiness {
         let id = |ordinal| VersionId { model_id: model.id, ordinal };
         NodeReadiness {
-            loaded: [(id(STABLE), 8)].into(),
-            loading: [id(CANDIDATE)].into(),
+            loaded: [(id(STABLE), 8_u32)].into_iter().collect(),
+            loading: [id(CANDIDATE)].into_iter().collect(),
             ..NodeReadiness::default()
         }
     }
@@ -150,7 +150,7 @@ mod tests {
             let mut view = ReadinessView::default();
             for (node, loaded) in self.nodes.into_iter().zip(says) {
                 let Some(loaded) = loaded else { continue };
-                let loaded = loaded.iter().map(|ordinal| (VersionId { model_id, ordinal: *ordinal }, 8));
+                let loaded = loaded.iter().map(|ordinal| (VersionId { model_id, ordinal: *ordinal }, 8_u32));
                 let readiness = NodeReadiness { loaded: loaded.collect(), ..NodeReadiness::default() };
                 view = view.with(node, readiness, 0).unwrap();
             }
@@ -235,9 +235,8 @@ mod tests {
         let tries = tries.with(scene.nodes[0], loading(model), 0).unwrap();
         let failure = LoadFailure { reason: "no such operator".to_owned(), refused: true };
         let failed = NodeReadiness {
-            loaded: [(VersionId { model_id: model.id, ordinal: STABLE }, 8)].into(),
-            failed: [(VersionId { model_id: model.id, ordinal: CANDIDATE }, failure)].into(),
-            loading: BTreeSet::new(),
+            loaded: [(VersionId { model_id: model.id, ordinal: STABLE }, 8_u32)].into_iter().collect(),
+            failed: [(VersionId { model_id: model.id, ordinal: CANDIDATE }, failure)].into_iter().collect(),
             ..NodeReadiness::default()
         };
         let failed = tries.with(scene.nodes[0], failed, 0).unwrap();

@@ -175,7 +175,7 @@ mod tests {
     fn readiness(world: &World, loaded: &[Ordinal], loading: &[Ordinal]) -> ReadinessView {
         let id = |ordinal: &Ordinal| VersionId { model_id: world.model_id(), ordinal: *ordinal };
         let says = NodeReadiness {
-            loaded: loaded.iter().map(|ordinal| (id(ordinal), 8)).collect(),
+            loaded: loaded.iter().map(|ordinal| (id(ordinal), 8_u32)).collect(),
             loading: loading.iter().map(id).collect(),
             ..NodeReadiness::default()
         };

@@ -48,8 +48,8 @@ pub struct Basis {
     /// SHA-256 of the background, which answers repeat.
     digest: String,
     background: Background,
-    /// Made for the first answer.
-    explainer: OnceCell<Result<Arc<Explainer>, NoFactors>>,
+    /// Made for the first answer after the version was loaded.
+    explainer: ArcSwap<OnceCell<Result<Arc<Explainer>, NoFactors>>>,
 }
 
 /// The bases of all versions whose models declare factors. Without one, the reason is known.
@@ -69,13 +69,14 @@ pub(crate) struct Pending {
 
 impl Basis {
     pub fn new(top: usize, groups: Groups, digest: String, background: Background) -> Self {
-        Self { top, groups, digest, background, explainer: OnceCell::new() }
+        Self { top, groups, digest, background, explainer: ArcSwap::default() }
     }
 
     async fn explainer(&self, version: &LoadedVersion) -> Result<Arc<Explainer>, String> {
         let open =
             async || version.explainer(self.background.clone(), self.groups.clone()).await.map(Arc::new);
-        self.explainer.get_or_init(open).await.clone().map_err(|error| error.to_string())
+        let explainer = self.explainer.load_full();
+        explainer.get_or_init(open).await.clone().map_err(|error| error.to_string())
     }
 }
 
@@ -83,6 +84,13 @@ impl Explaining {
     /// Replaces the bases.
     pub fn go_by(&self, bases: Bases) {
         self.bases.store(Arc::new(bases));
+    }
+
+    /// Frees the explainer of a version that is being unloaded.
+    pub(crate) fn release(&self, version: VersionId) {
+        if let Some(Ok(basis)) = self.bases.load().get(&version) {
+            basis.explainer.store(Arc::default());
+        }
     }
 
     /// Copies what the explanation needs of a request. `None` if the request asks for none. Other callers may

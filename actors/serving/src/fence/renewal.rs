@@ -194,6 +194,14 @@ impl LeaseKeeper {
         if state.members.get(NodeId::new(request.node_id)).is_none() {
             return Err(format!("node {} is not a member", request.node_id));
         }
+        // An unhealthy node would hold up the next step for as long as it keeps asking. Without a new lease it is
+        // cut off, and the step goes ahead once its old lease has expired.
+        let is_unhealthy =
+            self.parts.peers.health().borrow().problems.contains_key(&NodeId::new(request.node_id));
+        let is_behind = || self.news().is_some_and(|news| request.routed_index < news.newest_change.get());
+        if is_unhealthy && (is_behind() || !request.obstacles.is_empty()) {
+            return Err(format!("node {} is unhealthy, and not ready for the newest route", request.node_id));
+        }
         if !self.book.note(request, Instant::now()) {
             return Err("more nodes ask for leases than a cluster has".to_owned());
         }
@@ -205,7 +213,7 @@ impl LeaseKeeper {
 /// nor on a peer.
 fn obstacles(table: &RoutingTable, view: &ReadinessView) -> BTreeMap<u64, String> {
     let obstacle = |model: &Arc<RoutedModel>| {
-        let missing = model.versions_in_next_route().find(|version| view.holders(version.id).is_empty())?;
+        let missing = model.versions_in_next_route().find(|version| !view.can_serve(version))?;
         Some((model.model.id, format!("it knows no node that has {} loaded", missing.version.label)))
     };
     table.fenced().iter().filter_map(obstacle).collect()

@@ -1,6 +1,6 @@
 //! Forwards a routed request to a peer that has the version: the less loaded of two chosen at random. If that
-//! peer is unavailable, another one is tried. Requests from a data-plane core use a direct connection
-//! (`short_way`) if one is open.
+//! peer is unavailable or its readiness stream is lost, another one is tried. Requests from a data-plane core
+//! use a direct connection (`short_way`) if one is open.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +27,10 @@ const ATTEMPTS_MAX: usize = 2;
 pub const FORWARD_BYTES_MAX: usize = i32::MAX as usize;
 /// Extra time for a peer, which may queue a request before it runs it.
 const QUEUE_ALLOWANCE: Duration = Duration::from_secs(10);
+
+/// A request begins to watch the readiness stream of its peer after this time. Most are answered sooner, and
+/// then take no lock that the cores share.
+const WATCH_PEER_AFTER: Duration = Duration::from_millis(500);
 
 /// A routed request with the data that a peer needs.
 #[derive(Debug, Clone, Copy)]
@@ -66,19 +70,19 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Live peers that have the version loaded. If `is_preferred` accepts some of them, returns only those.
+    /// Reachable peers that have the version loaded. If some of them are healthy, not stopping and accepted by
+    /// `is_preferred`, returns only those.
     pub fn candidates(&self, version: &RoutedVersion, is_preferred: impl Fn(NodeId) -> bool) -> Vec<Holder> {
         let view = self.board.view();
-        let live = self.peers.live();
-        let live = live.borrow();
-        let others = view
-            .holders(version.id)
-            .iter()
-            .filter(|holder| holder.node_id != self.this_node && live.contains_key(&holder.node_id));
-        let others: Vec<Holder> = others.cloned().collect();
-        let preferred: Vec<Holder> =
-            others.iter().filter(|holder| is_preferred(holder.node_id)).cloned().collect();
-        if preferred.is_empty() { others } else { preferred }
+        let others = view.holders(version.id).iter().filter(|holder| holder.node_id != self.this_node);
+        let health = self.peers.health();
+        let health = health.borrow();
+        let is_available =
+            |node_id: &NodeId| health.healthy.contains(node_id) && !health.stopping.contains(node_id);
+        let preferred =
+            others.clone().filter(|holder| is_preferred(holder.node_id) && is_available(&holder.node_id));
+        let preferred: Vec<Holder> = preferred.cloned().collect();
+        if preferred.is_empty() { others.cloned().collect() } else { preferred }
     }
 
     /// Returns the answer and the node that gave it. Dropping the future also cancels the request at the
@@ -112,7 +116,7 @@ impl Forwarder {
         let _outstanding = peer.load.begin();
         let waiting = forwarded.traced.map(|span| span.begin(Work::Forward { to: peer.node_id }));
         let forwarded = Forwarded { traced: waiting.as_deref(), ..forwarded };
-        let answer = self.attempt(forwarded, peer.node_id).await;
+        let answer = self.attempt(forwarded, peer).await;
         if let Some(span) = &waiting {
             span.note_outcome(&answer);
         }
@@ -149,13 +153,17 @@ impl Forwarder {
             shadow: true,
             ..envelope(forwarded, remaining)
         };
-        self.call(chosen.node_id, request).await
+        tokio::select! {
+            biased;
+            answer = self.call(chosen.node_id, request) => answer,
+            () = chosen.load.lost.cancelled() => Err(lost()),
+        }
     }
 
     async fn attempt(
         &self,
         forwarded: Forwarded<'_>,
-        node_id: NodeId,
+        peer: &Holder,
     ) -> Result<ModelInferResponse, InferError> {
         let model = forwarded.version.key.model.as_str();
         let remaining = forwarded.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -165,17 +173,24 @@ impl Forwarder {
         let patience = self.patience(forwarded.version);
         let limit = remaining.map_or(patience, |remaining| remaining.min(patience));
         let answer = async {
-            if let Some(pending) = self.short_ways.ask(node_id, forwarded, remaining) {
+            if let Some(pending) = self.short_ways.ask(peer, forwarded, remaining) {
                 self.ways.with_label_values(&["short"]).inc();
                 return pending.answer().await;
             }
             self.ways.with_label_values(&["ordinary"]).inc();
-            self.ask_ordinarily(node_id, forwarded, remaining).await
+            self.ask_ordinarily(peer.node_id, forwarded, remaining).await
+        };
+        let is_lost = async {
+            tokio::time::sleep(limit.min(WATCH_PEER_AFTER)).await;
+            tokio::time::timeout(limit.saturating_sub(WATCH_PEER_AFTER), peer.load.lost.cancelled())
+                .await
+                .is_ok()
         };
         tokio::select! {
             biased;
             answer = answer => answer,
-            () = tokio::time::sleep(limit) => Err(match remaining {
+            is_lost = is_lost => Err(match remaining {
+                _ if is_lost => lost(),
                 Some(remaining) if remaining <= limit => too_late(model),
                 _ => InferError::Unavailable(format!("no answer within {limit:?}")),
             }),
@@ -201,23 +216,18 @@ impl Forwarder {
         let mut client = PeerInferenceClient::new(channel)
             .max_decoding_message_size(FORWARD_BYTES_MAX)
             .max_encoding_message_size(FORWARD_BYTES_MAX);
-        let mut live = self.peers.live();
-        tokio::select! {
-            biased;
-            answer = client.forward(Request::new(request)) => match answer {
-                Ok(response) => Ok(response.into_inner()),
-                Err(status) => Err(from_status(&status)),
-            },
-            _ = live.wait_for(|live| !live.contains_key(&node_id)) => {
-                Err(InferError::Unavailable("it died".to_owned()))
-            }
-        }
+        let answer = client.forward(Request::new(request)).await;
+        answer.map(tonic::Response::into_inner).map_err(|status| from_status(&status))
     }
 }
 
 /// Longest wait for a version with this setting on a node with this default.
 fn patience(max_run_time_millis: u64, default: Duration) -> Duration {
     default.max(Duration::from_millis(max_run_time_millis)) + QUEUE_ALLOWANCE
+}
+
+fn lost() -> InferError {
+    InferError::Unavailable("it cannot be reached from this node any more".to_owned())
 }
 
 fn too_late(model: &str) -> InferError {

@@ -29,6 +29,8 @@ use crate::fence::LeaseKeeper;
 use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::placement::readiness::{ANNOUNCE_INTERVAL, ReadinessBoard};
+use crate::placement::readiness_view::NodeReadiness;
+use crate::placement::usage::Usage;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::Admission;
@@ -55,6 +57,7 @@ pub(crate) struct Backend {
     pub(crate) admission: Arc<Admission>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
+    pub(crate) usage: Arc<Usage>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) reports: Arc<NodeReports>,
     pub(crate) leases: Arc<LeaseKeeper>,
@@ -133,6 +136,7 @@ impl Backend {
                 id.ordinal, request.model_name
             )));
         };
+        self.note_usage(&version, id);
         if forwarded.shadow {
             return self.run_copy(&version, request, deadline).await;
         }
@@ -166,17 +170,32 @@ impl Backend {
         version.infer_copy(request, deadline.unwrap_or_else(|| Instant::now() + COPY_TIME_MAX)).await
     }
 
-    fn readiness(&self) -> Readiness {
-        let own = self.board.own();
-        let in_flight = u32::try_from(self.admission.inside()).unwrap_or(u32::MAX);
-        own.to_wire(self.identity.node_id, in_flight, self.routing.applied_index())
+    /// The node that runs a request notes it too, so that the version stays loaded if the sender goes away.
+    fn note_usage(&self, version: &LoadedVersion, id: VersionId) {
+        let table = self.routing.table();
+        let routed = table.model(version.key.model.as_str()).and_then(|model| model.version(id.ordinal));
+        if let Some(routed) = routed {
+            self.usage.note(routed);
+        }
     }
 
-    async fn announce_until_closed(self: Arc<Self>, listener: mpsc::Sender<Result<Readiness, Status>>) {
+    async fn announce_until_closed(
+        self: Arc<Self>,
+        listener: mpsc::Sender<Result<Readiness, Status>>,
+        request: WatchReadinessRequest,
+    ) {
         let mut own = self.board.watch_own();
+        let mut sent: Option<Arc<NodeReadiness>> = None;
         loop {
-            own.mark_unchanged();
-            if listener.send(Ok(self.readiness())).await.is_err() {
+            let report = Arc::clone(&own.borrow_and_update());
+            let message = Readiness {
+                node_id: self.identity.node_id.get(),
+                in_flight: u32::try_from(self.admission.inside()).unwrap_or(u32::MAX),
+                applied_index: self.routing.applied_index(),
+                ..report.to_wire(sent.as_deref())
+            };
+            sent = request.accepts_changes.then_some(report);
+            if listener.send(Ok(message)).await.is_err() {
                 return;
             }
             tokio::select! {
@@ -202,11 +221,11 @@ impl PeerInference for PeerInferenceService {
 
     async fn watch_readiness(
         &self,
-        _request: Request<WatchReadinessRequest>,
+        request: Request<WatchReadinessRequest>,
     ) -> Result<Response<Self::WatchReadinessStream>, Status> {
         let backend = self.backend()?.clone();
         let (sender, receiver) = mpsc::channel(ANNOUNCEMENTS_QUEUED_MAX);
-        tokio::spawn(backend.announce_until_closed(sender));
+        tokio::spawn(backend.announce_until_closed(sender, request.into_inner()));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -216,10 +235,12 @@ impl PeerInference for PeerInferenceService {
     ) -> Result<Response<NodeReportResponse>, Status> {
         let (reports, mut report) = (&self.backend()?.reports, request.into_inner());
         machine::compare_clocks(&mut report);
-        reports.accept(report);
+        let accepts_changes = reports.accept(report);
         let (boot, windows) = (reports.listener().boot, reports.traffic.wanted_windows());
         let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
-        Ok(Response::new(NodeReportResponse { boot, windows_ms, ..reports.notified.answer() }))
+        let scale = reports.scale_as_leader();
+        let notified = reports.notified.answer();
+        Ok(Response::new(NodeReportResponse { boot, windows_ms, scale, accepts_changes, ..notified }))
     }
 
     async fn cluster_traffic(
@@ -259,7 +280,7 @@ mod tests {
         let service = PeerInferenceService::default();
         let refused = service.forward(Request::new(ForwardRequest::default())).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Unavailable);
-        let refused = service.watch_readiness(Request::new(WatchReadinessRequest {})).await;
+        let refused = service.watch_readiness(Request::new(WatchReadinessRequest::default())).await;
         assert_eq!(refused.err().unwrap().code(), tonic::Code::Unavailable);
     }
 }

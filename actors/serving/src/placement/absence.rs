@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_domain::placement::placed_on;
 use starling_domain::{Model, NodeId, Ordinal, State};
 
-use super::placement_plan::{candidates, wanted_versions};
+use super::nodes::candidates;
+use super::placement_plan::wanted_versions;
 use super::readiness_view::ReadinessView;
 use crate::routing::routing_table::VersionId;
 
@@ -18,14 +19,19 @@ pub struct Absence {
     pub reason: String,
 }
 
-/// Returns the absences of each version of a model that should be loaded, in order of node. If the model is
-/// placed on every node, silent nodes count as well, because they load it once they are back.
+/// Returns the absences of each version of a model that should be loaded, in order of node. `live` are the
+/// healthy nodes. If the model is placed on every node, the others count as well, because they load it once
+/// they are back. An idle version is absent nowhere.
 pub fn absences(
     state: &State,
     live: &BTreeSet<NodeId>,
     view: &ReadinessView,
     model: &Model,
 ) -> BTreeMap<Ordinal, Vec<Absence>> {
+    let wanted = wanted_versions(state, model, view);
+    if wanted.is_empty() {
+        return BTreeMap::new();
+    }
     let mut placed = placed_on(model, &candidates(state, live));
     if model.replicas == 0 {
         let silent =
@@ -35,17 +41,17 @@ pub fn absences(
     placed.sort_unstable();
     let reason = |node_id: NodeId, id: VersionId| {
         if !live.contains(&node_id) {
-            return "it is silent".to_owned();
+            return if view.node(node_id).is_some() { "it is unhealthy" } else { "it is silent" }.to_owned();
         }
         let failure = view.node(node_id).and_then(|readiness| readiness.failed.get(&id));
         failure.map(|failure| failure.reason.clone()).unwrap_or_default()
     };
     let of = |ordinal: Ordinal| {
         let id = VersionId { model_id: model.id, ordinal };
-        let missing = placed.iter().filter(|node_id| !live.contains(node_id) || !view.has(**node_id, id));
+        let missing = placed.iter().filter(|node_id| !view.has(**node_id, id));
         missing.map(|node_id| Absence { node_id: *node_id, reason: reason(*node_id, id) }).collect()
     };
-    wanted_versions(state, model).into_iter().map(|ordinal| (ordinal, of(ordinal))).collect()
+    wanted.into_iter().map(|ordinal| (ordinal, of(ordinal))).collect()
 }
 
 #[cfg(test)]
@@ -64,9 +70,9 @@ mod tests {
         cluster.drain(nodes[4]);
         let model_id = cluster.state.models.get("digits").unwrap().id;
         let id = VersionId { model_id, ordinal };
-        let has = NodeReadiness { loaded: [(id, 8)].into(), ..NodeReadiness::default() };
+        let has = NodeReadiness { loaded: imbl::OrdMap::unit(id, 8), ..NodeReadiness::default() };
         let failure = LoadFailure { reason: "it has no GPU".into(), refused: true };
-        let refuses = NodeReadiness { failed: [(id, failure)].into(), ..NodeReadiness::default() };
+        let refuses = NodeReadiness { failed: imbl::OrdMap::unit(id, failure), ..NodeReadiness::default() };
         let view =
             ReadinessView::default().with(nodes[0], has, 0).unwrap().with(nodes[1], refuses, 0).unwrap();
         let live: BTreeSet<NodeId> = [nodes[0], nodes[1], nodes[2], nodes[4]].into();

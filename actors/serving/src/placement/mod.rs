@@ -1,9 +1,16 @@
 //! Decides which node loads which version, and knows which versions each node has loaded.
 
 pub mod absence;
+pub(super) mod hand_over;
+mod load;
+mod model_changes;
 pub(super) mod node_ready;
+pub mod nodes;
 pub mod placement_follower;
 pub mod placement_plan;
 pub mod readiness;
 pub mod readiness_view;
+mod readiness_wire;
 pub mod ready_controller;
+mod timers;
+pub mod usage;

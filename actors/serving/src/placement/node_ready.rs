@@ -1,13 +1,14 @@
 //! Decides whether this node is ready, which means that it can serve what the other nodes can. If no node has
 //! a version, all nodes stay ready, and only the model is reported as not ready.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_domain::{NodeId, Phase};
+use starling_domain::{ModelName, NodeId, Phase};
 
+use super::model_changes::ModelChanges;
 use super::readiness_view::ReadinessView;
 use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
 
@@ -41,28 +42,66 @@ pub(crate) struct NodeReady {
     /// Whether the node has been ready before. Only until then does it wait for versions that are being
     /// loaded.
     was_ready: bool,
-    /// Versions that no node had at a time when this node knew what all nodes have.
-    missing_everywhere: BTreeSet<VersionId>,
+    changes: ModelChanges,
+    /// Versions that routes name and no known node can serve, by model.
+    missing: BTreeMap<ModelName, Vec<Arc<RoutedVersion>>>,
+    /// Missing versions that keep this node from being ready. The others were missing at a time when this node
+    /// knew what all nodes have.
+    awaited: BTreeMap<VersionId, Arc<RoutedVersion>>,
 }
 
 impl NodeReady {
-    /// Whether the node is ready now.
+    /// Whether the node is ready now. Looks only at the models that have changed.
     pub(crate) fn judge(&mut self, outlook: &Outlook<'_>) -> bool {
         let known_for = outlook.now.duration_since(*self.known_since.get_or_insert(outlook.now));
-        let missing: Vec<_> = missing(outlook.table.models(), outlook.view).collect();
-        self.missing_everywhere.retain(|known| missing.iter().any(|version| version.id == *known));
-        for version in &missing {
-            let is_nowhere = match self.was_ready {
-                true => outlook.has_quorum,
-                false => outlook.has_been_given_up(version, known_for),
-            };
-            if is_nowhere {
-                self.missing_everywhere.insert(version.id);
+        let was_ready = self.was_ready;
+        let is_nowhere = |version: &RoutedVersion| match was_ready {
+            true => outlook.has_quorum,
+            false => outlook.has_been_given_up(version, known_for),
+        };
+        // A failure is reported only between two attempts, so it is noted as soon as it appears.
+        for version in self.update(outlook.table, outlook.view) {
+            if is_nowhere(&version) {
+                self.awaited.remove(&version.id);
             }
         }
-        let ready = missing.len() == self.missing_everywhere.len();
-        self.was_ready |= ready;
-        ready
+        while self.awaited.first_key_value().is_some_and(|(_, version)| is_nowhere(version)) {
+            self.awaited.pop_first();
+        }
+        self.was_ready |= self.awaited.is_empty();
+        self.awaited.is_empty()
+    }
+
+    /// Returns the missing versions of all models, in order of name.
+    pub(crate) fn missing_versions(
+        &mut self,
+        table: &RoutingTable,
+        view: &ReadinessView,
+    ) -> Vec<MissingVersion> {
+        self.update(table, view);
+        missing_versions(self.missing.keys().filter_map(|name| table.model(name.as_str())), view)
+    }
+
+    /// Returns the missing versions of the models that have changed.
+    fn update(&mut self, table: &RoutingTable, view: &ReadinessView) -> Vec<Arc<RoutedVersion>> {
+        let mut changed = Vec::new();
+        for name in self.changes.take(table.state(), view) {
+            let before = self.missing.remove(&name).unwrap_or_default();
+            let mut excused = Vec::new();
+            for version in before {
+                if self.awaited.remove(&version.id).is_none() {
+                    excused.push(version.id);
+                }
+            }
+            for version in missing(table.model(name.as_str()).into_iter(), view) {
+                if !excused.contains(&version.id) {
+                    self.awaited.insert(version.id, Arc::clone(version));
+                }
+                self.missing.entry(name.clone()).or_default().push(Arc::clone(version));
+                changed.push(Arc::clone(version));
+            }
+        }
+        changed
     }
 }
 
@@ -74,22 +113,17 @@ impl Outlook<'_> {
         let has_failed = matches!(version.version.phase, Phase::Failed(_) | Phase::Retired)
             || self.view.failure(version.id).is_some();
         let nobody_else_has_it = all_are_heard || known_for >= PEERS_ARE_HEARD_WITHIN;
-        let something_answers = self
-            .table
-            .models()
-            .flat_map(|model| model.versions_in_route())
-            .any(|version| !self.view.holders(version.id).is_empty());
-        let patience = if something_answers { OTHERS_WAIT_FOR } else { self.load_timeout };
+        let patience = if self.view.has_holders() { OTHERS_WAIT_FOR } else { self.load_timeout };
         (has_failed && nobody_else_has_it) || known_for >= patience.min(self.load_timeout)
     }
 }
 
-/// Versions that the routes of these models name, but that no known node has loaded.
+/// Versions that the routes of these models name, but that no known node has loaded or would load on demand.
 fn missing<'a>(
     models: impl Iterator<Item = &'a Arc<RoutedModel>>,
     view: &ReadinessView,
 ) -> impl Iterator<Item = &'a Arc<RoutedVersion>> {
-    models.flat_map(|model| model.versions_in_route()).filter(|version| view.holders(version.id).is_empty())
+    models.flat_map(|model| model.versions_in_route()).filter(|version| !view.can_serve(version))
 }
 
 /// A version that a route names, but no node has loaded, described for people.
@@ -172,7 +206,7 @@ mod tests {
         fn says(&mut self, node: u64, loaded: &[&str], failed: &[&str]) {
             let failure = || LoadFailure { reason: "no such\n operator".into(), refused: false };
             let readiness = NodeReadiness {
-                loaded: loaded.iter().map(|model| (self.id(model), 8)).collect(),
+                loaded: loaded.iter().map(|model| (self.id(model), 8_u32)).collect(),
                 failed: failed.iter().map(|model| (self.id(model), failure())).collect(),
                 ..NodeReadiness::default()
             };

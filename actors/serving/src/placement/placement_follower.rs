@@ -1,36 +1,45 @@
 //! Loads and unloads versions until this node has those that are placed on it, and announces what it has.
-//! [`placement_plan`] makes the decisions, and this module carries them out.
+//! [`placement_plan`] makes the decisions, and this module carries them out. A model is planned again only when
+//! something about it has changed, or when the set of nodes has.
 //!
 //! [`placement_plan`]: super::placement_plan
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::future::Future;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_domain::NodeId;
-use starling_domain::models::VersionSettings;
-use starling_raft::artefacts::{ArtefactError, ArtefactStore};
+use starling_domain::{ModelName, NodeId};
+use starling_raft::artefacts::ArtefactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
-use tokio::sync::Semaphore;
 use tokio::task::{Id as TaskId, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use super::placement_plan::{LoadOrder, LocalPhase, PlacementInput, PlacementPlan, plan};
+use super::load::{load, with_node_defaults};
+use super::model_changes::ModelChanges;
+use super::nodes::{Nodes, Silences};
+use super::placement_plan::{
+    LoadOrder, LocalModel, LocalPhase, PlacementInput, PlacementPlan, Urgency, plan,
+};
 use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
+use super::timers::{Timers, sleep_until};
+use super::usage::Usage;
 use crate::backoff::Backoff;
-use crate::engine::bundle;
-use crate::engine::giving_way::beside_requests;
+use crate::explaining::Explaining;
+use crate::request::catching_up::CatchingUp;
 use crate::routing::routing_table::VersionId;
 use crate::versions::crashes::CrashHistory;
 use crate::versions::local_versions::LocalVersions;
-use crate::{InferError, InferenceConfig, LoadedVersion, VersionHost, VersionKey};
+use crate::{InferenceConfig, LoadedVersion, VersionHost, VersionKey};
 
 /// Most versions that are fetched and loaded at the same time.
 const LOADS_AT_ONCE: usize = 2;
+/// The same for versions that requests are waiting for, so that they do not queue behind two slow loads.
+const REQUESTED_LOADS_AT_ONCE: usize = 4;
+/// Most versions with an idle time that are kept only because they were loaded recently. Pushing thousands of
+/// models therefore does not fill the memory.
+const RECENT_VERSIONS_MAX: usize = 64;
 /// Time for which a version that other nodes serve is kept, because peers that do not know about them yet may
 /// still send requests for it.
 const RELEASE_GRACE: Duration = Duration::from_secs(3);
@@ -39,22 +48,29 @@ const RELEASE_GRACE: Duration = Duration::from_secs(3);
 const QUIESCE: Duration = Duration::from_millis(250);
 /// Longest time that an unload is waited for.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest wait for the peers of earlier waves.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Longest wait of a starting node for the cluster's health, and for the log while it has a quorum.
+const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(60);
+const START_LOOK_AGAIN: Duration = Duration::from_millis(10);
 /// Number of refusals after which the runtime is believed. It may also refuse a model because memory is
 /// short.
 const REFUSALS_BELIEVED: u32 = 3;
-/// Time between two checks for versions whose instances could not be kept running.
+/// Time between two checks of a version that does not work, or that requests are waiting for.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const RETRY_WAIT_MIN: Duration = Duration::from_secs(1);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
-pub struct PlacementFollower {
+pub(crate) struct PlacementFollower {
     /// Only the placement on this node is followed.
     pub this_node: NodeId,
     /// Supplies the state with the placement.
     pub consensus: Consensus,
-    /// Supplies the set of live nodes.
+    /// Supplies the health of the nodes.
     pub peers: Peers,
+    pub catching_up: Arc<CatchingUp>,
     /// Holds the files of the versions.
     pub artefacts: ArtefactStore,
     /// Loads the versions.
@@ -63,17 +79,36 @@ pub struct PlacementFollower {
     pub local: Arc<LocalVersions>,
     /// Is told which versions are loaded, and which have failed.
     pub board: Arc<ReadinessBoard>,
+    /// Knows which versions get requests.
+    pub usage: Arc<Usage>,
+    /// Is told which versions are unloaded, because explainers hold sessions of their own.
+    pub explaining: Arc<Explaining>,
     /// Knows which versions must not be loaded again at once.
     pub crashes: Arc<CrashHistory>,
     /// Supplies defaults and limits.
     pub config: InferenceConfig,
 }
 
+/// Position in the queue of loads.
+type Ticket = (Urgency, u64);
+
 enum Phase {
+    Queued(Ticket),
     Loading,
-    Loaded { max_batch: u32, batching_notice: Option<String>, release_at: Option<Instant> },
+    Loaded { version: Arc<LoadedVersion>, release_at: Option<Instant>, recent: Recent },
     Unloading,
     Failed { failure: LoadFailure, retry_at: Instant },
+}
+
+/// Whether a loaded version is kept without requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recent {
+    /// Its model has had no idle time so far.
+    NoIdleTime,
+    /// It is kept for the idle time, counted from this time.
+    Since(Instant),
+    /// It has made room for versions that were loaded later.
+    Displaced,
 }
 
 struct Entry {
@@ -83,82 +118,108 @@ struct Entry {
     refusals: u32,
 }
 
+/// What this node has and wants under the name of one model.
+#[derive(Default)]
+struct ModelWork {
+    entries: BTreeMap<VersionId, Entry>,
+    in_use: BTreeSet<VersionId>,
+    /// End of the wait for this node's turn to load.
+    turn_at: Option<Instant>,
+}
+
 enum Done {
     Load(Result<Arc<LoadedVersion>, LoadFailure>),
     Unload,
 }
 
 /// State of all versions and of their running tasks.
+#[derive(Default)]
 struct Work {
-    loads: Arc<Semaphore>,
-    entries: BTreeMap<VersionId, Entry>,
+    models: HashMap<ModelName, ModelWork>,
+    /// Models that must be planned again.
+    changed: BTreeSet<ModelName>,
+    timers: Timers,
+    report: NodeReadiness,
+    queue: BTreeMap<Ticket, LoadOrder>,
+    tickets_given: u64,
+    loads_running: usize,
+    /// Versions that became [`Recent::Since`], the oldest first.
+    recent: VecDeque<(ModelName, VersionId)>,
     tasks: JoinSet<Done>,
-    task_versions: HashMap<TaskId, VersionId>,
+    task_versions: HashMap<TaskId, (ModelName, VersionId)>,
 }
 
 impl Work {
-    fn new() -> Self {
-        Self {
-            loads: Arc::new(Semaphore::new(LOADS_AT_ONCE)),
-            entries: BTreeMap::new(),
-            tasks: JoinSet::new(),
-            task_versions: HashMap::new(),
+    fn spawn(&mut self, model: ModelName, id: VersionId, task: impl Future<Output = Done> + Send + 'static) {
+        let handle = self.tasks.spawn(task);
+        self.task_versions.insert(handle.id(), (model, id));
+    }
+
+    fn entry(&mut self, model: &ModelName, id: VersionId) -> Option<&mut Entry> {
+        self.models.get_mut(model)?.entries.get_mut(&id)
+    }
+
+    fn displace_recent_versions(&mut self) {
+        while self.recent.len() > RECENT_VERSIONS_MAX
+            && let Some((model, id)) = self.recent.pop_front()
+        {
+            if let Some(Entry { phase: Phase::Loaded { recent, .. }, .. }) = self.entry(&model, id) {
+                *recent = Recent::Displaced;
+                self.changed.insert(model);
+            }
+        }
+    }
+}
+
+impl Entry {
+    /// `idle` is the idle time of the model.
+    fn local_phase(&self, idle: Duration, now: Instant) -> LocalPhase {
+        match &self.phase {
+            Phase::Queued(_) => LocalPhase::Queued,
+            Phase::Loading => LocalPhase::Loading,
+            Phase::Loaded { recent, .. } => LocalPhase::Loaded {
+                is_recent: matches!(recent, Recent::Since(since) if now < *since + idle),
+            },
+            Phase::Unloading => LocalPhase::Unloading,
+            Phase::Failed { retry_at, .. } => LocalPhase::Failed { retry_due: *retry_at <= now },
         }
     }
 
-    fn spawn(&mut self, id: VersionId, task: impl Future<Output = Done> + Send + 'static) {
-        let handle = self.tasks.spawn(task);
-        self.task_versions.insert(handle.id(), id);
-    }
-
-    fn phases(&self, now: Instant) -> BTreeMap<VersionId, (VersionKey, LocalPhase)> {
-        let phase_of = |entry: &Entry| match &entry.phase {
-            Phase::Loading => LocalPhase::Loading,
-            Phase::Loaded { .. } => LocalPhase::Loaded,
-            Phase::Unloading => LocalPhase::Unloading,
-            Phase::Failed { retry_at, .. } => LocalPhase::Failed { retry_due: *retry_at <= now },
+    /// Next time at which the version needs attention without any event.
+    fn next_due(&self, idle: Duration, now: Instant) -> Option<Instant> {
+        let times = match &self.phase {
+            Phase::Loaded { version, release_at, recent } => {
+                let is_old_at = if let Recent::Since(since) = recent { Some(*since + idle) } else { None };
+                [*release_at, is_old_at, (!version.is_well()).then_some(now + LOOK_AGAIN)]
+            }
+            Phase::Failed { retry_at, .. } => [Some(*retry_at), None, None],
+            Phase::Queued(_) | Phase::Loading | Phase::Unloading => return None,
         };
-        self.entries.iter().map(|(id, entry)| (*id, (entry.key.clone(), phase_of(entry)))).collect()
+        times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
     /// A loaded version that does not work is reported to other nodes as failed.
-    fn readiness(&self, local: &LocalVersions) -> NodeReadiness {
-        let mut readiness = NodeReadiness::default();
-        for (id, entry) in &self.entries {
-            match &entry.phase {
-                Phase::Loaded { max_batch, batching_notice, .. } => {
-                    match local.get(*id).and_then(|version| version.ailment()) {
-                        None => {
-                            readiness.loaded.insert(*id, *max_batch);
-                            readiness
-                                .batching_notices
-                                .extend(batching_notice.clone().map(|notice| (*id, notice)));
-                        }
-                        Some(reason) => {
-                            readiness.failed.insert(*id, LoadFailure { reason, refused: false });
-                        }
-                    }
+    fn add_to(&self, report: &mut NodeReadiness, id: VersionId) {
+        match &self.phase {
+            Phase::Loaded { version, .. } => match version.ailment() {
+                None => {
+                    report.loaded.insert(id, u32::try_from(version.max_batch()).unwrap_or(u32::MAX));
+                    report
+                        .batching_notices
+                        .extend(version.batching_notice().map(|text| (id, text.to_owned())));
                 }
-                Phase::Failed { failure, .. } => {
-                    readiness.failed.insert(*id, failure.clone());
+                Some(reason) => {
+                    report.failed.insert(id, LoadFailure { reason, refused: false });
                 }
-                Phase::Loading => {
-                    readiness.loading.insert(*id);
-                }
-                Phase::Unloading => {}
+            },
+            Phase::Failed { failure, .. } => {
+                report.failed.insert(id, failure.clone());
             }
+            Phase::Queued(_) | Phase::Loading => {
+                report.loading.insert(id);
+            }
+            Phase::Unloading => {}
         }
-        readiness
-    }
-
-    /// Time of the next task that does not depend on an event.
-    fn next_due(&self, now: Instant) -> Option<Instant> {
-        let due = self.entries.values().filter_map(|entry| match &entry.phase {
-            Phase::Loaded { release_at, .. } => *release_at,
-            Phase::Failed { retry_at, .. } => Some(*retry_at),
-            Phase::Loading | Phase::Unloading => None,
-        });
-        due.filter(|at| *at > now).min()
     }
 }
 
@@ -166,113 +227,206 @@ impl PlacementFollower {
     /// Follows the placement, and never returns. Dropping the future abandons loads, but keeps loaded
     /// versions.
     pub async fn run(self) {
+        self.wait_for_cluster().await;
         let mut applied = self.consensus.watch_applied();
-        let mut live = self.peers.live();
+        let mut health = self.peers.health();
         let mut view = self.board.watch_view();
-        let mut health = self.local.watch_health();
-        let mut work = Work::new();
+        let mut version_health = self.local.watch_health();
+        let (mut changes, mut silences) = (ModelChanges::default(), Silences::default());
+        let (mut work, mut known_nodes) = (Work::default(), Nodes::default());
         loop {
             let now = Instant::now();
-            self.notice_broken(&mut work, now);
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let alive: BTreeSet<NodeId> = live.borrow_and_update().keys().copied().collect();
             let known = Arc::clone(&view.borrow_and_update());
-            let plan = plan(&PlacementInput {
+            let nodes = silences.nodes(self.this_node, &state, &health.borrow_and_update(), &known, now);
+            if nodes != known_nodes {
+                work.changed.extend(state.models.iter().map(|model| model.name.clone()));
+                known_nodes = nodes;
+            }
+            work.changed.extend(changes.take(&state, &known));
+            work.changed.extend(work.timers.take_due(now));
+            // The plan learns of these from this node's report, in the next round.
+            for (model, id) in self.usage.take_added() {
+                work.models.entry(model.clone()).or_default().in_use.insert(id);
+                work.changed.insert(model);
+            }
+            let input = PlacementInput {
                 this_node: self.this_node,
                 state: &state,
-                live: &alive,
-                local: &work.phases(now),
+                nodes: &known_nodes,
                 view: &known,
-            });
-            self.carry_out(&mut work, plan, now);
-            self.board.announce(work.readiness(&self.local));
-            let next_due = work.next_due(now).unwrap_or(now + LOOK_AGAIN).min(now + LOOK_AGAIN);
+            };
+            while let Some(model) = work.changed.pop_first() {
+                self.replan(&mut work, &input, &model, now);
+                work.displace_recent_versions();
+            }
+            self.begin_loads(&mut work);
+            self.board.announce(work.report.clone());
+            let next_due = work.timers.next().into_iter().chain(silences.next_due(now)).min();
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
-                changed = live.changed() => if changed.is_err() { return },
-                changed = view.changed() => if changed.is_err() { return },
                 changed = health.changed() => if changed.is_err() { return },
+                changed = view.changed() => if changed.is_err() { return },
+                changed = version_health.changed() => match changed {
+                    Ok(()) => work.changed.extend(work.models.keys().cloned()),
+                    Err(_) => return,
+                },
                 Some(finished) = work.tasks.join_next_with_id() => self.note(&mut work, finished),
-                () = tokio::time::sleep_until(next_due) => {}
+                () = self.usage.added() => {}
+                () = sleep_until(next_due) => {}
             }
         }
     }
 
-    fn carry_out(&self, work: &mut Work, plan: PlacementPlan, now: Instant) {
-        for id in &plan.forget {
-            work.entries.remove(id);
+    /// A node that planned before it knew the other nodes and the current placement would load every model.
+    async fn wait_for_cluster(&self) {
+        let began = Instant::now();
+        while !self.knows_enough(began.elapsed()) {
+            tokio::time::sleep(START_LOOK_AGAIN).await;
         }
-        for order in plan.load {
-            self.begin_load(work, order);
+    }
+
+    fn knows_enough(&self, waited: Duration) -> bool {
+        let status = self.consensus.status();
+        if status.voters == [self.this_node] && status.learners.is_empty() {
+            return true;
         }
-        for id in plan.withdraw {
-            self.begin_unload(work, id);
+        if !self.catching_up.is_over() {
+            return waited >= if status.has_quorum { CATCH_UP_WAIT_MAX } else { HEALTH_WAIT_MAX };
+        }
+        let health = self.peers.health().borrow().clone();
+        // A leader of an older release confirms nothing, but gossip may have heard all members.
+        let state = self.consensus.applied().state;
+        let knows_all = state.members.iter().all(|member| health.healthy.contains(&member.node_id));
+        health.is_confirmed || knows_all || waited >= HEALTH_WAIT_MAX
+    }
+
+    /// Plans one model, carries the plan out, and updates the model's part of the report and its timer.
+    fn replan(&self, work: &mut Work, input: &PlacementInput<'_>, name: &ModelName, now: Instant) {
+        let mut model = work.models.remove(name).unwrap_or_default();
+        let idle_millis = input.state.models.get(name.as_str()).map_or(0, |model| model.idle_millis);
+        let idle = Duration::from_millis(idle_millis);
+        for id in model.entries.keys().chain(&model.in_use) {
+            work.report.remove(*id);
         }
         let mut due = Vec::new();
-        for (id, entry) in &mut work.entries {
-            let Phase::Loaded { release_at, .. } = &mut entry.phase else { continue };
-            if !plan.release.contains(id) {
-                *release_at = None;
-                continue;
-            }
-            if *release_at.get_or_insert(now + RELEASE_GRACE) <= now {
-                due.push(*id);
+        model.in_use.retain(|id| {
+            let until = self.usage.in_use_until(*id, idle.max(LOOK_AGAIN), now);
+            due.extend(until);
+            until.is_some()
+        });
+        for (id, entry) in &mut model.entries {
+            self.notice_broken(*id, entry, now);
+            let Phase::Loaded { recent, .. } = &mut entry.phase else { continue };
+            if idle.is_zero() {
+                *recent = Recent::NoIdleTime;
+            } else if *recent == Recent::NoIdleTime {
+                *recent = Recent::Since(now);
+                work.recent.push_back((name.clone(), *id));
             }
         }
-        for id in due {
-            self.begin_unload(work, id);
+        let local = LocalModel {
+            versions: model.entries.iter().map(|(id, entry)| (*id, entry.local_phase(idle, now))).collect(),
+            is_out_of_patience: model.turn_at.is_some_and(|at| at <= now),
+        };
+        self.carry_out(work, &mut model, plan(input, name, &local), now);
+        for (id, entry) in &model.entries {
+            entry.add_to(&mut work.report, *id);
+            due.extend(entry.next_due(idle, now));
+        }
+        work.report.in_use.extend(model.in_use.iter().copied());
+        work.timers.set(name, due.into_iter().chain(model.turn_at).min());
+        if !model.entries.is_empty() || !model.in_use.is_empty() {
+            work.models.insert(name.clone(), model);
+        }
+    }
+
+    fn carry_out(&self, work: &mut Work, model: &mut ModelWork, plan: PlacementPlan, now: Instant) {
+        model.turn_at = plan.waits_for_turn.then(|| model.turn_at.unwrap_or(now + TURN_WAIT_MAX));
+        for id in &plan.forget {
+            let Some(entry) = model.entries.remove(id) else { continue };
+            if let Phase::Queued(ticket) = entry.phase {
+                work.queue.remove(&ticket);
+            }
+            // The version of a new model with the same name may have waited for this one to be gone.
+            work.changed.insert(entry.key.model);
+        }
+        for order in plan.load {
+            self.enqueue(work, model, order);
+        }
+        for (id, entry) in &mut model.entries {
+            let Phase::Loaded { release_at, .. } = &mut entry.phase else { continue };
+            *release_at = plan.release.contains(id).then(|| release_at.unwrap_or(now + RELEASE_GRACE));
+            if plan.withdraw.contains(id) || release_at.is_some_and(|at| at <= now) {
+                self.begin_unload(work, *id, entry);
+            }
         }
     }
 
     /// A version that cannot be kept running does not answer any more. It is loaded again, with a growing
     /// delay.
-    fn notice_broken(&self, work: &mut Work, now: Instant) {
-        for (id, entry) in &mut work.entries {
-            if !matches!(entry.phase, Phase::Loaded { .. }) {
-                continue;
-            }
-            let Some(reason) = self.local.get(*id).and_then(|version| version.failure()) else { continue };
-            tracing::error!(model = %entry.key.model, ordinal = %entry.key.ordinal, %reason, "version broke down");
-            self.local.remove(*id);
-            let retry_at = now + entry.backoff.next_wait();
-            entry.phase = Phase::Failed { failure: LoadFailure { reason, refused: false }, retry_at };
-        }
+    fn notice_broken(&self, id: VersionId, entry: &mut Entry, now: Instant) {
+        let Phase::Loaded { version, .. } = &entry.phase else { return };
+        let Some(reason) = version.failure() else { return };
+        tracing::error!(model = %entry.key.model, ordinal = %entry.key.ordinal, %reason, "version broke down");
+        self.local.remove(id);
+        let retry_at = now + entry.backoff.next_wait();
+        entry.phase = Phase::Failed { failure: LoadFailure { reason, refused: false }, retry_at };
     }
 
-    fn begin_load(&self, work: &mut Work, order: LoadOrder) {
-        let (backoff, refusals) = match work.entries.remove(&order.id) {
-            Some(failed) => (failed.backoff, failed.refusals),
-            None => (Backoff::new(RETRY_WAIT_MIN, RETRY_WAIT_MAX), 0),
-        };
-        if let Some(rest) = self.crashes.rest(&order.key, std::time::Instant::now()) {
+    /// Queues a load, or moves a queued one to the position for its current urgency.
+    fn enqueue(&self, work: &mut Work, model: &mut ModelWork, order: LoadOrder) {
+        let entry = model.entries.entry(order.id).or_insert_with(|| Entry {
+            key: order.key.clone(),
+            phase: Phase::Loading,
+            backoff: Backoff::new(RETRY_WAIT_MIN, RETRY_WAIT_MAX),
+            refusals: 0,
+        });
+        let number = if let Phase::Queued(ticket) = entry.phase {
+            work.queue.remove(&ticket);
+            ticket.1
+        } else if let Some(rest) = self.crashes.rest(&order.key, std::time::Instant::now()) {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason = rest.reason, "version is not loaded");
             let failure = LoadFailure { reason: rest.reason.clone(), refused: false };
-            let phase = Phase::Failed { failure, retry_at: rest.until.into() };
-            work.entries.insert(order.id, Entry { key: order.key, phase, backoff, refusals });
+            entry.phase = Phase::Failed { failure, retry_at: rest.until.into() };
             return;
-        }
-        tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
-        let entry = Entry { key: order.key.clone(), phase: Phase::Loading, backoff, refusals };
-        work.entries.insert(order.id, entry);
-        let artefacts = self.artefacts.clone();
-        let host = self.host.clone();
-        let timeout = self.config.load_timeout;
-        let settings = with_node_defaults(order.version.settings, &self.config);
-        let loads = Arc::clone(&work.loads);
-        work.spawn(order.id, async move {
-            let _permit = loads.acquire_owned().await;
-            Done::Load(load(artefacts, host, order, settings, timeout).await)
-        });
+        } else {
+            work.tickets_given += 1;
+            work.tickets_given
+        };
+        entry.phase = Phase::Queued((order.urgency, number));
+        work.queue.insert((order.urgency, number), order);
     }
 
-    fn begin_unload(&self, work: &mut Work, id: VersionId) {
-        let Some(entry) = work.entries.get_mut(&id) else { return };
+    fn begin_loads(&self, work: &mut Work) {
+        while let Some(first) = work.queue.first_entry() {
+            let is_requested = first.get().urgency == Urgency::Requested;
+            if work.loads_running >= if is_requested { REQUESTED_LOADS_AT_ONCE } else { LOADS_AT_ONCE } {
+                return;
+            }
+            let order = first.remove();
+            let Some(entry) = work.entry(&order.key.model, order.id) else { continue };
+            entry.phase = Phase::Loading;
+            tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
+            let (artefacts, host, timeout) =
+                (self.artefacts.clone(), self.host.clone(), self.config.load_timeout);
+            let settings = with_node_defaults(order.version.settings, &self.config);
+            let (model, id) = (order.key.model.clone(), order.id);
+            work.loads_running += 1;
+            work.spawn(model, id, async move {
+                Done::Load(load(artefacts, host, order, settings, timeout).await)
+            });
+        }
+    }
+
+    fn begin_unload(&self, work: &mut Work, id: VersionId, entry: &mut Entry) {
         entry.phase = Phase::Unloading;
         tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "unloading version");
         self.local.remove(id);
+        self.explaining.release(id);
         let host = self.host.clone();
         let key = entry.key.clone();
-        work.spawn(id, async move {
+        work.spawn(key.model.clone(), id, async move {
             tokio::time::sleep(QUIESCE).await;
             if tokio::time::timeout(UNLOAD_TIMEOUT, host.unload(&key)).await.is_err() {
                 tracing::warn!(model = %key.model, ordinal = %key.ordinal, "version is still busy; its memory is freed later");
@@ -289,15 +443,15 @@ impl PlacementFollower {
                 (panicked.id(), Done::Load(Err(failure)))
             }
         };
-        let Some(id) = work.task_versions.remove(&task_id) else { return };
-        let Some(entry) = work.entries.get_mut(&id) else { return };
+        let Some((name, id)) = work.task_versions.remove(&task_id) else { return };
+        let Some(model) = work.models.get_mut(&name) else { return };
+        let Some(entry) = model.entries.get_mut(&id) else { return };
+        work.loads_running -= usize::from(matches!(entry.phase, Phase::Loading));
         match done {
             Done::Load(Ok(version)) => {
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
-                let max_batch = u32::try_from(version.max_batch()).unwrap_or(u32::MAX);
-                let batching_notice = version.batching_notice().map(str::to_owned);
-                entry.phase = Phase::Loaded { max_batch, batching_notice, release_at: None };
+                entry.phase = Phase::Loaded { version, release_at: None, recent: Recent::NoIdleTime };
                 entry.refusals = 0;
             }
             Done::Load(Err(mut failure)) => {
@@ -311,102 +465,9 @@ impl PlacementFollower {
                 entry.phase = Phase::Failed { failure, retry_at: Instant::now() + wait };
             }
             Done::Unload => {
-                work.entries.remove(&id);
+                model.entries.remove(&id);
             }
         }
-    }
-}
-
-async fn load(
-    artefacts: ArtefactStore,
-    host: VersionHost,
-    order: LoadOrder,
-    settings: VersionSettings,
-    timeout: Duration,
-) -> Result<Arc<LoadedVersion>, LoadFailure> {
-    let version = &order.version;
-    let again = |reason: String| LoadFailure { reason, refused: false };
-    let digest = version.digest;
-    let file = sound_file(&artefacts, &order, timeout).await.map_err(again)?;
-    let path = tokio::task::spawn_blocking(move || bundle::settle(&artefacts, digest, file))
-        .await
-        .map_err(|error| again(format!("unpacking panicked: {error}")))?
-        .map_err(|error| again(error.to_string()))?;
-    let signature = Arc::new(version.signature.clone());
-    match tokio::time::timeout(timeout, host.load(order.key, path, signature, settings)).await {
-        // A version counts as ready only if an inference through its queue has worked.
-        Ok(Ok(loaded)) => match loaded.probe().await {
-            Ok(()) => Ok(loaded),
-            Err(reason) => {
-                loaded.fail(&reason);
-                Err(again(format!("it was loaded, but a probe through its queue failed: {reason}")))
-            }
-        },
-        Ok(Err(error)) => {
-            let refused = !matches!(error, InferError::Unavailable(_) | InferError::Cancelled);
-            Err(LoadFailure { reason: error.to_string(), refused })
-        }
-        Err(_) => Err(again(format!("it was not loaded within {timeout:?} (config key `load_timeout`)"))),
-    }
-}
-
-/// Returns the artefact after comparing it with its digest, because a disk may have changed it since it was
-/// written.
-async fn sound_file(
-    artefacts: &ArtefactStore,
-    order: &LoadOrder,
-    timeout: Duration,
-) -> Result<PathBuf, String> {
-    let LoadOrder { key, version, .. } = order;
-    let ensure = || artefacts.ensure_local(version.digest, version.size_bytes, timeout);
-    let file = ensure().await.map_err(|error| error.to_string())?;
-    let (store, digest) = (artefacts.clone(), version.digest);
-    let checked = beside_requests(move || store.check(digest)).await;
-    match checked.map_err(|panic| format!("checking its file panicked: {panic}"))? {
-        Ok(()) => Ok(file),
-        Err(damaged @ ArtefactError::Damaged { .. }) => {
-            tracing::error!(model = %key.model, version = %version.label, %damaged, "the file of a version is fetched anew from a peer");
-            ensure().await.map_err(|error| error.to_string())
-        }
-        Err(error) => Err(error.to_string()),
-    }
-}
-
-/// Replaces zeroes in a version's settings by the defaults of this node.
-fn with_node_defaults(settings: VersionSettings, config: &InferenceConfig) -> VersionSettings {
-    let max_run_time_millis = match settings.max_run_time_millis {
-        0 => u64::try_from(config.max_run_time.as_millis()).unwrap_or(u64::MAX),
-        set => set,
-    };
-    VersionSettings { max_run_time_millis, ..settings }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::request::decision_records::RecordLimits;
-    use crate::scheduling::load_gate::QueueTime;
-    use crate::shadowing::ShadowLimits;
-
-    #[test]
-    fn a_version_that_says_nothing_gets_the_defaults_of_the_node() {
-        let config = InferenceConfig {
-            max_queue: 512,
-            max_queue_time: QueueTime::Adaptive,
-            max_run_time: Duration::from_secs(30),
-            min_epoch_wait_max: Duration::from_secs(5),
-            traffic_report_interval: Duration::from_secs(1),
-            load_timeout: Duration::from_secs(60),
-            data_plane_cores: 0,
-            decision_records: RecordLimits::default(),
-            health_probe_interval: Duration::from_secs(5),
-            max_request_bytes_in_flight: 1 << 30,
-            shadow: ShadowLimits::default(),
-            spans: None,
-        };
-        let filled = with_node_defaults(VersionSettings::default(), &config);
-        assert_eq!(filled.max_run_time_millis, 30_000);
-        let own = VersionSettings { max_queue: 7, max_run_time_millis: 9, ..VersionSettings::default() };
-        assert_eq!(with_node_defaults(own, &config), own);
+        work.changed.insert(name);
     }
 }

@@ -1,5 +1,5 @@
-//! Listens to every live peer for the versions that it has loaded, over a stream that the peer keeps alive.
-//! Keeps the reports for routing and placement.
+//! Listens to every peer for the versions that it has loaded, over a stream that the peer keeps alive. Keeps
+//! the reports for routing and placement. A node has a report only while it can be reached from here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use starling_domain::NodeId;
 use starling_proto::peer::WatchReadinessRequest;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
-use starling_raft::peers::Peers;
+use starling_raft::peers::{PEER_MESSAGE_BYTES_MAX, Peers};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -35,10 +35,11 @@ pub struct ReadinessBoard {
 }
 
 impl ReadinessBoard {
-    /// Creates a board without any reports.
+    /// Creates a board with only the empty report of this node.
     pub fn new(this_node: NodeId) -> Self {
         let (own, _) = watch::channel(Arc::default());
-        let (view, _) = watch::channel(Arc::default());
+        let view = ReadinessView::default().with(this_node, NodeReadiness::default(), 0);
+        let (view, _) = watch::channel(Arc::new(view.unwrap_or_default()));
         Self { this_node, left: AtomicBool::new(false), own, view }
     }
 
@@ -90,9 +91,14 @@ impl ReadinessBoard {
         self.view.send_if_modified(|view| replace(view, view.with(node_id, readiness, in_flight)));
     }
 
-    /// Forgets the report of a node.
+    /// Forgets the report of a node, and ends the wait of requests that were forwarded to it.
     pub fn forget(&self, node_id: NodeId) {
-        self.view.send_if_modified(|view| replace(view, view.without(node_id)));
+        self.view.send_if_modified(|view| {
+            if let Some(load) = view.load(node_id) {
+                load.lost.cancel();
+            }
+            replace(view, view.without(node_id))
+        });
     }
 
     /// Forgets the reports of nodes that are not alive.
@@ -111,12 +117,14 @@ fn replace(view: &mut Arc<ReadinessView>, newer: Option<ReadinessView>) -> bool 
     true
 }
 
-/// Listens to every live peer, and never returns. Dropping the future stops listening.
+/// Listens to every peer that is healthy or that gossip hears, because an unhealthy node still predicts. Never
+/// returns. Dropping the future stops listening.
 pub async fn follow_peers(board: Arc<ReadinessBoard>, peers: Peers) {
-    let mut live = peers.live();
+    let (mut live, mut health) = (peers.live(), peers.health());
     let mut listeners: BTreeMap<NodeId, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
-        let alive: BTreeSet<NodeId> = live.borrow_and_update().keys().copied().collect();
+        let mut alive: BTreeSet<NodeId> = live.borrow_and_update().keys().copied().collect();
+        alive.extend(&health.borrow_and_update().healthy);
         listeners.retain(|node_id, _| alive.contains(node_id));
         board.retain(&alive);
         for node_id in alive.iter().filter(|node_id| **node_id != board.this_node) {
@@ -126,9 +134,10 @@ pub async fn follow_peers(board: Arc<ReadinessBoard>, peers: Peers) {
             });
         }
         // The next round forgets reports that a listener wrote while it was being stopped.
-        let woken = tokio::time::timeout(SWEEP_INTERVAL, live.changed()).await;
-        if matches!(woken, Ok(Err(_))) {
-            return;
+        tokio::select! {
+            changed = live.changed() => if changed.is_err() { return },
+            changed = health.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(SWEEP_INTERVAL) => {}
         }
     }
 }
@@ -138,6 +147,7 @@ async fn listen_without_end(board: Arc<ReadinessBoard>, peers: Peers, node_id: N
     loop {
         let reason = listen(&board, &peers, node_id, &mut backoff).await;
         board.forget(node_id);
+        peers.note_link(node_id, false);
         tracing::debug!(peer = %node_id, %reason, "readiness stream ended");
         tokio::time::sleep(backoff.next_wait()).await;
     }
@@ -149,8 +159,9 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
         Ok(channel) => channel,
         Err(unavailable) => return unavailable.to_string(),
     };
-    let mut client = PeerInferenceClient::new(channel);
-    let opened = tokio::time::timeout(SILENCE_MAX, client.watch_readiness(WatchReadinessRequest {})).await;
+    let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+    let request = WatchReadinessRequest { accepts_changes: true };
+    let opened = tokio::time::timeout(SILENCE_MAX, client.watch_readiness(request)).await;
     let mut stream = match opened {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
@@ -161,6 +172,7 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
         }
         Err(_) => return format!("no answer within {SILENCE_MAX:?}"),
     };
+    let mut report = NodeReadiness::default();
     loop {
         let message = match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
             Ok(Ok(Some(message))) => message,
@@ -172,7 +184,9 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
             return format!("node {} answers at its address", message.node_id);
         }
         backoff.reset();
-        board.heard(node_id, NodeReadiness::from_wire(&message), message.in_flight);
+        peers.note_link(node_id, true);
+        report.apply(&message);
+        board.heard(node_id, report.clone(), message.in_flight);
     }
 }
 
@@ -187,7 +201,7 @@ mod tests {
 
     fn loaded(ordinal: u64) -> NodeReadiness {
         let id = VersionId { model_id: 1, ordinal: Ordinal::new(ordinal) };
-        NodeReadiness { loaded: [(id, 8)].into_iter().collect(), ..NodeReadiness::default() }
+        NodeReadiness { loaded: [(id, 8_u32)].into_iter().collect(), ..NodeReadiness::default() }
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! Holds the reports of all nodes about the versions that they have loaded, and chooses the node that gets a
 //! request.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use starling_domain::{NodeId, Ordinal};
-use starling_proto::peer::Readiness;
-use starling_proto::peer::readiness::{FailedVersion, LoadedVersion, LoadingVersion};
+use imbl::ordset::DiffItem;
+use imbl::{OrdMap, OrdSet};
+use starling_domain::NodeId;
+use starling_domain::changes::differences;
+use tokio_util::sync::CancellationToken;
 
-use crate::routing::routing_table::VersionId;
+use crate::routing::routing_table::{RoutedVersion, VersionId};
 
 /// Reason why a node could not load a version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,17 +22,20 @@ pub struct LoadFailure {
     pub refused: bool,
 }
 
-/// Report of one node about its versions. Its load is kept apart, in [`NodeLoad`].
+/// Report of one node about its versions. Clones share their data. The node's load is kept apart, in
+/// [`NodeLoad`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeReadiness {
     /// Versions that are loaded and warm, each with the most rows of one run.
-    pub loaded: BTreeMap<VersionId, u32>,
+    pub loaded: OrdMap<VersionId, u32>,
     /// Loaded versions that are not batched for lack of a declaration, each with the advice for the user.
-    pub batching_notices: BTreeMap<VersionId, String>,
+    pub batching_notices: OrdMap<VersionId, String>,
     /// Versions that could not be loaded or do not work.
-    pub failed: BTreeMap<VersionId, LoadFailure>,
+    pub failed: OrdMap<VersionId, LoadFailure>,
     /// Versions that are being fetched or loaded, perhaps after a failure.
-    pub loading: BTreeSet<VersionId>,
+    pub loading: OrdSet<VersionId>,
+    /// Versions that requests at this node have asked for within the idle time, or are waiting for.
+    pub in_use: OrdSet<VersionId>,
 }
 
 /// Number of requests at a node: those that it has reported, and those that this node is sending to it.
@@ -38,6 +43,8 @@ pub struct NodeReadiness {
 pub struct NodeLoad {
     reported: AtomicU32,
     outstanding: AtomicU32,
+    /// Cancelled when the readiness stream of the node is lost. The next stream gets a new `NodeLoad`.
+    pub(crate) lost: CancellationToken,
 }
 
 /// A request on its way to a node. It counts until this is dropped.
@@ -61,7 +68,7 @@ struct Known {
 #[derive(Debug, Clone, Default)]
 pub struct ReadinessView {
     by_node: BTreeMap<NodeId, Known>,
-    holders: HashMap<VersionId, Vec<Holder>>,
+    holders: OrdMap<VersionId, Arc<[Holder]>>,
 }
 
 impl NodeLoad {
@@ -85,49 +92,27 @@ impl Drop for Outstanding {
 }
 
 impl NodeReadiness {
-    pub fn to_wire(&self, node_id: NodeId, in_flight: u32, applied_index: u64) -> Readiness {
-        let loaded = self.loaded.iter().map(|(id, max_batch)| LoadedVersion {
-            model_id: id.model_id,
-            ordinal: id.ordinal.get(),
-            max_batch: *max_batch,
-            batching_notice: self.batching_notices.get(id).cloned().unwrap_or_default(),
-        });
-        let failed = self.failed.iter().map(|(id, failure)| FailedVersion {
-            model_id: id.model_id,
-            ordinal: id.ordinal.get(),
-            reason: failure.reason.clone(),
-            refused: failure.refused,
-        });
-        let loading = self.loading.iter();
-        let loading = loading.map(|id| LoadingVersion { model_id: id.model_id, ordinal: id.ordinal.get() });
-        Readiness {
-            node_id: node_id.get(),
-            loaded: loaded.collect(),
-            failed: failed.collect(),
-            loading: loading.collect(),
-            in_flight,
-            applied_index,
+    /// Versions that an older report describes differently. The time depends on the size of the change if this
+    /// report was made from a clone of the older one.
+    pub fn changed_since(&self, older: &Self) -> BTreeSet<VersionId> {
+        let mut changed = BTreeSet::new();
+        changed.extend(differences(&older.loaded, &self.loaded).map(|(id, _)| *id));
+        changed.extend(differences(&older.batching_notices, &self.batching_notices).map(|(id, _)| *id));
+        changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
+        for item in older.loading.diff(&self.loading).chain(older.in_use.diff(&self.in_use)) {
+            let (DiffItem::Add(id) | DiffItem::Remove(id)) = item;
+            changed.insert(*id);
         }
+        changed
     }
 
-    pub fn from_wire(wire: &Readiness) -> Self {
-        let id = |model_id, ordinal| VersionId { model_id, ordinal: Ordinal::new(ordinal) };
-        let loaded =
-            wire.loaded.iter().map(|version| (id(version.model_id, version.ordinal), version.max_batch));
-        let failed = wire.failed.iter().map(|version| {
-            let failure = LoadFailure { reason: version.reason.clone(), refused: version.refused };
-            (id(version.model_id, version.ordinal), failure)
-        });
-        let loading = wire.loading.iter().map(|version| id(version.model_id, version.ordinal));
-        let unbatched = wire.loaded.iter().filter(|version| !version.batching_notice.is_empty());
-        let notices =
-            unbatched.map(|version| (id(version.model_id, version.ordinal), version.batching_notice.clone()));
-        Self {
-            loaded: loaded.collect(),
-            batching_notices: notices.collect(),
-            failed: failed.collect(),
-            loading: loading.collect(),
-        }
+    /// Removes everything that the report says about a version.
+    pub fn remove(&mut self, id: VersionId) {
+        self.loaded.remove(&id);
+        self.batching_notices.remove(&id);
+        self.failed.remove(&id);
+        self.loading.remove(&id);
+        self.in_use.remove(&id);
     }
 }
 
@@ -141,27 +126,52 @@ impl ReadinessView {
         if known.is_some_and(|known| *known.readiness == readiness) {
             return None;
         }
-        let mut by_node = self.by_node.clone();
-        by_node.insert(node_id, Known { readiness: Arc::new(readiness), load });
-        Some(Self::of(by_node))
+        let before = known.map(|known| known.readiness.loaded.clone()).unwrap_or_default();
+        let mut view = self.clone();
+        for (version, _) in differences(&before, &readiness.loaded) {
+            let holder = Holder { node_id, load: Arc::clone(&load) };
+            view.set_holder(*version, node_id, readiness.loaded.contains_key(version).then_some(holder));
+        }
+        view.by_node.insert(node_id, Known { readiness: Arc::new(readiness), load });
+        Some(view)
     }
 
     /// Returns a view without a node, or `None` if the node is not in the view.
     pub fn without(&self, node_id: NodeId) -> Option<Self> {
-        let mut by_node = self.by_node.clone();
-        by_node.remove(&node_id)?;
-        Some(Self::of(by_node))
+        let known = self.by_node.get(&node_id)?;
+        let mut view = self.clone();
+        view.by_node.remove(&node_id);
+        for version in known.readiness.loaded.keys() {
+            view.set_holder(*version, node_id, None);
+        }
+        Some(view)
     }
 
-    fn of(by_node: BTreeMap<NodeId, Known>) -> Self {
-        let mut holders: HashMap<VersionId, Vec<Holder>> = HashMap::new();
-        for (node_id, known) in &by_node {
-            for version in known.readiness.loaded.keys() {
-                let holder = Holder { node_id: *node_id, load: Arc::clone(&known.load) };
-                holders.entry(*version).or_default().push(holder);
-            }
+    fn set_holder(&mut self, version: VersionId, node_id: NodeId, holder: Option<Holder>) {
+        let others = self.holders(version).iter().filter(|other| other.node_id != node_id);
+        let mut holders: Vec<Holder> = others.cloned().chain(holder).collect();
+        holders.sort_unstable_by_key(|holder| holder.node_id);
+        match holders.is_empty() {
+            true => self.holders.remove(&version),
+            false => self.holders.insert(version, holders.into()),
+        };
+    }
+
+    /// Versions that any node describes differently than in an older view.
+    pub fn changed_since(&self, older: &Self) -> BTreeSet<VersionId> {
+        let nothing = NodeReadiness::default();
+        let gone = older.nodes().filter(|node_id| !self.by_node.contains_key(node_id));
+        let mut changed = BTreeSet::new();
+        for node_id in self.nodes().chain(gone) {
+            let before = older.node(node_id).unwrap_or(&nothing);
+            changed.extend(self.node(node_id).unwrap_or(&nothing).changed_since(before));
         }
-        Self { by_node, holders }
+        changed
+    }
+
+    /// Returns the load of a node; `None` if it has sent no report.
+    pub(super) fn load(&self, node_id: NodeId) -> Option<&NodeLoad> {
+        self.by_node.get(&node_id).map(|known| &*known.load)
     }
 
     /// Returns the nodes that have sent a report, in order of id.
@@ -184,7 +194,29 @@ impl ReadinessView {
 
     /// Returns the nodes that have a version loaded, in order of id.
     pub fn holders(&self, version: VersionId) -> &[Holder] {
-        self.holders.get(&version).map_or(&[], Vec::as_slice)
+        self.holders.get(&version).map_or(&[], |holders| holders)
+    }
+
+    /// Whether any node has any version loaded.
+    pub fn has_holders(&self) -> bool {
+        !self.holders.is_empty()
+    }
+
+    /// Whether any node has had a request for the version within the idle time, or has one waiting.
+    pub fn is_in_use(&self, version: VersionId) -> bool {
+        self.by_node.values().any(|known| known.readiness.in_use.contains(&version))
+    }
+
+    /// Whether no node has the version, but a request would have it loaded.
+    pub fn is_available_on_demand(&self, version: &RoutedVersion) -> bool {
+        let id = version.id;
+        let is_loading = || self.nodes().any(|node_id| self.is_loading(node_id, id));
+        version.loads_on_demand && self.holders(id).is_empty() && (self.failure(id).is_none() || is_loading())
+    }
+
+    /// Whether a request for the version can be answered, at once or after it has been loaded on demand.
+    pub fn can_serve(&self, version: &RoutedVersion) -> bool {
+        !self.holders(version.id).is_empty() || self.is_available_on_demand(version)
     }
 
     /// Most rows of one run, as reported by any node that has the version loaded.
@@ -230,6 +262,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
     use proptest::prelude::*;
+    use starling_domain::Ordinal;
 
     use super::*;
 
@@ -242,7 +275,7 @@ mod tests {
     }
 
     fn loaded(ordinals: &[u64]) -> NodeReadiness {
-        let loaded = ordinals.iter().map(|ordinal| (version(*ordinal), 8)).collect();
+        let loaded = ordinals.iter().map(|ordinal| (version(*ordinal), 8_u32)).collect();
         NodeReadiness { loaded, ..NodeReadiness::default() }
     }
 
@@ -282,21 +315,29 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_changes_nothing() {
-        let mut readiness = loaded(&[1, 3]);
-        readiness.failed.insert(version(2), LoadFailure { reason: "no such operator".into(), refused: true });
-        readiness.loading.insert(version(4));
-        let wire = readiness.to_wire(node(5), 4, 77);
-        assert_eq!((wire.node_id, wire.in_flight, wire.applied_index), (5, 4, 77));
-        assert_eq!(NodeReadiness::from_wire(&wire), readiness);
-    }
-
-    #[test]
     fn nobody_is_chosen_from_nobody() {
         assert!(less_loaded_of_two(&[], 7).is_none());
     }
 
     proptest! {
+        #[test]
+        fn the_holders_always_match_the_latest_reports(
+            reports in prop::collection::vec((0..4_u64, prop::option::of(prop::collection::vec(0..6_u64, 0..6))), 0..30),
+        ) {
+            let mut view = ReadinessView::default();
+            for (node_id, ordinals) in reports {
+                let newer = match ordinals {
+                    Some(ordinals) => view.with(node(node_id), loaded(&ordinals), 0),
+                    None => view.without(node(node_id)),
+                };
+                view = newer.unwrap_or(view);
+                for id in (0..6).map(version) {
+                    let holders: Vec<NodeId> = view.holders(id).iter().map(|holder| holder.node_id).collect();
+                    prop_assert_eq!(holders, view.nodes().filter(|node| view.has(*node, id)).collect::<Vec<_>>());
+                }
+            }
+        }
+
         #[test]
         fn of_two_the_less_loaded_is_chosen_whatever_the_draw(random in any::<u64>()) {
             let candidates = [holder(1, 5), holder(2, 1)];

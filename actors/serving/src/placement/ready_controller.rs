@@ -1,27 +1,32 @@
-//! On the leader, records in the log whether a version is ready. It is ready when every live node on which it
+//! On the leader, records in the log whether a version is ready. It is ready when every healthy node on which it
 //! is placed has loaded it, and failed when the runtime has refused it on all of them. If some nodes have
-//! loaded it and the others refuse it, it is ready as well; those others forward requests, and go on trying.
+//! loaded it and the others refuse it or take too long, it is ready as well; those others forward requests, and
+//! go on trying.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::placement::placed_on;
-use starling_domain::{
-    Command, ModelCommand, ModelName, NodeId, Ordinal, Phase, Principal, RequestId, State,
-};
+use starling_domain::{Command, ModelCommand, ModelName, NodeId, Phase, Principal, RequestId, State};
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
+use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::placement_plan::{candidates, wanted_versions};
+use super::model_changes::ModelChanges;
+use super::nodes::candidates;
+use super::placement_plan::wanted_versions;
 use super::readiness::ReadinessBoard;
-use super::readiness_view::ReadinessView;
+use super::readiness_view::{LoadFailure, ReadinessView};
+use super::timers::{Timers, sleep_until};
 use crate::routing::routing_table::VersionId;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after a proposal that was not accepted. Without any event, the state is checked this often as well.
+/// Time after which a proposal is repeated if the version's phase has not changed.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// After a node has finished loading, the others get twice as long as it took, and at least this time.
+const STRAGGLER_WAIT_MIN: Duration = Duration::from_secs(20);
 
 /// Watches the cluster, and never returns. Makes proposals while this node leads. If a leader dies during a
 /// proposal, the next leader repeats it.
@@ -29,75 +34,136 @@ pub async fn run(consensus: Consensus, peers: Peers, board: Arc<ReadinessBoard>)
     let principal = Principal::node(consensus.node_id());
     let mut status = consensus.watch_status();
     let mut applied = consensus.watch_applied();
-    let mut live = peers.live();
+    let mut health = peers.health();
     let mut view = board.watch_view();
+    let mut pending = Pending::default();
     loop {
-        let leads = status.borrow_and_update().is_leader;
+        if !status.borrow_and_update().is_leader {
+            pending = Pending::default();
+            if status.wait_for(|status| status.is_leader).await.is_err() {
+                return;
+            }
+        }
         let state = Arc::clone(&applied.borrow_and_update().state);
-        let alive: BTreeSet<NodeId> = live.borrow_and_update().keys().copied().collect();
+        let available = health.borrow_and_update().available();
         let known = Arc::clone(&view.borrow_and_update());
-        if leads {
-            for command in proposals(&state, &alive, &known) {
-                let request_id = RequestId::new(Uuid::now_v7());
-                tracing::info!(?command, "proposing what the nodes report");
-                let proposed =
-                    consensus.propose(&principal, request_id, Command::Model(command), PROPOSE_TIMEOUT).await;
-                if let Err(error) = proposed {
-                    tracing::warn!(%error, "a version's phase was not recorded; trying again");
-                    tokio::time::sleep(LOOK_AGAIN).await;
-                    break;
-                }
+        for command in pending.proposals(&state, &available, &known, Instant::now()) {
+            let request_id = RequestId::new(Uuid::now_v7());
+            tracing::info!(?command, "proposing what the nodes report");
+            let proposed =
+                consensus.propose(&principal, request_id, Command::Model(command), PROPOSE_TIMEOUT).await;
+            if let Err(error) = proposed {
+                tracing::warn!(%error, "a version's phase was not recorded; trying again");
+                break;
             }
         }
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = applied.changed() => if changed.is_err() { return },
-            changed = live.changed() => if changed.is_err() { return },
+            changed = health.changed() => if changed.is_err() { return },
             changed = view.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(LOOK_AGAIN) => {}
+            () = sleep_until(pending.timers.next()) => {}
         }
     }
 }
 
-/// Returns the proposals that the leader should make, in order of model and ordinal. Making a proposal twice,
-/// or by two leaders, changes nothing.
-pub fn proposals(state: &State, live: &BTreeSet<NodeId>, view: &ReadinessView) -> Vec<ModelCommand> {
-    let candidates = candidates(state, live);
-    let mut proposals = Vec::new();
-    for model in state.models.iter() {
-        let mut wanted = wanted_versions(state, model);
-        wanted.sort_unstable();
-        let placed = placed_on(model, &candidates);
-        for ordinal in wanted {
-            let registered =
-                model.versions.get(&ordinal).is_some_and(|version| version.phase == Phase::Registered);
-            if !registered || placed.is_empty() {
-                continue;
-            }
-            let id = VersionId { model_id: model.id, ordinal };
-            proposals.extend(verdict(&model.name, id.ordinal, id, &placed, view));
+/// The versions that are neither ready nor failed yet.
+#[derive(Debug, Default)]
+struct Pending {
+    changes: ModelChanges,
+    candidates: Vec<NodeId>,
+    by_model: HashMap<ModelName, BTreeMap<VersionId, Progress>>,
+    timers: Timers,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Progress {
+    /// Most nodes that had loaded or refused the version at one time.
+    finished: usize,
+    /// Time when that number last grew, or when the version was first seen.
+    at: Instant,
+    /// End of the wait for the other nodes; `None` until one has finished.
+    deadline: Option<Instant>,
+}
+
+impl Pending {
+    /// Returns the proposals for the models that have changed since the last call. Making a proposal twice, or
+    /// by two leaders, changes nothing.
+    fn proposals(
+        &mut self,
+        state: &State,
+        available: &BTreeSet<NodeId>,
+        view: &ReadinessView,
+        now: Instant,
+    ) -> Vec<ModelCommand> {
+        let mut changed = self.changes.take(state, view);
+        changed.extend(self.timers.take_due(now));
+        let candidates = candidates(state, available);
+        if candidates != self.candidates {
+            changed.extend(self.by_model.keys().cloned());
+            self.candidates = candidates;
         }
+        changed.iter().flat_map(|name| self.look_at(name, state, view, now)).collect()
     }
-    proposals
+
+    fn look_at(
+        &mut self,
+        name: &ModelName,
+        state: &State,
+        view: &ReadinessView,
+        now: Instant,
+    ) -> Vec<ModelCommand> {
+        let before = self.by_model.remove(name).unwrap_or_default();
+        let Some(model) = state.models.get(name.as_str()) else { return Vec::new() };
+        let mut wanted = wanted_versions(state, model, view);
+        wanted
+            .retain(|ordinal| model.versions.get(ordinal).is_some_and(|one| one.phase == Phase::Registered));
+        wanted.sort_unstable();
+        let (mut proposals, mut due) = (Vec::new(), Vec::new());
+        for ordinal in wanted {
+            let id = VersionId { model_id: model.id, ordinal };
+            let placed = placed_on(model, &self.candidates);
+            let mut progress =
+                before.get(&id).copied().unwrap_or(Progress { finished: 0, at: now, deadline: None });
+            let refusals = placed.iter().filter_map(|node| refusal(view, *node, id));
+            let finished = view.holders(id).len() + refusals.count();
+            if finished > progress.finished {
+                let deadline = Some(now + STRAGGLER_WAIT_MIN.max(2 * (now - progress.at)));
+                progress = Progress { finished, at: now, deadline: deadline.max(progress.deadline) };
+            }
+            let is_overdue = progress.deadline.is_some_and(|deadline| deadline <= now);
+            proposals.extend(verdict(name, id, &placed, view, is_overdue));
+            due.extend(progress.deadline.filter(|_| !is_overdue));
+            self.by_model.entry(name.clone()).or_default().insert(id, progress);
+        }
+        due.extend((!proposals.is_empty()).then_some(now + LOOK_AGAIN));
+        self.timers.set(name, due.into_iter().min());
+        proposals
+    }
+}
+
+fn refusal(view: &ReadinessView, node: NodeId, id: VersionId) -> Option<&LoadFailure> {
+    view.node(node)?.failed.get(&id).filter(|failure| failure.refused)
 }
 
 fn verdict(
     model: &ModelName,
-    ordinal: Ordinal,
     id: VersionId,
     placed: &[NodeId],
     view: &ReadinessView,
+    is_overdue: bool,
 ) -> Option<ModelCommand> {
-    let refusal = |node: &NodeId| view.node(*node)?.failed.get(&id).filter(|failure| failure.refused);
+    let (model, ordinal) = (model.clone(), id.ordinal);
     let has = |node: &NodeId| view.has(*node, id);
-    if !placed.iter().all(|node| has(node) || refusal(node).is_some()) {
-        return None;
+    let all_finished = placed.iter().all(|node| has(node) || refusal(view, *node, id).is_some());
+    if (all_finished && placed.iter().any(has)) || (is_overdue && !view.holders(id).is_empty()) {
+        return Some(ModelCommand::MarkReady { model, ordinal });
     }
-    if placed.iter().any(has) {
-        return Some(ModelCommand::MarkReady { model: model.clone(), ordinal });
-    }
-    let first = placed.first().and_then(refusal)?;
-    Some(ModelCommand::MarkFailed { model: model.clone(), ordinal, reason: first.reason.clone() })
+    // A node that is still loading may succeed where another has refused, for example because it has a GPU.
+    let has_given_up = |node: &NodeId| view.node(*node).is_none_or(|report| report.failed.contains_key(&id));
+    let has_failed = all_finished || (is_overdue && placed.iter().all(has_given_up));
+    let first = placed.iter().find_map(|node| refusal(view, *node, id)).filter(|_| has_failed)?;
+    Some(ModelCommand::MarkFailed { model, ordinal, reason: first.reason.clone() })
 }
 
 #[cfg(test)]
@@ -105,7 +171,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
     use super::*;
-    use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
+    use crate::placement::readiness_view::NodeReadiness;
     use crate::test_states::TestState;
 
     struct Scene {
@@ -128,7 +194,7 @@ mod tests {
 
     impl Scene {
         fn loads(&mut self, node: NodeId) {
-            let loaded = [(self.id, 8)].into_iter().collect();
+            let loaded = [(self.id, 8_u32)].into_iter().collect();
             let readiness = NodeReadiness { loaded, ..NodeReadiness::default() };
             self.view = self.view.with(node, readiness, 0).unwrap();
         }
@@ -141,7 +207,7 @@ mod tests {
         }
 
         fn proposals(&self) -> Vec<ModelCommand> {
-            proposals(&self.cluster.state, &self.live, &self.view)
+            Pending::default().proposals(&self.cluster.state, &self.live, &self.view, Instant::now())
         }
 
         fn ready(&self) -> Vec<ModelCommand> {
@@ -168,6 +234,25 @@ mod tests {
         scene.loads(nodes[1]);
         scene.live.remove(&nodes[2]);
         assert_eq!(scene.proposals(), scene.ready());
+    }
+
+    #[test]
+    fn a_load_that_never_ends_is_waited_for_twice_as_long_as_the_last_one_took() {
+        let (mut scene, mut pending, pushed) = (scene(), Pending::default(), Instant::now());
+        let mut after = |scene: &Scene, seconds| {
+            pending.proposals(
+                &scene.cluster.state,
+                &scene.live,
+                &scene.view,
+                pushed + Duration::from_secs(seconds),
+            )
+        };
+        assert_eq!(after(&scene, 0), []);
+        scene.loads(scene.nodes[0]);
+        assert_eq!(after(&scene, 60), []);
+        assert_eq!(after(&scene, 179), []);
+        assert_eq!(after(&scene, 180), scene.ready());
+        assert_eq!(after(&scene, 181), scene.ready(), "a proposal that was lost is repeated");
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::versions::account::Account;
 use crate::versions::served_version::NotAnswered;
 
 /// Longest wait for a ready version that no live node can serve, because its node has just died or this one
-/// has just started.
+/// has just started. A version that is loaded on demand is waited for as long as loading may take.
 const HOLDER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Longest wait of a node that has just started until it has caught up with the cluster. Only then does it
 /// report a model as unknown.
@@ -168,6 +168,7 @@ impl InferenceInner {
         context: &RequestContext<'_>,
         patience: Duration,
     ) -> Result<Answered, InferError> {
+        self.usage.note(version);
         if !self.routing.is_draining(self.this_node)
             && let Some(loaded) = self.local.get(version.id)
             && loaded.is_well()
@@ -277,9 +278,9 @@ impl InferenceInner {
             traced: context.traced,
         };
         let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
-        let give_up_at = tokio::time::Instant::now() + bounded_by(context.deadline, patience);
         let mut view = self.board.watch_view();
         let mut waiter = None;
+        let mut waiting_since = None;
         loop {
             view.mark_unchanged();
             let mut candidates = self.forwarder.candidates(version, is_serving);
@@ -303,12 +304,32 @@ impl InferenceInner {
                 };
             }
             if waiter.is_none() {
-                waiter = Some(self.waiters.try_acquire().map_err(|_| nobody_has_it(version))?);
+                let place = self.waiters.try_acquire().map_err(|_| nobody_has_it(version))?;
+                waiter = Some((place, self.usage.wait_for(version)));
             }
-            if !matches!(tokio::time::timeout_at(give_up_at, view.changed()).await, Ok(Ok(()))) {
-                return Err(refusal);
+            let is_on_demand = self.board.view().is_available_on_demand(version);
+            let longest = if is_on_demand { self.config.load_timeout } else { patience };
+            let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+            let left = bounded_by(context.deadline, longest.saturating_sub(waited));
+            if !matches!(tokio::time::timeout(left, view.changed()).await, Ok(Ok(()))) {
+                return Err(if is_on_demand {
+                    not_loaded_in_time(version, context.deadline)
+                } else {
+                    refusal
+                });
             }
         }
+    }
+}
+
+fn not_loaded_in_time(version: &RoutedVersion, deadline: Option<Instant>) -> InferError {
+    let (model, label) = (&version.key.model, &version.version.label);
+    let text = format!(
+        "version '{label}' of model '{model}' was idle and is still being loaded; try again, or allow the request more time"
+    );
+    match deadline {
+        Some(deadline) if deadline <= Instant::now() => InferError::DeadlineExceeded(text),
+        _ => InferError::Unavailable(text),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Answers questions about models: signatures, configuration, counts and states.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use starling_domain::routes::fence::WhenCutOff;
@@ -27,16 +27,16 @@ const LOADING_LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 impl Inference {
     /// Whether this node can answer for the model. `version` is a label or ordinal; if empty, the versions in
-    /// the route count.
+    /// the route count. An idle version is ready, and asking does not load it.
     pub fn model_ready(&self, model: &str, version: &str) -> Result<bool, InferError> {
         let view = self.inner.board.view();
         self.inner.look_up(|table| {
             let model = find_model(table, model)?;
             if !version.is_empty() {
                 let version = find_version(model, version)?;
-                return Ok(version.version.phase == Phase::Ready && !view.holders(version.id).is_empty());
+                return Ok(version.version.phase == Phase::Ready && view.can_serve(version));
             }
-            let all_held = model.versions_in_route().all(|version| !view.holders(version.id).is_empty());
+            let all_held = model.versions_in_route().all(|version| view.can_serve(version));
             let refuses = model.fence.as_ref().is_some_and(|fence| fence.when_cut_off == WhenCutOff::Refuse);
             let may_answer = !refuses || table.lease.covers(Instant::now());
             Ok(model.route.is_some() && all_held && may_answer)
@@ -45,22 +45,28 @@ impl Inference {
 
     /// Versions that routes name and no live node has loaded, for one model or for all.
     pub fn missing_versions(&self, model: Option<&str>) -> Vec<MissingVersion> {
+        // The lock comes first, so that `NodeReady` never gets an older table than the one before.
+        let mut node_ready = self.inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner);
         let (view, table) = (self.inner.board.view(), self.inner.routing.table());
         match model {
             Some(model) => missing_versions(table.model(model).into_iter(), &view),
-            None => missing_versions(table.models_by_name().into_iter(), &view),
+            None => node_ready.missing_versions(&table, &view),
         }
     }
 
-    /// Returns once this node can answer for the model. Fails with the reason if no version is ready or being
-    /// loaded, or after `timeout`.
+    /// Returns once this node can answer for the model. Idle versions in the route are loaded. Fails with the
+    /// reason if no version is ready or being loaded, or after `timeout`.
     pub async fn wait_until_loaded(&self, model: &str, timeout: Duration) -> Result<(), InferError> {
         let failed = |reason: &str| InferError::Unavailable(format!("failed to load '{model}': {reason}"));
         let give_up_at = Instant::now() + timeout;
         self.inner.wait_until_caught_up(Some(give_up_at)).await?;
         loop {
             let view = self.inner.board.view();
-            let progress = self.inner.look_up(|table| Ok(loading(find_model(table, model)?, &view)))?;
+            let progress = self.inner.look_up(|table| {
+                let model = find_model(table, model)?;
+                model.versions_in_route().for_each(|version| self.inner.usage.note(version));
+                Ok(loading(model, &view))
+            })?;
             match progress {
                 Loading::Done => return Ok(()),
                 Loading::Failed(reason) => return Err(failed(&reason)),
@@ -162,6 +168,13 @@ impl Inference {
             return Vec::new();
         };
         self.inner.board.view().holders(version.id).iter().map(|holder| holder.node_id).collect()
+    }
+
+    /// Whether the version is unloaded because it has had no requests.
+    pub fn is_idle(&self, model: &str, ordinal: u64) -> bool {
+        let (table, view) = (self.inner.routing.table(), self.inner.board.view());
+        let version = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal)));
+        version.is_some_and(|version| view.is_available_on_demand(version))
     }
 
     /// For each version, the nodes that should have loaded it and have not, as far as this node knows.

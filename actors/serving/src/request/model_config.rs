@@ -143,7 +143,7 @@ pub fn config(
 /// State of a version in Triton's terms: READY, LOADING or UNAVAILABLE.
 pub fn index_entry(model: &RoutedModel, version: &RoutedVersion, view: &ReadinessView) -> ModelIndex {
     let (state, reason) = match &version.version.phase {
-        Phase::Ready if view.holders(version.id).is_empty() => ("UNAVAILABLE", why_missing(version, view)),
+        Phase::Ready if !view.can_serve(version) => ("UNAVAILABLE", why_missing(version, view)),
         Phase::Ready => ("READY", String::new()),
         Phase::Registered => {
             let failure = view.failure(version.id);

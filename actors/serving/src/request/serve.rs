@@ -35,6 +35,7 @@ use crate::placement::node_ready::{NodeReady, Outlook};
 use crate::placement::placement_follower::PlacementFollower;
 use crate::placement::readiness::{ReadinessBoard, follow_peers};
 use crate::placement::ready_controller;
+use crate::placement::usage::Usage;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::request_context::RequestContext;
 use crate::routing::router::{find_model, find_version};
@@ -142,6 +143,7 @@ pub(crate) struct InferenceInner {
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
+    pub(crate) usage: Arc<Usage>,
     pub(crate) forwarder: Forwarder,
     pub(crate) overflow: Overflow,
     pub(crate) reports: Arc<NodeReports>,
@@ -153,7 +155,7 @@ pub(crate) struct InferenceInner {
     pub(crate) error_texts: ErrorTexts,
     pub(crate) waiters: Semaphore,
     pub(crate) catching_up: Arc<CatchingUp>,
-    node_ready: Mutex<NodeReady>,
+    pub(super) node_ready: Mutex<NodeReady>,
     pub(crate) tasks: TaskKeeper,
 }
 
@@ -190,10 +192,10 @@ impl Inference {
             ways: metrics.forward_ways.clone(),
         };
         let history = KeptHistory::open(flock.data_dir().join(SERIES_FILE));
-        let traffic =
-            TrafficSection::new(consensus.clone(), Arc::clone(&routing), queue_times(&local), history);
-        let reports = Arc::new(NodeReports::new(flock, traffic));
+        let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history);
+        let reports = Arc::new(NodeReports::new(flock, traffic, config.traffic_report_interval));
         reports.add_section(machine::section(flock.data_dir().to_path_buf()));
+        reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
         let capturing = Arc::new(Capturing::default());
         let site = ShadowSite {
             capturing: Arc::clone(&capturing),
@@ -233,6 +235,7 @@ impl Inference {
             error_texts: ErrorTexts::default(),
             routing,
             board,
+            usage: Arc::default(),
             metrics,
             config,
             waiters: Semaphore::new(WAITERS_MAX),
@@ -245,6 +248,7 @@ impl Inference {
             admission: Arc::clone(&inner.admission),
             local: Arc::clone(&inner.local),
             board: Arc::clone(&inner.board),
+            usage: Arc::clone(&inner.usage),
             routing: Arc::clone(&inner.routing),
             reports: Arc::clone(&inner.reports),
             leases: Arc::clone(&inner.leases),
@@ -290,6 +294,8 @@ impl Inference {
             || routed.version.version.settings.quiet
             || boolean_parameter(&request.parameters, "starling_quiet");
         let record = inner.recorder.begin(&request, context, &routed);
+        // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
+        routed.model.shadows.iter().for_each(|shadow| inner.usage.note(&shadow.version));
         let shadowed = inner.shadowing.begin(&request, &routed, context);
         let captured = inner.capturing.begin(&request, context, &routed);
         let answer = inner.answer_or_retry(request, &routed, context, tally).await;
@@ -335,6 +341,7 @@ impl Inference {
         }
         let members: BTreeSet<NodeId> =
             inner.consensus.applied().state.members.iter().map(|member| member.node_id).collect();
+        let mut node_ready = inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner);
         let outlook = Outlook {
             table: &inner.routing.table(),
             view: &inner.board.view(),
@@ -343,7 +350,7 @@ impl Inference {
             now: Instant::now(),
             load_timeout: inner.config.load_timeout,
         };
-        inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner).judge(&outlook)
+        node_ready.judge(&outlook)
     }
 
     /// Whether this node knows everything that was committed when it started.
@@ -488,6 +495,9 @@ impl InferenceInner {
             this_node: self.this_node,
             consensus: self.consensus.clone(),
             peers: flock.peers.clone(),
+            catching_up: Arc::clone(&self.catching_up),
+            usage: Arc::clone(&self.usage),
+            explaining: Arc::clone(&self.explaining),
             artefacts: flock.artefacts.clone(),
             host: self.host.clone(),
             local: Arc::clone(&self.local),

@@ -1,7 +1,7 @@
 //! The routing data of all models, immutable and made from the replicated state. A request needs one load,
 //! one hash and one look-up.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use starling_domain::rollouts::{BY_DECISION_SINCE, Rollout};
@@ -63,6 +63,10 @@ pub struct RoutedVersion {
     pub ordinal_text: String,
     /// Weight in the route as a probability; 0 if the route does not name the version.
     pub propensity: f64,
+    /// Whether the model has an idle time, so that the requests for its versions are tracked.
+    pub has_idle_time: bool,
+    /// Whether the version is ready and may be unloaded, so that a request has it loaded again.
+    pub loads_on_demand: bool,
 }
 
 /// Behaviour for requests to a fenced model while this node has no lease.
@@ -115,6 +119,8 @@ impl RoutedModel {
                 version: Arc::clone(version),
                 ordinal_text: version.ordinal.to_string(),
                 propensity: f64::from(weight_of(version.ordinal)) / 1_000_000.0,
+                has_idle_time: model.idle_millis > 0,
+                loads_on_demand: model.idle_millis > 0 && version.phase == Phase::Ready,
             });
             by_label.insert(version.label.as_str().to_owned(), Arc::clone(&routed));
             by_ordinal.insert(version.ordinal, routed);
@@ -263,7 +269,9 @@ impl RoutedModel {
 /// The routing data of all models.
 #[derive(Debug, Default)]
 pub struct RoutingTable {
-    by_name: HashMap<ModelName, Arc<RoutedModel>>,
+    /// The state from which the table was made.
+    state: State,
+    by_name: imbl::HashMap<ModelName, Arc<RoutedModel>>,
     fenced: Vec<Arc<RoutedModel>>,
     /// Validity of the table for fenced models.
     pub lease: Lease,
@@ -272,31 +280,48 @@ pub struct RoutingTable {
 }
 
 impl RoutingTable {
-    /// Returns the table for a new state, or `None` if nothing has changed. Unchanged models are shared with
-    /// this table.
+    /// Returns the table for a new state, or `None` if nothing has changed. Only the changed models are looked
+    /// at; the others are shared with this table.
     pub fn updated(&self, state: &State) -> Option<Self> {
-        let mut by_name = HashMap::new();
-        let mut changed = false;
-        for model in state.models.iter() {
-            let route = state.routes.get(model.name.as_str());
-            let rollout = state.rollouts.owner_of(&model.name).map(|rollout| &**rollout);
-            let known = self.by_name.get(&model.name);
-            let routed = match known.filter(|known| known.is_made_from(model, route, rollout)) {
-                Some(known) => Arc::clone(known),
-                None => {
-                    changed = true;
-                    Arc::new(RoutedModel::new(model, route, rollout, known.map(Arc::as_ref)))
+        let mut by_name = self.by_name.clone();
+        let mut changed = BTreeSet::new();
+        for name in state.models_changed_since(&self.state) {
+            let known = self.by_name.get(&name);
+            let route = state.routes.get(name.as_str());
+            let rollout = state.rollouts.owner_of(&name).map(|rollout| &**rollout);
+            match state.models.get(name.as_str()) {
+                Some(model) if known.is_some_and(|known| known.is_made_from(model, route, rollout)) => {
+                    continue;
                 }
+                Some(model) => {
+                    let routed = RoutedModel::new(model, route, rollout, known.map(Arc::as_ref));
+                    by_name.insert(name.clone(), Arc::new(routed))
+                }
+                None if known.is_none() => continue,
+                None => by_name.remove(&name),
             };
-            by_name.insert(model.name.clone(), routed);
+            changed.insert(name);
         }
-        changed |= by_name.len() != self.by_name.len();
         let ids_say_who_was_drawn = state.cluster.feature_level >= BY_DECISION_SINCE;
-        changed |= ids_say_who_was_drawn != self.ids_say_who_was_drawn;
-        changed.then(|| {
-            let fenced = by_name.values().filter(|model| model.fence.is_some()).map(Arc::clone).collect();
-            Self { by_name, fenced, lease: self.lease.inherited(), ids_say_who_was_drawn }
+        if changed.is_empty() && ids_say_who_was_drawn == self.ids_say_who_was_drawn {
+            return None;
+        }
+        let kept = self.fenced.iter().filter(|model| !changed.contains(&model.model.name));
+        let renewed =
+            changed.iter().filter_map(|name| by_name.get(name)).filter(|model| model.fence.is_some());
+        let fenced = kept.chain(renewed).map(Arc::clone).collect();
+        Some(Self {
+            state: state.clone(),
+            by_name,
+            fenced,
+            lease: self.lease.inherited(),
+            ids_say_who_was_drawn,
         })
+    }
+
+    /// The state from which the table was made. Parts that do not concern routing may be out of date.
+    pub(crate) fn state(&self) -> &State {
+        &self.state
     }
 
     pub fn model(&self, name: &str) -> Option<&Arc<RoutedModel>> {

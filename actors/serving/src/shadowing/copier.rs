@@ -151,6 +151,12 @@ impl Copier {
     /// by `start_by`. A run that has begun is awaited; the version's `max_run_time` limits it.
     async fn ask(&self, copy: &PendingCopy, start_by: Instant) -> Fate {
         let request = copy.original.request.clone();
+        if copy.shadow.version.loads_on_demand {
+            // The original request has had the shadow loaded if it was idle, which may not have ended yet.
+            let mut view = self.forwarder.board.watch_view();
+            let loaded = view.wait_for(|view| !view.is_available_on_demand(&copy.shadow.version));
+            let _ = tokio::time::timeout_at(start_by.into(), loaded).await;
+        }
         let answer = match self.local.get(copy.shadow()) {
             Some(version) => version.infer_copy(request, start_by).await,
             None => match self.ask_a_peer(copy, start_by).await {

@@ -41,6 +41,6 @@ enum Over {
     Refused(String),
     #[error("the peer did not greet within {GREETING_TIMEOUT:?}")]
     Silent,
-    #[error("it died, or listens elsewhere now")]
+    #[error("it cannot be reached from this node any more")]
     Gone,
 }

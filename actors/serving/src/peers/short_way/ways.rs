@@ -1,5 +1,5 @@
 //! The direct connections of each core, one to each peer that the core has sent requests to. A connection is
-//! opened in the background at the first request and kept until the peer leaves.
+//! opened in the background at the first request and kept until the peer leaves or cannot be reached.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,6 +11,7 @@ use starling_raft::peers::Peers;
 use super::Over;
 use super::asking::{Asking, Pending};
 use crate::peers::forward::Forwarded;
+use crate::placement::readiness_view::Holder;
 use crate::scheduling::local::core;
 
 /// Pause before a new attempt after a peer has refused or broken the connection.
@@ -37,16 +38,17 @@ impl ShortWays {
     /// Sends a request to a peer. `None` if it has to use the ordinary channel.
     pub(crate) fn ask(
         self: &Arc<Self>,
-        node_id: NodeId,
+        peer: &Holder,
         forwarded: Forwarded<'_>,
         remaining: Option<Duration>,
     ) -> Option<Pending> {
         // These connections are not encrypted.
         let core = core::here().filter(|_| self.peers.are_open())?;
-        self.open_way(core, node_id)?.ask(forwarded, remaining)
+        self.open_way(core, peer)?.ask(forwarded, remaining)
     }
 
-    fn open_way(self: &Arc<Self>, core: usize, node_id: NodeId) -> Option<Arc<Asking>> {
+    fn open_way(self: &Arc<Self>, core: usize, peer: &Holder) -> Option<Arc<Asking>> {
+        let node_id = peer.node_id;
         let mut ways = lock(self.cores.get(core)?);
         match ways.get(&node_id) {
             Some(Way::Open(asking)) if !asking.is_over() => return Some(Arc::clone(asking)),
@@ -57,23 +59,23 @@ impl ShortWays {
         }
         ways.insert(node_id, Way::Opening);
         // The task runs on this core's own runtime and is aborted with it.
-        tokio::spawn(Arc::clone(self).keep(core, node_id));
+        tokio::spawn(Arc::clone(self).keep(core, peer.clone()));
         None
     }
 
     /// Opens a connection and runs it until it ends.
-    async fn keep(self: Arc<Self>, core: usize, node_id: NodeId) {
-        let over = self.open_and_run(core, node_id).await;
+    async fn keep(self: Arc<Self>, core: usize, peer: Holder) {
+        let (node_id, over) = (peer.node_id, self.open_and_run(core, &peer).await);
         tracing::debug!(peer = %node_id, %over, "requests are forwarded to it the ordinary way for now");
-        let is_live = self.peers.live().borrow().contains_key(&node_id);
         let Some(ways) = self.cores.get(core) else { return };
-        match is_live {
-            true => lock(ways).insert(node_id, Way::Closed { until: Instant::now() + REDIAL_PAUSE }),
-            false => lock(ways).remove(&node_id),
+        match peer.load.lost.is_cancelled() {
+            false => lock(ways).insert(node_id, Way::Closed { until: Instant::now() + REDIAL_PAUSE }),
+            true => lock(ways).remove(&node_id),
         };
     }
 
-    async fn open_and_run(&self, core: usize, node_id: NodeId) -> Over {
+    async fn open_and_run(&self, core: usize, peer: &Holder) -> Over {
+        let node_id = peer.node_id;
         let Some(address) = self.peers.address(node_id) else { return Over::Gone };
         let (asking, mut incoming) = match Asking::open(&address, self.peers.identity(), node_id).await {
             Ok(opened) => opened,
@@ -82,14 +84,11 @@ impl ShortWays {
         if let Some(ways) = self.cores.get(core) {
             lock(ways).insert(node_id, Way::Open(Arc::clone(&asking)));
         }
-        let mut live = self.peers.live();
         let over = tokio::select! {
             biased;
             over = asking.run(&mut incoming) => over,
-            // A dead node does not close the connection, but gossip reports its death.
-            _ = live.wait_for(|live| live.get(&node_id).is_none_or(|peer| peer.addresses.peer != address)) => {
-                Over::Gone
-            }
+            // A node that is dead, paused or behind a broken link does not close the connection.
+            () = peer.load.lost.cancelled() => Over::Gone,
         };
         asking.end(&over);
         over

@@ -1,0 +1,116 @@
+//! Loads one version: fetches its file, checks it, and has the host open it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::models::VersionSettings;
+use starling_raft::artefacts::{ArtefactError, ArtefactStore};
+
+use super::placement_plan::{LoadOrder, Urgency};
+use super::readiness_view::LoadFailure;
+use crate::engine::bundle;
+use crate::engine::giving_way::beside_requests;
+use crate::versions::supervisor::LoadRequest;
+use crate::{InferError, InferenceConfig, LoadedVersion, VersionHost};
+
+/// Returns the version once a probe through its queue has worked.
+pub(super) async fn load(
+    artefacts: ArtefactStore,
+    host: VersionHost,
+    order: LoadOrder,
+    settings: VersionSettings,
+    timeout: Duration,
+) -> Result<Arc<LoadedVersion>, LoadFailure> {
+    let version = &order.version;
+    let again = |reason: String| LoadFailure { reason, refused: false };
+    let digest = version.digest;
+    let file = sound_file(&artefacts, &order, timeout).await.map_err(again)?;
+    let path = tokio::task::spawn_blocking(move || bundle::settle(&artefacts, digest, file))
+        .await
+        .map_err(|error| again(format!("unpacking panicked: {error}")))?
+        .map_err(|error| again(error.to_string()))?;
+    let signature = Arc::new(version.signature.clone());
+    let is_awaited = order.urgency == Urgency::Requested;
+    let request = LoadRequest { key: order.key, file: path, signature, settings, is_awaited };
+    match tokio::time::timeout(timeout, host.load_as(request)).await {
+        // A version counts as ready only if an inference through its queue has worked.
+        Ok(Ok(loaded)) => match loaded.probe().await {
+            Ok(()) => Ok(loaded),
+            Err(reason) => {
+                loaded.fail(&reason);
+                Err(again(format!("it was loaded, but a probe through its queue failed: {reason}")))
+            }
+        },
+        Ok(Err(error)) => {
+            let refused = !matches!(error, InferError::Unavailable(_) | InferError::Cancelled);
+            Err(LoadFailure { reason: error.to_string(), refused })
+        }
+        Err(_) => Err(again(format!("it was not loaded within {timeout:?} (config key `load_timeout`)"))),
+    }
+}
+
+/// Returns the artefact after comparing it with its digest, because a disk may have changed it since it was
+/// written.
+async fn sound_file(
+    artefacts: &ArtefactStore,
+    order: &LoadOrder,
+    timeout: Duration,
+) -> Result<PathBuf, String> {
+    let LoadOrder { key, version, .. } = order;
+    let ensure = || artefacts.ensure_local(version.digest, version.size_bytes, timeout);
+    let file = ensure().await.map_err(|error| error.to_string())?;
+    let (store, digest) = (artefacts.clone(), version.digest);
+    let check = move || store.check(digest);
+    let checked = match order.urgency {
+        Urgency::Requested => tokio::task::spawn_blocking(check).await,
+        Urgency::Needed | Urgency::Spare => beside_requests(check).await,
+    };
+    match checked.map_err(|panic| format!("checking its file panicked: {panic}"))? {
+        Ok(()) => Ok(file),
+        Err(damaged @ ArtefactError::Damaged { .. }) => {
+            tracing::error!(model = %key.model, version = %version.label, %damaged, "the file of a version is fetched anew from a peer");
+            ensure().await.map_err(|error| error.to_string())
+        }
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Replaces zeroes in a version's settings by the defaults of this node.
+pub(super) fn with_node_defaults(settings: VersionSettings, config: &InferenceConfig) -> VersionSettings {
+    let max_run_time_millis = match settings.max_run_time_millis {
+        0 => u64::try_from(config.max_run_time.as_millis()).unwrap_or(u64::MAX),
+        set => set,
+    };
+    VersionSettings { max_run_time_millis, ..settings }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::decision_records::RecordLimits;
+    use crate::scheduling::load_gate::QueueTime;
+    use crate::shadowing::ShadowLimits;
+
+    #[test]
+    fn a_version_that_says_nothing_gets_the_defaults_of_the_node() {
+        let config = InferenceConfig {
+            max_queue: 512,
+            max_queue_time: QueueTime::Adaptive,
+            max_run_time: Duration::from_secs(30),
+            min_epoch_wait_max: Duration::from_secs(5),
+            traffic_report_interval: Duration::from_secs(1),
+            load_timeout: Duration::from_secs(60),
+            data_plane_cores: 0,
+            decision_records: RecordLimits::default(),
+            health_probe_interval: Duration::from_secs(5),
+            max_request_bytes_in_flight: 1 << 30,
+            shadow: ShadowLimits::default(),
+            spans: None,
+        };
+        let filled = with_node_defaults(VersionSettings::default(), &config);
+        assert_eq!(filled.max_run_time_millis, 30_000);
+        let own = VersionSettings { max_queue: 7, max_run_time_millis: 9, ..VersionSettings::default() };
+        assert_eq!(with_node_defaults(own, &config), own);
+    }
+}

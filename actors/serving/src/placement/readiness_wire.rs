@@ -1,0 +1,99 @@
+//! Converts the report of a node to the messages of its readiness stream, and back.
+
+use starling_domain::Ordinal;
+use starling_proto::peer::Readiness;
+use starling_proto::peer::readiness::{FailedVersion, LoadedVersion, VersionId as WireId};
+
+use super::readiness_view::{LoadFailure, NodeReadiness};
+use crate::routing::routing_table::VersionId;
+
+impl NodeReadiness {
+    /// Returns a message with the changes since the report that was `sent` last, or with the whole report.
+    pub fn to_wire(&self, sent: Option<&Self>) -> Readiness {
+        let mut message = Readiness { only_changes: sent.is_some(), ..Readiness::default() };
+        let nothing = Self::default();
+        for id in self.changed_since(sent.unwrap_or(&nothing)) {
+            let (model_id, ordinal) = (id.model_id, id.ordinal.get());
+            let wire_id = WireId { model_id, ordinal };
+            message.changed.extend(message.only_changes.then_some(wire_id));
+            message.loading.extend(self.loading.contains(&id).then_some(wire_id));
+            message.in_use.extend(self.in_use.contains(&id).then_some(wire_id));
+            if let Some(&max_batch) = self.loaded.get(&id) {
+                let batching_notice = self.batching_notices.get(&id).cloned().unwrap_or_default();
+                message.loaded.push(LoadedVersion { model_id, ordinal, max_batch, batching_notice });
+            }
+            if let Some(LoadFailure { reason, refused }) = self.failed.get(&id).cloned() {
+                message.failed.push(FailedVersion { model_id, ordinal, reason, refused });
+            }
+        }
+        message
+    }
+
+    /// Updates the report with the next message of its stream.
+    pub fn apply(&mut self, message: &Readiness) {
+        let id = |model_id, ordinal| VersionId { model_id, ordinal: Ordinal::new(ordinal) };
+        let from_wire = |wire: &WireId| id(wire.model_id, wire.ordinal);
+        if !message.only_changes {
+            *self = Self::default();
+        }
+        for changed in &message.changed {
+            self.remove(from_wire(changed));
+        }
+        for version in &message.loaded {
+            let id = id(version.model_id, version.ordinal);
+            self.loaded.insert(id, version.max_batch);
+            if !version.batching_notice.is_empty() {
+                self.batching_notices.insert(id, version.batching_notice.clone());
+            }
+        }
+        for version in &message.failed {
+            let failure = LoadFailure { reason: version.reason.clone(), refused: version.refused };
+            self.failed.insert(id(version.model_id, version.ordinal), failure);
+        }
+        self.loading.extend(message.loading.iter().map(from_wire));
+        self.in_use.extend(message.in_use.iter().map(from_wire));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Puts a version into one of the states that a report can describe.
+    fn set(report: &mut NodeReadiness, model_id: u64, state: u32, is_in_use: bool) {
+        let id = VersionId { model_id, ordinal: Ordinal::new(1) };
+        report.remove(id);
+        report.in_use.extend(is_in_use.then_some(id));
+        report.loading.extend((state == 1).then_some(id));
+        report.loaded.extend((2..5).contains(&state).then_some((id, state)));
+        report.batching_notices.extend((state == 4).then(|| (id, "not batched".to_owned())));
+        let failure = LoadFailure { reason: "no such operator".to_owned(), refused: state == 5 };
+        report.failed.extend((state >= 5).then_some((id, failure)));
+    }
+
+    proptest! {
+        #[test]
+        fn changes_add_up_to_the_whole_report(
+            rounds in prop::collection::vec(prop::collection::vec((0..150_u64, 0..7_u32, any::<bool>()), 0..40), 1..8),
+        ) {
+            let (mut report, mut sent) = (NodeReadiness::default(), None);
+            let (mut from_changes, mut from_whole) = (NodeReadiness::default(), NodeReadiness::default());
+            for changes in rounds {
+                for (model_id, state, is_in_use) in &changes {
+                    set(&mut report, *model_id, *state, *is_in_use);
+                }
+                let message = report.to_wire(sent.as_ref());
+                prop_assert!(message.changed.len() <= changes.len());
+                from_changes.apply(&message);
+                from_whole.apply(&report.to_wire(None));
+                prop_assert_eq!(&from_changes, &report);
+                prop_assert_eq!(&from_whole, &report);
+                sent = Some(report.clone());
+            }
+            let nothing = Readiness { only_changes: true, ..Readiness::default() };
+            prop_assert_eq!(report.to_wire(sent.as_ref()), nothing);
+        }
+    }
+}

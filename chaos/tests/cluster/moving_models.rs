@@ -1,0 +1,116 @@
+//! Tests that models move when their nodes stop or freeze, and that idle versions are unloaded and loaded again.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::wait;
+use starling_proto::admin as wire;
+
+use crate::serving::{Client, HEALTHY, LIMIT, get, healthy_request, serve};
+use crate::{my_turn, site};
+
+/// The only version of the model, as one node sees it.
+async fn version_at(cluster: &Cluster, node: usize) -> Result<wire::Version> {
+    cluster.admin_of(node)?.versions(HEALTHY).await?.pop().context("the model has no version")
+}
+
+/// Waits until a node sees exactly one holder, and returns the index of that holder.
+async fn only_holder(cluster: &Cluster, asked: usize) -> Result<usize> {
+    wait::until("one node to hold the version", LIMIT, || async {
+        let loaded_on = version_at(cluster, asked).await?.loaded_on;
+        ensure!(loaded_on.len() == 1, "it is on {loaded_on:?}");
+        cluster.nodes().iter().position(|node| node.node_id() == Some(loaded_on[0])).context("it is no node")
+    })
+    .await
+}
+
+/// Number of loads that all nodes have begun since they were first started.
+fn loads(cluster: &Cluster) -> usize {
+    cluster.nodes().iter().map(|node| node.log().matches("loading version").count()).sum()
+}
+
+async fn wait_until_idle(cluster: &Cluster) -> Result<()> {
+    for node in 0..cluster.nodes().len() {
+        let rest = cluster.nodes()[node].rest();
+        wait::until("the version to be unloaded", LIMIT, || async {
+            // These calls must not keep it loaded.
+            for path in ["ready", "config", "versions/1"] {
+                assert_eq!(get(rest, &format!("/v2/models/{HEALTHY}/{path}"))?, 200, "{path}");
+            }
+            let version = version_at(cluster, node).await?;
+            ensure!(
+                version.idle && version.loaded_on.is_empty() && version.missing_on.is_empty(),
+                "{version:?}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_idle_version_stays_ready_and_a_burst_at_both_nodes_loads_it_once() -> Result<()> {
+    let _turn = my_turn().await;
+    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 2).await?;
+    serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
+    cluster.admin()?.set_placement_with(HEALTHY, 1, Some(1_000)).await?;
+    wait_until_idle(&cluster).await?;
+    let before = loads(&cluster);
+
+    let clients = [Client::of(cluster.nodes()[0].grpc())?, Client::of(cluster.nodes()[1].grpc())?];
+    try_join_all((0..16).map(|number| clients[number % 2].infer(healthy_request()))).await?;
+    assert_eq!(loads(&cluster), before + 1);
+    wait_until_idle(&cluster).await?;
+
+    for node in [1, 0] {
+        cluster.node(node).kill().await?;
+        cluster.restart(node).await?;
+        cluster.node(node).ready(START_LIMIT).await?;
+    }
+    // When both nodes have loaded a new model, both have planned the old one.
+    serve(&mut cluster, "marker", "matmul", wire::VersionSettings::default()).await?;
+    assert_eq!(loads(&cluster), before + 3, "a node that starts loads no idle version");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freezes() -> Result<()> {
+    let _turn = my_turn().await;
+    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
+    cluster.admin()?.set_placement(HEALTHY, 1).await?;
+    let holder = only_holder(&cluster, 0).await?;
+    let asked = (holder + 1) % 3;
+    let client = Client::of(cluster.nodes()[asked].grpc())?;
+
+    // No request is sent during the stop, so only the hand-over can have had the version loaded.
+    let before = loads(&cluster);
+    cluster.node(holder).terminate(LIMIT).await?;
+    assert!(loads(&cluster) > before, "another node has taken the version");
+
+    cluster.restart(holder).await?;
+    cluster.node(holder).ready(START_LIMIT).await?;
+    let requests = async {
+        loop {
+            if let Err(status) = client.infer(healthy_request()).await {
+                return status;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let is_back = wait::until("the node to have its version back", START_LIMIT, || async {
+        ensure!(only_holder(&cluster, asked).await? == holder, "another node still holds it");
+        Ok(())
+    });
+    tokio::select! {
+        status = requests => anyhow::bail!("a request failed while the version moved back: {status}"),
+        is_back = is_back => is_back?,
+    }
+
+    cluster.node(holder).pause()?;
+    client.infer(healthy_request()).await.context("a request that was sent to a frozen holder")?;
+    cluster.node(holder).resume()
+}
