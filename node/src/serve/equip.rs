@@ -38,7 +38,13 @@ pub(super) fn equipped(settings: &Settings, host: IpAddr, gpus: u32) -> Result<E
     }
     let python = python.map(|python| PythonSettings { devices: python_devices, ..python });
     let custom_op_libraries = settings.custom_op_libraries.iter().map(PathBuf::from).collect();
-    let equipment = Equipment { devices, custom_op_libraries, python, ..Equipment::default() };
+    let equipment = Equipment {
+        devices,
+        cuda_tf32: settings.cuda_tf32,
+        custom_op_libraries,
+        python,
+        ..Equipment::default()
+    };
     let equipped = onnx.equip(equipment).map_err(|error| {
         CannotStart::AsItIsSet(format!("{error} (config keys `devices` and `custom_op_libraries`)"))
     })?;

@@ -176,8 +176,13 @@ async fn open_model(order: &Order, threads: usize) -> Result<Arc<ScoredBy>, Fail
         let custom_op_libraries = order.custom_op_libraries.clone();
         let python = order.python.clone();
         let python = python.map(|python| PythonSettings { devices: vec![device], ..python });
-        let equipment =
-            Equipment { devices: vec![device], custom_op_libraries, python, ..Equipment::default() };
+        let equipment = Equipment {
+            devices: vec![device],
+            cuda_tf32: order.cuda_tf32,
+            custom_op_libraries,
+            python,
+            ..Equipment::default()
+        };
         match ScoredBy::open(&path, OfCluster::NONE, equipment, threads).await {
             Ok(model) => return Ok(Arc::new(model)),
             Err(error) => refused = error.into(),

@@ -20,6 +20,7 @@ pub struct Order {
     pub model: PathBuf,
     /// Devices on which the model may run, the best first.
     pub devices: Vec<String>,
+    pub cuda_tf32: bool,
     /// Shared libraries that are loaded before all others, which may need them.
     pub preload_libraries: Vec<PathBuf>,
     pub custom_op_libraries: Vec<PathBuf>,

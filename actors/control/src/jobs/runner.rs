@@ -49,6 +49,7 @@ pub struct RunnerConfig {
     pub secret_file: Option<PathBuf>,
     /// Devices on which models may run, the best first.
     pub devices: Vec<String>,
+    pub cuda_tf32: bool,
     /// Shared libraries that are loaded before all others, which may need them.
     pub preload_libraries: Vec<String>,
     pub custom_op_libraries: Vec<String>,

@@ -2,6 +2,7 @@
 
 pub mod bundle;
 mod category_rows;
+mod cuda_libraries;
 pub mod declared_batching;
 pub mod devices;
 pub(super) mod freed_memory;

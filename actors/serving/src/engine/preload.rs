@@ -3,10 +3,11 @@
 
 #![allow(unsafe_code)]
 
+use std::ffi::c_int;
 use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
 
-use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
+use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_LOCAL, RTLD_NOW};
 
 /// The library is missing or cannot be loaded. The reason is the message of the system's loader.
 #[derive(Debug, thiserror::Error)]
@@ -19,16 +20,24 @@ pub struct CannotPreload {
 /// Loads a library for the lifetime of the process, and lets all libraries that are loaded later use its
 /// symbols. If the name has no slash, the system's loader searches for it. Blocking.
 pub fn load_globally(path: &Path) -> Result<(), CannotPreload> {
-    // SAFETY: Loading runs the initialisers of the library, which can do anything. The user who configures
-    // the node has named the library and is responsible for it. It is never unloaded, so no pointer into it
-    // can dangle.
-    let loaded = unsafe { Library::open(Some(path), RTLD_NOW | RTLD_GLOBAL) };
-    let library = loaded.map_err(|error| {
-        let reason = match error {
-            libloading::Error::DlOpen { source } => source.to_string(),
-            other => other.to_string(),
-        };
-        CannotPreload { path: path.to_owned(), reason }
+    load(path, RTLD_NOW | RTLD_GLOBAL).map_err(|reason| CannotPreload { path: path.to_owned(), reason })
+}
+
+/// Loads a library for the lifetime of the process, so that libraries that need it by name find it. Does nothing if
+/// the process already has a library of this name. The error is the message of the system's loader. Blocking.
+pub(super) fn load_unless_present(path: &Path) -> Result<(), String> {
+    let name = Path::new(path.file_name().unwrap_or_default());
+    load(name, RTLD_NOW | libc::RTLD_NOLOAD).or_else(|_| load(path, RTLD_NOW | RTLD_LOCAL))
+}
+
+fn load(path: &Path, flags: c_int) -> Result<(), String> {
+    // SAFETY: Loading runs the initialisers of the library, which can do anything. The user has named the
+    // library, or installed it with ONNX Runtime, and is responsible for it. It is never unloaded, so no pointer
+    // into it can dangle.
+    let loaded = unsafe { Library::open(Some(path), flags) };
+    let library = loaded.map_err(|error| match error {
+        libloading::Error::DlOpen { source } => source.to_string(),
+        other => other.to_string(),
     })?;
     let _stays = ManuallyDrop::new(library);
     Ok(())

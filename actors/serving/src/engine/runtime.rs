@@ -37,6 +37,8 @@ pub struct OnnxRuntime {
 pub struct Equipment {
     /// Devices in order of preference. There is at least one.
     pub devices: Vec<Device>,
+    /// Whether CUDA may compute FP32 products in the faster and less precise format TF32.
+    pub cuda_tf32: bool,
     /// Libraries of custom operators, registered with every session.
     pub custom_op_libraries: Vec<PathBuf>,
     /// Whether a model file may refer to data files beside it, because the user chose the folder. In a node
@@ -49,7 +51,13 @@ pub struct Equipment {
 impl Default for Equipment {
     fn default() -> Self {
         let custom_op_libraries = Vec::new();
-        Self { devices: vec![Device::Cpu], custom_op_libraries, has_data_beside: false, python: None }
+        Self {
+            devices: vec![Device::Cpu],
+            cuda_tf32: false,
+            custom_op_libraries,
+            has_data_beside: false,
+            python: None,
+        }
     }
 }
 
@@ -129,6 +137,10 @@ impl OnnxRuntime {
             (ModelKind::Python, Some(python)) => &python.devices,
             _ => self.devices(),
         }
+    }
+
+    pub(super) fn cuda_tf32(&self) -> bool {
+        self.equipment.cuda_tf32
     }
 
     pub(crate) fn custom_op_libraries(&self) -> &[PathBuf] {

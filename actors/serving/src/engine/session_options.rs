@@ -7,6 +7,7 @@ use ort::ep::{CUDA, ExecutionProviderDispatch, TensorRT};
 use ort::session::Session;
 use ort::session::builder::SessionBuilder;
 
+use super::cuda_libraries;
 use super::devices::Device;
 use crate::OnnxRuntime;
 
@@ -121,21 +122,26 @@ fn with_device(
     runtime: &OnnxRuntime,
     device: Device,
 ) -> Result<SessionBuilder, String> {
-    let (providers, libraries): (Vec<ExecutionProviderDispatch>, &[&str]) = match device {
+    let (providers, libraries): (Vec<_>, &[&str]) = match device {
         Device::Cpu => return Ok(builder),
-        Device::Cuda(number) => (vec![cuda(number)], &[CUDA_LIBRARY]),
-        Device::TensorRt(number) => (vec![tensorrt(number), cuda(number)], &[TENSORRT_LIBRARY, CUDA_LIBRARY]),
+        Device::Cuda(number) => (vec![cuda(runtime, number).build()], &[CUDA_LIBRARY]),
+        Device::TensorRt(number) => {
+            let tensorrt = TensorRT::default().with_device_id(number.cast_signed());
+            (vec![tensorrt.build(), cuda(runtime, number).build()], &[TENSORRT_LIBRARY, CUDA_LIBRARY])
+        }
     };
+    let providers: Vec<_> = providers.into_iter().map(ExecutionProviderDispatch::error_on_failure).collect();
+    let (_, runtime_library) = runtime.describe();
+    let folder = runtime_library.parent().unwrap_or_else(|| Path::new("."));
+    let preloaded = cuda_libraries::preload_once(folder);
     builder.with_execution_providers(providers).map_err(|error| {
-        let (_, runtime_library) = runtime.describe();
-        let folder = runtime_library.parent().unwrap_or_else(|| Path::new("."));
         let missing = libraries.iter().find(|library| !folder.join(library).is_file());
         match missing {
             Some(library) => format!(
-                "device {device} cannot be used: {library} is not in {}; install a build of ONNX Runtime with GPUs (`pip install onnxruntime-gpu`) and set ORT_DYLIB_PATH to it: {error}",
+                "device {device} cannot be used: {library} is not in {}; install a build of ONNX Runtime with GPUs (`pip install 'onnxruntime-gpu[cuda,cudnn]'`) and set ORT_DYLIB_PATH to it: {error}",
                 folder.display()
             ),
-            None => format!("device {device} cannot be used: {}", loader_words(&error.to_string())),
+            None => format!("device {device} cannot be used: {}", preloaded.explain(loader_words(&error.to_string()))),
         }
     })
 }
@@ -145,12 +151,9 @@ fn loader_words(error: &str) -> &str {
     error.find("Failed to load library").map_or(error, |start| &error[start..])
 }
 
-fn cuda(number: u32) -> ExecutionProviderDispatch {
-    CUDA::default().with_device_id(number.cast_signed()).build().error_on_failure()
-}
-
-fn tensorrt(number: u32) -> ExecutionProviderDispatch {
-    TensorRT::default().with_device_id(number.cast_signed()).build().error_on_failure()
+/// ONNX Runtime uses TF32 unless it is told not to, although the documentation of the binding says otherwise.
+fn cuda(runtime: &OnnxRuntime, number: u32) -> CUDA {
+    CUDA::default().with_device_id(number.cast_signed()).with_tf32(runtime.cuda_tf32())
 }
 
 #[cfg(test)]
@@ -174,6 +177,16 @@ mod tests {
             let reason = refusal(Equipment { devices: vec![Device::Cpu, device], ..Equipment::default() });
             let expected = format!("device {device} cannot be used: {library} is not in ");
             assert!(reason.starts_with(&expected), "{reason}");
+        }
+    }
+
+    #[test]
+    fn tf32_is_switched_off_unless_it_is_asked_for() {
+        let asked_for = runtime().equip(Equipment { cuda_tf32: true, ..Equipment::default() }).unwrap();
+        for (runtime, option) in [(runtime(), r#""use_tf32": "false""#), (asked_for, r#""use_tf32": "true""#)]
+        {
+            let options = format!("{:?}", cuda(&runtime, 3));
+            assert!(options.contains(option) && options.contains(r#""device_id": "3""#), "{options}");
         }
     }
 

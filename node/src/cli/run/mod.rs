@@ -244,7 +244,16 @@ fn equipment(device: Device) -> Result<Equipment, CliError> {
         preload::load_globally(&library).map_err(|error| CliError::Local(error.to_string()))?;
     }
     let custom_op_libraries = named("STARLING_CUSTOM_OP_LIBRARIES");
-    Ok(Equipment { devices: vec![device], custom_op_libraries, has_data_beside: true, python })
+    let cuda_tf32 = match std::env::var("STARLING_CUDA_TF32").unwrap_or_default().as_str() {
+        "" | "false" => false,
+        "true" => true,
+        other => {
+            return Err(CliError::Local(format!(
+                "STARLING_CUDA_TF32 is '{other}', and must be true or false"
+            )));
+        }
+    };
+    Ok(Equipment { devices: vec![device], cuda_tf32, custom_op_libraries, has_data_beside: true, python })
 }
 
 async fn run_to_the_end(
