@@ -1,6 +1,10 @@
 //! Measures how busy this node's machine is, from files of Linux. If a container may use only a part of the
 //! machine, measures how busy that part is.
 
+mod cores;
+pub mod load;
+mod processes;
+
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;

@@ -189,6 +189,7 @@ const REST_PATHS: &[(Role, &[&str])] = &[
     (
         Viewer,
         &[
+            "/v1/cluster/scale",
             "/v1/models",
             "/v2",
             "/v2/",
@@ -408,6 +409,7 @@ mod tests {
             (&grpc, "ModelInfer", None),
             (&rest, "/v2/models/m", Some(Viewer)),
             (&rest, "/v2/models/stats", Some(Viewer)),
+            (&rest, "/v1/cluster/scale", Some(Viewer)),
             (&rest, "/v1/embeddings", Some(Predictor)),
             (&rest, "/v1/automations/champion", Some(Deployer)),
             (&rest, "/v2/models/m/versions/3/infer", Some(Predictor)),

@@ -19,6 +19,7 @@ use super::status::Status;
 use super::{Alert, Signal, unreachable};
 use crate::contacts::message::Severity;
 use crate::resources::all_of;
+use crate::scaling::advice::Advisor;
 
 /// Returns the conditions in the order in which they are shown.
 fn built_in() -> Vec<Condition> {
@@ -47,7 +48,7 @@ fn built_in() -> Vec<Condition> {
 pub fn findings(sight: &mut Sight<'_>) -> Vec<Finding> {
     let mut findings = declared(sight);
     for condition in built_in() {
-        let seen = Seen::through(&condition, sight);
+        let (seen, first) = (Seen::through(&condition, sight), findings.len());
         for place in seen.places(&condition) {
             if seen.verdict(&condition, place).0 == Some(true) {
                 let (signal, reading) = (condition.signal, &seen.first.all[place]);
@@ -65,12 +66,28 @@ pub fn findings(sight: &mut Sight<'_>) -> Vec<Finding> {
                 });
             }
         }
+        if condition.signal == Signal::TurnedAwayRatio {
+            add_scaling_advice(&mut findings[first..], sight);
+        }
         if condition.signal == Signal::ContactFailing {
             findings.extend(unreachable::findings(sight.state));
         }
     }
     findings.extend(blind_alerts(sight.state));
     findings
+}
+
+/// Adds to the findings about rejected requests how many more nodes or replicas their models need.
+fn add_scaling_advice(rejections: &mut [Finding], sight: &Sight<'_>) {
+    if rejections.is_empty() {
+        return;
+    }
+    let Some(advisor) = Advisor::new(sight.state, &Vec::from_iter(sight.heard())) else { return };
+    for finding in rejections {
+        if let Some(advice) = sight.state.models.get(&finding.name).and_then(|model| advisor.advice(model)) {
+            finding.why = format!("{}; {advice}", finding.why);
+        }
+    }
 }
 
 /// Nothing is broken in a running rollout that waits for approval or has a winner.

@@ -19,6 +19,7 @@ use crate::jobs::{Job, runner};
 use crate::record::drift;
 use crate::resources::all_of;
 use crate::rollout::waiting;
+use starling_raft::health::{ClusterHealth, Problem};
 use starling_serving::placement::absence::Absence;
 use starling_serving::traffic::windows::{Recent, from_wire};
 
@@ -30,6 +31,8 @@ pub struct Sight<'a> {
     pub state: &'a State,
     /// The members that are heard from.
     pub live: &'a BTreeSet<NodeId>,
+    /// The unhealthy members, whether or not they are heard from.
+    pub(super) problems: BTreeMap<NodeId, Problem>,
     /// The latest report of each node.
     pub reports: &'a [NodeReport],
     /// Returns the absences of one model.
@@ -110,7 +113,27 @@ impl<'a> Sight<'a> {
         absences: &'a dyn Fn(&Model) -> Absences,
     ) -> Self {
         let (seen, counted) = (HashMap::new(), HashMap::new());
-        Self { state, live, reports, absences, is_wanted: &|_| true, seen, counted }
+        Self {
+            state,
+            live,
+            problems: BTreeMap::new(),
+            reports,
+            absences,
+            is_wanted: &|_| true,
+            seen,
+            counted,
+        }
+    }
+
+    /// Adds the reasons why members are unhealthy.
+    #[must_use]
+    pub fn with_health(self, health: &ClusterHealth) -> Self {
+        Self { problems: health.problems.clone(), ..self }
+    }
+
+    /// A member that is not heard from counts as down, unless a more exact reason is known.
+    pub(super) fn problem_of(&self, node: NodeId) -> Option<Problem> {
+        self.problems.get(&node).copied().or_else(|| (!self.live.contains(&node)).then_some(Problem::Down))
     }
 
     /// Leaves out all other subjects.
@@ -130,6 +153,8 @@ impl<'a> Sight<'a> {
             let lag =
                 |(about, lag, _)| Reading { about, value: Some(lag as f64), requests: 0, why: String::new() };
             Readings { all: self.streams().into_iter().map(lag).collect(), is_complete: true }
+        } else if signal == Signal::NodesWanted {
+            Readings { all: vec![nodes_wanted(self.heard())], is_complete: true }
         } else if signal == Signal::Drift {
             Readings { all: drift::readings(self.state, self.heard()), is_complete: true }
         } else if signal == Signal::CertificateTimeLeft {
@@ -233,7 +258,7 @@ impl<'a> Sight<'a> {
         Counted { by_subject: subjects, is_known: heard > 0, is_complete }
     }
 
-    fn heard(&self) -> impl Iterator<Item = &NodeReport> {
+    pub(super) fn heard(&self) -> impl Iterator<Item = &NodeReport> {
         self.reports.iter().filter(|report| self.live.contains(&NodeId::new(report.node_id)))
     }
 
@@ -288,7 +313,7 @@ impl<'a> Sight<'a> {
 
     fn facts(&self, signal: Signal) -> Vec<Reading> {
         let said = match signal {
-            Signal::NodeDown => silent_nodes(self.state, self.live),
+            Signal::NodeDown => unhealthy_nodes(self),
             Signal::VersionNotServed => {
                 let of_model = |model: &Model| missing_versions(model, self.live, (self.absences)(model));
                 self.state.models.iter().flat_map(|model| of_model(model)).collect()
@@ -311,15 +336,17 @@ impl<'a> Sight<'a> {
     }
 }
 
-fn silent_nodes(state: &State, live: &BTreeSet<NodeId>) -> Vec<(String, String)> {
-    let silent = state.members.iter().filter(|member| !live.contains(&member.node_id));
-    let said = silent.map(|member| {
-        (
-            format!("node {}", member.node_id),
-            format!("the node is unreachable; its last address was {}", member.addresses.peer),
-        )
+fn unhealthy_nodes(sight: &Sight<'_>) -> Vec<(String, String)> {
+    let unhealthy = sight.state.members.iter().filter_map(|member| {
+        let why = match sight.problem_of(member.node_id)? {
+            problem @ (Problem::Down | Problem::NotReachedBy(_)) => {
+                format!("{problem}; its last address was {}", member.addresses.peer)
+            }
+            problem => problem.to_string(),
+        };
+        Some((format!("node {}", member.node_id), why))
     });
-    said.collect()
+    unhealthy.collect()
 }
 
 /// Ignores versions that are on their way, and silent nodes, which have a signal of their own.
@@ -340,6 +367,13 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: Absences) 
         }
     }
     said
+}
+
+/// The report of a former leader may still have a number, so that of the latest term counts.
+fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
+    let scale = reports.filter_map(|report| report.scale).max_by_key(|scale| scale.term);
+    let value = scale.map(|scale| f64::from(scale.nodes_wanted));
+    Reading { about: "cluster all".into(), value, requests: 0, why: String::new() }
 }
 
 fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<(String, String)> {
@@ -393,6 +427,7 @@ pub(super) mod tests {
             over_ms: over.as_secs() * 1_000,
             seen_ms: over.as_secs() * 1_000,
             counts: counts.iter().map(of_version).collect(),
+            only_changes: false,
         };
         let windows = starling_serving::traffic::windows::WINDOWS.iter().map(window).collect();
         NodeReport { node_id, windows, ..NodeReport::default() }

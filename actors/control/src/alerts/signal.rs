@@ -45,7 +45,9 @@ pub enum Signal {
     LatencyP99,
     /// How long a request waited before it ran, on average.
     QueueTime,
-    /// A node is unreachable.
+    /// The number of nodes that the cluster needs for its load.
+    NodesWanted,
+    /// A node is unhealthy: it is unreachable, does not keep up with the log, or its disk is too slow.
     NodeDown,
     /// Nodes should have a version and do not, for a reason.
     VersionNotServed,
@@ -126,7 +128,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -143,6 +145,7 @@ impl Signal {
         Self::LatencyP50,
         Self::LatencyP99,
         Self::QueueTime,
+        Self::NodesWanted,
         Self::VersionNotServed,
         Self::RolloutHeld,
         Self::ContactFailing,
@@ -174,6 +177,7 @@ impl Signal {
             Self::LatencyP50 => "latencyP50",
             Self::LatencyP99 => "latencyP99",
             Self::QueueTime => "queueTime",
+            Self::NodesWanted => "nodesWanted",
             Self::NodeDown => "nodeDown",
             Self::VersionNotServed => "versionNotServed",
             Self::RolloutHeld => "rolloutHeld",
@@ -212,13 +216,14 @@ impl Signal {
             Self::JobFailed | Self::JobLate | Self::StreamErrors => Unit::Fact,
             Self::CertificateTimeLeft | Self::TokenTimeLeft => Unit::Time,
             Self::CertificateFailing | Self::TokenExpiring => Unit::Fact,
-            Self::StreamLag | Self::Unrecorded => Unit::Count,
+            Self::StreamLag | Self::Unrecorded | Self::NodesWanted => Unit::Count,
         }
     }
 
     /// Subjects for which the signal can be counted. The first is the default.
     pub fn per(self) -> &'static [Per] {
         match self {
+            Self::NodesWanted => &[Per::Cluster],
             Self::Drift => &[Per::Model],
             Self::VersionNotServed => &[Per::Version],
             Self::RolloutHeld => &[Per::Rollout],

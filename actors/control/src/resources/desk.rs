@@ -12,6 +12,7 @@ use crate::contacts::Teller;
 use crate::jobs::controller::JobController;
 use crate::jobs::runner::{JobRunner, RunnerConfig};
 use crate::notifier::Notifier;
+use crate::scaling::ScaleController;
 use starling_serving::Inference;
 use starling_serving::task_keeper::TaskKeeper;
 
@@ -42,6 +43,8 @@ impl ResourceDesk {
         let (consensus, judging) = (flock.consensus.clone(), Arc::clone(&alerts));
         tasks.keep("alerts", move || controller::run(consensus.clone(), Arc::clone(&judging)));
         tasks.keep("standing alerts", move || Arc::clone(&alerts).repeat());
+        let scaling = ScaleController::new(flock, reports, registry)?;
+        tasks.keep("nodes wanted", move || scaling.clone().run());
         let deciding = Arc::new(JobController::new(flock, Arc::clone(reports)));
         let consensus = flock.consensus.clone();
         tasks.keep("jobs", move || controller::run(consensus.clone(), Arc::clone(&deciding)));

@@ -13,6 +13,7 @@ mod orca;
 mod parameters_json;
 mod query;
 mod repository;
+mod scale;
 mod target;
 mod texts;
 
@@ -42,6 +43,7 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .route("/livez", get(health::livez))
         .route("/readyz", get(health::readyz))
         .route(SIGNED, post(automations::start))
+        .route("/v1/cluster/scale", get(scale::answer))
         .route("/v1/embeddings", post(texts::embeddings::answer))
         .route("/v1/feedback", post(feedback::record))
         .route("/v1/models", get(models::list_as_openai))

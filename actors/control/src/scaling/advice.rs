@@ -1,0 +1,76 @@
+//! Says how many more nodes or replicas would end the rejections of a model. Pure.
+
+use starling_domain::{Model, NodeId, State};
+use starling_proto::peer::NodeReport;
+
+use super::demand::{TARGET_UTILIZATION, Usage, nodes_for};
+
+/// The capacity of the cluster, and what is asked of it.
+pub(crate) struct Advisor<'a> {
+    usage: Usage<'a>,
+    nodes: u32,
+    /// Unlike `nodesWanted`, this is neither capped nor stabilized.
+    nodes_needed: u32,
+}
+
+impl<'a> Advisor<'a> {
+    /// `reports` are those of the live nodes. Returns `None` if one of them has not measured its load.
+    pub(crate) fn new(state: &State, reports: &[&'a NodeReport]) -> Option<Self> {
+        if reports.iter().any(|report| report.load.is_none()) {
+            return None;
+        }
+        let is_drained = |report: &NodeReport| {
+            state.members.get(NodeId::new(report.node_id)).is_some_and(|member| member.draining)
+        };
+        let nodes = u32::try_from(reports.iter().filter(|report| !is_drained(report)).count()).ok()?;
+        let usage = Usage::of(state, reports);
+        let nodes_needed = nodes_for(usage.demand().serving, TARGET_UTILIZATION);
+        Some(Self { usage, nodes, nodes_needed })
+    }
+
+    /// Returns `None` if the model has enough capacity, so that its rejections come from bursts or short deadlines.
+    pub(crate) fn advice(&self, model: &Model) -> Option<String> {
+        let needed = self.usage.replicas_needed(model.id);
+        let holders = if model.replicas == 0 { self.nodes } else { model.replicas.min(self.nodes) };
+        if needed <= holders {
+            return None;
+        }
+        let nodes = match needed.max(self.nodes_needed).saturating_sub(self.nodes) {
+            0 => None,
+            1 => Some("1 more node".to_owned()),
+            more => Some(format!("{more} more nodes")),
+        };
+        let replicas = (1..needed).contains(&model.replicas);
+        let replicas = replicas.then(|| format!("`replicas: {needed}` (now {})", model.replicas));
+        let changes: Vec<String> = replicas.into_iter().chain(nodes).collect();
+        Some(format!("{} would end the rejections", changes.join(" and ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::super::demand::tests::{report, state_with};
+    use super::*;
+
+    #[test]
+    fn the_advice_names_what_is_short_and_by_how_much() {
+        for (replicas, holders, (cpu, busy, rejected), expected) in [
+            (0, 3, (0.1, 1.0, 10), Some("2 more nodes")),
+            (0, 3, (0.9, 0.3, 1), Some("1 more node")),
+            (1, 1, (0.1, 1.0, 100), Some("`replicas: 3` (now 1)")),
+            (1, 1, (1.0, 0.2, 30), Some("`replicas: 2` (now 1)")),
+            (2, 2, (0.1, 1.0, 100), Some("`replicas: 6` (now 2) and 3 more nodes")),
+            (9, 3, (0.1, 1.0, 10), Some("2 more nodes")),
+            (0, 3, (0.1, 0.1, 50), None),
+            (1, 1, (0.1, 0.1, 50), None),
+        ] {
+            let (state, id) = state_with(replicas);
+            let mut reports = vec![report(id, cpu, busy, 100, rejected); holders];
+            reports.resize(3, report(id, 0.02, 0.0, 0, 0));
+            let advisor = Advisor::new(&state, &Vec::from_iter(&reports)).unwrap();
+            let expected = expected.map(|change| format!("{change} would end the rejections"));
+            assert_eq!(advisor.advice(state.models.get("churn").unwrap()), expected);
+        }
+    }
+}

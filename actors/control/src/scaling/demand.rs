@@ -1,0 +1,222 @@
+//! The formula of `nodesWanted`: how many nodes' worth of work the cluster was asked to do in the last minute. Pure.
+
+use std::collections::{BTreeMap, HashMap};
+
+use starling_domain::State;
+use starling_proto::peer::NodeReport;
+use starling_proto::peer::node_report::Load;
+use starling_serving::machine::load::LOAD_WINDOW;
+
+/// The share of its capacity that a node should use. The rest is for bursts, and for the time that new nodes take to
+/// start.
+pub(super) const TARGET_UTILIZATION: f64 = 0.7;
+/// Rejections multiply the measured work by at most this much, because clients that retry at once are rejected many
+/// times for one request.
+const CORRECTION_MAX: f64 = 10.0;
+/// A cluster that has just started is averaged over at least this time, so that its first seconds are not taken for a
+/// lasting load.
+const MEASURED_MS_MIN: u64 = 10_000;
+/// Keeps a rounding error from asking for a whole node.
+const ROUNDING: f64 = 1e-6;
+
+/// A model id and an ordinal.
+type VersionKey = (u64, u64);
+
+/// Work, in units of one fully used node.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Demand {
+    pub serving: f64,
+    /// Also the work that runs at idle priority, which takes whatever CPU time is left.
+    pub with_batch: f64,
+}
+
+/// What all nodes measured.
+pub(super) struct Usage<'a> {
+    /// Each load with its weight: the part of the window that the node has existed for.
+    nodes: Vec<(&'a Load, f64)>,
+    versions: BTreeMap<VersionKey, VersionUsage>,
+}
+
+/// One version, summed over all nodes.
+#[derive(Debug, Default)]
+struct VersionUsage {
+    answered: u64,
+    rejected: u64,
+    busy: f64,
+    /// Like `busy`, but a node that is short of CPU counts with its CPU share.
+    occupied: f64,
+    /// `None` if every node loads the version.
+    replicas: Option<u32>,
+}
+
+/// The number of nodes on which this work gives at most this utilization.
+pub(super) fn nodes_for(work: f64, utilization: f64) -> u32 {
+    (work / utilization - ROUNDING).ceil() as u32
+}
+
+impl<'a> Usage<'a> {
+    /// Ignores reports without a load.
+    pub(super) fn of(state: &State, reports: &[&'a NodeReport]) -> Self {
+        let loads = || reports.iter().copied().filter_map(|report| Some((report, report.load.as_ref()?)));
+        let longest_ms = loads().map(|(_, load)| load.over_ms).max().unwrap_or_default();
+        let window_ms = (longest_ms.max(MEASURED_MS_MIN) as f64).min(LOAD_WINDOW.as_secs_f64() * 1e3);
+        let mut usage = Self { nodes: Vec::new(), versions: BTreeMap::new() };
+        for (report, load) in loads() {
+            // Before a new node started, the others did its work, and their averages still contain that.
+            let weight = (load.over_ms as f64 / window_ms).min(1.0);
+            usage.nodes.push((load, weight));
+            let scarce_cpu = if load.cpu >= TARGET_UTILIZATION { load.cpu } else { 0.0 };
+            for version in &load.versions {
+                let sum = usage.versions.entry((version.model_id, version.ordinal)).or_default();
+                sum.busy += version.busy * weight;
+                sum.occupied += version.busy.max(scarce_cpu) * weight;
+            }
+            for counts in report.windows.first().into_iter().flat_map(|window| &window.counts) {
+                let sum = usage.versions.entry((counts.model_id, counts.ordinal)).or_default();
+                sum.answered = sum.answered.saturating_add(counts.answered);
+                sum.rejected = sum.rejected.saturating_add(counts.turned_away);
+            }
+        }
+        if !usage.versions.is_empty() {
+            let limited = state.models.iter().filter(|model| model.replicas > 0);
+            let replicas: HashMap<u64, u32> = limited.map(|model| (model.id, model.replicas)).collect();
+            for ((model_id, _), version) in &mut usage.versions {
+                version.replicas = replicas.get(model_id).copied();
+            }
+        }
+        usage
+    }
+
+    /// Sums, over all nodes, the larger of the CPU share and the busy share of the fullest version. Both are corrected
+    /// for rejected requests.
+    pub(super) fn demand(&self) -> Demand {
+        let cpu_correction = self.cpu_correction();
+        let mut demand = Demand::default();
+        for (load, weight) in &self.nodes {
+            let busy = load.versions.iter().filter_map(|version| {
+                Some(
+                    version.busy * self.versions.get(&(version.model_id, version.ordinal))?.busy_correction(),
+                )
+            });
+            let serving = busy.fold(load.cpu * cpu_correction, f64::max);
+            demand.serving += serving * weight;
+            demand.with_batch += serving.max(load.cpu_with_batch) * weight;
+        }
+        demand
+    }
+
+    /// The number of nodes that must load this model to answer all its requests.
+    pub(super) fn replicas_needed(&self, model_id: u64) -> u32 {
+        let versions = self.versions.range((model_id, 0)..=(model_id, u64::MAX));
+        let work = versions.map(|(_, version)| version.occupied * version.correction());
+        nodes_for(work.fold(0.0, f64::max), TARGET_UTILIZATION)
+    }
+
+    /// Applies only if the cluster is short of CPU. Otherwise the rejections have another cause, and would multiply
+    /// the CPU time that every node uses while idle, so that each new node would ask for more.
+    fn cpu_correction(&self) -> f64 {
+        let spare: f64 =
+            self.nodes.iter().map(|(load, weight)| (TARGET_UTILIZATION - load.cpu) * weight).sum();
+        if spare > 0.0 {
+            return 1.0;
+        }
+        let (mut answered, mut rejected) = (0.0, 0.0);
+        for version in self.versions.values() {
+            answered += version.answered as f64;
+            if version.busy_correction() >= version.correction() {
+                rejected += version.rejected as f64;
+            }
+        }
+        correction(answered, rejected)
+    }
+}
+
+impl VersionUsage {
+    fn correction(&self) -> f64 {
+        correction(self.answered as f64, self.rejected as f64)
+    }
+
+    /// A version cannot use more nodes than it has replicas, so it never asks for more.
+    fn busy_correction(&self) -> f64 {
+        match self.replicas {
+            Some(replicas) => self.correction().min(f64::from(replicas) * TARGET_UTILIZATION / self.busy),
+            None => self.correction(),
+        }
+    }
+}
+
+/// The factor by which the work would be larger if no request had been rejected.
+fn correction(answered: f64, rejected: f64) -> f64 {
+    (1.0 + rejected / answered.max(1.0)).min(CORRECTION_MAX)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    #![allow(clippy::unwrap_used)]
+    use starling_proto::peer::node_report::window::Counts;
+    use starling_proto::peer::node_report::{Window, load};
+
+    use super::*;
+    use crate::test_states::TestState;
+
+    /// A state with the model `churn`, and the model's id.
+    pub fn state_with(replicas: u32) -> (State, u64) {
+        let mut cluster = TestState::default();
+        cluster.register("churn");
+        cluster.replicas("churn", replicas);
+        let model_id = cluster.state.models.get("churn").unwrap().id;
+        (cluster.state, model_id)
+    }
+
+    /// The report of a node that has run one version for a whole minute.
+    pub fn report(model_id: u64, cpu: f64, busy: f64, answered: u64, turned_away: u64) -> NodeReport {
+        let versions = vec![load::Version { model_id, ordinal: 1, busy }];
+        let counts = vec![Counts { model_id, ordinal: 1, answered, turned_away, ..Counts::default() }];
+        NodeReport {
+            load: Some(Load { over_ms: 60_000, cpu, cpu_with_batch: cpu, versions }),
+            windows: vec![Window { over_ms: 60_000, seen_ms: 60_000, counts, only_changes: false }],
+            ..NodeReport::default()
+        }
+    }
+
+    fn wanted(state: &State, reports: &[NodeReport]) -> u32 {
+        nodes_for(Usage::of(state, &Vec::from_iter(reports)).demand().serving, TARGET_UTILIZATION)
+    }
+
+    #[test]
+    fn each_node_counts_with_the_larger_of_its_cpu_and_its_fullest_version() {
+        let (state, id) = state_with(0);
+        for (why, nodes, (cpu, busy, answered, rejected), expected) in [
+            ("idle", 3, (0.02, 0.0, 0, 0), 1),
+            ("exactly on target", 3, (0.7, 0.2, 100, 0), 3),
+            ("model time is a third of the work", 3, (0.9, 0.3, 100, 0), 4),
+            ("the model waits for something else than the CPU", 3, (0.05, 0.9, 100, 0), 4),
+            ("half is rejected for lack of CPU", 2, (1.0, 0.3, 100, 100), 6),
+            ("half is rejected for lack of instances", 2, (0.05, 1.0, 100, 100), 6),
+            ("clients retry without a pause", 1, (0.05, 1.0, 100, 1_000_000), 15),
+            ("impossible deadlines on idle nodes", 9, (0.1, 0.001, 10, 1_000_000), 2),
+        ] {
+            let reports = vec![report(id, cpu, busy, answered, rejected); nodes];
+            assert_eq!(wanted(&state, &reports), expected, "{why}");
+        }
+    }
+
+    #[test]
+    fn a_saturated_version_asks_for_no_more_nodes_than_it_has_replicas() {
+        for (replicas, expected) in [(3, 3), (5, 5), (50, 18)] {
+            let (state, id) = state_with(replicas);
+            let reports = vec![report(id, 0.05, 1.0, 100, 300); 3];
+            assert_eq!(wanted(&state, &reports), expected, "{replicas} replicas");
+            assert_eq!(Usage::of(&state, &Vec::from_iter(&reports)).replicas_needed(id), 18);
+        }
+    }
+
+    #[test]
+    fn work_that_has_moved_to_a_new_node_counts_once() {
+        let (state, id) = state_with(0);
+        // The work is 0.68 nodes. A second node took half of it 30 seconds ago.
+        let (old, mut new) = (report(id, 0.51, 0.0, 100, 0), report(id, 0.34, 0.0, 100, 0));
+        new.load.as_mut().unwrap().over_ms = 30_000;
+        assert_eq!(wanted(&state, &[old, new]), 1);
+    }
+}

@@ -1,0 +1,186 @@
+//! Turns the demand into a number of nodes that an autoscaler can follow without oscillating. The number rises at once,
+//! and falls only when fewer nodes would have been enough for a whole stabilization window. Pure.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use starling_proto::peer::node_report::Scale;
+use starling_serving::machine::load::LOAD_WINDOW;
+
+use super::demand::{Demand, TARGET_UTILIZATION, nodes_for};
+
+pub(super) const STABILIZATION_WINDOW: Duration = Duration::from_mins(5);
+/// The number falls only so far that the remaining nodes stay a tenth below the target. Without this margin, a load at
+/// the limit between two sizes would switch between them.
+const SCALE_IN_UTILIZATION: f64 = TARGET_UTILIZATION * 0.9;
+const GROWTH_FACTOR_MAX: u32 = 2;
+
+/// The cluster at one moment.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Observation {
+    pub demand: Demand,
+    /// False if a node that may be serving requests has not reported its load.
+    pub is_complete: bool,
+    /// Healthy nodes that take requests.
+    pub nodes: u32,
+    /// Those of `nodes` that were not started with `--non-voting`.
+    pub fixed_nodes: u32,
+    /// All members, including those that are down.
+    pub members: u32,
+    pub voters: u32,
+}
+
+/// The state of one leader.
+#[derive(Debug)]
+pub(super) struct Stabilizer {
+    window: Duration,
+    started: Instant,
+    /// Whether the previous leader's number was known.
+    is_continued: bool,
+    wanted: Option<u32>,
+    /// The last time at which all nodes had reported.
+    complete_at: Instant,
+    /// What was observed within the window, oldest first.
+    history: VecDeque<Sample>,
+}
+
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    /// The smallest size that would have been enough.
+    enough: u32,
+    fixed_nodes: u32,
+}
+
+impl Stabilizer {
+    /// `previous` is the last result of the previous leader. The number does not fall during the first `window`.
+    pub(super) fn new(now: Instant, window: Duration, previous: Option<Scale>) -> Self {
+        let fixed_nodes =
+            previous.map_or(0, |scale| scale.nodes_wanted.saturating_sub(scale.non_voting_wanted));
+        Self {
+            window,
+            started: now,
+            is_continued: previous.is_some(),
+            wanted: previous.map(|scale| scale.nodes_wanted),
+            complete_at: now,
+            history: VecDeque::from([Sample { at: now, enough: u32::MAX, fixed_nodes }]),
+        }
+    }
+
+    /// Returns `None` as long as the number is unknown. The result has no term.
+    pub(super) fn update(&mut self, now: Instant, seen: Observation) -> Option<Scale> {
+        let floor = seen.voters.max(1);
+        if seen.is_complete {
+            self.complete_at = now;
+        }
+        // A report covers a whole minute, so a shorter gap hides no load and need not restart the window.
+        let enough = match now.saturating_duration_since(self.complete_at) < LOAD_WINDOW {
+            true => nodes_for(seen.demand.with_batch, SCALE_IN_UTILIZATION).max(floor),
+            false => u32::MAX,
+        };
+        self.history.retain(|sample| now.saturating_duration_since(sample.at) <= self.window);
+        self.history.push_back(Sample { at: now, enough, fixed_nodes: seen.fixed_nodes });
+        let highest = |value: fn(&Sample) -> u32| self.history.iter().map(value).max().unwrap_or_default();
+
+        let age = now.saturating_duration_since(self.started);
+        // After a restart of the whole cluster, the first nodes that are back do not show how large it should be.
+        let has_waited = seen.nodes == seen.members || age >= LOAD_WINDOW;
+        let mut last = self.wanted.or_else(|| (seen.is_complete && has_waited).then_some(seen.nodes))?;
+        if !self.is_continued && age <= self.window {
+            last = last.max(seen.nodes);
+        }
+        let kept = if seen.is_complete { last.min(highest(|sample| sample.enough)) } else { last };
+        // A node that fails is still a member, so its failure does not lower the number.
+        let kept = kept.min(seen.members * GROWTH_FACTOR_MAX);
+        let needed = nodes_for(seen.demand.serving, TARGET_UTILIZATION).min(seen.nodes * GROWTH_FACTOR_MAX);
+        let nodes_wanted = kept.max(needed).max(floor);
+        // A fixed node that only restarts is not replaced by a non-voting one.
+        let non_voting_wanted = nodes_wanted.saturating_sub(highest(|sample| sample.fixed_nodes));
+        self.wanted = Some(nodes_wanted);
+        Some(Scale { nodes_wanted, nodes: seen.nodes, non_voting_wanted, term: 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Three voters and further non-voting nodes, all healthy.
+    fn cluster(nodes: u32, work: f64) -> Observation {
+        let demand = Demand { serving: work, with_batch: work };
+        Observation { demand, is_complete: true, nodes, fixed_nodes: 3, members: nodes, voters: 3 }
+    }
+
+    struct Leader(Stabilizer, Instant);
+
+    impl Leader {
+        fn after(previous: Option<Scale>) -> Self {
+            let now = Instant::now();
+            Self(Stabilizer::new(now, STABILIZATION_WINDOW, previous), now)
+        }
+
+        /// Shows the same observation for some minutes. Returns `nodesWanted` and `nonVotingWanted`.
+        fn sees(&mut self, minutes: u32, seen: Observation) -> Option<(u32, u32)> {
+            let mut scale = None;
+            for _ in 0..minutes * 6 {
+                scale = self.0.update(self.1, seen);
+                self.1 += Duration::from_secs(10);
+            }
+            scale.map(|scale| (scale.nodes_wanted, scale.non_voting_wanted))
+        }
+    }
+
+    #[test]
+    fn the_number_doubles_at_most_and_falls_late_with_a_margin_and_never_below_the_voters() {
+        let mut leader = Leader::after(None);
+        assert_eq!(leader.sees(10, cluster(3, 0.1)), Some((3, 0)));
+        assert_eq!(leader.sees(1, cluster(3, 6.9)), Some((6, 3)));
+        assert_eq!(leader.sees(1, cluster(6, 6.9)), Some((10, 7)));
+        assert_eq!(leader.sees(20, cluster(10, 6.0)), Some((10, 7)), "9 nodes would be close to the target");
+        assert_eq!(leader.sees(4, cluster(10, 0.1)), Some((10, 7)));
+        assert_eq!(leader.sees(2, cluster(10, 0.1)), Some((3, 0)));
+    }
+
+    #[test]
+    fn a_missing_report_lets_the_number_rise_but_not_fall() {
+        let incomplete = |nodes, work| Observation { is_complete: false, nodes: 2, ..cluster(nodes, work) };
+        let mut leader = Leader::after(None);
+        assert_eq!(leader.sees(10, incomplete(3, 0.1)), None);
+        assert_eq!(leader.sees(1, cluster(3, 4.0)), Some((6, 3)));
+        assert_eq!(leader.sees(20, incomplete(3, 0.1)), Some((6, 3)));
+        assert_eq!(leader.sees(1, Observation { nodes: 5, ..incomplete(6, 5.0) }), Some((8, 5)));
+    }
+
+    #[test]
+    fn a_node_that_is_briefly_unhealthy_now_and_then_does_not_prevent_scaling_in() {
+        let mut leader = Leader::after(None);
+        assert_eq!(leader.sees(10, cluster(6, 4.0)), Some((6, 3)));
+        for _ in 0..6 {
+            leader.0.update(leader.1, Observation { is_complete: false, ..cluster(6, 0.1) });
+            leader.sees(1, cluster(6, 0.1));
+        }
+        assert_eq!(leader.sees(1, cluster(6, 0.1)), Some((3, 0)));
+    }
+
+    #[test]
+    fn a_new_leader_continues_from_the_previous_number_or_else_from_the_present_size() {
+        let previous = Scale { nodes_wanted: 8, nodes: 4, non_voting_wanted: 5, term: 1 };
+        let mut leader = Leader::after(Some(previous));
+        assert_eq!(leader.sees(5, Observation { fixed_nodes: 2, ..cluster(4, 0.1) }), Some((8, 5)));
+        assert_eq!(leader.sees(1, cluster(4, 0.1)), Some((3, 0)));
+
+        let mut leader = Leader::after(None);
+        assert_eq!(leader.sees(1, Observation { nodes: 3, ..cluster(7, 0.1) }), None);
+        assert_eq!(leader.sees(4, cluster(7, 0.1)), Some((7, 4)));
+        assert_eq!(leader.sees(1, cluster(7, 0.1)), Some((3, 0)));
+    }
+
+    #[test]
+    fn a_batch_job_keeps_its_nodes_but_asks_for_no_more() {
+        let with_job = Observation { demand: Demand { serving: 0.1, with_batch: 5.0 }, ..cluster(5, 0.0) };
+        let mut leader = Leader::after(None);
+        assert_eq!(leader.sees(30, with_job), Some((5, 2)));
+        assert_eq!(leader.sees(6, cluster(5, 0.1)), Some((3, 0)));
+    }
+}

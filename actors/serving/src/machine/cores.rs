@@ -1,0 +1,87 @@
+//! Counts the cores that this process may use, by its CPU affinity and the quotas of its control groups.
+
+use std::path::Path;
+
+use rustix::process::getpid;
+use rustix::thread::sched_getaffinity;
+
+use super::CONTROL_GROUPS;
+
+/// The result has a fraction if a quota has one. The standard library would round a limit of 1.9 cores down to 1.
+pub(super) fn usable_cores() -> f64 {
+    // The calling thread may be pinned to fewer cores than the main thread.
+    let allowed = sched_getaffinity(Some(getpid())).map_or(1, |cores| cores.count().max(1));
+    let quota = smallest_quota(&read(Path::new("/proc/self/cgroup")), Path::new(CONTROL_GROUPS));
+    quota.unwrap_or(f64::INFINITY).min(f64::from(allowed))
+}
+
+/// The strictest CPU quota, in cores, of the groups in `membership` and their parents. A container may see its own
+/// group as `root` although `membership` has the path on the host, so folders that are missing are skipped.
+fn smallest_quota(membership: &str, root: &Path) -> Option<f64> {
+    let mut quotas = Vec::new();
+    for line in membership.lines() {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
+        let groups = Path::new(path.trim_start_matches('/')).ancestors();
+        if controllers.is_empty() {
+            quotas.extend(groups.filter_map(|group| quota_v2(&root.join(group))));
+        } else if controllers.split(',').any(|controller| controller == "cpu") {
+            quotas.extend(groups.filter_map(|group| quota_v1(&root.join("cpu").join(group))));
+        }
+    }
+    quotas.into_iter().min_by(f64::total_cmp)
+}
+
+fn quota_v2(group: &Path) -> Option<f64> {
+    let limit = read(&group.join("cpu.max"));
+    let (quota, period) = limit.split_once(' ')?;
+    in_cores(quota, period)
+}
+
+fn quota_v1(group: &Path) -> Option<f64> {
+    in_cores(&read(&group.join("cpu.cfs_quota_us")), &read(&group.join("cpu.cfs_period_us")))
+}
+
+/// A group without a limit has the quota `max` or `-1`.
+fn in_cores(quota: &str, period: &str) -> Option<f64> {
+    let (quota, period): (f64, f64) = (quota.trim().parse().ok()?, period.trim().parse().ok()?);
+    (quota > 0.0 && period > 0.0).then(|| quota / period)
+}
+
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_strictest_quota_counts_in_both_versions_of_control_groups() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("pods/cpu.max", "150000 100000\n"),
+            ("pods/starling/cpu.max", "max 100000\n"),
+            ("pods/small/cpu.max", "50000 100000\n"),
+            ("cpu/cpu.cfs_quota_us", "250000\n"),
+            ("cpu/cpu.cfs_period_us", "100000\n"),
+            ("cpu/free/cpu.cfs_quota_us", "-1\n"),
+            ("cpu/free/cpu.cfs_period_us", "100000\n"),
+        ] {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, text).unwrap();
+        }
+        for (membership, cores) in [
+            ("0::/pods/starling\n", Some(1.5)),
+            ("0::/pods/small\n", Some(0.5)),
+            ("0::/\n", None),
+            ("3:cpuset:/\n2:cpu,cpuacct:/free\n0::/\n", Some(2.5)),
+            ("2:cpu,cpuacct:/docker/only-on-the-host\n", Some(2.5)),
+            ("3:cpuset:/\n", None),
+        ] {
+            assert_eq!(smallest_quota(membership, root.path()), cores, "{membership}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Measures how much of this node's capacity was used in the last minute. The leader computes `nodesWanted` from it.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use starling_domain::NodeId;
+use starling_proto::peer::NodeReport;
+use starling_proto::peer::node_report::{Load, load};
+
+use super::cores::usable_cores;
+use super::processes::ProcessTree;
+use crate::LoadedVersion;
+use crate::placement::readiness::ReadinessBoard;
+use crate::routing::routing_table::VersionId;
+use crate::traffic::sharded::lock;
+use crate::traffic::windows::WINDOWS;
+use crate::versions::local_versions::LocalVersions;
+
+/// Load is measured over the same window as rejected requests, so that one can be corrected by the other.
+pub const LOAD_WINDOW: Duration = WINDOWS[0];
+/// A node that loads versions for longer than this without a pause has all its CPU time counted again.
+const LOADING_IGNORED_MAX: Duration = Duration::from_mins(5);
+/// Only the busiest versions are reported.
+const VERSIONS_MAX: usize = 100;
+/// Versions with a smaller busy share are left out, so that a stray request does not lengthen a minute of reports.
+const BUSY_MIN: f64 = 0.000_1;
+
+/// What the node did between two readings. All shares are averages over `length`.
+#[derive(Debug, Default)]
+struct Interval {
+    length: Duration,
+    cpu: f64,
+    cpu_with_batch: f64,
+    busy: Vec<(VersionId, f64)>,
+    was_loading: bool,
+}
+
+/// The intervals of the last minute. Pure.
+#[derive(Debug, Default)]
+struct Window {
+    intervals: VecDeque<Interval>,
+    /// The CPU share of the last interval in which no version was loaded.
+    cpu_before_loading: f64,
+    loading_for: Duration,
+}
+
+/// Turns cumulative counters into intervals.
+#[derive(Default)]
+struct Meter {
+    read_at: Option<Instant>,
+    processes: ProcessTree,
+    /// The number and the total time of the runs of each version that has had any.
+    runs: HashMap<VersionId, (u64, Duration)>,
+    versions: usize,
+    is_loading: bool,
+}
+
+/// Returns the function that adds the load to the node's report.
+pub(crate) fn section(
+    this_node: NodeId,
+    local: Arc<LocalVersions>,
+    board: Arc<ReadinessBoard>,
+) -> impl Fn(&mut NodeReport) + Send + Sync + 'static {
+    let state = Mutex::new((Meter::default(), Window::default()));
+    move |report: &mut NodeReport| {
+        let is_loading = board.view().node(this_node).is_some_and(|versions| !versions.loading.is_empty());
+        let (meter, window) = &mut *lock(&state);
+        if let Some(interval) = meter.read(&local.all(), is_loading) {
+            window.add(interval);
+        }
+        report.load = window.to_wire();
+    }
+}
+
+impl Meter {
+    /// Returns `None` at the first reading. A version without new runs costs one atomic read.
+    fn read(&mut self, versions: &[(VersionId, Arc<LoadedVersion>)], is_loading: bool) -> Option<Interval> {
+        let now = Instant::now();
+        let cpu = self.processes.time_since_last_call();
+        let was_loading = is_loading || self.is_loading || versions.len() > self.versions;
+        (self.is_loading, self.versions) = (is_loading, versions.len());
+        let earlier = std::mem::take(&mut self.runs);
+        let mut busy_seconds = Vec::new();
+        for (id, version) in versions {
+            let runs = version.runs();
+            if runs == 0 {
+                continue;
+            }
+            // The counters of a version that was unloaded and loaded again start from zero.
+            let known = earlier.get(id).copied().filter(|(earlier_runs, _)| *earlier_runs <= runs);
+            let (earlier_runs, earlier_time) = known.unwrap_or_default();
+            let time = if runs == earlier_runs { earlier_time } else { version.run_time() };
+            self.runs.insert(*id, (runs, time));
+            if time > earlier_time {
+                let seconds = time.saturating_sub(earlier_time).as_secs_f64();
+                busy_seconds.push((*id, seconds / version.parallel_runs() as f64));
+            }
+        }
+        let length = self.read_at.replace(now).map(|at| now - at).filter(|length| !length.is_zero())?;
+        let core_seconds = length.as_secs_f64() * usable_cores();
+        Some(Interval {
+            length,
+            cpu: (cpu.serving / core_seconds).min(1.0),
+            cpu_with_batch: (cpu.total / core_seconds).min(1.0),
+            // A run counts when it ends, so a long one makes a single interval more than full.
+            busy: busy_seconds
+                .into_iter()
+                .map(|(id, seconds)| (id, seconds / length.as_secs_f64()))
+                .collect(),
+            was_loading,
+        })
+    }
+}
+
+impl Window {
+    fn add(&mut self, mut interval: Interval) {
+        if interval.was_loading {
+            // Nodes load versions whenever the cluster grows or shrinks. If that CPU time counted, each change of
+            // size would ask for more nodes.
+            self.loading_for += interval.length;
+            if self.loading_for <= LOADING_IGNORED_MAX {
+                interval.cpu = interval.cpu.min(self.cpu_before_loading);
+            }
+        } else {
+            (self.cpu_before_loading, self.loading_for) = (interval.cpu, Duration::ZERO);
+        }
+        self.intervals.push_back(interval);
+        while self.intervals.front().is_some_and(|oldest| self.length() >= LOAD_WINDOW + oldest.length) {
+            self.intervals.pop_front();
+        }
+    }
+
+    fn length(&self) -> Duration {
+        self.intervals.iter().map(|interval| interval.length).sum()
+    }
+
+    fn to_wire(&self) -> Option<Load> {
+        let length = Some(self.length()).filter(|length| !length.is_zero())?;
+        let mut wire = Load { over_ms: u64::try_from(length.as_millis()).ok()?, ..Load::default() };
+        let mut busy: HashMap<VersionId, f64> = HashMap::new();
+        for interval in &self.intervals {
+            let weight = interval.length.div_duration_f64(length);
+            wire.cpu += interval.cpu * weight;
+            wire.cpu_with_batch += interval.cpu_with_batch * weight;
+            for (id, share) in &interval.busy {
+                *busy.entry(*id).or_default() += share * weight;
+            }
+        }
+        wire.versions.extend(busy.into_iter().map(|(id, share)| load::Version {
+            model_id: id.model_id,
+            ordinal: id.ordinal.get(),
+            busy: share.min(1.0),
+        }));
+        wire.versions.retain(|version| version.busy >= BUSY_MIN);
+        wire.versions.sort_by(|one, other| other.busy.total_cmp(&one.busy));
+        wire.versions.truncate(VERSIONS_MAX);
+        Some(wire)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use starling_domain::Ordinal;
+
+    use super::*;
+
+    /// Adds so many intervals of 2 seconds, and returns the CPU share and the busy shares in percent.
+    fn after(window: &mut Window, count: usize, cpu: f64, busy: f64, was_loading: bool) -> Vec<u32> {
+        let id = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
+        for _ in 0..count {
+            let (length, busy) = (Duration::from_secs(2), Vec::from_iter((busy > 0.0).then_some((id, busy))));
+            window.add(Interval { length, cpu, cpu_with_batch: cpu, busy, was_loading });
+        }
+        let wire = window.to_wire().unwrap();
+        let shares = std::iter::once(wire.cpu).chain(wire.versions.iter().map(|version| version.busy));
+        shares.map(|share| (share * 100.0).round() as u32).collect()
+    }
+
+    #[test]
+    fn shares_are_averages_of_the_last_minute_and_idle_versions_are_not_reported() {
+        let mut window = Window::default();
+        assert_eq!(window.to_wire(), None);
+        assert_eq!(after(&mut window, 100, 0.2, 0.8, false), [20, 80]);
+        assert_eq!(after(&mut window, 15, 0.6, 0.0, false), [40, 40]);
+        assert_eq!(after(&mut window, 15, 0.6, 0.0, false), [60]);
+    }
+
+    #[test]
+    fn loading_does_not_raise_the_cpu_share_unless_it_never_ends() {
+        let mut window = Window::default();
+        assert_eq!(after(&mut window, 30, 1.0, 0.0, true), [0], "a node that starts");
+        assert_eq!(after(&mut window, 30, 0.3, 0.0, false), [30]);
+        assert_eq!(after(&mut window, 150, 1.0, 0.5, true), [30, 50]);
+        assert_eq!(after(&mut window, 30, 1.0, 0.5, true), [100, 50]);
+    }
+}
