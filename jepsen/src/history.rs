@@ -1,85 +1,131 @@
-//! Records of the clients' operations, with the times at which each call began and returned. A file has one
-//! operation on each line.
+//! The history of a run, and its file with one JSON object on each line.
 
-use std::io::{BufRead, BufReader, BufWriter, Write};
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::io::BufRead;
 
-use serde::{Deserialize, Serialize};
+use anyhow::Context;
+use serde_json::Value;
 
-/// A call of a client. Times are in nanoseconds since the start of the run, by a single monotonic clock.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Operation {
-    /// Number of the client. A client makes one call at a time.
-    pub client: usize,
-    /// Model whose route is the register.
-    pub model: String,
-    /// Time at which the call began.
-    pub called_ns: u64,
-    /// Time at which the call returned. If it is absent, there was no answer, so the call may have taken
-    /// effect at any later time, or never.
-    pub returned_ns: Option<u64>,
-    pub call: Call,
-    pub answer: Answer,
+use crate::event::{
+    Deploy, Event, Incident, Output, Prediction, Reward, RoutedVersions, Run, Status, Verification, View,
+};
+use crate::fault::Fault;
+use crate::operation::Operation;
+
+/// All lines by type, in the order in which they were recorded.
+#[derive(Debug, Clone, Default)]
+pub struct History {
+    /// Absent in older files, which hold only operations.
+    pub run: Option<Run>,
+    pub operations: Vec<Operation>,
+    pub predictions: Vec<Prediction>,
+    pub routes: Vec<RoutedVersions>,
+    pub deploys: Vec<Deploy>,
+    pub rewards: Vec<Reward>,
+    pub statuses: Vec<Status>,
+    pub views: Vec<View>,
+    pub verifications: Vec<Verification>,
+    pub faults: Vec<Fault>,
+    pub incidents: Vec<Incident>,
+    pub outputs: Vec<Output>,
+    pub ended_ns: Option<u64>,
 }
 
-/// A request of a client. The value of a register is the weight of its model's first version, in parts per
-/// million.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Call {
-    /// A linearizable read.
-    Read,
-    /// A write that applies to any current value.
-    Write {
-        /// New weight in parts per million.
-        value: u32,
-    },
-    /// A write that applies only if the route is still at this epoch.
-    WriteAt {
-        /// Log index at which the route was last set.
-        epoch: u64,
-        value: u32,
-    },
-}
-
-/// An answer to a client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Answer {
-    /// Answer to a read.
-    Value {
-        /// Log index at which the route was last set.
-        epoch: u64,
-        value: u32,
-    },
-    /// The write has changed the route, which is now at this epoch.
-    Written {
-        /// Log index of this write.
-        epoch: u64,
-    },
-    /// The route already had this value.
-    Unchanged,
-    /// The route was at another epoch.
-    OtherEpoch,
-    /// The call certainly had no effect.
-    Refused,
-    /// The call may have had an effect.
-    Unknown,
-}
-
-/// Writes one JSON object on each line.
-pub fn write(path: &Path, history: &[Operation]) -> anyhow::Result<()> {
-    let mut file = BufWriter::new(std::fs::File::create(path)?);
-    for operation in history {
-        serde_json::to_writer(&mut file, operation)?;
-        file.write_all(b"\n")?;
+impl History {
+    /// Reads a history file of this or an earlier release.
+    pub fn read(file: impl BufRead) -> anyhow::Result<Self> {
+        let mut history = Self::default();
+        for (index, line) in file.lines().enumerate() {
+            history
+                .add_line(&line?)
+                .with_context(|| format!("line {} is not part of a history", index + 1))?;
+        }
+        Ok(history)
     }
-    file.flush()?;
-    Ok(())
+
+    fn add_line(&mut self, line: &str) -> serde_json::Result<()> {
+        let line: Value = serde_json::from_str(line)?;
+        if line["call"] == "read" || line["call"].is_object() {
+            self.operations.push(serde_json::from_value(line)?);
+        } else {
+            self.add(serde_json::from_value(line)?);
+        }
+        Ok(())
+    }
+
+    /// Adds a line. A repeated deploy or fault replaces the earlier line.
+    pub fn add(&mut self, event: Event) {
+        match event {
+            Event::Run(run) => self.run = Some(run),
+            Event::Predict(prediction) => self.predictions.push(prediction),
+            Event::Route(route) => self.routes.push(route),
+            Event::Deploy(deploy) => {
+                self.deploys.pop_if(|last| last.version == deploy.version);
+                self.deploys.push(deploy);
+            }
+            Event::Reward(reward) => self.rewards.push(reward),
+            Event::Status(status) => self.statuses.push(status),
+            Event::View(view) => self.views.push(view),
+            Event::Verify(verification) => self.verifications.push(verification),
+            Event::Fault(fault) => {
+                self.faults.pop_if(|last| last.number == fault.number);
+                self.faults.push(fault);
+            }
+            Event::Incident(incident) => self.incidents.push(incident),
+            Event::Output(output) => self.outputs.push(output),
+            Event::End { at_ns } => self.ended_ns = Some(at_ns),
+        }
+    }
+
+    /// Whether the history lists every fault.
+    pub fn has_schedule(&self) -> bool {
+        self.run.as_ref().is_some_and(|run| run.has_schedule)
+    }
+
+    /// The node that has this id in the cluster.
+    pub fn node_of(&self, node_id: u64) -> Option<usize> {
+        self.views.iter().find(|view| view.node_id == node_id).map(|view| view.node)
+    }
+
+    /// The latest view of each of these nodes at a time.
+    pub fn views_at(&self, nodes: &[usize], at_ns: u64) -> Vec<&View> {
+        let known = self.views.iter().filter(|view| view.at_ns <= at_ns && nodes.contains(&view.node));
+        let latest: BTreeMap<usize, &View> = known.map(|view| (view.node, view)).collect();
+        latest.into_values().collect()
+    }
+
+    /// The leader of the newest term that these nodes know at a time.
+    pub fn leader_at(&self, nodes: &[usize], at_ns: u64) -> Option<usize> {
+        let views = self.views_at(nodes, at_ns).into_iter().filter(|view| view.leader_id != 0);
+        self.node_of(views.max_by_key(|view| view.term)?.leader_id)
+    }
 }
 
-/// Reads a file that [`write`] has written.
-pub fn read(path: &Path) -> anyhow::Result<Vec<Operation>> {
-    let file = BufReader::new(std::fs::File::open(path)?);
-    file.lines().map(|line| Ok(serde_json::from_str(&line?)?)).collect()
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn files_of_earlier_releases_stay_readable() {
+        let file = r#"{"client":0,"model":"m","called_ns":0,"returned_ns":5,"call":"read","answer":{"value":{"epoch":7,"value":1}}}
+{"client":1,"model":"m","called_ns":6,"returned_ns":null,"call":{"write_at":{"epoch":7,"value":2}},"answer":"unknown"}"#;
+        let history = History::read(file.as_bytes()).unwrap();
+        assert_eq!(history.operations.len(), 2);
+        assert!(!history.has_schedule());
+    }
+
+    #[test]
+    fn a_repeated_fault_replaces_the_earlier_line() {
+        let began = Fault { number: 3, cut: vec![(0, 1)], ..Fault::default() };
+        let ended = Fault { ended_ns: Some(9), ..began.clone() };
+        let lines = [began, ended.clone()].map(|fault| serde_json::to_string(&Event::Fault(fault)).unwrap());
+        assert_eq!(History::read(lines.join("\n").as_bytes()).unwrap().faults, [ended]);
+    }
+
+    #[test]
+    fn a_wrong_line_is_named() {
+        let error = History::read("{\"call\":\"end\",\"at_ns\":1}\n[]".as_bytes()).unwrap_err();
+        assert_eq!(error.to_string(), "line 2 is not part of a history");
+    }
 }

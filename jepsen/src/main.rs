@@ -1,29 +1,28 @@
-//! Records the operations of concurrent clients on a real cluster's routes, and checks that they are
-//! linearizable: there must be an order in which they could have run one by one.
-//!
-//! It also checks histories of streams.
-//!
-//! `run` works with any cluster, even while another program causes failures. `check` reads a history file and
-//! checks it again.
-
-mod check;
-mod history;
-mod linearizability;
-mod route_register;
-mod stream_history;
-mod workload;
+//! `starling-jepsen` records the history of a running cluster, and judges history files.
 
 use std::fs::File;
 use std::io::BufReader;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
+use starling_jepsen::client::{Address, Client};
+use starling_jepsen::credentials::Credentials;
+use starling_jepsen::event::Run;
+use starling_jepsen::history::History;
+use starling_jepsen::recorder::Recorder;
+use starling_jepsen::workload::{Settings, TestModel, Workload};
+use starling_jepsen::{checks, duration, page, stream_history};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Time between two rounds of reads and writes.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+const INTERRUPTED: u8 = 130;
 
 #[derive(Debug, Parser)]
-#[command(version, about = "Record histories of a Starling cluster and check that they are linearizable")]
+#[command(version, about = "Record histories of a Starling cluster and check them")]
 struct Arguments {
     #[command(subcommand)]
     command: JepsenCommand,
@@ -31,7 +30,10 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum JepsenCommand {
-    /// Let concurrent clients read and write routes, write the history, check it
+    /// Send traffic to a running cluster while you cause faults, then check the history
+    ///
+    /// Pushes four small models named jepsen-…, and deletes them at the end. Uses the login of `starling
+    /// login`, or STARLING_TOKEN and STARLING_CA.
     Run(RunArgs),
     /// Check what a stream did with numbered messages
     Stream {
@@ -40,65 +42,136 @@ enum JepsenCommand {
     },
     /// Check a history file
     Check {
-        /// As `run` wrote it: one JSON object per line
+        /// The file that `starling-jepsen run` or `starling-chaos run` wrote
         history: PathBuf,
+        /// Also write the report as an HTML page
+        #[arg(long, value_name = "FILE")]
+        html: Option<PathBuf>,
     },
 }
 
-/// Against whom, how hard, how long.
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// HOST:GRPC_PORT of every node, comma-separated
+    /// HOST:GRPC_PORT or https://HOST:GRPC_PORT of every node, comma-separated
     #[arg(long, value_delimiter = ',', required = true)]
-    servers: Vec<String>,
-    /// Models with two ready versions each, comma-separated: one register each
-    #[arg(long, value_delimiter = ',', required = true)]
+    servers: Vec<Address>,
+    /// Rewrite the traffic splits of these models, which need two ready versions each, and restore them at
+    /// the end. Default: only a model of the test's own
+    #[arg(long, value_delimiter = ',')]
     models: Vec<String>,
-    /// Clients at once
-    #[arg(long, default_value_t = 6)]
-    clients: usize,
-    /// How long they go on
-    #[arg(long, default_value_t = 10)]
-    seconds: u64,
+    /// Number of clients that read and write routes at the same time
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    clients: u16,
+    /// Length of the run, such as 90s or 2m
+    #[arg(long = "for", visible_alias = "seconds", default_value = "10s", value_parser = duration::parse)]
+    duration: Duration,
     /// Where to write the history
-    #[arg(long)]
+    #[arg(long, value_name = "FILE", default_value = "history.jsonl")]
     history: PathBuf,
+    /// Also write the report as an HTML page
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
     /// The same seed draws the same operations
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-fn main() -> anyhow::Result<ExitCode> {
+fn main() -> Result<ExitCode> {
     match Arguments::parse().command {
         JepsenCommand::Run(args) => {
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-            let workload = workload::Workload {
-                servers: args.servers,
-                models: args.models,
-                clients: args.clients,
-                duration: Duration::from_secs(args.seconds),
-                seed: args.seed,
-            };
-            let history = runtime.block_on(workload::run(workload))?;
-            history::write(&args.history, &history)
-                .with_context(|| format!("write {}", args.history.display()))?;
-            Ok(judge(&history))
+            runtime.block_on(Box::pin(run(args)))
         }
         JepsenCommand::Stream { history: path } => {
-            let file = File::open(&path).with_context(|| format!("read {}", path.display()))?;
-            let verdict = stream_history::check(&stream_history::read(BufReader::new(file))?);
+            let verdict = stream_history::check(&stream_history::read(open(&path)?)?);
             println!("{verdict}");
             Ok(if verdict.is_exactly_once() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
-        JepsenCommand::Check { history: path } => {
-            let history = history::read(&path).with_context(|| format!("read {}", path.display()))?;
-            Ok(judge(&history))
+        JepsenCommand::Check { history: path, html } => {
+            let history = History::read(open(&path)?).with_context(|| format!("read {}", path.display()))?;
+            judge(&history, html.as_deref())
         }
     }
 }
 
-fn judge(history: &[history::Operation]) -> ExitCode {
-    let verdict = check::check(history);
-    println!("{verdict}");
-    if verdict.is_linearizable() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+async fn run(args: RunArgs) -> Result<ExitCode> {
+    let mut interruption = Interruption::listen()?;
+    let connect = |server| Client::new(server, &Credentials::of_user(server)?);
+    let clients: Vec<Client> = args.servers.iter().map(connect).collect::<Result<_>>()?;
+    let servers: Vec<String> = args.servers.iter().map(Address::to_string).collect();
+    let description = format!("servers {}", servers.join(", "));
+    let recorder =
+        Recorder::create(&args.history, Run { seed: args.seed, description, has_schedule: false })?;
+    let settings = Settings {
+        prefix: format!("jepsen-{:08x}", rand::random::<u32>()),
+        model: TestModel::built_in(),
+        registers: args.models,
+        writers: usize::from(args.clients),
+        round_interval: ROUND_INTERVAL,
+        seed: args.seed,
+    };
+    let mut workload = Workload::connect(settings, recorder.clone(), clients).await?;
+    let traffic = Box::pin(async {
+        workload.prepare().await?;
+        workload.start(TestModel::built_in_request());
+        eprintln!("sending traffic for {:?}; cause your faults now", args.duration);
+        tokio::time::sleep(args.duration).await;
+        anyhow::Ok(())
+    });
+    let outcome = tokio::select! {
+        outcome = traffic => Some(outcome),
+        () = interruption.wait() => None,
+    };
+    let winding_up = Box::pin(async {
+        workload.stop().await;
+        if matches!(outcome, Some(Ok(()))) {
+            workload.verify().await;
+        }
+        workload.clean_up().await
+    });
+    let cleaned = tokio::select! {
+        cleaned = winding_up => cleaned,
+        () = interruption.wait() => Err(anyhow::anyhow!("interrupted")),
+    };
+    if let Err(error) = &cleaned {
+        eprintln!("the cluster was not cleaned up ({error:#}): {}", workload.manual_clean_up());
+    }
+    let is_interrupted = outcome.transpose()?.is_none();
+    let verdict = judge(&recorder.finish()?, args.html.as_deref())?;
+    Ok(match (is_interrupted, cleaned) {
+        (true, _) => ExitCode::from(INTERRUPTED),
+        (false, Ok(())) => verdict,
+        (false, Err(_)) => ExitCode::FAILURE,
+    })
+}
+
+/// Ctrl-C and SIGTERM. The first one ends the traffic, and the next one the clean-up.
+struct Interruption([Signal; 2]);
+
+impl Interruption {
+    fn listen() -> Result<Self> {
+        Ok(Self([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]))
+    }
+
+    async fn wait(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    }
+}
+
+fn open(path: &Path) -> Result<BufReader<File>> {
+    Ok(BufReader::new(File::open(path).with_context(|| format!("read {}", path.display()))?))
+}
+
+fn judge(history: &History, html: Option<&Path>) -> Result<ExitCode> {
+    let judgement = checks::judge(history);
+    println!("{judgement}");
+    if let Some(path) = html {
+        let page = page::render(history, &judgement);
+        std::fs::write(path, page).with_context(|| format!("write {}", path.display()))?;
+    }
+    Ok(judgement.conclusion().exit_code())
 }

@@ -12,10 +12,10 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Line {
     /// Number of a message that the broker has accepted.
-    sent: Option<u64>,
+    pub sent: Option<u64>,
     /// Number of the message that an answer belongs to. Answers are in the order of their partition.
-    read: Option<u64>,
-    key: String,
+    pub read: Option<u64>,
+    pub key: String,
 }
 
 /// Result of the check. The fields hold numbers of messages.

@@ -1,0 +1,47 @@
+//! Check (f): a reward is credited at most once, and jobs and streams give each output exactly once.
+
+use std::collections::BTreeSet;
+
+use super::{Verdict, Violation};
+use crate::history::History;
+
+const TITLE: &str = "(f) Rewards, rows and messages count once";
+
+pub(super) fn check(history: &History) -> Verdict {
+    let (mut credited, mut violations) = (BTreeSet::new(), Vec::new());
+    for reward in history.rewards.iter().filter(|reward| reward.is_credited) {
+        if !credited.insert(&reward.decision) {
+            let what = format!("the reward for prediction {} was credited twice", reward.decision);
+            violations.push(Violation { at_ns: reward.called_ns, what });
+        }
+    }
+    let wrong = history.outputs.iter().filter(|output| !output.is_correct);
+    violations.extend(wrong.map(|output| Violation { at_ns: output.at_ns, what: output.what.clone() }));
+    let rewards = format!("{} rewards were sent twice and credited", credited.len());
+    let outputs = history.outputs.iter().map(|output| output.what.clone());
+    let summary = std::iter::once(rewards).chain(outputs).collect::<Vec<_>>().join("; ");
+    Verdict::new(TITLE, !credited.is_empty() || !history.outputs.is_empty(), summary, violations)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::Outcome;
+    use crate::event::{Output, Reward};
+
+    #[test]
+    fn a_reward_that_is_credited_twice_is_caught() {
+        let reward = |is_credited| Reward { decision: "d".to_owned(), is_credited, ..Reward::default() };
+        let outcome = |rewards| check(&History { rewards, ..History::default() }).outcome;
+        assert_eq!(outcome(vec![reward(true), reward(false)]), Outcome::Passed);
+        assert_eq!(outcome(vec![reward(true), reward(true)]), Outcome::Failed);
+        assert_eq!(outcome(vec![reward(false)]), Outcome::NotJudged);
+    }
+
+    #[test]
+    fn a_wrong_output_is_caught() {
+        let outputs =
+            vec![Output { at_ns: 0, what: "rows that are missing: 3".to_owned(), is_correct: false }];
+        assert_eq!(check(&History { outputs, ..History::default() }).outcome, Outcome::Failed);
+    }
+}

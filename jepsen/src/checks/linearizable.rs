@@ -1,0 +1,310 @@
+//! Check (a): the reads and writes of each route could have run one at a time, each between its call and its
+//! return.
+//!
+//! In general this takes an exponential search. Here every result names an epoch, which is a log index, so
+//! sorting by epoch gives the order of the route's states. What remains is to find the write that made each
+//! state, and a time at which the state began.
+//!
+//! Older files do not name the epoch that refused a conditional write. Such a refusal may be explained by an
+//! unanswered write that nobody saw, and the check lets one such write explain several refusals. It may then
+//! miss a violation, but it never reports a false one.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use super::{Verdict, Violation};
+use crate::history::History;
+use crate::operation::{Answer, Call, Operation};
+
+const TITLE: &str = "(a) Writes and reads are linearizable";
+
+/// Each route is checked separately, which is enough (Herlihy and Wing, 1990).
+pub(super) fn check(history: &History) -> Verdict {
+    let mut by_model: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
+    for operation in &history.operations {
+        by_model.entry(&operation.model).or_default().push(operation);
+    }
+    let violations: Vec<Violation> = by_model
+        .iter()
+        .filter_map(|(model, operations)| {
+            let Violation { at_ns, what } = check_route(operations).err()?;
+            Some(Violation { at_ns, what: format!("route '{model}': {what}") })
+        })
+        .collect();
+    let count = |answer| history.operations.iter().filter(|operation| operation.answer == answer).count();
+    let is_judged = history.operations.len() > by_model.len();
+    let result = match (violations.is_empty(), is_judged) {
+        (false, _) => "NOT linearizable",
+        (true, true) => "linearizable",
+        (true, false) => "nothing to judge",
+    };
+    let summary = format!(
+        "{} operations on {} routes ({} without an answer, {} refused, {} lost races): {result}",
+        history.operations.len(),
+        by_model.len(),
+        count(Answer::Unknown),
+        count(Answer::Refused),
+        count(Answer::OtherEpoch),
+    );
+    Verdict::new(TITLE, is_judged, summary, violations)
+}
+
+/// A state of the route whose epoch some result names.
+#[derive(Debug, Default)]
+struct State<'a> {
+    epoch: u64,
+    value: Option<u32>,
+    /// The acknowledged write that made it.
+    write: Option<&'a Operation>,
+    /// The state was still in force at this time: the latest call that found it.
+    lasted_until_ns: u64,
+    /// The state began at this time or later.
+    earliest_ns: u64,
+    /// The state began at this time or earlier, because a result had shown it or a later state by then.
+    latest_ns: u64,
+    /// The epoch that this result showed.
+    shown_epoch: u64,
+}
+
+fn check_route(operations: &[&Operation]) -> Result<(), Violation> {
+    let mut states = sorted_states(operations)?;
+    let mut unanswered: Vec<&Operation> = operations.to_vec();
+    unanswered.retain(|operation| operation.answer == Answer::Unknown && operation.call != Call::Read);
+    unanswered.sort_by_key(|write| write.called_ns);
+    let unused = find_writes(&mut states, &unanswered)?;
+    order_in_time(&mut states)?;
+    check_neighbours(&states, &unused)?;
+    check_refusals_without_epoch(&mut states, operations, &unused)?;
+    check_unchanged(&states, operations, &unanswered)
+}
+
+fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Violation> {
+    let first = operations.iter().min_by_key(|operation| operation.called_ns);
+    let Some(Answer::Value { epoch: initial_epoch, .. }) = first.map(|first| first.answer) else {
+        return violation(0, "it does not begin with a read, so it cannot be checked".to_owned());
+    };
+    let mut states: BTreeMap<u64, State<'a>> = BTreeMap::new();
+    for &operation in operations {
+        let at_ns = operation.called_ns;
+        let (found, written) = match (operation.call, operation.answer, operation.found_epoch) {
+            (Call::Read, Answer::Value { epoch, value }, _) => (Some((epoch, Some(value))), None),
+            (Call::Write { value }, Answer::Written { epoch }, _) => (None, Some((epoch, value))),
+            (Call::WriteAt { epoch: expected, value }, Answer::Written { epoch }, _) => {
+                (Some((expected, None)), Some((epoch, value)))
+            }
+            (Call::WriteAt { epoch, value }, Answer::Unchanged, _) => (Some((epoch, Some(value))), None),
+            (Call::WriteAt { epoch, .. }, Answer::OtherEpoch, found) if found != Some(epoch) => {
+                (found.map(|found| (found, None)), None)
+            }
+            (Call::Write { .. }, Answer::Unchanged, _) | (_, Answer::Unknown | Answer::Refused, _) => {
+                continue;
+            }
+            (call, answer, _) => {
+                return violation(at_ns, format!("{call:?} was wrongly answered {answer:?}"));
+            }
+        };
+        if let Some((epoch, value)) = found {
+            let state = note(&mut states, epoch, value, operation)?;
+            state.lasted_until_ns = state.lasted_until_ns.max(at_ns);
+        }
+        if let Some((epoch, value)) = written {
+            let state = note(&mut states, epoch, Some(value), operation)?;
+            if state.write.replace(operation).is_some() || epoch == initial_epoch {
+                return violation(at_ns, format!("epoch {epoch} was written twice"));
+            }
+        }
+    }
+    let mut states: Vec<State<'a>> = states.into_values().collect();
+    if let Some(oldest) = states.first().filter(|oldest| oldest.epoch < initial_epoch) {
+        let what = format!("the route went back from epoch {initial_epoch} to {}", oldest.epoch);
+        return violation(oldest.latest_ns, what);
+    }
+    for index in (1..states.len()).rev() {
+        let (latest_ns, shown_epoch) = (states[index].latest_ns, states[index].shown_epoch);
+        let before = &mut states[index - 1];
+        if latest_ns < before.latest_ns {
+            (before.latest_ns, before.shown_epoch) = (latest_ns, shown_epoch);
+        }
+    }
+    Ok(states)
+}
+
+/// Notes that the result of an operation shows a state.
+fn note<'a, 'b>(
+    states: &'b mut BTreeMap<u64, State<'a>>,
+    epoch: u64,
+    value: Option<u32>,
+    operation: &Operation,
+) -> Result<&'b mut State<'a>, Violation> {
+    let new = || State { epoch, latest_ns: u64::MAX, shown_epoch: epoch, ..State::default() };
+    let state = states.entry(epoch).or_insert_with(new);
+    if let Some((one, other)) = state.value.zip(value).filter(|(one, other)| one != other) {
+        return violation(operation.called_ns, format!("epoch {epoch} has the values {one} and {other}"));
+    }
+    state.value = state.value.or(value);
+    state.latest_ns = state.latest_ns.min(returned_ns(operation));
+    Ok(state)
+}
+
+/// Gives each state without an acknowledged write one of the unanswered writes. Returns the others.
+fn find_writes<'a>(
+    states: &mut [State<'_>],
+    unanswered: &[&'a Operation],
+) -> Result<Vec<&'a Operation>, Violation> {
+    let mut unused = unanswered.to_vec();
+    // A state with a known value has the fewest candidates, so it chooses first.
+    let mut indexes: Vec<usize> = (1..states.len()).collect();
+    indexes.sort_by_key(|index| states[*index].value.is_none());
+    for index in indexes {
+        let previous_epoch = states[index - 1].epoch;
+        let state = &mut states[index];
+        if let Some(write) = state.write {
+            state.earliest_ns = write.called_ns;
+            continue;
+        }
+        let fits = |write: &Operation| {
+            write.called_ns <= state.latest_ns
+                && state.value.is_none_or(|value| Some(value) == written_value(write))
+                && may_follow(write, previous_epoch, state.epoch)
+        };
+        // A conditional write fits no other state, and a late write fits fewer than an early one.
+        let candidates = unused.iter().enumerate().filter(|(_, write)| fits(write));
+        let chosen = candidates.max_by_key(|(_, write)| (expected_epoch(write).is_some(), write.called_ns));
+        let Some((chosen, _)) = chosen else {
+            let what = format!("epoch {} was seen, but no write can have made it", state.epoch);
+            return violation(state.latest_ns, what);
+        };
+        state.earliest_ns = unanswered.iter().find(|write| fits(write)).map_or(0, |write| write.called_ns);
+        unused.remove(chosen);
+    }
+    Ok(unused)
+}
+
+/// Begins each state as early as possible, and checks that this is early enough.
+fn order_in_time(states: &mut [State<'_>]) -> Result<(), Violation> {
+    for index in 1..states.len() {
+        let State { epoch, lasted_until_ns, earliest_ns, .. } = states[index - 1];
+        let state = &mut states[index];
+        let shown = state.shown_epoch;
+        if lasted_until_ns > state.latest_ns {
+            let what =
+                format!("a call found epoch {epoch} after another one had returned with epoch {shown}");
+            return violation(lasted_until_ns, what);
+        }
+        if state.earliest_ns > state.latest_ns {
+            let what =
+                format!("epoch {} was written after a call had returned with epoch {shown}", state.epoch);
+            return violation(state.earliest_ns, what);
+        }
+        state.earliest_ns = state.earliest_ns.max(earliest_ns).max(lasted_until_ns);
+    }
+    Ok(())
+}
+
+/// Checks each acknowledged write against the state before it.
+fn check_neighbours(states: &[State<'_>], unused: &[&Operation]) -> Result<(), Violation> {
+    for (before, state) in states.iter().zip(states.iter().skip(1)) {
+        let Some(write) = state.write else { continue };
+        if let Some(expected) = expected_epoch(write).filter(|expected| *expected != before.epoch) {
+            let what = format!("a write that expected epoch {expected} succeeded at epoch {}", before.epoch);
+            return violation(write.called_ns, what);
+        }
+        if before.value == state.value && unseen_write_ns(before, Some(state), unused) > state.latest_ns {
+            let what = format!("epoch {} was written although the value did not change", state.epoch);
+            return violation(write.called_ns, what);
+        }
+    }
+    Ok(())
+}
+
+/// A refusal must have happened before the expected state began, or after it ended. Moving the beginning of a
+/// state also moves the end of the one before it, so the states are taken from last to first.
+fn check_refusals_without_epoch(
+    states: &mut [State<'_>],
+    operations: &[&Operation],
+    unused: &[&Operation],
+) -> Result<(), Violation> {
+    let mut refusals: Vec<&Operation> = operations.to_vec();
+    refusals.retain(|operation| operation.answer == Answer::OtherEpoch && operation.found_epoch.is_none());
+    refusals.sort_by_key(|refusal| std::cmp::Reverse((expected_epoch(refusal), refusal.returned_ns)));
+    for refusal in refusals {
+        let Some(expected) = expected_epoch(refusal) else { continue };
+        let Ok(index) = states.binary_search_by_key(&expected, |state| state.epoch) else { continue };
+        let (state, next) = (&states[index], states.get(index + 1));
+        let unseen_ns =
+            unseen_write_ns(state, next, unused).max(state.earliest_ns).max(state.lasted_until_ns);
+        if next.map_or(u64::MAX, |next| next.earliest_ns).min(unseen_ns) <= returned_ns(refusal) {
+            continue;
+        }
+        if index == 0 || refusal.called_ns > state.latest_ns {
+            let what = format!("a write that expected epoch {expected} was refused while the route had it");
+            return violation(refusal.called_ns, what);
+        }
+        states[index].earliest_ns = state.earliest_ns.max(refusal.called_ns);
+    }
+    Ok(())
+}
+
+/// A write that changed nothing must have found its value. Its answer names no epoch.
+fn check_unchanged(
+    states: &[State<'_>],
+    operations: &[&Operation],
+    unanswered: &[&Operation],
+) -> Result<(), Violation> {
+    for operation in operations {
+        let (Call::Write { value }, Answer::Unchanged) = (operation.call, operation.answer) else { continue };
+        let end_ns = returned_ns(operation);
+        let was_in_force = states.iter().enumerate().any(|(index, state)| {
+            let may_last = states.get(index + 1).is_none_or(|next| next.latest_ns >= operation.called_ns);
+            state.value == Some(value) && state.earliest_ns <= end_ns && may_last
+        });
+        let may_have_set =
+            |write: &&Operation| written_value(write) == Some(value) && write.called_ns <= end_ns;
+        if !was_in_force && !unanswered.iter().any(may_have_set) {
+            return violation(
+                operation.called_ns,
+                format!("the route was wrongly said to have the value {value}"),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The earliest time at which an unanswered write that nobody saw may have ended a state, or `u64::MAX`.
+fn unseen_write_ns(state: &State<'_>, next: Option<&State<'_>>, unused: &[&Operation]) -> u64 {
+    if next.and_then(|next| next.write).and_then(expected_epoch).is_some() {
+        return u64::MAX;
+    }
+    let next_epoch = next.map_or(u64::MAX, |next| next.epoch);
+    let first = unused.iter().find(|write| may_follow(write, state.epoch, next_epoch));
+    first.map_or(u64::MAX, |write| write.called_ns)
+}
+
+/// Whether the write's condition can have been met between these two epochs.
+fn may_follow(write: &Operation, from_epoch: u64, until_epoch: u64) -> bool {
+    expected_epoch(write).is_none_or(|expected| (from_epoch..until_epoch).contains(&expected))
+}
+
+fn expected_epoch(operation: &Operation) -> Option<u64> {
+    match operation.call {
+        Call::WriteAt { epoch, .. } => Some(epoch),
+        Call::Read | Call::Write { .. } => None,
+    }
+}
+
+fn written_value(operation: &Operation) -> Option<u32> {
+    match operation.call {
+        Call::Write { value } | Call::WriteAt { value, .. } => Some(value),
+        Call::Read => None,
+    }
+}
+
+fn returned_ns(operation: &Operation) -> u64 {
+    operation.returned_ns.unwrap_or(u64::MAX - 1)
+}
+
+fn violation<T>(at_ns: u64, what: String) -> Result<T, Violation> {
+    Err(Violation { at_ns, what })
+}

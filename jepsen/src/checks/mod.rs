@@ -1,0 +1,209 @@
+//! Judges a history. Each check is a pure function from the history to a verdict.
+
+mod exactly_once;
+#[cfg(test)]
+pub(crate) mod examples;
+pub mod healing;
+mod linearizable;
+mod predictions;
+pub mod progress;
+mod status;
+
+use std::fmt;
+use std::process::ExitCode;
+
+use crate::duration::seconds;
+use crate::history::History;
+
+/// Most violations of one check that are printed. The history has all of them.
+pub const SHOWN_MAX: usize = 5;
+const UNKNOWN_FAULTS: &str = "the history does not list the faults";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Passed,
+    Failed,
+    /// The history has nothing on which the check could have failed.
+    NotJudged,
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Passed => "passed",
+            Self::Failed => "FAILED",
+            Self::NotJudged => "not judged",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    pub at_ns: u64,
+    pub what: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "at {:.1} s: {}", seconds(self.at_ns), self.what)
+    }
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Verdict {
+    /// The guarantee, with its letter.
+    pub title: &'static str,
+    pub outcome: Outcome,
+    /// What was judged, or why nothing was.
+    pub summary: String,
+    /// In order of time.
+    pub violations: Vec<Violation>,
+}
+
+impl Verdict {
+    /// A violation fails the check, even if the check was not complete enough to pass.
+    fn new(title: &'static str, is_judged: bool, summary: String, mut violations: Vec<Violation>) -> Self {
+        violations.sort_by_key(|violation| violation.at_ns);
+        let outcome = match (violations.is_empty(), is_judged) {
+            (false, _) => Outcome::Failed,
+            (true, true) => Outcome::Passed,
+            (true, false) => Outcome::NotJudged,
+        };
+        Self { title, outcome, summary, violations }
+    }
+}
+
+/// The result of all checks together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Conclusion {
+    Passed,
+    /// The routes were linearizable, and the checks that need to know the faults could not be judged.
+    PassedInPart,
+    /// No check failed, but the run was too short or too gentle for some of them.
+    Inconclusive,
+    Failed,
+}
+
+impl Conclusion {
+    pub fn exit_code(self) -> ExitCode {
+        match self {
+            Self::Passed | Self::PassedInPart => ExitCode::SUCCESS,
+            Self::Failed => ExitCode::FAILURE,
+            Self::Inconclusive => ExitCode::from(3),
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct Judgement {
+    /// The checks (a) to (e).
+    required: [Verdict; 5],
+    /// The check (f), if the history has something for it.
+    optional: Option<Verdict>,
+    has_schedule: bool,
+    is_cut_short: bool,
+}
+
+/// Runs all checks.
+pub fn judge(history: &History) -> Judgement {
+    let checks: [fn(&History) -> Verdict; 5] =
+        [linearizable::check, predictions::check, progress::check, status::check, healing::check];
+    Judgement {
+        required: checks.map(|check| check(history)),
+        optional: Some(exactly_once::check(history)).filter(|verdict| verdict.outcome != Outcome::NotJudged),
+        has_schedule: history.has_schedule(),
+        is_cut_short: history.run.is_some() && history.ended_ns.is_none(),
+    }
+}
+
+impl Judgement {
+    pub fn verdicts(&self) -> impl Iterator<Item = &Verdict> {
+        self.required.iter().chain(&self.optional)
+    }
+
+    pub fn conclusion(&self) -> Conclusion {
+        let has = |outcome| self.verdicts().any(|verdict| verdict.outcome == outcome);
+        if has(Outcome::Failed) {
+            Conclusion::Failed
+        } else if self.is_cut_short || (self.has_schedule && has(Outcome::NotJudged)) {
+            Conclusion::Inconclusive
+        } else if self.has_schedule {
+            Conclusion::Passed
+        } else if self.required[0].outcome == Outcome::Passed {
+            Conclusion::PassedInPart
+        } else {
+            Conclusion::Inconclusive
+        }
+    }
+
+    /// The conclusion in one sentence.
+    pub fn headline(&self) -> String {
+        let letters = |outcome| {
+            let verdicts = self.verdicts().filter(|verdict| verdict.outcome == outcome);
+            verdicts.filter_map(|verdict| verdict.title.split(' ').next()).collect::<Vec<_>>().join(", ")
+        };
+        let unjudged = letters(Outcome::NotJudged);
+        match (self.conclusion(), self.is_cut_short) {
+            (Conclusion::Passed, _) => "passed: every check was judged, and none failed".to_owned(),
+            (Conclusion::PassedInPart, _) => format!("no check failed; not judged: {unjudged}"),
+            (Conclusion::Inconclusive, false) => {
+                format!("inconclusive: this run proves nothing about {unjudged}")
+            }
+            (Conclusion::Inconclusive, true) => {
+                "inconclusive: the history ends before the run did".to_owned()
+            }
+            (Conclusion::Failed, false) => format!("FAILED: {}", letters(Outcome::Failed)),
+            (Conclusion::Failed, true) => format!(
+                "FAILED: {}; the history ends before the run did, so calls in progress are missing",
+                letters(Outcome::Failed)
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Judgement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Verdict { title, outcome, summary, violations } in self.verdicts() {
+            writeln!(f, "{outcome:<11}{title}\n{:<15}{summary}", "")?;
+            for violation in violations.iter().take(SHOWN_MAX) {
+                writeln!(f, "{:<15}{violation}", "")?;
+            }
+            if violations.len() > SHOWN_MAX {
+                writeln!(f, "{:<15}and {} more", "", violations.len() - SHOWN_MAX)?;
+            }
+        }
+        write!(f, "{}", self.headline())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::examples::{at, good};
+    use super::*;
+
+    #[test]
+    fn a_good_history_passes_every_check() {
+        let judgement = judge(&good());
+        assert_eq!(judgement.conclusion(), Conclusion::Passed, "{judgement}");
+    }
+
+    #[test]
+    fn a_run_with_only_short_faults_is_no_proof() {
+        let mut history = good();
+        history.faults[0].applied_ns = Some(at(45));
+        assert_eq!(judge(&history).headline(), "inconclusive: this run proves nothing about (c), (d)");
+    }
+
+    #[test]
+    fn checks_that_need_the_faults_do_not_pass_without_them() {
+        let history = History { run: None, faults: Vec::new(), ..good() };
+        assert_eq!(judge(&history).headline(), "no check failed; not judged: (b), (c), (d), (e)");
+    }
+
+    #[test]
+    fn an_empty_or_unfinished_history_is_no_proof() {
+        assert_eq!(judge(&History::default()).conclusion(), Conclusion::Inconclusive);
+        assert_eq!(judge(&History { ended_ns: None, ..good() }).conclusion(), Conclusion::Inconclusive);
+    }
+}

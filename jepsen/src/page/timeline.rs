@@ -1,0 +1,257 @@
+//! Draws a history over time as SVG: faults, violations, deploys, a lane for each node, and the traffic.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+
+use maud::{Markup, html};
+
+use crate::checks::Judgement;
+use crate::checks::healing::healed_ns;
+use crate::duration::{SECOND_NS, seconds};
+use crate::event::{Status, View};
+use crate::fault::node_name;
+use crate::history::History;
+use crate::operation::{Answer, Call};
+
+const WIDTH: f64 = 1_120.0;
+/// The labels of the rows stand left of this.
+const LEFT: f64 = 130.0;
+const PLOT_WIDTH: f64 = WIDTH - LEFT - 16.0;
+const LANE_HEIGHT: f64 = 22.0;
+const CHART_HEIGHT: f64 = 64.0;
+const CHARACTER_WIDTH: f64 = 6.0;
+/// Most points of a chart.
+const BUCKETS_MAX: u64 = 150;
+const MARKS_MAX: usize = 500;
+/// Label of the only chart with a logarithmic scale.
+const LATENCY: &str = "Latency (ms, log)";
+
+/// A line of a chart. A bucket without data has no value.
+struct Series {
+    name: &'static str,
+    colour: &'static str,
+    values: Vec<Option<f64>>,
+}
+
+struct Timeline<'a> {
+    history: &'a History,
+    end_ns: u64,
+    bucket_ns: u64,
+}
+
+pub(super) fn render(history: &History, judgement: &Judgement) -> Markup {
+    let calls = history.operations.iter().map(|operation| operation.called_ns);
+    let calls = calls.chain(history.predictions.iter().map(|prediction| prediction.returned_ns));
+    let end_ns = calls.max().unwrap_or(0).max(SECOND_NS);
+    let bucket_ns = end_ns.div_ceil(BUCKETS_MAX * SECOND_NS).max(2) * SECOND_NS;
+    let timeline = Timeline { history, end_ns, bucket_ns };
+
+    let mut rows = vec![
+        ("Faults".to_owned(), LANE_HEIGHT, timeline.faults()),
+        ("Violations".to_owned(), LANE_HEIGHT, timeline.violations(judgement)),
+        ("Deploys".to_owned(), LANE_HEIGHT, timeline.deploys()),
+    ];
+    let nodes: BTreeSet<usize> = history.views.iter().map(|view| view.node).collect();
+    rows.extend(nodes.into_iter().map(|node| (node_name(node), LANE_HEIGHT, timeline.node(node))));
+    for (label, series) in timeline.traffic() {
+        rows.push((label.to_owned(), CHART_HEIGHT + 12.0, timeline.chart(&series, label == LATENCY)));
+    }
+    let height: f64 = rows.iter().map(|(_, height, _)| height).sum();
+    let tops = rows.iter().scan(0.0, |top, (_, height, _)| {
+        *top += height;
+        Some(*top - height)
+    });
+    html! {
+        svg viewBox=(format!("0 0 {WIDTH} {}", height + 18.0)) role="img" aria-label="Timeline of the run" {
+            (timeline.background(height))
+            @for ((label, _, content), top) in rows.iter().zip(tops) {
+                g transform=(format!("translate(0 {top})")) { text.strong y="14" { (label) } (content) }
+            }
+        }
+        p.legend.muted {
+            "Upper bar of a node: " span { b.blue { "■" } " leader" } span { b.plain { "■" } " voter" }
+            span { b.bad { "■" } " hit by the fault" }
+            "Lower bar, its status: " span { b.good { "■" } " nothing is wrong" }
+            span { b.warn { "■" } " a problem" } span { b.muted { "■" } " no answer" }
+        }
+    }
+}
+
+impl Timeline<'_> {
+    fn x(&self, at_ns: u64) -> f64 {
+        (LEFT + PLOT_WIDTH * at_ns.min(self.end_ns) as f64 / self.end_ns as f64).round()
+    }
+
+    /// A rectangle from one time to another, with a tooltip.
+    fn bar(&self, class: &str, span_ns: (u64, u64), (y, height): (f64, f64), tip: &str) -> Markup {
+        let (x, width) = (self.x(span_ns.0), (self.x(span_ns.1) - self.x(span_ns.0)).max(2.0));
+        html! { rect class=(class) x=(x) y=(y) width=(width) height=(height) { title { (tip) } } }
+    }
+
+    /// The time axis, and a shaded column for each fault.
+    fn background(&self, height: f64) -> Markup {
+        let step_s = self.end_ns.div_ceil(SECOND_NS * 150) * 10;
+        html! {
+            @for second in (0..=self.end_ns / SECOND_NS).step_by(step_s as usize) {
+                @let x = self.x(second * SECOND_NS);
+                line.plain x1=(x) x2=(x) y1="0" y2=(height) {}
+                text x=(x) y=(height + 13.0) text-anchor="middle" { (second) " s" }
+            }
+            @for fault in &self.history.faults {
+                @let span_ns = (fault.began_ns, fault.ended_ns.unwrap_or(self.end_ns));
+                (self.bar("warn faint", span_ns, (0.0, height), &fault.description))
+            }
+        }
+    }
+
+    fn faults(&self) -> Markup {
+        let faults = &self.history.faults;
+        html! {
+            @for (index, fault) in faults.iter().enumerate() {
+                @let ended_ns = fault.ended_ns.unwrap_or(self.end_ns);
+                (self.bar("warn light", (fault.began_ns, ended_ns), (2.0, 17.0), &fault.description))
+                @if let Some(healed_ns) = healed_ns(self.history, fault) {
+                    (self.bar("good light", (ended_ns, healed_ns), (2.0, 17.0), "healing"))
+                }
+                @let room = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.began_ns)) - self.x(fault.began_ns);
+                @if room > fault.kind.len() as f64 * CHARACTER_WIDTH {
+                    text.strong x=(self.x(fault.began_ns) + 3.0) y="14" pointer-events="none" { (fault.kind) }
+                }
+            }
+        }
+    }
+
+    fn violations(&self, judgement: &Judgement) -> Markup {
+        html! {
+            @for verdict in judgement.verdicts() {
+                @for violation in verdict.violations.iter().take(MARKS_MAX) {
+                    (self.bar("bad", (violation.at_ns, violation.at_ns), (2.0, 17.0), &violation.what))
+                }
+            }
+        }
+    }
+
+    fn deploys(&self) -> Markup {
+        let deploys = &self.history.deploys;
+        html! {
+            @for (index, deploy) in deploys.iter().enumerate() {
+                @let next_ns = deploys.get(index + 1).map_or(self.end_ns, |next| next.began_ns);
+                @let class = if deploy.promoted_ns.is_some() { "good" } else { "muted light" };
+                @let span_ns = (deploy.began_ns, deploy.promoted_ns.unwrap_or(next_ns));
+                (self.bar(class, span_ns, (7.0, 8.0), &format!("{}: {}", deploy.version, deploy.state)))
+            }
+        }
+    }
+
+    fn node(&self, node: usize) -> Markup {
+        let history = self.history;
+        let views: Vec<&View> = history.views.iter().filter(|view| view.node == node).collect();
+        let statuses: Vec<&Status> = history.statuses.iter().filter(|status| status.node == node).collect();
+        let removal = history.faults.iter().find(|fault| fault.removed.contains(&node));
+        let gone_ns = removal.map_or(self.end_ns, |fault| fault.applied_ns.unwrap_or(fault.began_ns));
+        let colour = |status: &Status| match (status.is_clean(), status.error.is_empty()) {
+            (true, _) => "good",
+            (false, true) => "warn",
+            (false, false) => "muted",
+        };
+        let runs: Vec<&[&Status]> = statuses.chunk_by(|one, other| colour(one) == colour(other)).collect();
+        html! {
+            @for (index, view) in views.iter().enumerate() {
+                @let span_ns = (view.at_ns, views.get(index + 1).map_or(gone_ns, |next| next.at_ns));
+                @let tip = format!("id {}, term {}, voters {:?}", view.node_id, view.term, view.voter_ids);
+                @if view.leader_id == view.node_id && view.has_quorum {
+                    (self.bar("blue", span_ns, (3.0, 11.0), &tip))
+                } @else if view.voter_ids.contains(&view.node_id) {
+                    (self.bar("plain", span_ns, (3.0, 11.0), &tip))
+                }
+            }
+            @for fault in history.faults.iter().filter(|fault| fault.touched.contains(&node)) {
+                @if !fault.added.contains(&node) {
+                    @let span_ns = (fault.began_ns, fault.ended_ns.unwrap_or(self.end_ns).min(gone_ns));
+                    // A stopped node reports no change, so its last role is covered completely.
+                    @let height = if fault.is_running(node) { 4.0 } else { 11.0 };
+                    (self.bar("bad", span_ns, (3.0, height), &fault.description))
+                }
+            }
+            @for (index, run) in runs.iter().enumerate() {
+                @let until_ns = runs.get(index + 1).map_or(gone_ns, |next| next[0].returned_ns);
+                (self.bar(colour(run[0]), (run[0].returned_ns, until_ns), (15.0, 4.0), &run[0].summary()))
+            }
+        }
+    }
+
+    /// Sorts values into the buckets of their times. The last bucket is left out, because it is not full.
+    fn buckets(&self, points: impl Iterator<Item = (u64, f64)>) -> Vec<Vec<f64>> {
+        let mut buckets = vec![Vec::new(); (self.end_ns / self.bucket_ns) as usize];
+        for (at_ns, value) in points {
+            if let Some(bucket) = buckets.get_mut((at_ns / self.bucket_ns) as usize) {
+                bucket.push(value);
+            }
+        }
+        buckets
+    }
+
+    fn rate(&self, name: &'static str, colour: &'static str, times: impl Iterator<Item = u64>) -> Series {
+        let buckets = self.buckets(times.map(|at_ns| (at_ns, 1.0)));
+        let values =
+            buckets.iter().map(|bucket| Some(bucket.len() as f64 / seconds(self.bucket_ns))).collect();
+        Series { name, colour, values }
+    }
+
+    fn traffic(&self) -> [(&'static str, [Series; 2]); 3] {
+        let History { predictions, operations, .. } = self.history;
+        let predicted = |is_served| predictions.iter().filter(move |one| one.served.is_some() == is_served);
+        let writes = || operations.iter().filter(|operation| operation.call != Call::Read);
+        let decided = writes().filter(|write| write.is_decided_write());
+        let failed = writes().filter(|write| matches!(write.answer, Answer::Unknown | Answer::Refused));
+        let milliseconds = |from_ns: u64, until_ns: u64| seconds(until_ns.saturating_sub(from_ns)) * 1e3;
+        let mut latencies = self.buckets(
+            predicted(true).map(|one| (one.called_ns, milliseconds(one.called_ns, one.returned_ns))),
+        );
+        latencies.iter_mut().for_each(|bucket| bucket.sort_by(f64::total_cmp));
+        let median = latencies.iter().map(|bucket| bucket.get(bucket.len() / 2).copied()).collect();
+        let slowest = latencies.iter().map(|bucket| bucket.last().copied()).collect();
+        let throughput = [
+            self.rate("predictions", "blue", predicted(true).map(|one| one.returned_ns)),
+            self.rate("writes", "good", decided.filter_map(|write| write.returned_ns)),
+        ];
+        let errors = [
+            self.rate("predictions", "bad", predicted(false).map(|one| one.called_ns)),
+            self.rate("writes", "warn", failed.map(|write| write.called_ns)),
+        ];
+        let latency = [
+            Series { name: "median", colour: "blue", values: median },
+            Series { name: "slowest", colour: "warn", values: slowest },
+        ];
+        [("Throughput (/s)", throughput), ("Errors (/s)", errors), (LATENCY, latency)]
+    }
+
+    fn chart(&self, lines: &[Series; 2], is_logarithmic: bool) -> Markup {
+        let largest =
+            lines.iter().flat_map(|line| line.values.iter().flatten()).fold(1.0, |a: f64, b| a.max(*b));
+        let scale = |value: f64| if is_logarithmic { value.ln_1p() } else { value };
+        let path = |line: &Series| {
+            let (mut path, mut command) = (String::new(), 'M');
+            for (index, value) in (0_u64..).zip(&line.values) {
+                if let Some(value) = value {
+                    let x = self.x(index * self.bucket_ns + self.bucket_ns / 2);
+                    let y = 6.0 + CHART_HEIGHT * (1.0 - scale(*value) / scale(largest));
+                    // Writing to a string cannot fail.
+                    let _ = write!(path, "{command}{x} {y:.1}");
+                }
+                command = if value.is_some() { 'L' } else { 'M' };
+            }
+            path
+        };
+        html! {
+            line.plain x1=(LEFT) x2=(LEFT + PLOT_WIDTH) y1=(CHART_HEIGHT + 6.0) y2=(CHART_HEIGHT + 6.0) {}
+            text x=(LEFT - 5.0) y="14" text-anchor="end" { (format!("{largest:.0}")) }
+            text x=(LEFT - 5.0) y=(CHART_HEIGHT + 6.0) text-anchor="end" { "0" }
+            @for (line, y) in lines.iter().zip([30.0, 45.0]) {
+                rect class=(line.colour) y=(y - 5.0) width="10" height="3" {}
+                text x="14" y=(y) { (line.name) }
+                path class=(line.colour) d=(path(line)) {}
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The clients of a run. They send predictions, route writes, deploys and rewards to every node, ask each
+//! node for its status, and record everything in one history.
+
+mod deploys;
+mod models;
+mod nodes;
+mod observers;
+mod predictions;
+mod rollouts;
+mod routes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures::future::join_all;
+use starling_proto::admin::ClusterStatusRequest;
+use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::inference::ModelInferRequest;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+pub use self::models::TestModel;
+use self::nodes::{CALL_LIMIT, Node, Nodes};
+use self::routes::Register;
+use crate::client::{Client, describe};
+use crate::event::ModelRole;
+use crate::recorder::Recorder;
+
+const ROLES: [ModelRole; 4] =
+    [ModelRole::Everywhere, ModelRole::Deployed, ModelRole::OneReplica, ModelRole::Bandit];
+const PREPARE_LIMIT: Duration = Duration::from_mins(2);
+const CLEAN_UP_LIMIT: Duration = Duration::from_secs(30);
+/// Rewards that wait to be sent. Further predictions get none.
+const REWARDS_WAITING_MAX: usize = 4;
+
+pub struct Settings {
+    /// The names of the workload's own models begin with this.
+    pub prefix: String,
+    pub model: TestModel,
+    /// The user's models whose routes are read and written. If empty, one of the workload's own is used.
+    pub registers: Vec<String>,
+    /// Number of clients that read and write routes. They are dealt to the nodes in turn.
+    pub writers: usize,
+    /// These clients begin their calls together, at this interval.
+    pub round_interval: Duration,
+    pub seed: u64,
+}
+
+/// State that all clients share.
+struct Shared {
+    settings: Settings,
+    recorder: Recorder,
+    nodes: Nodes,
+}
+
+impl Shared {
+    fn model_name(&self, role: ModelRole) -> String {
+        let suffix = match role {
+            ModelRole::Everywhere => "routes",
+            ModelRole::Deployed => "deploys",
+            ModelRole::OneReplica => "one-replica",
+            ModelRole::Bandit => "bandit",
+        };
+        format!("{}-{suffix}", self.settings.prefix)
+    }
+}
+
+/// Dropping the value ends all clients at once.
+pub struct Workload {
+    shared: Arc<Shared>,
+    registers: Vec<Arc<Register>>,
+    one_replica_digest: String,
+    /// The inputs of all predictions, and the queue of those that get a reward. Set by `start`.
+    traffic: Option<(ModelInferRequest, mpsc::Sender<String>)>,
+    /// Clients whose last call must be in the history, because it may have changed a route.
+    writers: JoinSet<()>,
+    writers_started: usize,
+    others: JoinSet<()>,
+}
+
+impl Workload {
+    /// Fails if none of the nodes answers.
+    pub async fn connect(settings: Settings, recorder: Recorder, clients: Vec<Client>) -> Result<Self> {
+        let answers = join_all(clients.iter().map(|client| {
+            client.call(CALL_LIMIT, |service| async move {
+                AdminClient::new(service).cluster_status(ClusterStatusRequest::default()).await
+            })
+        }))
+        .await;
+        let errors: Vec<String> = answers.iter().filter_map(|one| one.as_ref().err()).map(describe).collect();
+        if errors.len() == answers.len() {
+            bail!(
+                "no server answers ({}); check the addresses, and whether `starling status` works with your login",
+                errors.join("; ")
+            );
+        }
+        let nodes = Nodes::default();
+        for (index, client) in clients.into_iter().enumerate() {
+            nodes.add(index, client);
+        }
+        Ok(Self {
+            shared: Arc::new(Shared { settings, recorder, nodes }),
+            registers: Vec::new(),
+            one_replica_digest: String::new(),
+            traffic: None,
+            writers: JoinSet::new(),
+            writers_started: 0,
+            others: JoinSet::new(),
+        })
+    }
+
+    /// Pushes the workload's own models, and reads the first state of each route that it will write.
+    pub async fn prepare(&mut self) -> Result<()> {
+        let shared = &*self.shared;
+        let preparing = async {
+            // The user's models come first, so that nothing is pushed if one of them cannot be used.
+            let mut registers = Vec::new();
+            for model in &shared.settings.registers {
+                registers.push(Arc::new(Register::open(shared, model).await?));
+            }
+            let digest = Box::pin(models::create(shared)).await?;
+            if registers.is_empty() {
+                let model = shared.model_name(ModelRole::Everywhere);
+                registers.push(Arc::new(Register::open(shared, &model).await?));
+            }
+            anyhow::Ok((registers, digest))
+        };
+        (self.registers, self.one_replica_digest) =
+            shared.nodes.within(PREPARE_LIMIT, "preparing the models", Box::pin(preparing)).await?;
+        Ok(())
+    }
+
+    /// Name of one of the workload's own models.
+    pub fn model_name(&self, role: ModelRole) -> String {
+        self.shared.model_name(role)
+    }
+
+    /// SHA-256 of the file of the model that has one replica.
+    pub fn one_replica_digest(&self) -> &str {
+        &self.one_replica_digest
+    }
+
+    /// Starts all clients. Every prediction has the inputs of `request`.
+    pub fn start(&mut self, request: ModelInferRequest) {
+        let (rewards, decisions) = mpsc::channel(REWARDS_WAITING_MAX);
+        self.traffic = Some((request, rewards));
+        self.others.spawn(predictions::send_rewards(Arc::clone(&self.shared), decisions));
+        self.others.spawn(deploys::run(Arc::clone(&self.shared)));
+        let nodes = self.shared.nodes.all();
+        for node in &nodes {
+            self.start_readers(node);
+        }
+        for node in nodes.iter().cycle().take(self.shared.settings.writers) {
+            self.start_writer(node);
+        }
+    }
+
+    /// Starts clients for a node that has joined.
+    pub fn add_node(&mut self, index: usize, client: Client) {
+        let node = self.shared.nodes.add(index, client);
+        self.start_readers(&node);
+        self.start_writer(&node);
+    }
+
+    /// Lets the clients of a node end after their present calls.
+    pub fn remove_node(&self, index: usize) {
+        self.shared.nodes.remove(index);
+    }
+
+    fn start_readers(&mut self, node: &Arc<Node>) {
+        let Some((request, rewards)) = &self.traffic else { return };
+        let shared = || Arc::clone(&self.shared);
+        for role in ROLES {
+            self.others.spawn(predictions::run(
+                shared(),
+                Arc::clone(node),
+                role,
+                request.clone(),
+                rewards.clone(),
+            ));
+        }
+        self.others.spawn(observers::watch_status(shared(), Arc::clone(node)));
+        self.others.spawn(observers::watch_view(shared(), Arc::clone(node)));
+    }
+
+    fn start_writer(&mut self, node: &Arc<Node>) {
+        let (shared, registers) = (Arc::clone(&self.shared), self.registers.clone());
+        self.writers.spawn(routes::run(shared, Arc::clone(node), registers, self.writers_started));
+        self.writers_started += 1;
+    }
+
+    /// Compares the state digests of all members, and records the result.
+    pub async fn verify(&self) {
+        observers::verify(&self.shared).await;
+    }
+
+    /// Ends all clients. Reads and writes of routes that are in progress are completed.
+    pub async fn stop(&mut self) {
+        self.shared.nodes.all().iter().for_each(|node| node.retire());
+        self.others.shutdown().await;
+        while self.writers.join_next().await.is_some() {}
+    }
+
+    /// Restores the routes of the user's models, and deletes the workload's own models.
+    pub async fn clean_up(&self) -> Result<()> {
+        let shared = &*self.shared;
+        let cleaning = async {
+            let mut restored = Ok(());
+            if !shared.settings.registers.is_empty() {
+                for register in &self.registers {
+                    restored = restored.and(register.restore(shared).await);
+                }
+            }
+            for role in ROLES {
+                rollouts::abort(shared, &shared.model_name(role)).await?;
+                models::delete(shared, role).await?;
+            }
+            restored
+        };
+        shared.nodes.within(CLEAN_UP_LIMIT, "cleaning up", Box::pin(cleaning)).await
+    }
+
+    /// What the user has to do if [`Self::clean_up`] fails.
+    pub fn manual_clean_up(&self) -> String {
+        let models = ROLES.map(|role| self.model_name(role)).join(", ");
+
+        let routes = match self.shared.settings.registers.as_slice() {
+            [] => String::new(),
+            models => format!(", and set the traffic splits of {}", models.join(", ")),
+        };
+        format!("delete the models {models}, after aborting the rollouts with their names{routes}")
+    }
+}

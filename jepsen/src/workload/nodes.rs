@@ -1,0 +1,128 @@
+//! The nodes that the clients call, and the calls that may go to any of them.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use tonic::{Code, Response, Status};
+
+use crate::client::{Client, Service, describe};
+
+/// Time limit of an administrative call.
+pub(super) const CALL_LIMIT: Duration = Duration::from_secs(4);
+/// Each attempt gets more time than the one before, up to this multiple, in case the cluster is merely slow.
+const LIMIT_FACTOR_MAX: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+pub(super) struct Node {
+    pub(super) index: usize,
+    pub(super) client: Client,
+    is_retired: AtomicBool,
+    /// Time of the last write that this node has answered, or 0 after a failed call.
+    last_write_ns: AtomicU64,
+}
+
+impl Node {
+    /// Whether the clients of this node should go on.
+    pub(super) fn is_active(&self) -> bool {
+        !self.is_retired.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_write(&self, at_ns: u64) {
+        self.last_write_ns.store(at_ns, Ordering::Relaxed);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Nodes {
+    by_index: Mutex<BTreeMap<usize, Arc<Node>>>,
+    /// The last error after which a call was repeated.
+    last_error: Mutex<String>,
+}
+
+impl Nodes {
+    pub(super) fn add(&self, index: usize, client: Client) -> Arc<Node> {
+        let node =
+            Node { index, client, is_retired: AtomicBool::new(false), last_write_ns: AtomicU64::new(0) };
+        let node = Arc::new(node);
+        lock(&self.by_index).insert(index, Arc::clone(&node));
+        node
+    }
+
+    pub(super) fn remove(&self, index: usize) {
+        if let Some(node) = lock(&self.by_index).remove(&index) {
+            node.retire();
+        }
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Node>> {
+        lock(&self.by_index).values().cloned().collect()
+    }
+
+    /// The node that has most recently shown that it reaches a quorum, or else a random one.
+    pub(super) fn best(&self) -> Option<Arc<Node>> {
+        let nodes = self.all().into_iter();
+        nodes.max_by_key(|node| (node.last_write_ns.load(Ordering::Relaxed), rand::random::<u32>()))
+    }
+
+    /// Sends a request to one node after the other, until one of them accepts or rejects it. The caller must
+    /// limit the time.
+    pub(super) async fn ask<R: Clone, T, F>(
+        &self,
+        limit: Duration,
+        request: R,
+        call: impl Fn(Service, R) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut attempt_limit = limit;
+        loop {
+            let node = self.best().ok_or_else(|| Status::unavailable("there is no node"))?;
+            match node.client.call(attempt_limit, |service| call(service, request.clone())).await {
+                Err(status) if is_temporary(&status) => *lock(&self.last_error) = describe(&status),
+                answer => return answer,
+            }
+            node.note_write(0);
+            attempt_limit = (attempt_limit + limit / 2).min(limit * LIMIT_FACTOR_MAX);
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Limits the time of work that uses [`Self::ask`].
+    pub(super) async fn within<T>(
+        &self,
+        limit: Duration,
+        what: &str,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        lock(&self.last_error).clear();
+        if let Ok(outcome) = tokio::time::timeout(limit, work).await {
+            return outcome;
+        }
+        match lock(&self.last_error).as_str() {
+            "" => bail!("{what} took more than {limit:?}"),
+            error => bail!("{what} took more than {limit:?}; the last error was {error}"),
+        }
+    }
+}
+
+fn is_temporary(status: &Status) -> bool {
+    status.source().is_some()
+        || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn request_id() -> String {
+    uuid::Uuid::now_v7().to_string()
+}

@@ -1,0 +1,84 @@
+//! Records what the nodes say about the cluster: their status, the leader, the voters and the state digests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::admin::{self as wire, ClusterStatusRequest, ClusterVerifyRequest, OverviewRequest};
+
+use super::Shared;
+use super::nodes::{CALL_LIMIT, Node};
+use crate::client::describe;
+use crate::event::{Event, Finding, Status, Verification, View};
+
+const STATUS_PAUSE: Duration = Duration::from_millis(1_500);
+const VIEW_PAUSE: Duration = Duration::from_secs(1);
+/// A node waits for the leader for a part of this time before it answers with what it knows itself.
+const STATUS_LIMIT: Duration = Duration::from_secs(6);
+
+/// Makes the call of `starling status`, again and again.
+pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<Node>) {
+    while node.is_active() {
+        let called_ns = shared.recorder.now_ns();
+        let ask =
+            |service| async move { AdminClient::new(service).overview(OverviewRequest::default()).await };
+        let (findings, error) = match node.client.call(STATUS_LIMIT, ask).await {
+            Ok(overview) => (overview.findings.into_iter().map(finding).collect(), String::new()),
+            Err(status) => (Vec::new(), describe(&status)),
+        };
+        let returned_ns = shared.recorder.now_ns();
+        let status = Status { node: node.index, called_ns, returned_ns, findings, error };
+        shared.recorder.record(Event::Status(status));
+        tokio::time::sleep(STATUS_PAUSE).await;
+    }
+}
+
+fn finding(wire::Finding { signal, about, why, .. }: wire::Finding) -> Finding {
+    Finding { signal, about, why }
+}
+
+/// Records each change of the leader or the voters that the node reports.
+pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<Node>) {
+    let mut last = None;
+    while node.is_active() {
+        let ask = |service| async move {
+            AdminClient::new(service).cluster_status(ClusterStatusRequest::default()).await
+        };
+        if let Ok(status) = node.client.call(CALL_LIMIT, ask).await {
+            let view = View {
+                node: node.index,
+                at_ns: 0,
+                node_id: status.node_id,
+                leader_id: status.leader_id,
+                term: status.term,
+                voter_ids: status.voters,
+                has_quorum: status.quorum,
+            };
+            if last.as_ref() != Some(&view) {
+                shared.recorder.record(Event::View(View { at_ns: shared.recorder.now_ns(), ..view.clone() }));
+                last = Some(view);
+            }
+        }
+        tokio::time::sleep(VIEW_PAUSE).await;
+    }
+}
+
+/// Makes the call of `starling cluster verify` once.
+pub(super) async fn verify(shared: &Shared) {
+    let Some(node) = shared.nodes.best() else { return };
+    let called_ns = shared.recorder.now_ns();
+    let ask = |service| async move {
+        AdminClient::new(service).cluster_verify(ClusterVerifyRequest::default()).await
+    };
+    let (digests, error) = match node.client.call(STATUS_LIMIT, ask).await {
+        Ok(answer) => {
+            (answer.digests.into_iter().map(|one| (one.node_id, one.digest)).collect(), String::new())
+        }
+        Err(status) => {
+            node.note_write(0);
+            (Vec::new(), describe(&status))
+        }
+    };
+    let returned_ns = shared.recorder.now_ns();
+    shared.recorder.record(Event::Verify(Verification { called_ns, returned_ns, digests, error }));
+}
