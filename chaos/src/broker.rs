@@ -106,7 +106,8 @@ impl Broker {
         let (over, topic) = (Arc::clone(&is_over), topic.to_owned());
         let thread = std::thread::spawn(move || {
             let mut number = 0;
-            while !over.load(Ordering::Relaxed) {
+            // The writer also ends if its handle is dropped.
+            while !over.load(Ordering::Relaxed) && Arc::strong_count(&over) > 1 {
                 let (key, value) = (key(number), value(number));
                 let record = BaseRecord::with_opaque_to(&topic, Box::new(number)).key(&key);
                 let record = match &value {

@@ -25,8 +25,8 @@ const PROBE_LIMIT: Duration = Duration::from_secs(2);
 /// Settings of a cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// Shortest and longest silence of the leader before an election.
-    pub election_timeout: (Duration, Duration),
+    /// Shortest and longest silence of the leader before an election. `None` for the defaults.
+    pub election_timeout: Option<(Duration, Duration)>,
     /// Whether links can be cut. The nodes then have separate loopback addresses.
     pub partitionable: bool,
     /// Additional flags of every node.
@@ -46,13 +46,14 @@ impl ClusterConfig {
         Self::with_elections(300, 600)
     }
 
+    /// The timings that users get.
+    pub fn default_timings() -> Self {
+        Self { election_timeout: None, partitionable: false, args: Vec::new(), env: Vec::new() }
+    }
+
     fn with_elections(min_ms: u64, max_ms: u64) -> Self {
-        Self {
-            election_timeout: (Duration::from_millis(min_ms), Duration::from_millis(max_ms)),
-            partitionable: false,
-            args: Vec::new(),
-            env: Vec::new(),
-        }
+        let election_timeout = Some((Duration::from_millis(min_ms), Duration::from_millis(max_ms)));
+        Self { election_timeout, ..Self::default_timings() }
     }
 
     /// Adds a flag for every node.
@@ -102,7 +103,7 @@ impl Cluster {
         Ok(Self {
             nodes: Vec::new(),
             kept_ports: Vec::new(),
-            network: Network::new(0),
+            network: Network::default(),
             site: site.clone(),
             config,
             subnet,
@@ -151,6 +152,9 @@ impl Cluster {
 
     async fn spawn(&mut self, spec: NodeSpec) -> Result<usize> {
         let index = self.nodes.len();
+        if self.config.partitionable {
+            self.network.set_address(index, spec.host.into());
+        }
         let process = NodeProcess::spawn(&self.site, spec)?;
         self.network.set_pid(index, process.pid());
         self.nodes.push(process);
@@ -164,22 +168,26 @@ impl Cluster {
     }
 
     fn spec(&self, index: usize, ports: Ports) -> NodeSpec {
-        let (min, max) = self.config.election_timeout;
-        let mut args: Vec<String> = vec![
-            "--election-timeout-min".to_owned(),
-            format!("{}ms", min.as_millis()),
-            "--election-timeout-max".to_owned(),
-            format!("{}ms", max.as_millis()),
-        ];
+        let mut args = Vec::new();
+        if let Some((min, max)) = self.config.election_timeout {
+            args.extend(["--election-timeout-min".to_owned(), format!("{}ms", min.as_millis())]);
+            args.extend(["--election-timeout-max".to_owned(), format!("{}ms", max.as_millis())]);
+        }
         args.extend_from_slice(&self.config.args);
         let name = format!("node {}", index + 1);
         let host = self.host(index);
         let advertise = self.config.partitionable.then(|| self.own_address(111 + index));
-        let home = self.folder.join(format!("node-{}", index + 1));
+        let home = self.home(index);
         NodeSpec { name, home, host, advertise, ports, args, env: self.config.env.clone() }
     }
 
-    fn host(&self, index: usize) -> Ipv4Addr {
+    /// Folder of a node, even of one that does not exist yet.
+    pub fn home(&self, index: usize) -> PathBuf {
+        self.folder.join(format!("node-{}", index + 1))
+    }
+
+    /// Address on which a node listens, even one that does not exist yet.
+    pub fn host(&self, index: usize) -> Ipv4Addr {
         match self.config.partitionable {
             true => self.own_address(11 + index),
             false => Ipv4Addr::LOCALHOST,

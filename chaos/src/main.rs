@@ -1,18 +1,22 @@
-//! `starling-chaos` has a command for each scenario. Each prints a table, and exits with 0 only if all its
+//! `starling-chaos` runs faults that a seed draws, or one of the fixed scenarios. It exits with 0 only if all
 //! checks have passed.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use starling_chaos::report::Report;
+use starling_chaos::run::prove::{parse_seeds, prove};
+use starling_chaos::run::{self, Kind, Options};
 use starling_chaos::scenarios::demo::DemoOptions;
 use starling_chaos::scenarios::{
-    alerts, bootstrap_race, demo, jobs, join_snapshot, kill_all, kill_leader, locking, machines, partition,
-    pause_leader, rolling_restart, rollouts, upgrade,
+    alerts, bootstrap_race, demo, failover, jobs, join_snapshot, kill_all, leader_fault, locking, machines,
+    partition, rolling_restart, rollouts, upgrade,
 };
 use starling_chaos::site::Site;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Breaks real Starling clusters on purpose and reports what happened.
 ///
@@ -22,7 +26,41 @@ use starling_chaos::site::Site;
 #[command(name = "starling-chaos", version)]
 struct Arguments {
     #[command(subcommand)]
-    scenario: Scenario,
+    command: ChaosCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ChaosCommand {
+    /// Start a cluster, send traffic, cause random faults, check the history and write a report.
+    ///
+    /// Exits with 0 if every check passed, 1 if one failed, 2 if the run could not be carried out, and 3 if
+    /// its faults were too short or too mild for some check.
+    Run {
+        /// The same seed and options draw the same faults
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// Folder for the schedule, the history, the logs and report.html
+        #[arg(long, value_name = "FOLDER", default_value = "chaos-report")]
+        report: PathBuf,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Do the same as `run` for many seeds, and exit with 0 only if all of them pass.
+    Prove {
+        /// A range of seeds
+        #[arg(long, default_value = "1-30", value_parser = parse_seeds)]
+        seeds: RangeInclusive<u64>,
+        /// Number of clusters that run at the same time
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
+        parallel: u8,
+        /// Folder for the summary, and for the report of each seed
+        #[arg(long, value_name = "FOLDER", default_value = "chaos-report")]
+        report: PathBuf,
+        #[command(flatten)]
+        options: Options,
+    },
+    #[command(flatten)]
+    Scenario(Scenario),
 }
 
 #[derive(Debug, Subcommand)]
@@ -54,6 +92,12 @@ enum Scenario {
         /// How many of the seven kinds of bad days.
         #[arg(long, default_value_t = 7)]
         faults: usize,
+    },
+    /// Measure the time from SIGKILL of the leader to the next acknowledged write.
+    Failover {
+        /// Number of leaders to kill.
+        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        kills: u32,
     },
     /// SIGKILL to the leader under traffic.
     KillLeader,
@@ -91,24 +135,48 @@ enum Scenario {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    // This future is dropped on Ctrl-C too, so that no node keeps running.
+    let command = Arguments::parse().command;
+    let on_error = if matches!(command, ChaosCommand::Scenario(_)) { 1 } else { 2 };
+    // This future is dropped on a signal too, so that no node keeps running.
     let outcome = tokio::select! {
-        outcome = run(Arguments::parse().scenario) => outcome,
-        _ = tokio::signal::ctrl_c() => {
+        outcome = Box::pin(execute(command)) => outcome,
+        Ok(()) = interrupted() => {
             eprintln!("starling-chaos: interrupted; the nodes are stopped");
             return ExitCode::from(130);
         }
     };
-    match outcome {
-        Ok(report) => report.exit_code(),
-        Err(error) => {
-            eprintln!("starling-chaos: {error:#}");
-            ExitCode::FAILURE
-        }
+    outcome.unwrap_or_else(|error| {
+        eprintln!("starling-chaos: {error:#}");
+        ExitCode::from(on_error)
+    })
+}
+
+async fn interrupted() -> std::io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        interrupt = tokio::signal::ctrl_c() => interrupt,
+        _ = terminate.recv() => Ok(()),
     }
 }
 
-async fn run(scenario: Scenario) -> Result<Report> {
+async fn execute(command: ChaosCommand) -> Result<ExitCode> {
+    match command {
+        ChaosCommand::Run { seed, report, options } => {
+            let site = Site::find_binary()?;
+            let judgement =
+                Box::pin(run::run(&site, &options, seed, &report, |line| println!("{line}"))).await?;
+            println!("\n{judgement}\nreport: {}", report.join("report.html").display());
+            Ok(judgement.conclusion().exit_code())
+        }
+        ChaosCommand::Prove { seeds, parallel, report, options } => {
+            let has_passed = prove(&Site::find_binary()?, &options, seeds, parallel.into(), &report).await?;
+            Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        }
+        ChaosCommand::Scenario(scenario) => Ok(Box::pin(run_scenario(scenario)).await?.exit_code()),
+    }
+}
+
+async fn run_scenario(scenario: Scenario) -> Result<Report> {
     let site = Site::find()?;
     let report = match scenario {
         // The demo prints its own table before it suggests the next steps.
@@ -121,9 +189,10 @@ async fn run(scenario: Scenario) -> Result<Report> {
         Scenario::Streams { seed, faults } => {
             starling_chaos::scenarios::streams::run(&site, seed, faults).await?
         }
-        Scenario::KillLeader => kill_leader::run(&site).await?,
+        Scenario::Failover { kills } => failover::run(&site, kills).await?,
+        Scenario::KillLeader => leader_fault::run(&site, Kind::Kill).await?,
         Scenario::KillAll => kill_all::run(&site).await?,
-        Scenario::PauseLeader => pause_leader::run(&site).await?,
+        Scenario::PauseLeader => leader_fault::run(&site, Kind::Pause).await?,
         Scenario::Partition => partition::run(&site).await?,
         Scenario::RollingRestart => rolling_restart::run(&site).await?,
         Scenario::Locking => locking::run(&site).await?,

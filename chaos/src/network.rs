@@ -1,203 +1,259 @@
-//! Simulates network partitions without root privileges. Each node advertises the address of a proxy. The
-//! proxy finds out which node connects by looking up the process that owns the other end of the socket. A cut
-//! link delays all bytes without an error, like a network that drops packets.
+//! Simulates network faults without root privileges. Each node advertises the address of a proxy, which finds
+//! out which node connects. A cut link holds all bytes without an error, like a network that drops packets.
+
+mod dialler;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
-use crate::process::children;
+use self::dialler::{Dialler, Directory};
 
 const BUFFER_BYTES: usize = 64 * 1024;
-/// A connection whose process is not found within this time does not come from a node.
-const LOOK_UP_LIMIT: Duration = Duration::from_secs(2);
-const LOOK_UP_PAUSE: Duration = Duration::from_millis(20);
+/// Most pieces of data that are on their way in one direction of a connection.
+const PIECES_MAX: usize = 64;
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// An ordered pair of node indexes. A cut link delays the bytes from the first node to the second.
-type Link = (usize, usize);
+/// An ordered pair of node indexes: (from, to).
+pub type Link = (usize, usize);
+
+/// The present faults.
+#[derive(Debug, Default)]
+struct Rules {
+    /// Bytes from the first node to the second are held, whichever of them opened the connection.
+    cut: BTreeSet<Link>,
+    /// Connections that the first node opens to the second are held in both directions.
+    undiallable: BTreeSet<Link>,
+    /// Time that bytes take in each direction.
+    delay: Duration,
+}
 
 /// The links between the nodes of a cluster.
 #[derive(Debug)]
 pub struct Network {
-    cut: watch::Sender<BTreeSet<Link>>,
-    // Process ids by node index. The proxies read them for each new connection.
-    pids: Arc<Mutex<Vec<u32>>>,
+    rules: watch::Sender<Rules>,
+    directory: Arc<Mutex<Directory>>,
+    strangers: Arc<AtomicU64>,
     proxies: Mutex<Vec<AbortHandle>>,
 }
 
-impl Network {
-    /// Creates a network without cut links or proxies.
-    pub fn new(nodes: usize) -> Self {
+impl Default for Network {
+    /// A network without faults or proxies.
+    fn default() -> Self {
         Self {
-            cut: watch::Sender::new(BTreeSet::new()),
-            pids: Arc::new(Mutex::new(vec![0; nodes])),
-            proxies: Mutex::new(Vec::new()),
+            rules: watch::Sender::new(Rules::default()),
+            directory: Arc::default(),
+            strangers: Arc::default(),
+            proxies: Mutex::default(),
         }
     }
+}
 
+impl Network {
     /// Sets the process id of a node.
     pub fn set_pid(&self, node: usize, pid: u32) {
-        let mut pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner);
-        if pids.len() <= node {
-            pids.resize(node + 1, 0);
-        }
-        pids[node] = pid;
+        lock(&self.directory).pids.insert(node, pid);
+    }
+
+    /// Connections from this address are the node's. That is much cheaper than finding their process.
+    pub fn set_address(&self, node: usize, address: IpAddr) {
+        lock(&self.directory).addresses.insert(address, node);
     }
 
     /// Starts a proxy at `advertised` for a node that listens at `real`.
     pub async fn stand_before(&self, node: usize, advertised: SocketAddr, real: SocketAddr) -> Result<()> {
         let listener =
             TcpListener::bind(advertised).await.with_context(|| format!("cannot stand at {advertised}"))?;
-        let pids = Arc::clone(&self.pids);
-        let cut = self.cut.subscribe();
+        let (directory, strangers) = (Arc::clone(&self.directory), Arc::clone(&self.strangers));
+        let proxy = Proxy { node, advertised, real, rules: self.rules.subscribe(), directory, strangers };
         let accepting = tokio::spawn(async move {
-            while let Ok((from_peer, source)) = listener.accept().await {
-                let (pids, cut) = (Arc::clone(&pids), cut.clone());
-                tokio::spawn(async move {
-                    let dialler = dialler(source, advertised, &pids).await;
-                    carry(from_peer, real, dialler, node, cut).await;
-                });
+            loop {
+                match listener.accept().await {
+                    Ok((stream, source)) => drop(tokio::spawn(proxy.clone().carry(stream, source))),
+                    Err(_) => tokio::time::sleep(ACCEPT_AGAIN_AFTER).await,
+                }
             }
         });
-        self.proxies.lock().unwrap_or_else(PoisonError::into_inner).push(accepting.abort_handle());
+        lock(&self.proxies).push(accepting.abort_handle());
         Ok(())
     }
 
-    /// Cuts all links between nodes of different groups.
+    /// Cuts all links between nodes of different groups, and no others.
     pub fn partition(&self, groups: &[&[usize]]) {
-        let mut cut = BTreeSet::new();
-        for (position, group) in groups.iter().enumerate() {
-            for others in groups.iter().skip(position + 1) {
-                for &a in *group {
-                    for &b in *others {
-                        cut.insert((a, b));
-                        cut.insert((b, a));
-                    }
-                }
-            }
-        }
-        self.cut.send_replace(cut);
+        self.cut(&links_between(groups));
     }
 
-    /// Restores all links.
+    /// Holds the bytes on exactly these links, in one direction each.
+    pub fn cut(&self, links: &[Link]) {
+        self.rules.send_modify(|rules| rules.cut = links.iter().copied().collect());
+    }
+
+    /// Holds the connections that the first node of a link opens to the second, as a firewall in front of
+    /// the second would. Connections that the second node opens itself keep working.
+    pub fn block_dialling(&self, links: &[Link]) {
+        self.rules.send_modify(|rules| rules.undiallable = links.iter().copied().collect());
+    }
+
+    /// Adds this time to a round trip between any two nodes.
+    pub fn delay(&self, round_trip: Duration) {
+        self.rules.send_modify(|rules| rules.delay = round_trip / 2);
+    }
+
+    /// Ends all faults.
     pub fn heal(&self) {
-        self.cut.send_replace(BTreeSet::new());
+        self.rules.send_replace(Rules::default());
+    }
+
+    /// Number of connections to a node that came from no known node, and so were exempt from all faults.
+    pub fn strangers(&self) -> u64 {
+        self.strangers.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for proxy in self.proxies.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-            proxy.abort();
+        lock(&self.proxies).iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// All links between nodes of different groups, in both directions.
+pub fn links_between(groups: &[&[usize]]) -> Vec<Link> {
+    let mut links = Vec::new();
+    for (position, group) in groups.iter().enumerate() {
+        for &other in groups[position + 1..].iter().copied().flatten() {
+            links.extend(group.iter().flat_map(|&one| [(one, other), (other, one)]));
         }
     }
+    links
 }
 
-async fn carry(
-    from_peer: TcpStream,
-    real: SocketAddr,
-    dialler: Option<usize>,
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[derive(Clone)]
+struct Proxy {
     node: usize,
-    cut: watch::Receiver<BTreeSet<Link>>,
-) {
-    // Connections from other programs are never cut.
-    let there = dialler.map(|dialler| (dialler, node));
-    let back = dialler.map(|dialler| (node, dialler));
-    let mut opening = cut.clone();
-    if passable(&mut opening, there).await.is_err() {
-        return;
-    }
-    let Ok(to_node) = TcpStream::connect(real).await else { return };
-    let _ = (from_peer.set_nodelay(true), to_node.set_nodelay(true));
-    let (peer_read, peer_write) = from_peer.into_split();
-    let (node_read, node_write) = to_node.into_split();
-    // The connection ends when one direction ends.
-    tokio::select! {
-        () = pump(peer_read, node_write, there, cut.clone()) => {}
-        () = pump(node_read, peer_write, back, cut) => {}
-    }
+    advertised: SocketAddr,
+    real: SocketAddr,
+    rules: watch::Receiver<Rules>,
+    directory: Arc<Mutex<Directory>>,
+    strangers: Arc<AtomicU64>,
 }
 
-async fn pump(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    link: Option<Link>,
-    mut cut: watch::Receiver<BTreeSet<Link>>,
-) {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        let count = match from.read(&mut buffer).await {
-            Ok(0) | Err(_) => return,
-            Ok(count) => count,
+impl Proxy {
+    async fn dialler(&self, source: SocketAddr) -> Dialler {
+        let directory = lock(&self.directory).clone();
+        if let Some(node) = directory.addresses.get(&source.ip()) {
+            return Dialler::Node(*node);
+        }
+        let (dialled, is_before_node) = (self.advertised, directory.pids.contains_key(&self.node));
+        let found = tokio::task::spawn_blocking(move || directory.look_up(source, dialled)).await;
+        let found = found.unwrap_or(Dialler::Gone);
+        if found == Dialler::Stranger && is_before_node {
+            self.strangers.fetch_add(1, Ordering::Relaxed);
+        }
+        found
+    }
+
+    async fn carry(self, mut from_peer: TcpStream, source: SocketAddr) {
+        let dialled = match self.dialler(source).await {
+            Dialler::Node(dialler) => Some((dialler, self.node)),
+            Dialler::Stranger => None,
+            Dialler::Gone => return,
         };
-        if passable(&mut cut, link).await.is_err() || to.write_all(&buffer[..count]).await.is_err() {
+        let mut there = Direction { rules: self.rules.clone(), dialled, is_reply: false };
+        let back = Direction { is_reply: true, ..there.clone() };
+        // If the dialler gives up while the link is cut, the node never learns of the connection.
+        let mut first_bytes = Vec::new();
+        loop {
+            tokio::select! {
+                biased;
+                is_open = there.open() => if is_open { break } else { return },
+                read = from_peer.read_buf(&mut first_bytes), if first_bytes.len() < BUFFER_BYTES => {
+                    if matches!(read, Ok(0) | Err(_)) {
+                        return;
+                    }
+                }
+            }
+        }
+        let Ok(mut to_node) = TcpStream::connect(self.real).await else { return };
+        let _ = (from_peer.set_nodelay(true), to_node.set_nodelay(true));
+        if to_node.write_all(&first_bytes).await.is_err() {
             return;
         }
-    }
-}
-
-async fn passable(
-    cut: &mut watch::Receiver<BTreeSet<Link>>,
-    link: Option<Link>,
-) -> Result<(), watch::error::RecvError> {
-    let Some(link) = link else { return Ok(()) };
-    cut.wait_for(|cut| !cut.contains(&link)).await?;
-    Ok(())
-}
-
-/// Returns the index of the node that opened the connection. The lookup is repeated, because the kernel's
-/// table is read in pieces while it changes and may lack an existing socket. A node that is not recognised
-/// would bypass every partition.
-async fn dialler(source: SocketAddr, dialled: SocketAddr, pids: &Mutex<Vec<u32>>) -> Option<usize> {
-    let deadline = Instant::now() + LOOK_UP_LIMIT;
-    while Instant::now() < deadline {
-        let pids = pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(node) = owner_of(source, dialled, &pids) {
-            return Some(node);
+        let (peer_read, peer_write) = from_peer.into_split();
+        let (node_read, node_write) = to_node.into_split();
+        // The connection ends when one direction ends.
+        tokio::select! {
+            () = there.pump(peer_read, node_write) => {}
+            () = back.pump(node_read, peer_write) => {}
         }
-        tokio::time::sleep(LOOK_UP_PAUSE).await;
     }
-    None
 }
 
-/// Returns the index of the process that owns the socket from `source` to `dialled`, either itself or through
-/// a child process.
-fn owner_of(source: SocketAddr, dialled: SocketAddr, pids: &[u32]) -> Option<usize> {
-    let inode = inode_of(&std::fs::read_to_string("/proc/net/tcp").ok()?, source, dialled)?;
-    let wanted = format!("socket:[{inode}]");
-    let owns = |pid: u32| {
-        std::fs::read_dir(format!("/proc/{pid}/fd"))
-            .is_ok_and(|fds| fds.flatten().any(|fd| is_link_to(&fd.path(), &wanted)))
-    };
-    let started = |pid: &u32| *pid != 0 && children(*pid).into_iter().any(owns);
-    pids.iter().position(|pid| *pid != 0 && owns(*pid)).or_else(|| pids.iter().position(started))
+/// One direction of a connection.
+#[derive(Clone)]
+struct Direction {
+    rules: watch::Receiver<Rules>,
+    /// The node that opened the connection, and the one that it called. `None` for another program.
+    dialled: Option<Link>,
+    is_reply: bool,
 }
 
-fn is_link_to(path: &std::path::Path, wanted: &str) -> bool {
-    std::fs::read_link(path).is_ok_and(|target| target.as_os_str() == wanted)
-}
+impl Direction {
+    /// Waits until bytes may pass. Returns false if the network is gone.
+    async fn open(&mut self) -> bool {
+        let Some((dialler, node)) = self.dialled else { return true };
+        let link = if self.is_reply { (node, dialler) } else { (dialler, node) };
+        let is_open =
+            |rules: &Rules| !rules.cut.contains(&link) && !rules.undiallable.contains(&(dialler, node));
+        self.rules.wait_for(is_open).await.is_ok()
+    }
 
-// Format of a line: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode …`. A port may
-// be in several lines, for connections to other remotes or closed connections.
-fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
-    let (local, remote) = (as_in_table(local)?, as_in_table(remote)?);
-    table.lines().find_map(|line| {
-        let mut columns = line.split_whitespace();
-        let found = columns.nth(1)? == local && columns.next()? == remote;
-        found.then(|| columns.nth(6)?.parse().ok())?
-    })
-}
-
-fn as_in_table(address: SocketAddr) -> Option<String> {
-    let IpAddr::V4(ip) = address.ip() else { return None };
-    Some(format!("{:08X}:{:04X}", u32::from_le_bytes(ip.octets()), address.port()))
+    /// Copies bytes until the sender closes the connection. That, too, arrives only over a working link.
+    async fn pump(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+        let (sender, mut pieces) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(PIECES_MAX);
+        let (rules, is_between_nodes) = (self.rules.clone(), self.dialled.is_some());
+        let reading = async move {
+            let mut buffer = vec![0; BUFFER_BYTES];
+            while let Ok(count @ 1..) = from.read(&mut buffer).await {
+                let delay = rules.borrow().delay;
+                let due = (is_between_nodes && !delay.is_zero()).then(|| Instant::now() + delay);
+                if sender.send((due, buffer[..count].to_vec())).await.is_err() {
+                    break;
+                }
+            }
+            drop(sender);
+            std::future::pending::<()>().await;
+        };
+        let writing = async move {
+            while let Some((due, bytes)) = pieces.recv().await {
+                if let Some(due) = due {
+                    tokio::time::sleep_until(due).await;
+                }
+                if !self.open().await || to.write_all(&bytes).await.is_err() {
+                    return;
+                }
+            }
+            self.open().await;
+        };
+        tokio::select! {
+            biased;
+            () = reading => {}
+            () = writing => {}
+        }
+    }
 }
 
 #[cfg(test)]
@@ -205,58 +261,60 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+    use crate::kept_port::KeptPort;
 
-    const TABLE: &str =
-        "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
-   0: 0100007F:1F43 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 41001 1
-   1: 0B00007F:C350 0100007F:1F44 06 00000000:00000000 00:00000000 00000000     0        0 0 3
-   2: 0B00007F:C350 0100007F:1F43 01 00000000:00000000 00:00000000 00000000  1000        0 41002 1";
+    const SILENCE: Duration = Duration::from_millis(100);
 
-    #[test]
-    fn the_inode_is_found_by_both_addresses() {
-        let inode =
-            |local: &str, remote: &str| inode_of(TABLE, local.parse().unwrap(), remote.parse().unwrap());
-        assert_eq!(inode("127.0.0.11:50000", "127.0.0.1:8003"), Some(41002));
-        assert_eq!(inode("127.0.0.11:50000", "127.0.0.1:8005"), None);
-        assert_eq!(inode("127.0.0.1:50000", "127.0.0.1:8003"), None);
-    }
-
-    #[tokio::test]
-    async fn a_connection_is_traced_to_the_process_that_opened_it() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (_accepted, source) = listener.accept().await.unwrap();
-        assert_eq!(client.local_addr().unwrap(), source);
-        let dialled = listener.local_addr().unwrap();
-        assert_eq!(owner_of(source, dialled, &[1, std::process::id()]), Some(1));
-        assert_eq!(owner_of(source, dialled, &[1]), None);
-    }
-
-    #[tokio::test]
-    async fn a_cut_link_holds_bytes_until_it_is_healed() {
+    /// A connection from this process, as node 0, through the proxy of node 1.
+    async fn connection() -> (Network, TcpStream, TcpStream) {
         let real = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let network = Network::new(2);
-        // This process opens the connection, so it takes the role of node 0.
+        let kept = KeptPort::on([127, 0, 0, 1].into()).unwrap();
+        let advertised = SocketAddr::from(([127, 0, 0, 1], kept.port));
+        let network = Network::default();
         network.set_pid(0, std::process::id());
-        network.stand_before(1, free, real.local_addr().unwrap()).await.unwrap();
+        network.stand_before(1, advertised, real.local_addr().unwrap()).await.unwrap();
+        let client = TcpStream::connect(advertised).await.unwrap();
+        let (server, _) = real.accept().await.unwrap();
+        (network, client, server)
+    }
 
-        let mut client = TcpStream::connect(free).await.unwrap();
-        let (mut server, _) = real.accept().await.unwrap();
-        client.write_all(b"before").await.unwrap();
-        let mut before = [0; 6];
-        server.read_exact(&mut before).await.unwrap();
-        assert_eq!(&before, b"before");
+    async fn passes(from: &mut TcpStream, to: &mut TcpStream) {
+        from.write_u8(1).await.unwrap();
+        assert_eq!(to.read_u8().await.unwrap(), 1);
+    }
 
-        network.partition(&[&[0], &[1]]);
-        client.write_all(b"held").await.unwrap();
-        let mut held = [0; 4];
-        let early =
-            tokio::time::timeout(std::time::Duration::from_millis(100), server.read_exact(&mut held)).await;
-        assert!(early.is_err(), "bytes passed a cut link");
+    async fn is_held(from: &mut TcpStream, to: &mut TcpStream) -> bool {
+        from.write_u8(2).await.unwrap();
+        tokio::time::timeout(SILENCE, to.read_u8()).await.is_err()
+    }
 
+    #[tokio::test]
+    async fn a_cut_link_holds_bytes_in_one_direction_until_it_is_healed() {
+        let (network, mut client, mut server) = connection().await;
+        network.cut(&[(0, 1)]);
+        assert!(is_held(&mut client, &mut server).await);
+        passes(&mut server, &mut client).await;
         network.heal();
-        server.read_exact(&mut held).await.unwrap();
-        assert_eq!(&held, b"held");
+        assert_eq!(server.read_u8().await.unwrap(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_cannot_be_dialled_keeps_its_own_connections() {
+        let (network, mut client, mut server) = connection().await;
+        network.block_dialling(&[(1, 0)]);
+        passes(&mut client, &mut server).await;
+        passes(&mut server, &mut client).await;
+        network.block_dialling(&[(0, 1)]);
+        assert!(is_held(&mut client, &mut server).await && is_held(&mut server, &mut client).await);
+    }
+
+    #[tokio::test]
+    async fn a_delay_is_added_to_the_round_trip() {
+        let (network, mut client, mut server) = connection().await;
+        network.delay(SILENCE);
+        let began = Instant::now();
+        passes(&mut client, &mut server).await;
+        passes(&mut server, &mut client).await;
+        assert!(began.elapsed() >= SILENCE);
     }
 }

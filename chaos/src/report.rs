@@ -37,6 +37,12 @@ impl Report {
         claims.peek().is_some() && claims.all(|held| held)
     }
 
+    /// Each check in words, with its result.
+    pub fn checks(&self) -> impl Iterator<Item = (String, bool)> {
+        let checks = self.findings.iter();
+        checks.filter_map(|Finding { what, value, held }| Some((format!("{what}: {value}"), (*held)?)))
+    }
+
     /// Returns 0 if all checks have passed.
     pub fn exit_code(&self) -> ExitCode {
         if self.held() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -19,17 +19,28 @@ impl Site {
     /// Uses `STARLING_BIN` and `ORT_DYLIB_PATH`. Other files are searched in the checkout that this program
     /// was built from, or in the current folder.
     pub fn find() -> Result<Self> {
-        let root = checkout()?;
+        Self::below(&checkout()?)
+    }
+
+    /// Like [`Self::find`], for a run that needs none of the models of a checkout.
+    pub fn find_binary() -> Result<Self> {
+        Self::below(&checkout().unwrap_or_default())
+    }
+
+    fn below(root: &Path) -> Result<Self> {
         let binary = match std::env::var_os("STARLING_BIN") {
             Some(path) => std::path::absolute(PathBuf::from(path))?,
-            None => built_binary(&root)?,
+            None => built_binary(root)?,
         };
         if !binary.is_file() {
-            bail!("{} is not there; build it with `make build`", binary.display());
+            bail!(
+                "{} is not there; build it with `make build`, or name it in STARLING_BIN",
+                binary.display()
+            );
         }
         let onnxruntime = match std::env::var_os("ORT_DYLIB_PATH") {
             Some(path) => Some(std::path::absolute(PathBuf::from(path))?),
-            None => cached_onnxruntime(&root),
+            None => cached_onnxruntime(root),
         };
         Ok(Self { binary, onnxruntime, models: root.join("models/digits") })
     }

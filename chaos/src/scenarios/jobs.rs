@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use super::SETTLE_LIMIT;
 use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
@@ -31,33 +32,11 @@ const OVER_WITHIN: Duration = Duration::from_secs(400);
 pub async fn run(site: &Site, seed: u64) -> Result<Report> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut report = Report::default();
-    let lake = tempfile::tempdir().context("cannot create a temporary folder")?;
-    write_files(lake.path())?;
-    let config = ClusterConfig::patient().with_partitions().arg("--job-places", lake.path().display());
+    let job = Job::prepare()?;
+    let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.place());
     let mut cluster = Cluster::start(site, config, 3).await?;
-    let model = site.models.join("../testdata/slow_loop.onnx");
-    cluster.admin()?.push("loop", "v1", &model).await?;
-    cluster.version_ready("loop", "v1", 3, START_LIMIT).await?;
-    let manifest = cluster.folder().join("job.yaml");
-    let (from, to) = (lake.path().join("in"), lake.path().join("out/"));
-    let spec = format!(
-        "{{ model: loop, from: {}, to: {}, format: csv, write: replace, keep: [id] }}",
-        from.display(),
-        to.display()
-    );
-    std::fs::write(
-        &manifest,
-        format!("apiVersion: starling/v1\nkind: Job\nmetadata: {{ name: lake }}\nspec: {spec}\n"),
-    )?;
-    let manifest = manifest.display().to_string();
-    wait::until("jobs to be taken", SETTLE_LIMIT, || async {
-        ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
-        Ok(())
-    })
-    .await?;
-    starling(&mut cluster, &["apply", "-f", &manifest]).await?;
+    job.start(&mut cluster).await?;
     let began = Instant::now();
-    starling(&mut cluster, &["job", "run", "lake"]).await?;
 
     let mut faults = Fault::ALL.to_vec();
     faults.shuffle(&mut random);
@@ -71,29 +50,9 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
         strike(&mut cluster, fault, &mut random).await?;
         done.push(format!("{fault:?}"));
     }
-    let deadline = Instant::now() + OVER_WITHIN;
-    let ended = loop {
-        let state = state(&mut cluster).await.unwrap_or_default();
-        if ["done", "failed", "cancelled"].contains(&state.as_str()) {
-            break state;
-        }
-        let described = starling(&mut cluster, &["describe", "job", "lake"]).await;
-        ensure!(Instant::now() < deadline, "the job is still {state}: {}", described.unwrap_or_default());
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    };
     report.tell("what happened", done.join(", "));
+    job.finish(&mut cluster, &mut report).await?;
     report.tell("from the start to the end", format!("{:.0} s", began.elapsed().as_secs_f64()));
-    report.check("the run is done", ended.clone(), ended == "done");
-    let rows = answers(&to)?;
-    let all = FILES * ROWS_PER_FILE;
-    let twice = rows.values().filter(|count| **count > 1).count();
-    let missing = all - rows.keys().filter(|id| **id < all).count() as u64;
-    report.check("rows that are missing", missing.to_string(), missing == 0);
-    report.check("rows that are there twice", twice.to_string(), twice == 0);
-    let left =
-        std::fs::read_dir(to.join("_starling"))?.filter_map(Result::ok).filter(|one| one.path().is_dir());
-    let left = left.count();
-    report.check("folders left behind", left.to_string(), left == 0);
     if !report.held() {
         tracing::warn!(
             described = starling(&mut cluster, &["describe", "job", "lake"]).await?,
@@ -101,6 +60,73 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
         );
     }
     Ok(report)
+}
+
+/// A batch job, with a folder for its input and output.
+pub(crate) struct Job {
+    lake: TempDir,
+}
+
+impl Job {
+    pub(crate) fn prepare() -> Result<Self> {
+        let lake = tempfile::tempdir().context("cannot create a temporary folder")?;
+        write_files(lake.path())?;
+        Ok(Self { lake })
+    }
+
+    /// The value of `--job-places` that the nodes need.
+    pub(crate) fn place(&self) -> String {
+        self.lake.path().display().to_string()
+    }
+
+    pub(crate) async fn start(&self, cluster: &mut Cluster) -> Result<()> {
+        let (model, nodes) =
+            (cluster.site().models.join("../testdata/slow_loop.onnx"), cluster.nodes().len());
+        cluster.admin()?.push("loop", "v1", &model).await?;
+        cluster.version_ready("loop", "v1", nodes, START_LIMIT).await?;
+        let (manifest, lake) = (cluster.folder().join("job.yaml"), self.place());
+        let spec = format!(
+            "{{ model: loop, from: {lake}/in, to: {lake}/out/, format: csv, write: replace, keep: [id] }}"
+        );
+        std::fs::write(
+            &manifest,
+            format!("apiVersion: starling/v1\nkind: Job\nmetadata: {{ name: lake }}\nspec: {spec}\n"),
+        )?;
+        wait::until("jobs to be taken", SETTLE_LIMIT, || async {
+            ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
+            Ok(())
+        })
+        .await?;
+        starling(cluster, &["apply", "-f", &manifest.display().to_string()]).await?;
+        starling(cluster, &["job", "run", "lake"]).await.map(drop)
+    }
+
+    /// Waits until the job has ended, and compares its output with its input.
+    pub(crate) async fn finish(self, cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+        let deadline = Instant::now() + OVER_WITHIN;
+        let ended = loop {
+            let state = state(cluster).await.unwrap_or_default();
+            if ["done", "failed", "cancelled"].contains(&state.as_str()) {
+                break state;
+            }
+            let described = starling(cluster, &["describe", "job", "lake"]).await;
+            ensure!(Instant::now() < deadline, "the job is still {state}: {}", described.unwrap_or_default());
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        };
+        report.check("the run is done", ended.clone(), ended == "done");
+        let to = self.lake.path().join("out");
+        let rows = answers(&to)?;
+        let all = FILES * ROWS_PER_FILE;
+        let twice = rows.values().filter(|count| **count > 1).count();
+        let missing = all - rows.keys().filter(|id| **id < all).count() as u64;
+        report.check("rows that are missing", missing.to_string(), missing == 0);
+        report.check("rows that are there twice", twice.to_string(), twice == 0);
+        let left =
+            std::fs::read_dir(to.join("_starling"))?.filter_map(Result::ok).filter(|one| one.path().is_dir());
+        let left = left.count();
+        report.check("folders left behind", left.to_string(), left == 0);
+        Ok(())
+    }
 }
 
 fn write_files(lake: &Path) -> Result<()> {

@@ -3,14 +3,14 @@
 pub mod alerts;
 pub mod bootstrap_race;
 pub mod demo;
+pub mod failover;
 pub mod jobs;
 pub mod join_snapshot;
 pub mod kill_all;
-pub mod kill_leader;
+pub mod leader_fault;
 pub mod locking;
 pub mod machines;
 pub mod partition;
-pub mod pause_leader;
 pub mod rolling_restart;
 pub mod rollouts;
 #[cfg(feature = "streams")]

@@ -3,9 +3,6 @@
 //! the messages are deletions, which must be passed on, and some cannot be answered and must become dead
 //! letters exactly once.
 
-use std::io::Write;
-use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -13,10 +10,11 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
+use starling_jepsen::stream_history::{self, Line};
 
 use super::SETTLE_LIMIT;
-use crate::broker::{Broker, key};
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::broker::{Broker, Writing, key};
+use crate::cluster::{Cluster, ClusterConfig};
 use crate::faults::{Fault, OUTSIDE, strike};
 use crate::report::Report;
 use crate::rollouts::starling;
@@ -33,24 +31,10 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(180);
 pub async fn run(site: &Site, seed: u64, faults: usize) -> Result<Report> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut report = Report::default();
-    let broker = Broker::start(site)?;
-    let brokers = format!("kafka://{}", broker.address());
-    let config = ClusterConfig::patient().with_partitions().arg("--job-places", &brokers);
+    let mut stream = Stream::prepare(site)?;
+    let config = ClusterConfig::patient().with_partitions().arg("--job-places", stream.place());
     let mut cluster = Cluster::start(site, config, 3).await?;
-    cluster.network().stand_before(OUTSIDE, broker.address(), broker.behind()).await?;
-    broker.topics(&["payments", "scores", DEAD_LETTERS], PARTITIONS).await?;
-    cluster.serve_digits("v1", &site.digits_v2()).await?;
-    cluster.version_ready("digits", "v1", 3, START_LIMIT).await?;
-    let (from, to) = (format!("{brokers}/payments"), format!("{brokers}/scores"));
-    let command =
-        ["run", "digits", "--from", &from, "--to", &to, "--keep", "id", "--on-cluster", "--name", "fraud"];
-    wait::until("the stream to be taken", SETTLE_LIMIT, || async {
-        ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
-        Ok(())
-    })
-    .await?;
-    starling(&mut cluster, &command).await?;
-    let writing = broker.write("payments", message)?;
+    stream.start(&mut cluster, OUTSIDE).await?;
 
     // `None` is a crash of the broker.
     let mut days: Vec<Option<Fault>> = Fault::ALL.into_iter().map(Some).chain([None]).collect();
@@ -62,55 +46,104 @@ pub async fn run(site: &Site, seed: u64, faults: usize) -> Result<Report> {
         match day {
             Some(fault) => strike(&mut cluster, *fault, &mut random).await?,
             None => {
-                broker.crash()?;
-                broker.start_again()?;
+                stream.broker.crash()?;
+                stream.broker.start_again()?;
             }
         }
     }
-    let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
-    let ended = Instant::now();
-    let of =
-        |kind: Kind| sent.iter().copied().filter(|number| Kind::of(*number) == kind).collect::<Vec<u64>>();
-    let (rows, deletions, unfit) = (of(Kind::Row), of(Kind::Deletion), of(Kind::Unfit));
-    let (enough, dead) = (rows.len() + deletions.len(), unfit.len());
-    let (broker, read, dead_letters) = tokio::task::spawn_blocking(move || {
-        let read = broker.read("scores", enough, ANSWERED_WITHIN);
-        let dead_letters = broker.read(DEAD_LETTERS, dead, ANSWERED_WITHIN);
-        (broker, read, dead_letters)
-    })
-    .await?;
-    let (deleted, read): (Vec<_>, Vec<_>) = read?.into_iter().partition(|(_, value)| value.is_empty());
     let happened: Vec<String> =
         days.iter().map(|day| day.map_or("CrashBroker".to_owned(), |fault| format!("{fault:?}"))).collect();
     report.tell("what happened", happened.join(", "));
-    report.tell("messages", sent.len().to_string());
-    report.tell("all answered after the last", format!("{:.0} s", ended.elapsed().as_secs_f64()));
-    let history = cluster.folder().join("stream.ndjson");
-    write_history(&history, &rows, &read)?;
-    let judge = cluster.site().binary.with_file_name("starling-jepsen");
-    let verdict = Command::new(&judge).arg("stream").arg(&history).output();
-    let verdict = verdict.with_context(|| format!("cannot run {}", judge.display()))?;
-    let said = String::from_utf8_lossy(&verdict.stdout).trim().to_owned();
-    report.check("starling-jepsen says", said, verdict.status.success());
-    let mut keys: [Vec<String>; 2] = [
-        deletions.iter().map(|number| key(*number)).collect(),
-        deleted.into_iter().map(|(key, _)| key).collect(),
-    ];
-    keys.iter_mut().for_each(|keys| keys.sort_unstable());
-    report.check(
-        "deletions that went on",
-        format!("{} of {}", keys[1].len(), keys[0].len()),
-        keys[0] == keys[1],
-    );
-    let mut dead = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
-    dead.sort_unstable();
-    report.check("dead letters", format!("{} of {}", dead.len(), unfit.len()), dead == unfit);
+    stream.finish(&mut report).await?;
     if !report.held() {
         let described = starling(&mut cluster, &["describe", "job", "fraud"]).await?;
-        tracing::warn!(described, history = %cluster.keep().display(), "not as promised");
+        tracing::warn!(described, "not as promised");
     }
-    drop(broker);
     Ok(report)
+}
+
+/// A stream, with its broker and a writer of messages.
+pub(crate) struct Stream {
+    broker: Broker,
+    writing: Option<Writing>,
+}
+
+impl Stream {
+    pub(crate) fn prepare(site: &Site) -> Result<Self> {
+        Ok(Self { broker: Broker::start(site)?, writing: None })
+    }
+
+    /// The value of `--job-places` that the nodes need.
+    pub(crate) fn place(&self) -> String {
+        format!("kafka://{}", self.broker.address())
+    }
+
+    /// `index` is that of the broker in the cluster's network.
+    pub(crate) async fn start(&mut self, cluster: &mut Cluster, index: usize) -> Result<()> {
+        let (broker, brokers, model) = (&self.broker, self.place(), cluster.site().digits_v2());
+        cluster.network().stand_before(index, broker.address(), broker.behind()).await?;
+        broker.topics(&["payments", "scores", DEAD_LETTERS], PARTITIONS).await?;
+        cluster.serve_digits("v1", &model).await?;
+        let (from, to) = (format!("{brokers}/payments"), format!("{brokers}/scores"));
+        let command = [
+            "run",
+            "digits",
+            "--from",
+            &from,
+            "--to",
+            &to,
+            "--keep",
+            "id",
+            "--on-cluster",
+            "--name",
+            "fraud",
+        ];
+        wait::until("the stream to be taken", SETTLE_LIMIT, || async {
+            ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
+            Ok(())
+        })
+        .await?;
+        starling(cluster, &command).await?;
+        self.writing = Some(broker.write("payments", message)?);
+        Ok(())
+    }
+
+    /// Stops the writer, and compares the answers with its messages.
+    pub(crate) async fn finish(self, report: &mut Report) -> Result<()> {
+        let (broker, writing) = (self.broker, self.writing.context("the stream was not started")?);
+        let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
+        let ended = Instant::now();
+        let of = |kind: Kind| {
+            sent.iter().copied().filter(|number| Kind::of(*number) == kind).collect::<Vec<u64>>()
+        };
+        let (rows, deletions, unfit) = (of(Kind::Row), of(Kind::Deletion), of(Kind::Unfit));
+        let (enough, dead) = (rows.len() + deletions.len(), unfit.len());
+        let (read, dead_letters) = tokio::task::spawn_blocking(move || {
+            let read = broker.read("scores", enough, ANSWERED_WITHIN);
+            let dead_letters = broker.read(DEAD_LETTERS, dead, ANSWERED_WITHIN);
+            (read, dead_letters)
+        })
+        .await?;
+        let (deleted, read): (Vec<_>, Vec<_>) = read?.into_iter().partition(|(_, value)| value.is_empty());
+        report.tell("messages", sent.len().to_string());
+        report.tell("all answered after the last", format!("{:.0} s", ended.elapsed().as_secs_f64()));
+        let verdict = stream_history::check(&history(&rows, &read)?);
+        report.check("starling-jepsen says", verdict.to_string(), verdict.is_exactly_once());
+        let mut keys: [Vec<String>; 2] = [
+            deletions.iter().map(|number| key(*number)).collect(),
+            deleted.into_iter().map(|(key, _)| key).collect(),
+        ];
+        keys.iter_mut().for_each(|keys| keys.sort_unstable());
+        report.check(
+            "deletions that went on",
+            format!("{} of {}", keys[1].len(), keys[0].len()),
+            keys[0] == keys[1],
+        );
+        let mut dead = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
+        dead.sort_unstable();
+        report.check("dead letters", format!("{} of {}", dead.len(), unfit.len()), dead == unfit);
+        Ok(())
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,16 +177,10 @@ fn id(value: &[u8]) -> Result<u64> {
     value["id"].as_u64().context("a message without its number")
 }
 
-/// Writes a history for `starling-jepsen stream`: first the messages that were sent, then the answers, each
-/// in their order.
-fn write_history(path: &Path, sent: &[u64], read: &[(String, Vec<u8>)]) -> Result<()> {
-    let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
-    for number in sent {
-        writeln!(file, "{}", json!({ "sent": number, "key": key(*number) }))?;
-    }
-    for (key, value) in read {
-        let value: Value = serde_json::from_slice(value).context("an answer that is no JSON")?;
-        writeln!(file, "{}", json!({ "read": value["id"], "key": key }))?;
-    }
-    Ok(file.flush()?)
+/// Lists first the messages that were sent, then the answers, each in their order.
+fn history(sent: &[u64], read: &[(String, Vec<u8>)]) -> Result<Vec<Line>> {
+    let sent = sent.iter().map(|number| Ok(Line { sent: Some(*number), read: None, key: key(*number) }));
+    let read =
+        read.iter().map(|(key, value)| Ok(Line { sent: None, read: Some(id(value)?), key: key.clone() }));
+    sent.chain(read).collect()
 }

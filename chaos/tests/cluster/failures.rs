@@ -5,16 +5,15 @@ use std::time::Duration;
 use anyhow::Result;
 use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
 use starling_chaos::digits::MODEL;
-use starling_chaos::scenarios::{
-    self, kill_all, kill_leader, locking, partition, pause_leader, rolling_restart,
-};
+use starling_chaos::run::Kind;
+use starling_chaos::scenarios::{self, kill_all, leader_fault, locking, partition, rolling_restart};
 
 use crate::{assert_held, my_turn, site};
 
 #[tokio::test]
 async fn a_killed_leader_is_replaced_and_fails_only_what_was_in_flight_on_it() -> Result<()> {
     let _turn = my_turn().await;
-    assert_held(&kill_leader::run(&site()?).await?);
+    assert_held(&leader_fault::run(&site()?, Kind::Kill).await?);
     Ok(())
 }
 
@@ -28,7 +27,7 @@ async fn acknowledged_writes_survive_the_death_of_all_three_at_once() -> Result<
 #[tokio::test]
 async fn a_leader_that_was_paused_follows_when_it_goes_on() -> Result<()> {
     let _turn = my_turn().await;
-    assert_held(&pause_leader::run(&site()?).await?);
+    assert_held(&leader_fault::run(&site()?, Kind::Pause).await?);
     Ok(())
 }
 

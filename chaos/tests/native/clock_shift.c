@@ -7,6 +7,7 @@
  * Monotonic clocks are left alone, as they are when a real one jumps.
  */
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -18,6 +19,8 @@
 #include <unistd.h>
 
 static const int64_t *shift_seconds;
+/* The function of the C library, which needs no system call. */
+static int (*real_clock_gettime)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void start(void) {
     const char *path = getenv("CLOCK_SHIFT_FILE");
@@ -29,10 +32,12 @@ __attribute__((constructor)) static void start(void) {
     }
     close(fd);
     shift_seconds = mapped;
+    real_clock_gettime = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
 }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
-    int outcome = (int)syscall(SYS_clock_gettime, clock, now);
+    int outcome =
+        real_clock_gettime != NULL ? real_clock_gettime(clock, now) : (int)syscall(SYS_clock_gettime, clock, now);
     int is_wall_clock = clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE;
     if (outcome == 0 && is_wall_clock && shift_seconds != NULL) {
         now->tv_sec += __atomic_load_n(shift_seconds, __ATOMIC_RELAXED);

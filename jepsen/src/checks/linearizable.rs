@@ -41,9 +41,10 @@ pub(super) fn check(history: &History) -> Verdict {
         (true, false) => "nothing to judge",
     };
     let summary = format!(
-        "{} operations on {} routes ({} without an answer, {} refused, {} lost races): {result}",
+        "{} operations on {} route{} ({} without an answer, {} refused, {} lost races): {result}",
         history.operations.len(),
         by_model.len(),
+        if by_model.len() == 1 { "" } else { "s" },
         count(Answer::Unknown),
         count(Answer::Refused),
         count(Answer::OtherEpoch),

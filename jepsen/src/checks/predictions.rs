@@ -40,7 +40,7 @@ pub(super) fn check(history: &History) -> Verdict {
             violations.push(Violation { at_ns: prediction.called_ns, what });
         }
     }
-    let summary = format!("{judged} of {total} predictions had to succeed; {failed} of all failed");
+    let summary = format!("{judged} of {total} predictions had to succeed; {failed} failed in all");
     Verdict::new(TITLE, judged > 0, summary, violations)
 }
 

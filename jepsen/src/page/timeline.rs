@@ -15,7 +15,7 @@ use crate::operation::{Answer, Call};
 
 const WIDTH: f64 = 1_120.0;
 /// The labels of the rows stand left of this.
-const LEFT: f64 = 130.0;
+const LEFT: f64 = 146.0;
 const PLOT_WIDTH: f64 = WIDTH - LEFT - 16.0;
 const LANE_HEIGHT: f64 = 22.0;
 const CHART_HEIGHT: f64 = 64.0;

@@ -1,0 +1,116 @@
+//! Finds out which node has opened a connection. A connection that is wrongly taken for a stranger's would
+//! bypass every partition.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::process::children;
+
+/// The kernel's table of sockets is read in pieces while it changes, and may lack an existing socket.
+const LOOK_UPS: usize = 4;
+
+/// The processes and addresses of the nodes, by node index.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Directory {
+    pub(super) pids: BTreeMap<usize, u32>,
+    pub(super) addresses: BTreeMap<IpAddr, usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Dialler {
+    Node(usize),
+    /// Another program has the connection open.
+    Stranger,
+    /// The connection was closed before its owner was found.
+    Gone,
+}
+
+impl Directory {
+    /// Looks for the process that owns the socket from `source` to `dialled`. Blocks for some milliseconds.
+    pub(super) fn look_up(&self, source: SocketAddr, dialled: SocketAddr) -> Dialler {
+        let mut sightings = 0;
+        for _ in 0..LOOK_UPS {
+            let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+            // A socket that its process has closed is listed with the inode 0.
+            let Some(inode) = inode_of(&table, source, dialled).filter(|inode| *inode != 0) else { continue };
+            if let Some(node) = self.owner_of(inode) {
+                return Dialler::Node(node);
+            }
+            sightings += 1;
+            // The socket is still open, so the first search did not miss it because it was being closed.
+            if sightings == 2 {
+                return Dialler::Stranger;
+            }
+        }
+        Dialler::Gone
+    }
+
+    /// The node that owns a socket, either itself or through a child process.
+    fn owner_of(&self, inode: u64) -> Option<usize> {
+        let wanted = format!("socket:[{inode}]");
+        let owns = |pid: u32| {
+            std::fs::read_dir(format!("/proc/{pid}/fd"))
+                .is_ok_and(|fds| fds.flatten().any(|fd| is_link_to(&fd.path(), &wanted)))
+        };
+        let itself = self.pids.iter().find(|(_, pid)| owns(**pid));
+        let owner =
+            itself.or_else(|| self.pids.iter().find(|(_, pid)| children(**pid).into_iter().any(owns)));
+        owner.map(|(node, _)| *node)
+    }
+}
+
+fn is_link_to(path: &std::path::Path, wanted: &str) -> bool {
+    std::fs::read_link(path).is_ok_and(|target| target.as_os_str() == wanted)
+}
+
+// Format of a line: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode …`. A port may
+// be in several lines, for connections to other remotes or closed connections.
+fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
+    let (local, remote) = (as_in_table(local)?, as_in_table(remote)?);
+    table.lines().find_map(|line| {
+        let mut columns = line.split_whitespace();
+        let found = columns.nth(1)? == local && columns.next()? == remote;
+        found.then(|| columns.nth(6)?.parse().ok())?
+    })
+}
+
+fn as_in_table(address: SocketAddr) -> Option<String> {
+    let IpAddr::V4(ip) = address.ip() else { return None };
+    Some(format!("{:08X}:{:04X}", u32::from_le_bytes(ip.octets()), address.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    const TABLE: &str =
+        "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
+   0: 0100007F:1F43 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 41001 1
+   1: 0B00007F:C350 0100007F:1F44 06 00000000:00000000 00:00000000 00000000     0        0 0 3
+   2: 0B00007F:C350 0100007F:1F43 01 00000000:00000000 00:00000000 00000000  1000        0 41002 1";
+
+    #[test]
+    fn the_inode_is_found_by_both_addresses() {
+        let inode =
+            |local: &str, remote: &str| inode_of(TABLE, local.parse().unwrap(), remote.parse().unwrap());
+        assert_eq!(inode("127.0.0.11:50000", "127.0.0.1:8003"), Some(41002));
+        assert_eq!(inode("127.0.0.11:50000", "127.0.0.1:8005"), None);
+        assert_eq!(inode("127.0.0.1:50000", "127.0.0.1:8003"), None);
+    }
+
+    #[test]
+    fn a_connection_is_traced_to_the_process_that_opened_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (source, dialled) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
+        let directory = Directory { pids: [(1, std::process::id())].into(), ..Directory::default() };
+        assert_eq!(directory.look_up(source, dialled), Dialler::Node(1));
+        assert_eq!(Directory::default().look_up(source, dialled), Dialler::Stranger);
+        drop(client);
+        assert_eq!(directory.look_up(source, dialled), Dialler::Gone);
+    }
+}

@@ -1,0 +1,84 @@
+//! The optional workloads of a run: a batch job and a Kafka stream.
+
+use anyhow::Result;
+use clap::ValueEnum;
+use starling_jepsen::event::{Event, Output};
+use starling_jepsen::recorder::Recorder;
+
+use crate::cluster::Cluster;
+use crate::report::Report;
+use crate::scenarios::jobs::Job;
+#[cfg(feature = "streams")]
+use crate::scenarios::streams::Stream;
+use crate::site::Site;
+
+/// Index of the broker in the network. No node has it, so no fault cuts the broker off.
+#[cfg(feature = "streams")]
+const BROKER: usize = usize::MAX;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Extra {
+    /// A batch job scores 96,000 rows
+    Jobs,
+    /// A stream answers the messages of a real Kafka broker, which needs Java and Maven
+    #[cfg(feature = "streams")]
+    Streams,
+}
+
+pub(super) struct Extras {
+    job: Option<Job>,
+    #[cfg(feature = "streams")]
+    stream: Option<Stream>,
+}
+
+impl Extras {
+    pub(super) fn prepare(site: &Site, wanted: &[Extra]) -> Result<Self> {
+        anyhow::ensure!(
+            wanted.is_empty() || site.models.is_dir(),
+            "--with needs the models and scripts of a checkout of Starling; run it in one"
+        );
+        Ok(Self {
+            job: wanted.contains(&Extra::Jobs).then(Job::prepare).transpose()?,
+            #[cfg(feature = "streams")]
+            stream: wanted.contains(&Extra::Streams).then(|| Stream::prepare(site)).transpose()?,
+        })
+    }
+
+    /// The flags that the nodes need.
+    pub(super) fn node_args(&self) -> Vec<String> {
+        let places = self.job.iter().map(Job::place);
+        #[cfg(feature = "streams")]
+        let places = places.chain(self.stream.iter().map(Stream::place));
+        places.flat_map(|place| ["--job-places".to_owned(), place]).collect()
+    }
+
+    pub(super) async fn start(&mut self, cluster: &mut Cluster) -> Result<()> {
+        #[cfg(feature = "streams")]
+        if let Some(stream) = &mut self.stream {
+            stream.start(cluster, BROKER).await?;
+        }
+        if let Some(job) = &self.job {
+            job.start(cluster).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for all output, and records how it compares with the input.
+    pub(super) async fn finish(self, cluster: &mut Cluster, recorder: &Recorder) {
+        let mut report = Report::default();
+        #[cfg(feature = "streams")]
+        if let Some(stream) = self.stream
+            && let Err(error) = stream.finish(&mut report).await
+        {
+            report.check("the stream", format!("{error:#}"), false);
+        }
+        if let Some(job) = self.job
+            && let Err(error) = job.finish(cluster, &mut report).await
+        {
+            report.check("the job", format!("{error:#}"), false);
+        }
+        for (what, is_correct) in report.checks() {
+            recorder.record(Event::Output(Output { at_ns: recorder.now_ns(), what, is_correct }));
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Carries out the steps of a schedule: causes each fault, repairs it, and waits until the cluster has healed.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use starling_jepsen::checks::healing::{HEAL_BOUND_NS, clean_ns, healed_ns};
+use starling_jepsen::checks::progress::{DEPLOY_BOUND_NS, WRITE_BOUND_NS, has_deployed, leaves_a_majority};
+use starling_jepsen::event::{Event, Incident, ModelRole};
+use starling_jepsen::fault::{Fault, node_name};
+use starling_jepsen::history::History;
+use starling_jepsen::recorder::Recorder;
+use starling_jepsen::workload::Workload;
+use tokio::time::{Instant, sleep};
+
+use super::effects::{DEFAULT_VOTERS_MAX, Roles, fault_of};
+use super::schedule::{Action, Step};
+use super::testbed::Testbed;
+use crate::admin::Admin;
+use crate::cluster::START_LIMIT;
+use crate::scenarios::STOP_LIMIT;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const VERIFY_AGAIN_AFTER: Duration = Duration::from_millis(500);
+/// Longest wait for all votes to be back in place. The next fault begins in any case.
+const VOTES_LIMIT_NS: u64 = 15_000_000_000;
+/// While nodes get SIGTERM, the model with one replica takes this long to load, as a large one would.
+/// Otherwise requests would simply outwait a holder that stops without handing the model over.
+const SLOW_LOAD: Duration = Duration::from_secs(4);
+
+pub(super) struct Injector<'a> {
+    testbed: &'a mut Testbed,
+    workload: &'a mut Workload,
+    recorder: &'a Recorder,
+    members: Vec<usize>,
+    non_voting: Vec<usize>,
+}
+
+impl<'a> Injector<'a> {
+    pub(super) fn new(testbed: &'a mut Testbed, workload: &'a mut Workload, recorder: &'a Recorder) -> Self {
+        let members = (0..testbed.cluster.nodes().len()).collect();
+        Self { testbed, workload, recorder, members, non_voting: Vec::new() }
+    }
+
+    /// Carries out the steps, and returns after `duration` at the earliest. Returns false at once if the
+    /// cluster does not recover from one of them; the history then shows why. `tell` gets each fault as it begins.
+    pub(super) async fn run(
+        &mut self,
+        steps: &[Step],
+        duration: Duration,
+        tell: impl Fn(&Fault),
+    ) -> Result<bool> {
+        let began = Instant::now();
+        let deadline_ns = self.recorder.now_ns() + HEAL_BOUND_NS;
+        let is_clean = self.wait(deadline_ns, |history| clean_ns(history, &self.members, 0).is_some()).await;
+        ensure!(is_clean, "the new cluster reports problems before any fault; its history has them");
+        for (number, step) in steps.iter().enumerate() {
+            tokio::time::sleep_until(began + Duration::from_secs(step.at_s)).await;
+            self.wait(self.recorder.now_ns() + VOTES_LIMIT_NS, |history| self.are_votes_in_place(history))
+                .await;
+            let fault = Fault { number, began_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
+            tell(&fault);
+            match self.strike(step, fault).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(error) => {
+                    self.report(&error);
+                    return Ok(false);
+                }
+            }
+        }
+        tokio::time::sleep_until(began + duration).await;
+        Ok(self.ensure_running().inspect_err(|error| self.report(error)).is_ok())
+    }
+
+    /// Returns whether the cluster has healed. An error is something that a node did wrong.
+    async fn strike(&mut self, step: &Step, mut fault: Fault) -> Result<bool> {
+        self.recorder.record(Event::Fault(fault.clone()));
+        self.apply(step, &fault).await.with_context(|| fault.description.clone())?;
+        fault.applied_ns = Some(self.recorder.now_ns());
+        self.recorder.record(Event::Fault(fault.clone()));
+        tokio::select! {
+            () = self.hold(step, &fault) => {}
+            () = self.flap(step, &fault) => {}
+        }
+        let ended_ns = self.recorder.now_ns();
+        fault.ended_ns = Some(ended_ns);
+        self.recorder.record(Event::Fault(fault.clone()));
+        self.repair(step, &fault).await.with_context(|| format!("after {}", fault.description))?;
+
+        let deadline_ns = ended_ns + HEAL_BOUND_NS;
+        while self.recorder.now_ns() <= deadline_ns {
+            self.ensure_running()?;
+            if self.recorder.read(|history| clean_ns(history, &self.members, ended_ns)).is_none() {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            self.workload.verify().await;
+            if self.recorder.read(|history| healed_ns(history, &fault)).is_some() {
+                return Ok(true);
+            }
+            sleep(VERIFY_AGAIN_AFTER).await;
+        }
+        Ok(false)
+    }
+
+    async fn apply(&mut self, step: &Step, fault: &Fault) -> Result<()> {
+        if let Some(preload) = self.testbed.preload() {
+            preload.shift_clock(self.roles().order(step)[0], step.clock_jump_s)?;
+            for node in fault.touched.iter().filter(|_| fault.sync_ms > 0) {
+                preload.delay_syncs(*node, Duration::from_millis(fault.sync_ms))?;
+            }
+            for node in self.members.iter().filter(|_| fault.is_graceful) {
+                preload.delay_load(*node, self.workload.one_replica_digest(), SLOW_LOAD)?;
+            }
+        }
+        let cluster = &mut self.testbed.cluster;
+        match step.action {
+            Action::Kill { .. } => {
+                for node in &fault.down {
+                    cluster.node(*node).kill().await?;
+                }
+            }
+            Action::Pause { .. } => fault.down.iter().try_for_each(|node| cluster.node(*node).pause())?,
+            Action::Sigterm { .. } => self.stop(&fault.down, false).await?,
+            Action::ScaleIn { one_by_one, .. } => self.stop(&fault.removed, one_by_one).await?,
+            Action::Join => self.add(fault.added.len(), false, false).await?,
+            Action::ScaleOut { non_voting, one_by_one } => {
+                self.add(fault.added.len(), non_voting, one_by_one).await?
+            }
+            Action::Leave => {
+                self.remove(fault).await?;
+                for node in &fault.removed {
+                    self.testbed.cluster.node(*node).ended(STOP_LIMIT).await?;
+                }
+            }
+            Action::ClosedPort => cluster.network().block_dialling(&fault.cut),
+            Action::Delay => cluster.network().delay(Duration::from_millis(fault.round_trip_ms)),
+            _ => cluster.network().cut(&fault.cut),
+        }
+        fault.removed.iter().for_each(|node| self.workload.remove_node(*node));
+        self.members = fault.members_afterwards();
+        self.non_voting.retain(|node| !fault.removed.contains(node));
+        Ok(())
+    }
+
+    /// A lasting fault is kept beyond its time until a deploy has finished, or is overdue. So a busy machine
+    /// makes a run longer instead of making it fail.
+    async fn hold(&self, step: &Step, fault: &Fault) {
+        let (applied_ns, lasts) = (self.recorder.now_ns(), Duration::from_secs(step.lasts_s));
+        sleep(lasts).await;
+        let is_lasting = lasts >= Duration::from_nanos(WRITE_BOUND_NS);
+        if is_lasting && self.recorder.read(|history| leaves_a_majority(history, fault)) {
+            self.wait(applied_ns + DEPLOY_BOUND_NS, |history| has_deployed(history, fault)).await;
+        }
+    }
+
+    /// Never returns.
+    async fn flap(&self, step: &Step, fault: &Fault) {
+        let Action::Flapping { period_ms } = step.action else { return std::future::pending().await };
+        for links in [&[][..], &fault.cut].into_iter().cycle() {
+            sleep(Duration::from_millis(period_ms)).await;
+            self.testbed.cluster.network().cut(links);
+        }
+    }
+
+    async fn repair(&mut self, step: &Step, fault: &Fault) -> Result<()> {
+        if let Some(preload) = self.testbed.preload() {
+            fault.members.iter().try_for_each(|node| preload.reset(*node))?;
+        }
+        let cluster = &mut self.testbed.cluster;
+        cluster.network().heal();
+        match step.action {
+            Action::Pause { .. } => fault.down.iter().try_for_each(|node| cluster.node(*node).resume())?,
+            Action::Kill { .. } | Action::Sigterm { .. } => {
+                for node in &fault.down {
+                    let ports = cluster.node(*node).ports();
+                    cluster.start_again(*node, ports, None).await?;
+                }
+                for node in &fault.down {
+                    cluster.node(*node).ready(START_LIMIT).await?;
+                }
+            }
+            // Non-voting nodes must have removed themselves.
+            Action::ScaleIn { non_voting: false, .. } => self.remove(fault).await?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn add(&mut self, count: usize, non_voting: bool, one_by_one: bool) -> Result<()> {
+        let args: &[&str] = if non_voting { &["--non-voting"] } else { &[] };
+        let mut added = Vec::new();
+        for _ in 0..count {
+            let node = self.testbed.spawn(args).await?;
+            if one_by_one {
+                self.testbed.cluster.node(node).ready(START_LIMIT).await?;
+            }
+            added.push(node);
+        }
+        for node in added {
+            self.testbed.cluster.node(node).ready(START_LIMIT).await?;
+            self.workload.add_node(node, self.testbed.client(node)?);
+            self.non_voting.extend(non_voting.then_some(node));
+        }
+        Ok(())
+    }
+
+    async fn stop(&mut self, nodes: &[usize], one_by_one: bool) -> Result<()> {
+        let cluster = &mut self.testbed.cluster;
+        for batch in nodes.chunks(if one_by_one { 1 } else { nodes.len().max(1) }) {
+            batch.iter().try_for_each(|node| cluster.node(*node).ask_to_stop())?;
+            for node in batch {
+                let status = cluster.node(*node).ended(STOP_LIMIT).await?;
+                ensure!(status.success(), "{} ended with {status}", node_name(*node));
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `node remove` for the nodes that leave, through those that stay.
+    async fn remove(&self, fault: &Fault) -> Result<()> {
+        let nodes = self.testbed.cluster.nodes();
+        let staying: Vec<_> = fault.members_afterwards().iter().map(|node| nodes[*node].grpc()).collect();
+        let admin = Admin::new(&staying)?;
+        for node in &fault.removed {
+            let node_id = nodes[*node].node_id().context("a node without an id")?;
+            admin.remove(node_id).await.with_context(|| format!("cannot remove {}", node_name(*node)))?;
+        }
+        Ok(())
+    }
+
+    fn ensure_running(&mut self) -> Result<()> {
+        for node in &self.members {
+            let process = self.testbed.cluster.node(*node);
+            let last_line = |log: String| log.lines().next_back().unwrap_or_default().to_owned();
+            ensure!(
+                process.is_running(),
+                "{} exited by itself: {}",
+                node_name(*node),
+                last_line(process.log())
+            );
+        }
+        Ok(())
+    }
+
+    fn report(&self, error: &anyhow::Error) {
+        // Further lines are the end of a log, which the report has anyway.
+        let what = format!("{error:#}").lines().next().unwrap_or_default().trim_end_matches(':').to_owned();
+        self.recorder.record(Event::Incident(Incident { at_ns: self.recorder.now_ns(), what }));
+    }
+
+    fn roles(&self) -> Roles {
+        self.recorder.read(|history| {
+            let mut newest = history.predictions.iter().rev().filter(|one| one.role == ModelRole::OneReplica);
+            let served = newest.find_map(|prediction| prediction.served.as_ref());
+            Roles {
+                members: self.members.clone(),
+                non_voting: self.non_voting.clone(),
+                leader: history.leader_at(&self.members, u64::MAX),
+                holder: served.and_then(|served| history.node_of(served.node_id)),
+                next_node: self.testbed.cluster.nodes().len(),
+            }
+        })
+    }
+
+    /// Whether all nodes agree on the leader, and the largest possible odd number of them votes.
+    fn are_votes_in_place(&self, history: &History) -> bool {
+        let possible = (self.members.len() - self.non_voting.len()).min(DEFAULT_VOTERS_MAX);
+        let voters = possible - usize::from(possible.is_multiple_of(2));
+        let views = history.views_at(&self.members, u64::MAX);
+        views.len() == self.members.len()
+            && views.iter().all(|view| {
+                let agrees = (view.leader_id, &view.voter_ids) == (views[0].leader_id, &views[0].voter_ids);
+                agrees && view.leader_id != 0 && view.voter_ids.len() == voters
+            })
+    }
+
+    /// Returns whether the condition came to hold before the deadline.
+    async fn wait(&self, deadline_ns: u64, holds: impl Fn(&History) -> bool) -> bool {
+        while !self.recorder.read(&holds) {
+            if self.recorder.now_ns() > deadline_ns {
+                return false;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        true
+    }
+}

@@ -1,0 +1,370 @@
+//! Draws the faults of a run. The schedule is a pure function of the seed and the options.
+
+use std::collections::VecDeque;
+use std::fmt;
+
+use clap::ValueEnum;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use serde::Serialize;
+
+/// Number of nodes that scaling out adds, and scaling in takes away.
+pub(super) const SCALE_STEP: usize = 3;
+/// Each node of a run has its own loopback addresses, which run out after this many.
+const STARTED_NODES_MAX: usize = 90;
+/// Longer than the checks give the cluster to notice a fault and to accept writes again.
+const LASTING_S: std::ops::RangeInclusive<u64> = 22..=25;
+const BRIEF_S: std::ops::RangeInclusive<u64> = 2..=5;
+/// Time that is planned for causing a fault and for healing after it. The next fault waits if it takes longer.
+const RECOVERY_S: u64 = 6;
+const CLOCK_JUMPS_S: [i64; 4] = [-6 * 3_600, -90, 90, 6 * 3_600];
+
+/// The kinds of faults, as named by `--faults`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// SIGKILL to one node, a minority or all nodes, which are then restarted
+    Kill,
+    /// SIGSTOP to one node or a minority
+    Pause,
+    /// SIGTERM to one node or a minority, which are then restarted
+    Sigterm,
+    /// A new node joins
+    Join,
+    /// A running node is removed with `node remove`
+    Leave,
+    /// Three nodes join, ordinary or non-voting, together or one by one
+    ScaleOut,
+    /// Three nodes get SIGTERM and stay away, together or one by one
+    ScaleIn,
+    /// One node is cut off
+    Isolation,
+    /// The cluster is split in two
+    Halves,
+    /// Two groups reach each other only through one node
+    Bridge,
+    /// Each node reaches a different majority; needs four nodes
+    Ring,
+    /// Two nodes cannot reach each other
+    BrokenLink,
+    /// The bytes to or from one node are lost
+    OneWay,
+    /// Nobody can dial one node, but its own connections work
+    ClosedPort,
+    /// One node is cut off again and again
+    Flapping,
+    /// A round trip between nodes takes 100 ms
+    Delay,
+    /// Each fsync of one node takes 0.2 or 1.5 s
+    SlowDisk,
+    /// No fsync of one node returns
+    HangingDisk,
+    /// The wall clock of one node jumps, alone or during another fault
+    Clock,
+}
+
+impl Kind {
+    pub(super) fn needs_preload(self) -> bool {
+        matches!(self, Self::SlowDisk | Self::HangingDisk | Self::Clock)
+    }
+
+    /// Whether a lasting fault of this kind gives every check something to judge.
+    fn exercises_all_checks(self) -> bool {
+        use Kind::{
+            Bridge, BrokenLink, ClosedPort, Halves, HangingDisk, Isolation, Kill, OneWay, Pause, Sigterm,
+        };
+        [Kill, Pause, Sigterm, Isolation, Halves, Bridge, BrokenLink, OneWay, ClosedPort, HangingDisk]
+            .contains(&self)
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+    }
+}
+
+/// The node at which a fault is aimed. It is looked up when the fault begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Target {
+    Leader,
+    Follower,
+    /// The only node that holds a model
+    Holder,
+}
+
+/// How many nodes a signal is sent to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Spread {
+    One,
+    Minority,
+    All,
+}
+
+/// A kind of fault with its parameters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(tag = "fault", rename_all = "kebab-case")]
+pub(super) enum Action {
+    Kill {
+        spread: Spread,
+    },
+    Pause {
+        spread: Spread,
+    },
+    Sigterm {
+        spread: Spread,
+    },
+    Join,
+    Leave,
+    ScaleOut {
+        non_voting: bool,
+        one_by_one: bool,
+    },
+    /// Ordinary nodes go oldest first, or newest first.
+    ScaleIn {
+        non_voting: bool,
+        one_by_one: bool,
+        oldest: bool,
+    },
+    Isolation,
+    Halves,
+    Bridge,
+    Ring,
+    BrokenLink,
+    OneWay {
+        inbound: bool,
+    },
+    ClosedPort,
+    Flapping {
+        period_ms: u64,
+    },
+    Delay,
+    SlowDisk {
+        sync_ms: u64,
+    },
+    HangingDisk,
+    Clock,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(super) struct Step {
+    /// Earliest start, counted from the start of the traffic.
+    pub(super) at_s: u64,
+    pub(super) lasts_s: u64,
+    #[serde(skip)]
+    pub(super) kind: Kind,
+    #[serde(flatten)]
+    pub(super) action: Action,
+    pub(super) target: Target,
+    /// Orders the other nodes.
+    pub(super) shuffle: u32,
+    /// The clock of the target jumps this far while the fault lasts.
+    pub(super) clock_jump_s: i64,
+}
+
+/// Everything that a schedule depends on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct Plan {
+    pub(super) seed: u64,
+    pub(super) nodes: usize,
+    pub(super) duration_s: u64,
+    pub(super) faults: Vec<Kind>,
+    /// If set, each fault hits this node alone.
+    pub(super) target: Option<Target>,
+    /// Whether the binary under test has `--non-voting`.
+    pub(super) non_voting: bool,
+    /// If absent, odd seeds use TLS.
+    #[serde(skip)]
+    pub(super) tls: Option<bool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct Schedule {
+    #[serde(flatten)]
+    pub(super) plan: Plan,
+    pub(super) tls: bool,
+    pub(super) steps: Vec<Step>,
+}
+
+/// The size of the cluster at a point of the schedule.
+struct Size {
+    /// Without the nodes that scaling out has added.
+    nodes: usize,
+    /// While the cluster is scaled out: whether the added nodes are non-voting.
+    scaled_out: Option<bool>,
+    started: usize,
+}
+
+impl Schedule {
+    pub(super) fn draw(plan: Plan) -> Self {
+        let mut random = StdRng::seed_from_u64(plan.seed);
+        let mut size = Size { nodes: plan.nodes, scaled_out: None, started: plan.nodes };
+        let (mut deck, mut steps, mut at_s) = (VecDeque::new(), Vec::new(), 2);
+        while at_s + BRIEF_S.start() + RECOVERY_S <= plan.duration_s || steps.is_empty() {
+            if deck.is_empty() {
+                deck = shuffled(&plan, &size, steps.is_empty(), &mut random);
+            }
+            let Some(drawn) = deck.pop_front() else { break };
+            let kind = prerequisite(drawn, &plan, &size).unwrap_or(drawn);
+            if kind != drawn {
+                deck.push_front(drawn);
+            } else if kind == Kind::ScaleOut && plan.faults.contains(&Kind::ScaleIn) {
+                // At most one other fault hits the larger cluster.
+                deck.retain(|other| *other != Kind::ScaleIn);
+                deck.insert(random.random_range(0..=deck.len().min(1)), Kind::ScaleIn);
+            }
+            // The first fault lasts, so that even a short run can be judged.
+            let is_brief = !steps.is_empty() && random.random_bool(0.4);
+            let action = action(kind, is_brief, &plan, &mut size, &mut random);
+            let wanted_s = random.random_range(if lasts(action, is_brief) { LASTING_S } else { BRIEF_S });
+            let lasts_s = wanted_s.min(plan.duration_s.saturating_sub(at_s).max(1));
+            let has_jump =
+                kind == Kind::Clock || (plan.faults.contains(&Kind::Clock) && random.random_bool(0.15));
+            let clock_jump_s = if has_jump { pick(&CLOCK_JUMPS_S, &mut random) } else { 0 };
+            let target = plan.target.unwrap_or_else(|| target(kind, &mut random));
+            steps.push(Step { at_s, lasts_s, kind, action, target, shuffle: random.random(), clock_jump_s });
+            at_s += lasts_s + RECOVERY_S;
+        }
+        Self { tls: plan.tls.unwrap_or(plan.seed % 2 == 1), plan, steps }
+    }
+}
+
+/// Every kind comes once before any comes again.
+fn shuffled(plan: &Plan, size: &Size, is_first: bool, random: &mut StdRng) -> VecDeque<Kind> {
+    let mut kinds = plan.faults.clone();
+    if size.started + 2 * (SCALE_STEP + 1) > STARTED_NODES_MAX {
+        kinds.retain(|kind| !matches!(kind, Kind::Join | Kind::Leave | Kind::ScaleOut | Kind::ScaleIn));
+    }
+    kinds.shuffle(random);
+    if let Some(position) = kinds.iter().position(|kind| is_first && kind.exercises_all_checks()) {
+        kinds.swap(0, position);
+    }
+    kinds.into()
+}
+
+/// The change that must come first, so that the cluster stays near its size and has at least three nodes.
+fn prerequisite(kind: Kind, plan: &Plan, size: &Size) -> Option<Kind> {
+    match kind {
+        Kind::Join if size.nodes > plan.nodes => Some(Kind::Leave),
+        Kind::Leave if size.nodes <= (plan.nodes - 1).max(3) => Some(Kind::Join),
+        Kind::ScaleOut if size.scaled_out.is_some() => Some(Kind::ScaleIn),
+        Kind::ScaleIn if size.scaled_out.is_none() => Some(Kind::ScaleOut),
+        _ => None,
+    }
+}
+
+fn action(kind: Kind, is_brief: bool, plan: &Plan, size: &mut Size, random: &mut StdRng) -> Action {
+    let spread =
+        if plan.target.is_none() && random.random_bool(0.3) { Spread::Minority } else { Spread::One };
+    let one_by_one = random.random_bool(0.4);
+    match kind {
+        Kind::Kill if is_brief && spread == Spread::Minority => Action::Kill { spread: Spread::All },
+        Kind::Kill => Action::Kill { spread },
+        Kind::Pause => Action::Pause { spread },
+        Kind::Sigterm => Action::Sigterm { spread },
+        Kind::Join => {
+            (size.nodes, size.started) = (size.nodes + 1, size.started + 1);
+            Action::Join
+        }
+        Kind::Leave => {
+            size.nodes -= 1;
+            Action::Leave
+        }
+        Kind::ScaleOut => {
+            let non_voting = random.random_bool(0.5) && plan.non_voting;
+            (size.scaled_out, size.started) = (Some(non_voting), size.started + SCALE_STEP);
+            Action::ScaleOut { non_voting, one_by_one }
+        }
+        Kind::ScaleIn => {
+            let non_voting = size.scaled_out.take().unwrap_or_default();
+            Action::ScaleIn { non_voting, one_by_one, oldest: random.random_bool(0.75) }
+        }
+        Kind::Isolation => Action::Isolation,
+        Kind::Halves => Action::Halves,
+        Kind::Bridge => Action::Bridge,
+        Kind::Ring => Action::Ring,
+        Kind::BrokenLink => Action::BrokenLink,
+        Kind::OneWay => Action::OneWay { inbound: random.random() },
+        Kind::ClosedPort => Action::ClosedPort,
+        Kind::Flapping => Action::Flapping { period_ms: pick(&[500, 1_500, 4_000], random) },
+        Kind::Delay => Action::Delay,
+        Kind::SlowDisk => Action::SlowDisk { sync_ms: pick(&[200, 1_500, 1_500], random) },
+        Kind::HangingDisk => Action::HangingDisk,
+        Kind::Clock => Action::Clock,
+    }
+}
+
+fn lasts(action: Action, is_brief: bool) -> bool {
+    match action {
+        Action::Join | Action::Leave | Action::ScaleOut { .. } | Action::Clock => false,
+        Action::ScaleIn { non_voting, .. } => !non_voting,
+        Action::Kill { .. } | Action::Pause { .. } | Action::Sigterm { .. } | Action::Isolation => !is_brief,
+        _ => true,
+    }
+}
+
+fn target(kind: Kind, random: &mut StdRng) -> Target {
+    use Target::{Follower, Holder, Leader};
+    let weighted = match kind {
+        Kind::Sigterm => [Leader, Leader, Holder, Holder, Follower],
+        _ => [Leader, Leader, Leader, Holder, Follower],
+    };
+    pick(&weighted, random)
+}
+
+fn pick<T: Copy, const N: usize>(choices: &[T; N], random: &mut StdRng) -> T {
+    *choices.choose(random).unwrap_or(&choices[0])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn schedule(seed: u64, nodes: usize, duration_s: u64, faults: &[Kind]) -> Schedule {
+        let faults = faults.to_vec();
+        Schedule::draw(Plan { seed, nodes, duration_s, faults, target: None, non_voting: true, tls: None })
+    }
+
+    #[test]
+    fn a_seed_always_gives_the_same_schedule() {
+        let of = |seed| schedule(seed, 5, 120, Kind::value_variants());
+        assert_eq!(of(7), of(7));
+        assert_ne!(of(7).steps, of(8).steps);
+    }
+
+    #[test]
+    fn thirty_seeds_cover_every_fault_and_each_begins_with_one_that_can_be_judged() {
+        let schedules: Vec<Schedule> =
+            (1..=30).map(|seed| schedule(seed, 5, 120, Kind::value_variants())).collect();
+        for kind in Kind::value_variants() {
+            assert!(schedules.iter().flat_map(|one| &one.steps).any(|step| step.kind == *kind), "{kind}");
+        }
+        for Schedule { steps, .. } in &schedules {
+            assert!(steps[0].kind.exercises_all_checks() && LASTING_S.contains(&steps[0].lasts_s));
+            assert!(steps.iter().all(|step| step.at_s + step.lasts_s <= 120));
+        }
+    }
+
+    #[test]
+    fn the_cluster_stays_near_its_size_however_long_the_run_is() {
+        for faults in
+            [&[Kind::Leave][..], &[Kind::Join], &[Kind::ScaleIn], &[Kind::ScaleOut], Kind::value_variants()]
+        {
+            let (mut nodes, mut started) = (3, 3);
+            for step in schedule(1, 3, 20_000, faults).steps {
+                let (added, removed) = match step.kind {
+                    Kind::Join => (1, 0),
+                    Kind::Leave => (0, 1),
+                    Kind::ScaleOut => (SCALE_STEP, 0),
+                    Kind::ScaleIn => (0, SCALE_STEP),
+                    _ => (0, 0),
+                };
+                (nodes, started) = (nodes + added - removed, started + added);
+                assert!((3..=7).contains(&nodes) && started <= STARTED_NODES_MAX, "{faults:?}");
+            }
+        }
+    }
+}

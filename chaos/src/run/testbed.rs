@@ -1,0 +1,131 @@
+//! The cluster of a run: its nodes behind proxies, with the preloaded library, TLS, and logs in the report.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use starling_jepsen::client::{Address, Client};
+use starling_jepsen::credentials::Credentials;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::preload::Preload;
+use crate::site::Site;
+
+/// A folder with the files that the nodes share, and the library if it could be compiled.
+pub(super) struct Equipment {
+    pub(super) preload: Result<Preload>,
+    folder: TempDir,
+}
+
+impl Equipment {
+    pub(super) async fn prepare() -> Result<Self> {
+        let folder = tempfile::Builder::new().prefix("starling-").tempdir();
+        let folder = folder.context("cannot create a temporary folder")?;
+        Ok(Self { preload: Preload::build(folder.path()).await, folder })
+    }
+}
+
+pub(super) struct Testbed {
+    // This field comes first, so that the nodes end before their files are removed.
+    pub(super) cluster: Cluster,
+    equipment: Equipment,
+    /// Set if the cluster has a secret. The workload then uses TLS and a token.
+    credentials: Option<Credentials>,
+    logs: PathBuf,
+}
+
+impl Testbed {
+    /// Returns once all nodes are ready. The nodes have the product's default timings unless `args` sets others.
+    pub(super) async fn start(
+        site: &Site,
+        equipment: Equipment,
+        (nodes, tls): (usize, bool),
+        args: &[String],
+        logs: PathBuf,
+    ) -> Result<Self> {
+        let mut config = ClusterConfig::default_timings().with_partitions();
+        config = config.env("STARLING_DATA_PLANE_THREADS", "1");
+        config.args.extend_from_slice(args);
+        let (folder, secret) = (equipment.folder.path().to_owned(), equipment.folder.path().join("secret"));
+        if tls {
+            output(starling(site).args(["secret", "new"]).arg(&secret)).await?;
+            config = config.arg("--secret-file", secret.display());
+        }
+        let mut testbed = Self { cluster: Cluster::empty(site, config)?, equipment, credentials: None, logs };
+        testbed.spawn(&[]).await?;
+        testbed.cluster.node(0).ready(START_LIMIT).await?;
+        for _ in 1..nodes {
+            testbed.spawn(&[]).await?;
+        }
+        for node in 1..nodes {
+            testbed.cluster.node(node).ready(START_LIMIT).await?;
+        }
+        if tls {
+            let server = testbed.address(0, true)?;
+            let mut login = starling(site);
+            login.env("STARLING_SECRET_FILE", &secret).env("XDG_CONFIG_HOME", &folder);
+            output(login.arg("login").arg(server.to_string())).await?;
+            testbed.credentials = Some(Credentials::of_login(&folder, &server)?);
+        }
+        Ok(testbed)
+    }
+
+    /// Starts a new node, and returns once it listens.
+    pub(super) async fn spawn(&mut self, args: &[&str]) -> Result<usize> {
+        let node = self.cluster.nodes().len();
+        // The node writes straight into the report, so that its log is there however the run ends.
+        let (home, log) = (self.cluster.home(node), self.logs.join(format!("node-{}.log", node + 1)));
+        std::fs::create_dir_all(&home)?;
+        std::os::unix::fs::symlink(log, home.join("node.log"))?;
+        let environment = match self.preload() {
+            Some(preload) => preload.environment(node, self.cluster.host(node))?,
+            None => Vec::new(),
+        };
+        let environment: Vec<_> = environment.iter().map(|(name, value)| (*name, value)).collect();
+        self.cluster.add_with(args, &environment).await
+    }
+
+    pub(super) fn preload(&self) -> Option<&Preload> {
+        self.equipment.preload.as_ref().ok()
+    }
+
+    pub(super) fn client(&self, node: usize) -> Result<Client> {
+        let address = self.address(node, self.credentials.is_some())?;
+        Client::new(&address, &self.credentials.clone().unwrap_or_default())
+    }
+
+    fn address(&self, node: usize, is_tls: bool) -> Result<Address> {
+        let scheme = if is_tls { "https://" } else { "" };
+        format!("{scheme}{}", self.cluster.nodes()[node].grpc()).parse().map_err(anyhow::Error::msg)
+    }
+
+    /// Asks a node for one prediction with the user's input file. Returns what `starling model golden` prints.
+    pub(super) async fn sample(&self, model: &str, input: &Path) -> Result<String> {
+        let mut command = starling(self.cluster.site());
+        command.env("XDG_CONFIG_HOME", self.equipment.folder.path());
+        command.arg("--server").arg(self.address(0, false)?.to_string());
+        output(command.args(["model", "golden", model, "--input"]).arg(input)).await
+    }
+}
+
+/// Whether the binary under test has this flag of `starling serve`.
+pub(super) async fn has_flag(site: &Site, flag: &str) -> Result<bool> {
+    Ok(output(starling(site).args(["serve", "--help"])).await?.contains(flag))
+}
+
+/// The `starling` command, without the user's credentials for other clusters.
+fn starling(site: &Site) -> Command {
+    let mut command = Command::new(&site.binary);
+    command.env_remove("STARLING_TOKEN").env_remove("STARLING_SECRET_FILE").env_remove("STARLING_CA");
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+async fn output(command: &mut Command) -> Result<String> {
+    let ended = tokio::time::timeout(START_LIMIT, command.output()).await;
+    let ended = ended.context("a command of `starling` does not end")?.context("cannot run `starling`")?;
+    ensure!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr).trim());
+    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+}
