@@ -52,6 +52,7 @@ fn an_idle_time_is_stored_and_stays_until_a_command_names_another() {
 #[test]
 fn an_idle_time_is_refused_until_every_member_can_read_it() {
     let mut log = Log::founded();
+    log.accept(join(1, 11));
     log.accept(raise(11));
     log.accept(register("digits", "v1", 1));
     let refusal = Rejection::FeatureNotEnabled { needed: IDLE_SINCE, current: FeatureLevel::new(11) };
