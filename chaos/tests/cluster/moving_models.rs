@@ -26,9 +26,9 @@ async fn only_holder(cluster: &Cluster, asked: usize) -> Result<usize> {
     .await
 }
 
-/// Number of loads that all nodes have begun since they were first started.
+/// Number of loads that all nodes have finished since they were first started.
 fn loads(cluster: &Cluster) -> usize {
-    cluster.nodes().iter().map(|node| node.log().matches("loading version").count()).sum()
+    cluster.nodes().iter().map(|node| node.log().matches("version is loaded").count()).sum()
 }
 
 async fn wait_until_idle(cluster: &Cluster) -> Result<()> {
