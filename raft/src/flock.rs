@@ -5,6 +5,7 @@ pub mod backup;
 mod data_dir;
 mod full_disk;
 mod housekeeping;
+mod model_files;
 mod peer_door;
 mod peer_server;
 mod restore;
@@ -21,6 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use uuid::Uuid;
@@ -52,6 +54,9 @@ pub use self::watchdog::Vital;
 /// Time limit for the calls of peers when the node stops. Raft has ended and predictions are answered by
 /// then, so only endless streams still run.
 const PEER_CALLS_END_WITHIN: Duration = Duration::from_millis(500);
+
+/// Time within which a follower learns that a change of the voters is committed.
+const SETTLES_WITHIN: Duration = Duration::from_secs(1);
 
 /// The failure that an acknowledged write survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -322,10 +327,30 @@ impl Flock {
     }
 
     /// Tells the cluster that this node is stopping. Returns when it no longer leads and has given up its vote if a
-    /// majority would be at risk, when nobody can take them, or after `limit`.
+    /// majority would be at risk, when nobody can take them, or after `limit`. The model files go with the vote.
     pub async fn hand_over(&self, limit: Duration) {
-        if tokio::time::timeout(limit, self.health.hand_over()).await.is_err() {
-            tracing::warn!(?limit, "the cluster has not taken over this node's vote or leadership in time");
+        let votes = || {
+            let metrics = self.consensus.raft().metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.membership().voter_ids().any(|voter| voter == metrics.id)
+        };
+        let voted = votes();
+        let hand_over = async {
+            self.health.hand_over().await;
+            // The leader's word may arrive before the entry that takes the vote.
+            self.consensus.wait_for_settled_membership(SETTLES_WITHIN).await;
+            if voted
+                && !votes()
+                && let Err(error) = model_files::copy_to_voters(&self.consensus, &self.artefacts).await
+            {
+                tracing::warn!(%error, "not all model files were copied to the voters that stay");
+            }
+        };
+        if tokio::time::timeout(limit, Box::pin(hand_over)).await.is_err() {
+            tracing::warn!(
+                ?limit,
+                "the cluster has not taken over this node's leadership, vote and model files in time"
+            );
         }
     }
 

@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::peer_door::Door;
 use super::peer_server::PeerServer;
 use super::watchdog::{self, Watchdog};
-use super::{Condition, Fatal, Flock, FlockConfig, StartError, restore};
+use super::{Condition, Fatal, Flock, FlockConfig, StartError, model_files, restore};
 use crate::artefacts::Flockmates;
 use crate::consensus::network::RaftNetwork;
 use crate::consensus::older_copy::{Acknowledgements, OwnCopy};
@@ -178,6 +178,7 @@ pub(super) async fn start(
         watchdog.watch(gossip_has_ended(gossip.clone())),
         watchdog.watch(was_removed(consensus.clone(), condition.clone())),
         watchdog.spawn("the leader's heartbeats", heartbeats::send(consensus.clone())),
+        tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artefacts.clone())),
         watchdog.spawn("the health checks", health.clone().run()),
         announce(&config, &identity_store, &consensus, seat.entry, &watchdog),
         watchdog.watch(async move { own_copy.hopeless().await.map(Fatal::passing) }),

@@ -259,10 +259,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let unchanged =
             Precondition::LastMembershipLogId { last_membership_log_id: *metrics.membership_config.log_id() };
         let retain_as_learners = true;
-        self.raft
-            .change_membership_if(change, retain_as_learners, [unchanged])
-            .await
-            .map_err(|error| error.to_string())?;
+        let changed = self.raft.change_membership_if(change, retain_as_learners, [unchanged]).await;
+        let index = changed.map_err(|error| error.to_string())?.log_id.index;
+        // The next round plans from the metrics, which follow a moment later.
+        let shown = self.raft.wait(None).applied_index_at_least(Some(index), "membership").await;
+        shown.map_err(|error| error.to_string())?;
         Ok(())
     }
 

@@ -101,7 +101,14 @@ pub fn plan(view: &View) -> Option<Change> {
 
 /// Returns the stopping nodes that need not wait for `next`, the planned change, or for later ones.
 pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
+    // A new leader has yet to find out which of the healthy nodes could take a vote.
+    let is_unknown = |node: &NodeId| {
+        view.may_vote(*node)
+            && !view.unhealthy_for.contains_key(node)
+            && !(view.is_reached(*node) && view.caught_up.contains(node))
+    };
     let is_done = view.voter_sets.len() == 1
+        && !view.members.keys().any(is_unknown)
         && !matches!(
             next,
             Some(

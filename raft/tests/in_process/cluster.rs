@@ -85,7 +85,7 @@ async fn a_stopping_leader_hands_over_and_a_write_waits_for_its_successor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_leader_gives_its_vote_to_a_spare_node_before_it_goes() {
+async fn a_stopping_leader_hands_over_its_vote_and_the_new_voter_gets_the_model_files() {
     let dir = tempfile::tempdir().unwrap();
     let [first, second, third] = three_voters(dir.path()).await;
     let spare = Node::start(&dir.path().join("3"), &[&first.address]).await;
@@ -93,11 +93,13 @@ async fn a_stopping_leader_gives_its_vote_to_a_spare_node_before_it_goes() {
     let health = first.flock.peers.health();
     eventually("four healthy nodes", || health.borrow().is_confirmed && health.borrow().healthy.len() == 4)
         .await;
+    let digest = first.register_file_held_only_here().await;
     first.flock.hand_over(PATIENCE).await;
     first.flock.shutdown(Duration::ZERO).await;
     second.flock.shutdown(Duration::ZERO).await;
     // Two of the three former voters are gone.
     third.checkpoint().await;
+    eventually("the file on the new voter", || spare.flock.artefacts.path(digest).is_some()).await;
     third.flock.shutdown(Duration::ZERO).await;
     spare.flock.shutdown(Duration::ZERO).await;
 }

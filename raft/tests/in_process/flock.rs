@@ -113,6 +113,23 @@ impl Node {
         self.consensus().propose(&Principal::local(), request_id, command, PROPOSE_TIMEOUT).await
     }
 
+    /// Registers a version whose file no other node has.
+    pub async fn register_file_held_only_here(&self) -> ArtefactDigest {
+        let mut upload = self.flock.artefacts.upload(0).await.unwrap();
+        upload.write("weights".into()).await.unwrap();
+        let (digest, size_bytes) = upload.keep(None).await.unwrap();
+        let register = ModelCommand::RegisterVersion {
+            model: "digits".parse().unwrap(),
+            label: None,
+            digest,
+            size_bytes,
+            signature: Signature { inputs: vec![], outputs: vec![], batchable: false },
+            settings: VersionSettings::default(),
+        };
+        propose(self.consensus(), Command::Model(register)).await;
+        digest
+    }
+
     /// Waits until Raft's status is as `wanted`.
     pub async fn status_where(&self, what: &str, wanted: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
         let mut status = self.consensus().watch_status();

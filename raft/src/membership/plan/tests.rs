@@ -226,6 +226,14 @@ fn stopping_voters_give_up_their_votes_where_a_majority_is_at_risk() {
 }
 
 #[test]
+fn a_stopping_voter_waits_until_a_new_leader_has_heard_from_the_spare_node() {
+    let mut view = view(&[2, 1, 3], &[4]).stopping(&[1]);
+    view.reached.remove(&NodeId::new(4));
+    assert_eq!((plan(&view), may_stop(&view, None)), (None, nodes(&[])));
+    assert_eq!(may_stop(&view.unhealthy(4, Duration::ZERO), None), nodes(&[1]));
+}
+
+#[test]
 fn a_cluster_that_stops_as_a_whole_keeps_its_voters() {
     let all = [1, 2, 3, 4, 5];
     assert_eq!(view(&all, &[]).stopping(&all).settle(), (1, all.to_vec()));
