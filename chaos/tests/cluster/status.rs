@@ -30,7 +30,7 @@ async fn found(cluster: &Cluster, index: usize, expected: &[(&str, &str)]) -> Re
 }
 
 #[tokio::test]
-async fn every_node_names_what_is_wrong_and_one_without_a_quorum_says_that_it_cannot_tell() -> Result<()> {
+async fn every_node_names_what_is_wrong_and_one_without_a_quorum_shows_what_it_knows() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
@@ -63,8 +63,16 @@ async fn every_node_names_what_is_wrong_and_one_without_a_quorum_says_that_it_ca
     let status = starling(&mut cluster, &["cluster", "status"]).await?;
     assert!(status.contains("2 things are wrong: see `starling status`"), "{status}");
 
+    let mut down = [silent, format!("node {}", cluster.node(1).node_id().unwrap_or_default())];
+    down.sort();
     cluster.node(1).kill().await?;
-    found(&cluster, 0, &[("quorumLost", "cluster")]).await?;
+    let known = [
+        ("quorumLost", "cluster"),
+        ("nodeDown", &down[0]),
+        ("nodeDown", &down[1]),
+        ("rolloutHeld", "rollout slow"),
+    ];
+    found(&cluster, 0, &known).await?;
     let logged = starling(&mut cluster, &["logs", "--model", "digits"]).await?;
     assert!(logged.lines().count() > 0 && logged.lines().all(|line| line.contains("digits")), "{logged}");
     Ok(())

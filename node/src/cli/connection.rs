@@ -10,6 +10,7 @@ use rustls::pki_types::ServerName;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::feedback::feedback_client::FeedbackClient;
+use starling_proto::inference::ServerLiveRequest;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -25,6 +26,7 @@ use super::{any_node, known_nodes};
 use starling_node::data_plane::certificates::client_config;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// Predictions may be large.
 pub const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
@@ -56,9 +58,29 @@ pub async fn connect(servers: &str) -> Result<Channel, CliError> {
 
 /// Like [`connect`], and also returns the server that answered.
 pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), CliError> {
-    let (server, channel) = any_node::reach(servers, connect_to).await?;
+    let has_choice = any_node::servers(servers).len() > 1;
+    let connect = |server: String| async move {
+        let channel = connect_to(server.clone()).await?;
+        if has_choice {
+            require_answer(server, channel.clone()).await?;
+        }
+        Ok(channel)
+    };
+    let (server, channel) = any_node::reach(servers, connect).await?;
     known_nodes::keep_fresh(&server, &channel).await;
     Ok((server, channel))
+}
+
+/// The kernel accepts connections for a process that is frozen, so only an answer shows that the node works. A
+/// refusal is an answer too.
+async fn require_answer(server: String, channel: Channel) -> Result<(), CliError> {
+    let mut client = GrpcInferenceServiceClient::new(channel);
+    let reason = match tokio::time::timeout(ANSWER_TIMEOUT, client.server_live(ServerLiveRequest {})).await {
+        Ok(Err(status)) if std::error::Error::source(&status).is_some() => innermost(&status),
+        Ok(_) => return Ok(()),
+        Err(_) => format!("it accepts connections, but did not answer within {ANSWER_TIMEOUT:?}"),
+    };
+    Err(CliError::Unreachable { server, reason })
 }
 
 async fn connect_to(server: String) -> Result<Channel, CliError> {

@@ -152,6 +152,7 @@ fn look(finding: &Finding) -> (Look, &'static str) {
         "alert" if finding.severity == "info" => (Look::Waits, "firing"),
         "alert" => (Look::Wrong, "firing"),
         "nodeDown" => (Look::Wrong, "down"),
+        "linkDown" => (Look::Wrong, "link down"),
         "quorumLost" => (Look::Wrong, "no quorum"),
         "rolloutHeld" => (Look::Waits, "waiting"),
         "alertCannotFire" => (Look::Waits, "inactive"),

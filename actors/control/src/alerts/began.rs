@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde_json::Value;
-use starling_domain::{Resource, State};
+use starling_domain::{NodeId, Resource, State};
 use starling_proto::peer::node_report::Machine;
 
 use super::readings::Sight;
@@ -23,6 +23,7 @@ pub(super) fn began(sight: &Sight<'_>, signal: Signal, name: &str) -> Option<u64
         // Time of the node's last report, by the leader's clock.
         Signal::NodeDown => {
             let last = sight.reports.iter().find(|report| report.node_id.to_string() == name)?;
+            sight.problem_of(NodeId::new(last.node_id)).filter(|problem| problem.is_of_network())?;
             let at =
                 |machine: Machine| machine.unix_us.checked_add_signed(machine.clock_ahead_us.checked_neg()?);
             last.machine.and_then(at).filter(|at| *at > 0)

@@ -184,11 +184,11 @@ impl RolloutController {
         at: Instant,
         use_view: impl FnOnce(&View<'_>, &mut Rounds) -> T,
     ) -> T {
-        let live: BTreeSet<NodeId> = self.peers.live().borrow().keys().copied().collect();
-        let unheard = self.unheard(state, &live);
+        let health = self.peers.health().borrow().clone();
+        let unheard = self.unheard(state, &health.healthy);
         let mut kept = lock(&self.kept);
         let Kept { rounds, presence } = &mut *kept;
-        presence.note(state, &self.board.view(), &live, at);
+        presence.note(state, &self.board.view(), &health.in_contact(), at);
         let presence = &*presence;
         let view = View {
             state,
@@ -200,12 +200,12 @@ impl RolloutController {
         use_view(&view, rounds)
     }
 
-    /// Live members whose last report is too old.
-    fn unheard(&self, state: &State, live: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    /// Healthy members whose last report is too old.
+    fn unheard(&self, state: &State, healthy: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let is_unheard = |node: &&NodeId| {
             state.members.get(**node).is_some() && !self.reports.heard_within(**node, self.heard_within)
         };
-        live.iter().filter(is_unheard).copied().collect()
+        healthy.iter().filter(is_unheard).copied().collect()
     }
 
     /// Returns the counts of all nodes for some models, and the nodes that reported them; `None` if this node

@@ -37,18 +37,23 @@ pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Sta
         voters: numbers(&raft.voters),
         learners: numbers(&raft.learners),
         quorum: raft.has_quorum,
-        problem: problem(&raft, &overview::live(running), shortcoming(&node)),
+        problem: problem(consensus.node_id(), &raft, &overview::live(running), shortcoming(&node)),
         nodes: lists::all_nodes(running, &applied.state),
         snapshots_installed: raft.snapshots_installed,
         log_time_us: applied.state.cluster.log_time.as_micros(),
     })
 }
 
-fn problem(raft: &RaftStatus, live: &BTreeSet<NodeId>, shortcoming: Option<String>) -> String {
+fn problem(
+    this_node: NodeId,
+    raft: &RaftStatus,
+    live: &BTreeSet<NodeId>,
+    shortcoming: Option<String>,
+) -> String {
     if !raft.has_quorum {
         return format!(
             "this node cannot reach a quorum: it keeps serving predictions with the routes it knows, and refuses writes. {}. If they are permanently lost, create a new cluster from this node: run `starling cluster backup FILE` here, then `starling serve --restore FILE` with an empty data directory",
-            missing_voters(raft, live)
+            missing_voters(this_node, raft, live)
         );
     }
     if raft.leader.is_none() {
@@ -58,15 +63,20 @@ fn problem(raft: &RaftStatus, live: &BTreeSet<NodeId>, shortcoming: Option<Strin
 }
 
 /// Names the voters that do not respond. The quorum returns once they are back.
-pub(super) fn missing_voters(raft: &RaftStatus, live: &BTreeSet<NodeId>) -> String {
+pub(super) fn missing_voters(this_node: NodeId, raft: &RaftStatus, live: &BTreeSet<NodeId>) -> String {
     let silent: Vec<String> =
         raft.voters.iter().filter(|voter| !live.contains(voter)).map(NodeId::to_string).collect();
-    match silent.as_slice() {
-        [] => {
+    match (silent.as_slice(), raft.leader.filter(|leader| *leader != this_node)) {
+        ([], Some(leader)) => format!(
+            "All voters are alive, but node {this_node} does not hear from the leader, node {leader}: check the link between them"
+        ),
+        ([], None) => {
             "All voters are alive: an election is under way, or the network between them is down".to_owned()
         }
-        [one] => format!("Start node {one} again, or restore the network connection to it"),
-        many => format!("Start nodes {} again, or restore the network connection to them", many.join(", ")),
+        ([one], _) => format!("Start node {one} again, or restore the network connection to it"),
+        (many, _) => {
+            format!("Start nodes {} again, or restore the network connection to them", many.join(", "))
+        }
     }
 }
 
@@ -147,6 +157,7 @@ mod tests {
         let live = BTreeSet::from([NodeId::new(1)]);
         let cut_off =
             RaftStatus { leader: Some(NodeId::new(1)), voters: nodes(&[1, 2, 3]), ..RaftStatus::default() };
+        let problem = |raft: &RaftStatus, live, shortcoming| problem(NodeId::new(1), raft, live, shortcoming);
         let said = problem(&cut_off, &live, None);
         for part in ["keeps serving predictions", "Start nodes 2, 3 again", "starling serve --restore"] {
             assert!(said.contains(part), "{said}");

@@ -21,6 +21,8 @@ use crate::servers::node::Running;
 
 /// Most of the caller's time that the request to the leader may take.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait for a linearizable read. After it, the node shows what it knows by itself.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after its start within which a node hears of all live members.
 const EVERYBODY_HEARD_WITHIN: Duration = Duration::from_secs(5);
 
@@ -32,17 +34,20 @@ pub(super) async fn overview(
     let running = node.running()?;
     let raft = running.consensus.status();
     if !raft.has_quorum || raft.leader.is_none() {
-        let (state, live) = (running.consensus.applied().state, live(running));
-        let findings = vec![cut_off(&missing_voters(&raft, &live))];
-        return Ok(OverviewResponse { findings, ..counted(&state, &live, None, &models) });
+        let way_out = missing_voters(running.consensus.node_id(), &raft, &live(running));
+        return Ok(without_quorum(running, &models, &way_out));
     }
-    let state = lists::state(running, false, timeout / 2).await?.state;
+    let state = match running.consensus.linearize(READ_TIMEOUT.min(timeout / 2)).await {
+        Ok(applied) => applied.state,
+        Err(error) => return Ok(without_quorum(running, &models, &format!("The last read failed: {error}"))),
+    };
     hear_everybody(running, &state).await;
     let reports = running.inference.reports().look(LEADER_TIMEOUT.min(timeout / 2)).await;
     let live = live(running);
     let known = reports.as_ref().ok().map(|reports| reports.as_slice());
     let heard = known.unwrap_or_default();
     let mut findings = with_sight(running, &state, &live, heard, &models, |mut sight| findings(&mut sight));
+    findings.extend(broken_links(running));
     what_changed::add(&node.known_changes, running, &state, &mut findings).await;
     if let Err(error) = &reports {
         let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
@@ -51,6 +56,26 @@ pub(super) async fn overview(
     let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
     let counted = counted(&state, &live, known, &models);
     Ok(OverviewResponse { findings, leader_unix_us, ..counted })
+}
+
+/// Shows what this node knows by itself, which may be out of date.
+fn without_quorum(running: &Running, models: &ModelPatterns, way_out: &str) -> OverviewResponse {
+    let (state, live) = (running.consensus.applied().state, live(running));
+    let mut all = vec![cut_off(way_out)];
+    all.extend(with_sight(running, &state, &live, &[], models, |mut sight| findings(&mut sight)));
+    OverviewResponse { findings: all, ..counted(&state, &live, None, models) }
+}
+
+fn broken_links(running: &Running) -> Vec<Finding> {
+    let finding = |(from, to): &(NodeId, NodeId)| {
+        let address = running.peers.address(*to).map(|address| format!(" at {address}")).unwrap_or_default();
+        let why = format!(
+            "it cannot connect to node {to}{address}; both are healthy, so check the network between them"
+        );
+        found("linkDown", format!("node {from}"), why, format!("starling describe node {from}"))
+    };
+    let links = running.peers.health().borrow().broken_links.clone();
+    links.iter().map(finding).collect()
 }
 
 fn clock_of(node: NodeId, reports: &[NodeReport]) -> Option<u64> {
@@ -77,16 +102,16 @@ pub(super) async fn signals(
 /// missing.
 async fn hear_everybody(running: &Running, state: &State) {
     let left = EVERYBODY_HEARD_WITHIN.saturating_sub(running.joined_at.elapsed());
-    let mut live = running.peers.live();
+    let mut health = running.peers.health();
     let everybody =
-        live.wait_for(|live| state.members.iter().all(|member| live.contains_key(&member.node_id)));
+        health.wait_for(|health| state.members.iter().all(|member| health.healthy.contains(&member.node_id)));
     // A member that is still not heard after this time counts as silent.
     let _ = tokio::time::timeout(left, everybody).await;
 }
 
-/// Members that this node hears through gossip.
+/// Members that are in contact with the leader; without one, those that this node hears through gossip.
 pub(super) fn live(running: &Running) -> BTreeSet<NodeId> {
-    running.peers.live().borrow().keys().copied().collect()
+    running.peers.health().borrow().in_contact()
 }
 
 /// Passes everything that alerts evaluate, as this node and the leader know it, to a function. A caller whose
@@ -99,12 +124,13 @@ pub(super) fn with_sight<T>(
     models: &ModelPatterns,
     look: impl FnOnce(Sight<'_>) -> T,
 ) -> T {
-    let absences = |model: &Model| running.inference.absences(state, live, model);
+    let health = running.peers.health().borrow().clone();
+    let absences = |model: &Model| running.inference.absences(state, &health.healthy, model);
     let is_visible = |thing: &str| is_visible(thing, state, models);
-    look(Sight::new(state, live, reports, &absences).only(&is_visible))
+    look(Sight::new(state, live, reports, &absences).with_health(&health).only(&is_visible))
 }
 
-/// Finding for a node without a quorum, which knows nothing about the others.
+/// Finding for a node without a quorum.
 fn cut_off(way_out: &str) -> Finding {
     let why = format!("writes are refused, but predictions are still served. {way_out}");
     let command = "starling cluster status".to_owned();
@@ -156,7 +182,7 @@ mod tests {
         let live = BTreeSet::from([NodeId::new(1), NodeId::new(2)]);
         let report = |node_id, requests| {
             let counts = vec![Counts { requests, ..Counts::default() }];
-            let windows = vec![Window { over_ms: 60_000, seen_ms: 60_000, counts }];
+            let windows = vec![Window { over_ms: 60_000, seen_ms: 60_000, counts, only_changes: false }];
             NodeReport { node_id, windows, ..NodeReport::default() }
         };
         let reports = [report(1, 60), report(2, 60), report(3, 600)];
