@@ -122,9 +122,18 @@ fn replace(view: &mut Arc<ReadinessView>, newer: Option<ReadinessView>) -> bool 
 pub async fn follow_peers(board: Arc<ReadinessBoard>, peers: Peers) {
     let (mut live, mut health) = (peers.live(), peers.health());
     let mut listeners: BTreeMap<NodeId, AbortOnDropHandle<()>> = BTreeMap::new();
+    let mut healthy: BTreeSet<NodeId> = BTreeSet::new();
     loop {
+        let were_healthy = std::mem::replace(&mut healthy, health.borrow_and_update().healthy.clone());
+        // The stream of a node that receives nothing keeps arriving. Opening it again takes a round trip, so such
+        // a node stops counting as a holder, and requests that wait for it go elsewhere.
+        for node_id in were_healthy.difference(&healthy) {
+            if listeners.remove(node_id).is_some() {
+                board.forget(*node_id);
+            }
+        }
         let mut alive: BTreeSet<NodeId> = live.borrow_and_update().keys().copied().collect();
-        alive.extend(&health.borrow_and_update().healthy);
+        alive.extend(&healthy);
         listeners.retain(|node_id, _| alive.contains(node_id));
         board.retain(&alive);
         for node_id in alive.iter().filter(|node_id| **node_id != board.this_node) {
