@@ -8,6 +8,10 @@ use crate::process::children;
 
 /// The kernel's table of sockets is read in pieces while it changes, and may lack an existing socket.
 const LOOK_UPS: usize = 4;
+/// Java, and so a Kafka broker, connects to IPv4 addresses through IPv6 sockets.
+const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// What precedes an IPv4 address in the table of IPv6 sockets.
+const MAPPED_PREFIX: &str = "0000000000000000FFFF0000";
 
 /// The processes and addresses of the nodes, by node index.
 #[derive(Debug, Clone, Default)]
@@ -30,9 +34,12 @@ impl Directory {
     pub(super) fn look_up(&self, source: SocketAddr, dialled: SocketAddr) -> Dialler {
         let mut sightings = 0;
         for _ in 0..LOOK_UPS {
-            let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-            // A socket that its process has closed is listed with the inode 0.
-            let Some(inode) = inode_of(&table, source, dialled).filter(|inode| *inode != 0) else { continue };
+            let inode = TABLES.iter().find_map(|path| {
+                let table = std::fs::read_to_string(path).ok()?.replace(MAPPED_PREFIX, "");
+                // A socket that its process has closed is listed with the inode 0.
+                inode_of(&table, source, dialled).filter(|inode| *inode != 0)
+            });
+            let Some(inode) = inode else { continue };
             if let Some(node) = self.owner_of(inode) {
                 return Dialler::Node(node);
             }
