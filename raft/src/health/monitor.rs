@@ -140,10 +140,14 @@ impl HealthMonitor {
         let (mut verdicts, mut live) = (self.verdict.subscribe(), self.peers().live());
         loop {
             let (health, raft) = (self.publish(), self.consensus.status());
-            // Failed calls say nothing about a link while one of its ends is cut off or down.
-            self.peers()
-                .links()
-                .retain(|to| raft.has_quorum && (health.healthy.contains(&to) || raft.leader == Some(to)));
+            // Failed calls say nothing about a link while one of its ends is cut off or down. They outlast an
+            // election, so that a new leader knows the broken links at once.
+            let is_running = |node: NodeId| {
+                health.healthy.contains(&node)
+                    || raft.leader == Some(node)
+                    || health.problems.get(&node).is_some_and(|problem| *problem != Problem::Down)
+            };
+            self.peers().links().retain(|to| health.is_confirmed && is_running(to));
             tokio::select! {
                 Ok(()) = verdicts.changed() => {}
                 Ok(()) = live.changed() => {}
