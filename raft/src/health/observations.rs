@@ -74,9 +74,12 @@ impl Observations {
                 Replication::Current
             };
             let is_stopping = watched.answered_at.is_none() && before.stopping.contains(node);
+            // A new leader has not had the time to call the members that were healthy a moment ago.
+            let answered_at =
+                watched.answered_at.or_else(|| before.healthy.contains(node).then_some(watched.since));
             let seen = Observed {
                 is_gossiping: gossiping.contains(node),
-                answers: watched.answered_at.is_some_and(|at| now.duration_since(at) <= ANSWERS_WITHIN),
+                answers: answered_at.is_some_and(|at| now.duration_since(at) <= ANSWERS_WITHIN),
                 replication,
                 report: watched.report.clone().unwrap_or_else(|| Report { is_stopping, ..Report::default() }),
             };

@@ -11,8 +11,8 @@ use starling_domain::{FeatureLevel, NodeId};
 
 /// Fewer voters survive no loss, so a vote that nobody can take over is kept at this number.
 const VOTERS_MIN: usize = 3;
-/// A new leader may count as unhealthy for a moment, by the verdict of the former one.
-const LEADER_UNHEALTHY_FOR: Duration = Duration::from_secs(1);
+/// After an election, a node may count as unhealthy for a moment by the verdict of the former leader.
+const SURELY_UNHEALTHY_AFTER: Duration = Duration::from_secs(1);
 
 /// The cluster as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,11 +101,10 @@ pub fn plan(view: &View) -> Option<Change> {
 
 /// Returns the stopping nodes that need not wait for `next`, the planned change, or for later ones.
 pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
-    // A new leader has yet to find out which of the healthy nodes could take a vote.
+    // A new leader has yet to find out which nodes could take a vote.
     let is_unknown = |node: &NodeId| {
-        view.may_vote(*node)
-            && !view.unhealthy_for.contains_key(node)
-            && !(view.is_reached(*node) && view.caught_up.contains(node))
+        let could_vote = view.is_healthy(*node) && view.caught_up.contains(node);
+        view.may_vote(*node) && !could_vote && !view.is_surely_unhealthy(*node)
     };
     let is_done = view.voter_sets.len() == 1
         && !view.members.keys().any(is_unknown)
@@ -124,7 +123,7 @@ pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
 
 /// Hands over only if the successor can win without this node, whose vote may not arrive or not be synced.
 fn replace_unhealthy_leader(view: &View) -> Option<Change> {
-    if *view.unhealthy_for.get(&view.this_node)? < LEADER_UNHEALTHY_FOR {
+    if !view.is_surely_unhealthy(view.this_node) {
         return None;
     }
     let can_elect = |voters: &BTreeSet<NodeId>| {
@@ -257,6 +256,10 @@ impl View {
 
     fn is_dead(&self, node: NodeId) -> bool {
         self.unhealthy_for.get(&node).is_some_and(|time| *time >= self.dead_after)
+    }
+
+    fn is_surely_unhealthy(&self, node: NodeId) -> bool {
+        self.unhealthy_for.get(&node).is_some_and(|time| *time >= SURELY_UNHEALTHY_AFTER)
     }
 
     fn is_healthy(&self, node: NodeId) -> bool {

@@ -208,7 +208,7 @@ fn an_unhealthy_node_loses_its_vote_and_gets_none_though_it_answers() {
 
 #[test]
 fn an_unhealthy_leader_hands_over_if_the_others_can_do_without_it() {
-    let unhealthy = || View { settled: false, ..view(&[1, 2, 3], &[]).unhealthy(1, LEADER_UNHEALTHY_FOR) };
+    let unhealthy = || View { settled: false, ..view(&[1, 2, 3], &[]).unhealthy(1, SURELY_UNHEALTHY_AFTER) };
     assert_eq!(plan(&unhealthy()), Some(Change::TransferLeadership(NodeId::new(2))));
     assert_eq!(plan(&unhealthy().silent(3, Duration::ZERO)), None);
 }
@@ -218,7 +218,7 @@ fn stopping_voters_give_up_their_votes_where_a_majority_is_at_risk() {
     let five = |learners: &[u64]| view(&[1, 2, 3, 4, 5], learners);
     assert_eq!(five(&[6]).stopping(&[2]).settle(), (1, vec![1, 2, 3, 4, 5]));
     assert_eq!(five(&[6]).stopping(&[1, 2, 3]).settle(), (4, vec![4, 5, 6]));
-    assert_eq!(five(&[]).stopping(&[4]).silent(5, Duration::ZERO).settle(), (1, vec![1, 2, 3]));
+    assert_eq!(five(&[]).stopping(&[4]).silent(5, SURELY_UNHEALTHY_AFTER).settle(), (1, vec![1, 2, 3]));
     let three = |learners: &[u64]| View { voters_max: 3, ..view(&[1, 2, 3], learners) };
     assert_eq!(three(&[4, 5, 6]).stopping(&[1, 2, 3]).settle(), (4, vec![4, 5, 6]));
     assert_eq!(three(&[]).stopping(&[1]).settle(), (2, vec![1, 2, 3]));
@@ -230,7 +230,8 @@ fn a_stopping_voter_waits_until_a_new_leader_has_heard_from_the_spare_node() {
     let mut view = view(&[2, 1, 3], &[4]).stopping(&[1]);
     view.reached.remove(&NodeId::new(4));
     assert_eq!((plan(&view), may_stop(&view, None)), (None, nodes(&[])));
-    assert_eq!(may_stop(&view.unhealthy(4, Duration::ZERO), None), nodes(&[1]));
+    assert_eq!(may_stop(&view.clone().unhealthy(4, Duration::ZERO), None), nodes(&[]));
+    assert_eq!(may_stop(&view.unhealthy(4, SURELY_UNHEALTHY_AFTER), None), nodes(&[1]));
 }
 
 #[test]
