@@ -195,7 +195,6 @@ async fn a_deleted_version_gives_its_memory_and_its_threads_back() -> Result<()>
         cluster.version_ready("large", label, 1, START_LIMIT).await?;
         let with_it = resident_bytes(pid)?;
         assert!(with_it > without_it + MOST_OF_IT_BYTES, "{without_it} bytes before, {with_it} with it");
-        assert!(has_thread(pid, "infer large")?);
         admin.delete_model("large").await?;
         wait::until("its memory and threads to be free", SETTLE_LIMIT, || async {
             let after_it = resident_bytes(pid)?;

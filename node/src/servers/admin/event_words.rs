@@ -596,7 +596,7 @@ mod tests {
             assert_eq!(words(event, Some(&before), &label), *expected);
         }
         let kinds: BTreeSet<&str> = all.iter().map(|(event, _)| event.kind()).collect();
-        assert_eq!(kinds.len(), 42);
+        assert_eq!(kinds.len(), 43);
     }
 
     #[test]
