@@ -204,11 +204,12 @@ $(RELEASED_SOURCE)/starling:
 	mv $(@D)/source/target/debug/starling $@ && rm -rf $(@D)/source
 
 SEEDS ?= 1-30
-PARALLEL ?= 4
+# Four clusters saturate two cores, and nodes that wait for a core lose their leader.
+PARALLEL ?= 2
 FOR ?= 2m
 
 .PHONY: prove
-prove: build ## Run random faults against five nodes and check the histories: SEEDS=1-30 PARALLEL=4 FOR=2m
+prove: build ## Run random faults against five nodes and check the histories: SEEDS=1-30 PARALLEL=2 FOR=2m
 	target/debug/starling-chaos prove --seeds $(SEEDS) --parallel $(PARALLEL) --for $(FOR) --report target/prove
 
 .PHONY: interop
