@@ -74,7 +74,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// What the generated gRPC clients are built on.
+/// The channel for the generated gRPC clients.
 pub type Service = InterceptedService<Channel, Headers>;
 
 /// Adds the token and the deadline to a request.

@@ -93,7 +93,7 @@ pub struct Deploy {
     pub began_ns: u64,
     /// Time at which the version was seen to have all traffic.
     pub promoted_ns: Option<u64>,
-    /// What the deploy is waiting for, or how it ended.
+    /// The current step of the deploy, or its outcome.
     pub state: String,
 }
 
@@ -109,7 +109,7 @@ pub struct Reward {
     pub is_credited: bool,
 }
 
-/// What `starling status` said at a node.
+/// The result of `starling status` at one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub node: usize,

@@ -55,7 +55,7 @@ pub struct Verdict {
     /// The guarantee, with its letter.
     pub title: &'static str,
     pub outcome: Outcome,
-    /// What was judged, or why nothing was.
+    /// A summary of the check's coverage, or the reason why it was not judged.
     pub summary: String,
     /// In order of time.
     pub violations: Vec<Violation>,

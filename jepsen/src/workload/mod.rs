@@ -221,7 +221,7 @@ impl Workload {
         shared.nodes.within(CLEAN_UP_LIMIT, "cleaning up", Box::pin(cleaning)).await
     }
 
-    /// What the user has to do if [`Self::clean_up`] fails.
+    /// Instructions for the user in case [`Self::clean_up`] fails.
     pub fn manual_clean_up(&self) -> String {
         let models = ROLES.map(|role| self.model_name(role)).join(", ");
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ClusterHealth, Problem};
 use starling_domain::NodeId;
 
-/// What a node says about itself.
+/// A node's report on its own health.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Report {
     pub(super) disk: Option<Problem>,
@@ -24,7 +24,7 @@ pub(super) enum Replication {
     Silent,
 }
 
-/// What the leader knows about one member, which may be the leader itself.
+/// The leader's observations of one member, which may be the leader itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Observed {
     pub(super) is_gossiping: bool,
@@ -92,7 +92,7 @@ fn is_leader_unreachable(leader: NodeId, voters: &[NodeId], problems: &BTreeMap<
     connected + 1 < majority && connected + cut_off >= majority
 }
 
-/// What one node knows without the leader.
+/// A node's local view, without the leader's verdict.
 #[derive(Debug)]
 pub(super) struct LocalKnowledge<'a> {
     pub(super) this_node: NodeId,

@@ -27,7 +27,7 @@ pub struct ClusterHealth {
     /// then nobody else could do the work.
     pub healthy: BTreeSet<NodeId>,
     pub problems: BTreeMap<NodeId, Problem>,
-    /// Members that were told to stop and still answer.
+    /// Members that are shutting down gracefully and still serve requests.
     pub stopping: BTreeSet<NodeId>,
     /// Pairs of healthy members of which the first cannot connect to the second.
     pub broken_links: BTreeSet<(NodeId, NodeId)>,

@@ -1,4 +1,4 @@
-//! What a leader has observed of the members during its term: their answers, and how far Raft has got with them.
+//! Tracks each member's health checks and replication progress during a leader's term.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};

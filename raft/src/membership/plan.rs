@@ -36,7 +36,7 @@ pub struct View {
     pub caught_up: BTreeSet<NodeId>,
     /// The unhealthy nodes, each with the time since it was last healthy.
     pub unhealthy_for: BTreeMap<NodeId, Duration>,
-    /// Nodes that were told to stop, and wait for the changes that this calls for.
+    /// Nodes that are shutting down, and wait until their vote or leadership has moved.
     pub stopping: BTreeSet<NodeId>,
     /// Members that have been silent for so long that they will not return.
     pub gone: BTreeSet<NodeId>,

@@ -50,7 +50,7 @@ pub(super) struct Worker {
     pub is_full: bool,
     /// Whether the node is being drained, and gives up its streams too.
     pub is_draining: bool,
-    /// Whether the node was told to stop. Other nodes take over its parts at once.
+    /// Whether the node is shutting down. Other nodes take over its parts at once.
     pub is_stopping: bool,
 }
 

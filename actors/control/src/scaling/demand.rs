@@ -1,4 +1,4 @@
-//! The formula of `nodesWanted`: how many nodes' worth of work the cluster was asked to do in the last minute. Pure.
+//! The formula of `nodesWanted`: the cluster's load over the last minute, in units of one node.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -30,7 +30,7 @@ pub(super) struct Demand {
     pub with_batch: f64,
 }
 
-/// What all nodes measured.
+/// The load measurements of all nodes.
 pub(super) struct Usage<'a> {
     /// Each load with its weight: the part of the window that the node has existed for.
     nodes: Vec<(&'a Load, f64)>,

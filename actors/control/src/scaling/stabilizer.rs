@@ -23,7 +23,7 @@ pub(super) struct Observation {
     pub is_complete: bool,
     /// Healthy nodes that take requests.
     pub nodes: u32,
-    /// Those of `nodes` that were not started with `--non-voting`.
+    /// Healthy nodes that take requests and were not started with `--non-voting`.
     pub fixed_nodes: u32,
     /// All members, including those that are down.
     pub members: u32,
@@ -40,7 +40,7 @@ pub(super) struct Stabilizer {
     wanted: Option<u32>,
     /// The last time at which all nodes had reported.
     complete_at: Instant,
-    /// What was observed within the window, oldest first.
+    /// The samples within the window, oldest first.
     history: VecDeque<Sample>,
 }
 

@@ -17,7 +17,7 @@ use crate::traffic::ledgers::Ledgers;
 pub(super) struct Delivered {
     sequence: u64,
     ledgers: Ledgers,
-    /// Those of the last report that had any.
+    /// The time windows of the last report that included them.
     windows: Vec<Window>,
 }
 
