@@ -9,12 +9,12 @@ use crate::tls::Tls;
 
 /// Applies to every request to a server, measured or not.
 #[derive(Debug, Clone, Default)]
-pub struct Access {
+pub struct ServerAccess {
     headers: HeaderMap,
     tls: Option<Tls>,
 }
 
-impl Access {
+impl ServerAccess {
     /// `headers` are NAME=VALUE. gRPC sends them as metadata. The header `host` replaces the address, which
     /// ingresses may require. Without `tls`, nothing is encrypted. Fails if a header has another form.
     pub fn new(headers: &[String], tls: Option<Tls>) -> Result<Self, BenchError> {
@@ -75,9 +75,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn access(headers: &[&str]) -> Access {
+    fn access(headers: &[&str]) -> ServerAccess {
         let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
-        Access::new(&headers, None).unwrap()
+        ServerAccess::new(&headers, None).unwrap()
     }
 
     fn head(version: Version, uri: &str) -> http::Request<()> {
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn what_is_no_header_is_refused() {
         for text in ["authorization", "a b=c", "a=\n"] {
-            let refused = Access::new(&[text.to_owned()], None).unwrap_err().to_string();
+            let refused = ServerAccess::new(&[text.to_owned()], None).unwrap_err().to_string();
             assert!(refused.contains("is no header; write NAME=VALUE"), "{refused}");
         }
     }

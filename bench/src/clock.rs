@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::load::Ending;
+use crate::load::EndCondition;
 
 const NEVER: u64 = u64::MAX;
 
 /// All threads of a measurement share it. Times are offsets from `start`.
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub(crate) struct RunClock {
     start: Instant,
     /// End of the warm-up.
     pub(crate) begin: Duration,
@@ -19,11 +19,11 @@ pub(crate) struct Clock {
     failures_left: AtomicU64,
 }
 
-impl Clock {
-    pub(crate) fn new(start: Instant, warm_up: Duration, ending: Ending) -> Self {
+impl RunClock {
+    pub(crate) fn new(start: Instant, warm_up: Duration, ending: EndCondition) -> Self {
         let (end, left) = match ending {
-            Ending::After(duration) => (as_nanos(warm_up + duration), NEVER),
-            Ending::Answers(answers) => (NEVER, answers),
+            EndCondition::After(duration) => (as_nanos(warm_up + duration), NEVER),
+            EndCondition::Answers(answers) => (NEVER, answers),
         };
         Self { start, begin: warm_up, end: end.into(), answers_left: left.into(), failures_left: left.into() }
     }
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn the_window_is_what_follows_the_warm_up() {
         let second = Duration::from_secs(1);
-        let clock = Clock::new(Instant::now(), second, Ending::After(second));
+        let clock = RunClock::new(Instant::now(), second, EndCondition::After(second));
         let measured =
             [0.5, 1.0, 1.5, 2.0].map(|seconds| clock.is_measured(Duration::from_secs_f64(seconds)));
         assert_eq!(measured, [false, true, true, false]);
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn the_last_answer_that_was_asked_for_ends_it() {
-        let clock = Clock::new(Instant::now(), Duration::ZERO, Ending::Answers(2));
+        let clock = RunClock::new(Instant::now(), Duration::ZERO, EndCondition::Answers(2));
         clock.count_answer();
         assert!(!clock.is_over(clock.now()));
         clock.count_answer();
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn as_many_failures_end_it_too() {
-        let clock = Clock::new(Instant::now(), Duration::ZERO, Ending::Answers(2));
+        let clock = RunClock::new(Instant::now(), Duration::ZERO, EndCondition::Answers(2));
         clock.count_failure();
         clock.count_answer();
         assert!(!clock.is_over(clock.now()));
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn stopping_never_moves_the_end_later() {
-        let clock = Clock::new(Instant::now(), Duration::ZERO, Ending::After(Duration::ZERO));
+        let clock = RunClock::new(Instant::now(), Duration::ZERO, EndCondition::After(Duration::ZERO));
         clock.stop();
         assert_eq!(clock.end(), Duration::ZERO);
     }

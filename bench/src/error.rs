@@ -18,7 +18,6 @@ pub enum BenchError {
     Refused {
         /// gRPC code, or the one that is closest to the HTTP status.
         code: tonic::Code,
-        /// Message of the server.
         message: String,
     },
     /// The model exists, but is not ready.

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::outcome::Outcome;
+use crate::outcome::BenchResult;
 
 mod table;
 
@@ -19,9 +19,9 @@ pub struct Figures {
     /// Measured seconds for each contestant in each round.
     pub seconds: f64,
     /// Figures with their requirements.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Figure>,
     /// Measurements that the figures are computed from.
-    pub measurements: Vec<Measurement>,
+    pub measurements: Vec<LoadSeries>,
     /// Scenarios that have failed.
     pub failures: Vec<Unmeasured>,
 }
@@ -29,19 +29,16 @@ pub struct Figures {
 /// A scenario that has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unmeasured {
-    /// Name of the scenario.
     pub scenario: String,
     pub reason: String,
 }
 
-/// Description of the machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
     /// Name of the processor as the system reports it.
     pub processor: String,
     /// Number of cores that this process may use.
     pub cores: usize,
-    /// Total memory.
     pub memory_gib: f64,
     /// Name and release of the kernel.
     pub kernel: String,
@@ -49,10 +46,9 @@ pub struct Machine {
     pub load_before: f64,
 }
 
-/// Requirement for a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Asked {
+pub enum Goal {
     /// Smallest accepted value.
     AtLeast(f64),
     /// Largest accepted value.
@@ -61,23 +57,21 @@ pub enum Asked {
     Nothing,
 }
 
-/// A figure in the table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Row {
-    /// Scenario that has measured the figure.
+pub struct Figure {
     pub scenario: String,
     /// Description of the figure, with its unit.
     pub figure: String,
-    pub asked: Asked,
+    pub asked: Goal,
     /// Median of the rounds.
     pub measured: f64,
     /// Value of each round.
     pub rounds: Vec<f64>,
 }
 
-impl Row {
+impl Figure {
     /// Creates a row from the values of all rounds.
-    pub fn new(scenario: &str, figure: impl Into<String>, asked: Asked, rounds: Vec<f64>) -> Self {
+    pub fn new(scenario: &str, figure: impl Into<String>, asked: Goal, rounds: Vec<f64>) -> Self {
         Self {
             scenario: scenario.to_owned(),
             figure: figure.into(),
@@ -90,20 +84,19 @@ impl Row {
     /// Whether the requirement is met; `None` if there is none. NaN never meets it.
     pub fn reached(&self) -> Option<bool> {
         match self.asked {
-            Asked::AtLeast(bound) => Some(self.measured >= bound),
-            Asked::AtMost(bound) => Some(self.measured <= bound),
-            Asked::Nothing => None,
+            Goal::AtLeast(bound) => Some(self.measured >= bound),
+            Goal::AtMost(bound) => Some(self.measured <= bound),
+            Goal::Nothing => None,
         }
     }
 }
 
 /// Results of one contestant with one load, by round.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Measurement {
+pub struct LoadSeries {
     pub scenario: String,
     /// Name of the contestant, with its load.
     pub contestant: String,
-    /// One sample for each round.
     pub rounds: Vec<Sample>,
 }
 
@@ -116,7 +109,6 @@ pub struct Sample {
     pub p50_us: f64,
     /// 99th percentile of the latency in microseconds; 0 without a server.
     pub p99_us: f64,
-    /// Number of failed requests.
     pub failed: u64,
     /// Processor time of the generator for each request, in microseconds.
     pub generator_cpu_us: f64,
@@ -126,7 +118,7 @@ pub struct Sample {
 
 impl Sample {
     /// Summary of a server's outcome. The server's processor time stays 0.
-    pub fn of(outcome: &Outcome) -> Self {
+    pub fn of(outcome: &BenchResult) -> Self {
         Self {
             rate: outcome.requests_per_second,
             p50_us: outcome.latency.map_or(f64::NAN, |latency| latency.p50_us),
@@ -150,7 +142,7 @@ impl Sample {
     }
 }
 
-impl Measurement {
+impl LoadSeries {
     /// Creates a measurement without rounds.
     pub fn new(scenario: &str, contestant: &str) -> Self {
         Self { scenario: scenario.to_owned(), contestant: contestant.to_owned(), rounds: Vec::new() }
@@ -232,12 +224,12 @@ mod tests {
 
     #[test]
     fn a_figure_is_reached_on_its_own_side_of_the_bound() {
-        let reached = |asked, rounds: &[f64]| Row::new("s", "f", asked, rounds.to_vec()).reached();
-        assert_eq!(reached(Asked::AtLeast(0.9), &[0.8, 0.9, 1.2]), Some(true));
-        assert_eq!(reached(Asked::AtLeast(0.9), &[0.8, 0.89, 1.2]), Some(false));
-        assert_eq!(reached(Asked::AtMost(0.0), &[0.0]), Some(true));
-        assert_eq!(reached(Asked::AtMost(1.3), &[1.31]), Some(false));
-        assert_eq!(reached(Asked::AtMost(1.3), &[]), Some(false));
-        assert_eq!(reached(Asked::Nothing, &[1.0]), None);
+        let reached = |asked, rounds: &[f64]| Figure::new("s", "f", asked, rounds.to_vec()).reached();
+        assert_eq!(reached(Goal::AtLeast(0.9), &[0.8, 0.9, 1.2]), Some(true));
+        assert_eq!(reached(Goal::AtLeast(0.9), &[0.8, 0.89, 1.2]), Some(false));
+        assert_eq!(reached(Goal::AtMost(0.0), &[0.0]), Some(true));
+        assert_eq!(reached(Goal::AtMost(1.3), &[1.31]), Some(false));
+        assert_eq!(reached(Goal::AtMost(1.3), &[]), Some(false));
+        assert_eq!(reached(Goal::Nothing, &[1.0]), None);
     }
 }

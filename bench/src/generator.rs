@@ -9,29 +9,28 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use crate::BenchError;
-use crate::clock::Clock;
-use crate::connection::Address;
+use crate::clock::RunClock;
+use crate::connection::ServerAddress;
 use crate::load::LoadSpec;
-use crate::outcome::Outcome;
+use crate::outcome::BenchResult;
 use crate::payload::Payload;
-use crate::recorder::{Recorder, Slice};
-use crate::worker::{self, Connections, Task};
+use crate::recorder::{Recorder, TimeSlice};
+use crate::worker::{self, ThreadConnections, ThreadTask};
 
 /// Time for informing all threads, so that they begin together.
 const HEAD_START: Duration = Duration::from_millis(5);
 
 /// A measurement in progress. Dropping it stops the threads and waits for them.
-pub struct Running {
-    clock: Arc<Clock>,
+pub struct RunningBench {
+    clock: Arc<RunClock>,
     load: Arc<LoadSpec>,
     recorders: Vec<Arc<Mutex<Recorder>>>,
     in_flight: Arc<AtomicUsize>,
     threads: Vec<JoinHandle<io::Result<()>>>,
 }
 
-/// Data for the live view.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Progress {
+pub struct BenchProgress {
     /// Time since the start, including the warm-up.
     pub elapsed: Duration,
     /// Whether the warm-up is still running.
@@ -40,7 +39,6 @@ pub struct Progress {
     pub answered: u64,
     /// Failed requests, without those of the warm-up.
     pub failed: u64,
-    /// Number of requests in progress.
     pub in_flight: usize,
     /// Median latency in the last complete slice; `None` if there are no answers yet.
     pub p50_us: Option<f64>,
@@ -50,7 +48,7 @@ pub struct Progress {
 
 /// Opens all connections, and starts the load. Blocks until every connection is established. Fails if the
 /// load is invalid, or if the server cannot be reached.
-pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Running, BenchError> {
+pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<RunningBench, BenchError> {
     load.check()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let threads = load.threads_on(cores);
@@ -63,8 +61,8 @@ pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Ru
     for thread in 0..threads {
         let recorder = Arc::new(Mutex::new(Recorder::new(load.slice)));
         recorders.push(recorder.clone());
-        let task = Task {
-            address: Address { server: server.into(), tls: payload.tls().cloned() },
+        let task = ThreadTask {
+            address: ServerAddress { server: server.into(), tls: payload.tls().cloned() },
             payload: payload.clone(),
             load: load.clone(),
             recorder,
@@ -86,22 +84,22 @@ pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Ru
     }
     // If there was an error, the threads end because they get no signal to start.
     outcome?;
-    let clock = Arc::new(Clock::new(Instant::now() + HEAD_START, load.warm_up, load.ending));
+    let clock = Arc::new(RunClock::new(Instant::now() + HEAD_START, load.warm_up, load.ending));
     for start in starts {
         // If a thread has ended, its error is returned when it is joined.
         let _ = start.send(clock.clone());
     }
-    Ok(Running { clock, load, recorders, in_flight, threads: handles })
+    Ok(RunningBench { clock, load, recorders, in_flight, threads: handles })
 }
 
 fn thread_main(
-    task: Task,
+    task: ThreadTask,
     connected: mpsc::Sender<Result<(), BenchError>>,
-    started: oneshot::Receiver<Arc<Clock>>,
+    started: oneshot::Receiver<Arc<RunClock>>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let connections: Connections = match worker::connect(&task).await {
+        let connections: ThreadConnections = match worker::connect(&task).await {
             Ok(connections) => connections,
             Err(error) => {
                 // If another thread has failed first, the receiver is gone.
@@ -128,12 +126,12 @@ fn processor_time() -> Duration {
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or_default())
 }
 
-impl Running {
-    pub fn progress(&self) -> Progress {
+impl RunningBench {
+    pub fn progress(&self) -> BenchProgress {
         let elapsed = self.clock.now();
         let slice_now = elapsed.saturating_sub(self.clock.begin).as_nanos() / self.load.slice.as_nanos();
         let last_whole = (slice_now as usize).checked_sub(1);
-        let mut progress = Progress {
+        let mut progress = BenchProgress {
             elapsed,
             warming_up: elapsed < self.clock.begin,
             answered: 0,
@@ -142,7 +140,7 @@ impl Running {
             p50_us: None,
             p99_us: None,
         };
-        let mut slice = Slice::empty();
+        let mut slice = TimeSlice::empty();
         for recorder in &self.recorders {
             let recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
             progress.answered += recorder.answered_in_all;
@@ -181,14 +179,14 @@ impl Running {
     }
 
     /// Returns the results so far without waiting for the threads. For programs that are about to end.
-    pub fn abandon(mut self) -> Outcome {
+    pub fn abandon(mut self) -> BenchResult {
         self.clock.stop();
         self.threads.clear();
         self.sum()
     }
 
     /// Waits for the end, and sums the results. Fails if a thread could not do its work.
-    pub fn finish(mut self) -> Result<Outcome, BenchError> {
+    pub fn finish(mut self) -> Result<BenchResult, BenchError> {
         let mut failed = None;
         for thread in self.threads.drain(..) {
             let ended = thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread of it panicked")));
@@ -197,17 +195,17 @@ impl Running {
         failed.map_or_else(|| Ok(self.sum()), |error| Err(error.into()))
     }
 
-    fn sum(&self) -> Outcome {
+    fn sum(&self) -> BenchResult {
         let mut sum = Recorder::new(self.load.slice);
         for recorder in &self.recorders {
             sum.merge(&recorder.lock().unwrap_or_else(PoisonError::into_inner));
         }
         let measured = self.clock.end().saturating_sub(self.clock.begin);
-        Outcome::new(sum, measured, self.load.slice)
+        BenchResult::new(sum, measured, self.load.slice)
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningBench {
     fn drop(&mut self) {
         self.clock.stop();
         for thread in self.threads.drain(..) {
@@ -218,6 +216,6 @@ impl Drop for Running {
 }
 
 /// Starts a load, and waits for its end.
-pub fn measure(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Outcome, BenchError> {
+pub fn measure(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<BenchResult, BenchError> {
     start(server, payload, load)?.finish()
 }

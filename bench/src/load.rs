@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use crate::BenchError;
 
-/// Protocol between generator and server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum LoadProtocol {
     /// gRPC with tensors as raw bytes.
     Grpc,
     /// REST with tensors as JSON numbers.
@@ -15,7 +14,7 @@ pub enum Protocol {
     RestBinary,
 }
 
-impl Protocol {
+impl LoadProtocol {
     /// Name on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
@@ -53,9 +52,8 @@ pub enum Spacing {
     Constant,
 }
 
-/// Condition that ends a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum EndCondition {
     /// Ends after this time, without the warm-up.
     After(Duration),
     /// Ends after this number of answers or of failures, without the warm-up.
@@ -68,7 +66,7 @@ pub struct LoadSpec {
     pub arrivals: Arrivals,
     /// Duration of the load before the measurement, which is not counted.
     pub warm_up: Duration,
-    pub ending: Ending,
+    pub ending: EndCondition,
     /// Time after which a request counts as failed.
     pub timeout: Duration,
     /// Number of gRPC connections, which are shared evenly; 0 for one per client, or 16 for an open loop.
@@ -84,7 +82,6 @@ pub struct LoadSpec {
     pub slice: Duration,
 }
 
-/// gRPC connections of an open loop.
 const OPEN_LOOP_CONNECTIONS: usize = 16;
 /// Largest number of clients, and of requests in progress, in a measurement.
 pub const IN_FLIGHT_MAX: usize = 65_536;
@@ -110,7 +107,7 @@ impl LoadSpec {
         Self {
             arrivals,
             warm_up,
-            ending: Ending::After(duration),
+            ending: EndCondition::After(duration),
             timeout: Duration::from_secs(10),
             connections: 0,
             threads: 0,
@@ -138,9 +135,9 @@ impl LoadSpec {
             return refuse("timeout and slice must be above 0");
         }
         match self.ending {
-            Ending::After(duration) if duration.is_zero() => refuse("the duration must be above 0"),
-            Ending::Answers(0) => refuse("at least one request must be asked for"),
-            Ending::After(duration) if duration.as_nanos() / self.slice.as_nanos() > SLICES_MAX => {
+            EndCondition::After(duration) if duration.is_zero() => refuse("the duration must be above 0"),
+            EndCondition::Answers(0) => refuse("at least one request must be asked for"),
+            EndCondition::After(duration) if duration.as_nanos() / self.slice.as_nanos() > SLICES_MAX => {
                 refuse("the duration has more than 86400 slices; ask for longer ones")
             }
             _ => Ok(()),

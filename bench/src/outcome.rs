@@ -6,13 +6,13 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::recorder::{Recorder, Slice};
+use crate::recorder::{Recorder, TimeSlice};
 use crate::server::ServerTimes;
 
 /// Result of a measurement. Latencies are those of successful answers, from the intended time of sending to
 /// the end of the answer.
 #[derive(Debug, Clone, Serialize)]
-pub struct Outcome {
+pub struct BenchResult {
     /// Duration of the measurement.
     pub seconds: f64,
     /// Successful answers per second during the measurement.
@@ -43,7 +43,7 @@ pub struct Outcome {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerTimes>,
     #[serde(skip)]
-    slices: Vec<Slice>,
+    slices: Vec<TimeSlice>,
     #[serde(skip)]
     slice: Duration,
 }
@@ -88,9 +88,8 @@ pub struct TimelineSlice {
     pub p99_us: Option<f64>,
 }
 
-/// Sum of several slices.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Window {
+pub struct SliceSum {
     /// Successful answers to requests of these slices.
     pub answered: u64,
     /// Failed requests of these slices.
@@ -99,7 +98,7 @@ pub struct Window {
     pub p99_us: Option<f64>,
 }
 
-impl Outcome {
+impl BenchResult {
     pub(crate) fn new(mut sum: Recorder, measured: Duration, slice: Duration) -> Self {
         // If the server does not respond at the end, no slices were recorded for that time.
         sum.fill_up_to((measured.as_nanos() / slice.as_nanos()) as usize);
@@ -138,15 +137,15 @@ impl Outcome {
 
     /// Sums the slices that begin at `from` or later, but before `to`. Times are counted from the beginning
     /// of the measurement.
-    pub fn window(&self, from: Duration, to: Duration) -> Window {
-        let mut sum = Slice::empty();
+    pub fn window(&self, from: Duration, to: Duration) -> SliceSum {
+        let mut sum = TimeSlice::empty();
         for (index, part) in (0_u32..).zip(&self.slices) {
             let begin = self.slice * index;
             if begin >= from && begin < to {
                 sum.merge(part);
             }
         }
-        Window { answered: sum.answered, failed: sum.failed, p99_us: quantile_us(&sum.latencies, 0.99) }
+        SliceSum { answered: sum.answered, failed: sum.failed, p99_us: quantile_us(&sum.latencies, 0.99) }
     }
 }
 
@@ -182,8 +181,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn slice_of(latencies_us: &[u64]) -> Slice {
-        let mut slice = Slice::empty();
+    fn slice_of(latencies_us: &[u64]) -> TimeSlice {
+        let mut slice = TimeSlice::empty();
         for latency in latencies_us {
             slice.answered += 1;
             slice.latencies.record(latency * 1_000).unwrap();
@@ -196,7 +195,7 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut sum = Recorder::new(second);
         sum.slices = vec![slice_of(&[100; 50]), slice_of(&[200; 50]), slice_of(&[900; 100])];
-        let outcome = Outcome::new(sum, 3 * second, second);
+        let outcome = BenchResult::new(sum, 3 * second, second);
         let first_two = outcome.window(Duration::ZERO, 2 * second);
         assert_eq!(first_two.answered, 100);
         assert!((first_two.p99_us.unwrap() - 200.0).abs() < 2.0);
@@ -208,7 +207,7 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut sum = Recorder::new(second);
         sum.slices = vec![slice_of(&[100])];
-        let outcome = Outcome::new(sum, 3 * second + second / 2, second);
+        let outcome = BenchResult::new(sum, 3 * second + second / 2, second);
         let answered: Vec<u64> = outcome.timeline.iter().map(|slice| slice.answered).collect();
         assert_eq!(answered, [1, 0, 0]);
     }
@@ -216,7 +215,7 @@ mod tests {
     #[test]
     fn nothing_answered_has_no_latency_and_no_rate() {
         let second = Duration::from_secs(1);
-        let outcome = Outcome::new(Recorder::new(second), Duration::ZERO, second);
+        let outcome = BenchResult::new(Recorder::new(second), Duration::ZERO, second);
         assert_eq!((outcome.latency, outcome.requests_per_second), (None, 0.0));
     }
 }

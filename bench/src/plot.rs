@@ -3,14 +3,14 @@
 
 use std::fmt::Write;
 
-use crate::outcome::{Latency, Outcome, TimelineSlice};
+use crate::outcome::{BenchResult, Latency, TimelineSlice};
 
 /// A measurement with its name.
 #[derive(Debug, Clone, Copy)]
 pub struct Labelled<'a> {
     /// Name such as "16 clients".
     pub label: &'a str,
-    pub outcome: &'a Outcome,
+    pub outcome: &'a BenchResult,
 }
 
 const WIDTH: f64 = 860.0;
@@ -325,7 +325,7 @@ mod tests {
     }
 
     /// Outcome with these answers and failures in each second, and a constant latency.
-    fn measured(come: &[(u64, u64)], latency_us: u64) -> Outcome {
+    fn measured(come: &[(u64, u64)], latency_us: u64) -> BenchResult {
         let second = Duration::from_secs(1);
         let mut sum = Recorder::new(second);
         sum.fill_up_to(come.len());
@@ -334,7 +334,7 @@ mod tests {
         }
         sum.answered_in_window = come.iter().map(|(answers, _)| answers).sum();
         sum.latencies.saturating_record(latency_us * 1_000);
-        Outcome::new(sum, second * come.len() as u32, second)
+        BenchResult::new(sum, second * come.len() as u32, second)
     }
 
     fn points(series: &Series) -> (&str, bool, &[(f64, f64)]) {
@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn a_drawing_has_three_panels_and_its_labels_are_escaped() {
         let second = Duration::from_secs(1);
-        let outcome = Outcome::new(Recorder::new(second), second, second);
+        let outcome = BenchResult::new(Recorder::new(second), second, second);
         let svg = svg("m <at> here", &[Labelled { label: "1 & 2", outcome: &outcome }]);
         assert_eq!(svg.matches("font-weight=\"bold\"").count(), 3);
         assert!(svg.contains("m &lt;at&gt; here") && svg.contains("1 &amp; 2"));

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use crate::clock::Clock;
-use crate::connection::{ErrorCode, Failure};
+use crate::clock::RunClock;
+use crate::connection::{CallError, ErrorCode};
 
 /// Larger latencies are recorded as this value.
 const LATENCY_NANOS_MAX: u64 = 600_000_000_000;
@@ -18,7 +18,7 @@ const LATE_AFTER: Duration = Duration::from_millis(1);
 
 /// Failures with the same code.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failures {
+pub(crate) struct FailureGroup {
     pub(crate) count: u64,
     /// Message of the first failure.
     pub(crate) example: String,
@@ -27,7 +27,7 @@ pub(crate) struct Failures {
 /// A part of the timeline. Unless a field says otherwise, a request belongs to the slice in which it was
 /// meant to be sent.
 #[derive(Debug, Clone)]
-pub(crate) struct Slice {
+pub(crate) struct TimeSlice {
     pub(crate) answered: u64,
     pub(crate) failed: u64,
     /// Successful answers that arrived in this slice, whenever their requests were sent.
@@ -50,10 +50,10 @@ pub(crate) struct Recorder {
     pub(crate) answered: u64,
     /// Failed requests of the measurement.
     pub(crate) failed: u64,
-    pub(crate) failures: BTreeMap<ErrorCode, Failures>,
+    pub(crate) failures: BTreeMap<ErrorCode, FailureGroup>,
     /// Latencies in nanoseconds of successful answers to requests of the measurement.
     pub(crate) latencies: Histogram<u64>,
-    pub(crate) slices: Vec<Slice>,
+    pub(crate) slices: Vec<TimeSlice>,
     /// Requests of the measurement that were sent late.
     pub(crate) late: u64,
     /// Requests of the measurement that were never sent.
@@ -82,7 +82,7 @@ impl Recorder {
     }
 
     /// Records the outcome of a request that was meant to be sent at `intended`.
-    pub(crate) fn record(&mut self, clock: &Clock, intended: Duration, outcome: Result<(), Failure>) {
+    pub(crate) fn record(&mut self, clock: &RunClock, intended: Duration, outcome: Result<(), CallError>) {
         let now = clock.now();
         if clock.is_measured(now) {
             let slice = self.slice_at(now - clock.begin);
@@ -109,7 +109,7 @@ impl Recorder {
                 self.failed += 1;
                 self.failures
                     .entry(failure.code)
-                    .or_insert_with(|| Failures { count: 0, example: failure.message })
+                    .or_insert_with(|| FailureGroup { count: 0, example: failure.message })
                     .count += 1;
                 clock.count_failure();
             }
@@ -122,7 +122,7 @@ impl Recorder {
         self.lag_max = self.lag_max.max(lag);
     }
 
-    fn slice_at(&mut self, since_begin: Duration) -> &mut Slice {
+    fn slice_at(&mut self, since_begin: Duration) -> &mut TimeSlice {
         let index = (since_begin.as_nanos() / self.slice.as_nanos()) as usize;
         self.fill_up_to(index + 1);
         &mut self.slices[index]
@@ -131,7 +131,7 @@ impl Recorder {
     /// Adds slices in which nothing happened, so that the timeline is complete.
     pub(crate) fn fill_up_to(&mut self, slices: usize) {
         if self.slices.len() < slices {
-            self.slices.resize_with(slices, Slice::empty);
+            self.slices.resize_with(slices, TimeSlice::empty);
         }
     }
 
@@ -148,7 +148,7 @@ impl Recorder {
         merge_latencies(&mut self.latencies, &other.latencies);
         for (code, failures) in &other.failures {
             let of_code = self.failures.entry(*code);
-            of_code.or_insert_with(|| Failures { count: 0, example: failures.example.clone() }).count +=
+            of_code.or_insert_with(|| FailureGroup { count: 0, example: failures.example.clone() }).count +=
                 failures.count;
         }
         self.fill_up_to(other.slices.len());
@@ -158,7 +158,7 @@ impl Recorder {
     }
 }
 
-impl Slice {
+impl TimeSlice {
     pub(crate) fn empty() -> Self {
         Self {
             answered: 0,
@@ -197,17 +197,17 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::load::Ending;
+    use crate::load::EndCondition;
 
-    fn refused() -> Failure {
-        Failure { code: ErrorCode::Grpc(8), message: "full".into() }
+    fn refused() -> CallError {
+        CallError { code: ErrorCode::Grpc(8), message: "full".into() }
     }
 
     #[test]
     fn requests_belong_to_the_slice_in_which_they_were_meant_to_be_sent() {
         let second = Duration::from_secs(1);
         let started = Instant::now() - 3 * second;
-        let clock = Clock::new(started, second, Ending::After(10 * second));
+        let clock = RunClock::new(started, second, EndCondition::After(10 * second));
         let mut recorder = Recorder::new(second);
         recorder.record(&clock, Duration::from_millis(500), Ok(()));
         recorder.record(&clock, Duration::from_millis(1_000), Ok(()));
@@ -226,14 +226,15 @@ mod tests {
 
     #[test]
     fn threads_add_up_and_the_first_message_of_a_code_stays() {
-        let clock = Clock::new(Instant::now(), Duration::ZERO, Ending::After(Duration::from_secs(60)));
+        let clock =
+            RunClock::new(Instant::now(), Duration::ZERO, EndCondition::After(Duration::from_secs(60)));
         let mut one = Recorder::new(Duration::from_secs(1));
         let mut other = one.clone();
         one.record(&clock, Duration::ZERO, Err(refused()));
-        other.record(&clock, Duration::ZERO, Err(Failure { message: "later".into(), ..refused() }));
+        other.record(&clock, Duration::ZERO, Err(CallError { message: "later".into(), ..refused() }));
         other.record_lag(Duration::from_millis(2));
         one.merge(&other);
-        let expected = Failures { count: 2, example: "full".into() };
+        let expected = FailureGroup { count: 2, example: "full".into() };
         assert_eq!(one.failures, BTreeMap::from([(ErrorCode::Grpc(8), expected)]));
         assert_eq!((one.late, one.lag_max), (1, Duration::from_millis(2)));
     }

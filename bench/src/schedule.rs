@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use crate::load::Spacing;
 
 /// Endless sequence of intended times, as offsets from the start of the load.
-pub(crate) struct Schedule {
+pub(crate) struct SendSchedule {
     /// In seconds. The sum of the gaps stays accurate to nanoseconds for days.
     next: f64,
     mean_gap: f64,
@@ -17,7 +17,7 @@ pub(crate) struct Schedule {
     random: StdRng,
 }
 
-impl Schedule {
+impl SendSchedule {
     /// Schedule of one thread. Together, all threads send `rate` requests per second.
     pub(crate) fn of_thread(rate: f64, spacing: Spacing, thread: usize, threads: usize) -> Self {
         let mean_gap = threads as f64 / rate;
@@ -31,7 +31,7 @@ impl Schedule {
     }
 }
 
-impl Iterator for Schedule {
+impl Iterator for SendSchedule {
     type Item = Duration;
 
     fn next(&mut self) -> Option<Duration> {
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn constant_gaps_of_two_threads_interleave() {
         let millis = |thread| -> Vec<u128> {
-            let schedule = Schedule::of_thread(1_000.0, Spacing::Constant, thread, 2);
+            let schedule = SendSchedule::of_thread(1_000.0, Spacing::Constant, thread, 2);
             schedule.take(3).map(|at| at.as_micros()).collect()
         };
         assert_eq!(millis(0), [0, 2_000, 4_000]);
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn poisson_arrivals_keep_the_rate_and_vary() {
-        let schedule = Schedule::of_thread(2_000.0, Spacing::Poisson, 0, 2);
+        let schedule = SendSchedule::of_thread(2_000.0, Spacing::Poisson, 0, 2);
         let times: Vec<Duration> = schedule.take_while(|at| *at < Duration::from_secs(100)).collect();
         // The expected number is 100,000, with a standard deviation of 316.
         assert!((98_500..=101_500).contains(&times.len()), "{}", times.len());

@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::BenchError;
-use crate::load::Protocol;
+use crate::load::LoadProtocol;
 
 /// The configuration, which all connections share.
 #[derive(Debug, Clone)]
@@ -21,7 +21,7 @@ pub struct Tls(Arc<ClientConfig>);
 impl Tls {
     /// Trusts the certificates of a PEM file, which is given by its path and content. Without a file, trusts
     /// the authorities of this machine. Fails if the file is invalid, or if the machine trusts no authority.
-    pub fn new(protocol: Protocol, authorities: Option<(&Path, &[u8])>) -> Result<Self, BenchError> {
+    pub fn new(protocol: LoadProtocol, authorities: Option<(&Path, &[u8])>) -> Result<Self, BenchError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let refused = |reason: String| BenchError::Asked(format!("TLS cannot be used: {reason}"));
         let builder = ClientConfig::builder_with_provider(provider)
@@ -35,10 +35,10 @@ impl Tls {
     }
 
     /// Trusts the authorities of `config`.
-    pub fn of(protocol: Protocol, mut config: ClientConfig) -> Self {
+    pub fn of(protocol: LoadProtocol, mut config: ClientConfig) -> Self {
         config.alpn_protocols = match protocol {
-            Protocol::Grpc => vec![b"h2".to_vec()],
-            Protocol::Rest | Protocol::RestBinary => vec![b"http/1.1".to_vec()],
+            LoadProtocol::Grpc => vec![b"h2".to_vec()],
+            LoadProtocol::Rest | LoadProtocol::RestBinary => vec![b"http/1.1".to_vec()],
         };
         Self(Arc::new(config))
     }

@@ -11,21 +11,20 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::BenchError;
-use crate::clock::Clock;
-use crate::connection::{Address, Connection, GrpcConnection, RestConnection};
-use crate::load::{Arrivals, LoadSpec, Protocol, Spacing};
+use crate::clock::RunClock;
+use crate::connection::{Connection, GrpcConnection, RestConnection, ServerAddress};
+use crate::load::{Arrivals, LoadProtocol, LoadSpec, Spacing};
 use crate::pacer::Pacer;
 use crate::payload::Payload;
 use crate::recorder::Recorder;
-use crate::schedule::Schedule;
+use crate::schedule::SendSchedule;
 
 /// Time in addition to the timeout of requests, for those that are in progress at the end.
 const DRAIN_GRACE: Duration = Duration::from_secs(1);
 
-/// Data that each thread gets.
 #[derive(Clone)]
-pub(crate) struct Task {
-    pub(crate) address: Address,
+pub(crate) struct ThreadTask {
+    pub(crate) address: ServerAddress,
     pub(crate) payload: Arc<Payload>,
     pub(crate) load: Arc<LoadSpec>,
     pub(crate) recorder: Arc<Mutex<Recorder>>,
@@ -35,7 +34,7 @@ pub(crate) struct Task {
     pub(crate) threads: usize,
 }
 
-impl Task {
+impl ThreadTask {
     /// This thread's share of a number.
     fn share(&self, count: usize) -> usize {
         count / self.threads + usize::from(self.thread < count % self.threads)
@@ -45,7 +44,13 @@ impl Task {
         work(&mut self.recorder.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    async fn one_request(&self, connection: &mut Connection, clock: &Clock, intended: Duration, turn: usize) {
+    async fn one_request(
+        &self,
+        connection: &mut Connection,
+        clock: &RunClock,
+        intended: Duration,
+        turn: usize,
+    ) {
         let request = self.payload.request(turn);
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         let outcome = connection.call(request, self.load.timeout).await;
@@ -55,7 +60,7 @@ impl Task {
 }
 
 /// Connections of one thread, which are opened before the clock starts.
-pub(crate) enum Connections {
+pub(crate) enum ThreadConnections {
     /// All requests share these connections in turn.
     Grpc(Vec<GrpcConnection>),
     /// Each connection is used by one request at a time.
@@ -65,14 +70,13 @@ pub(crate) enum Connections {
 /// Initial number of REST connections for an open loop. More are opened on demand.
 const REST_CONNECTIONS_AT_START: usize = 8;
 
-/// Opens the connections.
-pub(crate) async fn connect(task: &Task) -> Result<Connections, BenchError> {
-    if task.payload.protocol() == Protocol::Grpc {
+pub(crate) async fn connect(task: &ThreadTask) -> Result<ThreadConnections, BenchError> {
+    if task.payload.protocol() == LoadProtocol::Grpc {
         let mut connections = Vec::new();
         for _ in 0..task.share(task.load.connections_of_grpc()).max(1) {
             connections.push(GrpcConnection::connect(&task.address).await?);
         }
-        return Ok(Connections::Grpc(connections));
+        return Ok(ThreadConnections::Grpc(connections));
     }
     let wanted = match task.load.arrivals {
         Arrivals::Closed { clients } => task.share(clients),
@@ -82,11 +86,15 @@ pub(crate) async fn connect(task: &Task) -> Result<Connections, BenchError> {
     for _ in 0..wanted {
         connections.push(RestConnection::connect(&task.address).await?);
     }
-    Ok(Connections::Rest(connections))
+    Ok(ThreadConnections::Rest(connections))
 }
 
 /// Sends requests until the measurement ends, and waits for those in progress.
-pub(crate) async fn run(task: Task, connections: Connections, clock: Arc<Clock>) -> io::Result<()> {
+pub(crate) async fn run(
+    task: ThreadTask,
+    connections: ThreadConnections,
+    clock: Arc<RunClock>,
+) -> io::Result<()> {
     match task.load.arrivals {
         Arrivals::Closed { clients } => closed_loop(task, connections, clock, clients).await,
         Arrivals::Open { rate, spacing, in_flight_max } => {
@@ -96,12 +104,12 @@ pub(crate) async fn run(task: Task, connections: Connections, clock: Arc<Clock>)
     Ok(())
 }
 
-async fn closed_loop(task: Task, connections: Connections, clock: Arc<Clock>, clients: usize) {
+async fn closed_loop(task: ThreadTask, connections: ThreadConnections, clock: Arc<RunClock>, clients: usize) {
     let of_clients: Vec<Connection> = match connections {
-        Connections::Grpc(shared) => {
+        ThreadConnections::Grpc(shared) => {
             shared.into_iter().cycle().take(task.share(clients)).map(Connection::Grpc).collect()
         }
-        Connections::Rest(own) => own.into_iter().map(Connection::Rest).collect(),
+        ThreadConnections::Rest(own) => own.into_iter().map(Connection::Rest).collect(),
     };
     let mut running = JoinSet::new();
     for (client, mut connection) in of_clients.into_iter().enumerate() {
@@ -122,9 +130,9 @@ async fn closed_loop(task: Task, connections: Connections, clock: Arc<Clock>, cl
 }
 
 async fn open_loop(
-    task: Task,
-    connections: Connections,
-    clock: Arc<Clock>,
+    task: ThreadTask,
+    connections: ThreadConnections,
+    clock: Arc<RunClock>,
     rate: f64,
     spacing: Spacing,
     in_flight_max: usize,
@@ -133,7 +141,7 @@ async fn open_loop(
     let places = task.share(in_flight_max).max(1);
     let free_places = Arc::new(Semaphore::new(places));
     let pool = Arc::new(Pool::new(connections));
-    let mut schedule = Schedule::of_thread(rate, spacing, task.thread, task.threads);
+    let mut schedule = SendSchedule::of_thread(rate, spacing, task.thread, task.threads);
     let mut turn = task.thread;
     let mut over = pin!(over(&clock));
     for intended in schedule.by_ref() {
@@ -192,7 +200,7 @@ fn end_of_gathering(intended: Duration, gathered_for: Duration) -> Duration {
 }
 
 /// Ends when the measurement does.
-async fn over(clock: &Clock) {
+async fn over(clock: &RunClock) {
     /// Pause between two checks, which limits how quickly a waiting loop notices a stop.
     const LOOK_EVERY: Duration = Duration::from_millis(20);
     loop {
@@ -204,7 +212,7 @@ async fn over(clock: &Clock) {
     }
 }
 
-fn count_not_sent(task: &Task, clock: &Clock, intended: Duration) {
+fn count_not_sent(task: &ThreadTask, clock: &RunClock, intended: Duration) {
     if clock.is_measured(intended) {
         task.record(|recorder| recorder.not_sent += 1);
     }
@@ -218,15 +226,21 @@ enum Pool {
 }
 
 impl Pool {
-    fn new(connections: Connections) -> Self {
+    fn new(connections: ThreadConnections) -> Self {
         match connections {
-            Connections::Grpc(shared) => Self::Grpc(shared),
-            Connections::Rest(idle) => Self::Rest(Mutex::new(idle)),
+            ThreadConnections::Grpc(shared) => Self::Grpc(shared),
+            ThreadConnections::Rest(idle) => Self::Rest(Mutex::new(idle)),
         }
     }
 
     /// Returns a free connection. `None` if none could be opened, which is recorded as a failure.
-    async fn take(&self, task: &Task, clock: &Clock, intended: Duration, turn: usize) -> Option<Connection> {
+    async fn take(
+        &self,
+        task: &ThreadTask,
+        clock: &RunClock,
+        intended: Duration,
+        turn: usize,
+    ) -> Option<Connection> {
         match self {
             Self::Grpc(shared) => Some(Connection::Grpc(shared[turn % shared.len()].clone())),
             Self::Rest(idle) => {
@@ -237,7 +251,7 @@ impl Pool {
                 match RestConnection::connect(&task.address).await {
                     Ok(connection) => Some(Connection::Rest(connection)),
                     Err(error) => {
-                        let failure = crate::connection::Failure::connection(error);
+                        let failure = crate::connection::CallError::connection(error);
                         task.record(|recorder| recorder.record(clock, intended, Err(failure)));
                         None
                     }

@@ -9,32 +9,32 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use servers::{Behaviour, Server, Step};
+use servers::{Behaviour, Reaction, StubServer};
 use starling_bench::BenchError;
 use starling_bench::generator;
-use starling_bench::load::{Arrivals, Ending, LoadSpec, Protocol, Spacing};
-use starling_bench::outcome::Outcome;
+use starling_bench::load::{Arrivals, EndCondition, LoadProtocol, LoadSpec, Spacing};
+use starling_bench::outcome::BenchResult;
 use starling_bench::payload::{Inputs, Payload, random_request};
-use starling_bench::server::{Signature, TensorSpec};
+use starling_bench::server::{InputSpec, ModelInputs};
 
-fn payload(protocol: Protocol, server: &str) -> Arc<Payload> {
-    let input = TensorSpec { name: "x".into(), datatype: "FP32".into(), shape: vec![-1, 4] };
-    let signature = Signature { model: "m".into(), version: String::new(), inputs: vec![input] };
+fn payload(protocol: LoadProtocol, server: &str) -> Arc<Payload> {
+    let input = InputSpec { name: "x".into(), datatype: "FP32".into(), shape: vec![-1, 4] };
+    let signature = ModelInputs { model: "m".into(), version: String::new(), inputs: vec![input] };
     let request = random_request(&signature, &Inputs::default(), 0).unwrap();
     Arc::new(Payload::new(protocol, server, &[request], None).unwrap())
 }
 
-fn measure(server: &Server, protocol: Protocol, load: &LoadSpec) -> Outcome {
+fn measure(server: &StubServer, protocol: LoadProtocol, load: &LoadSpec) -> BenchResult {
     generator::measure(&server.address, &payload(protocol, &server.address), load).unwrap()
 }
 
-fn always(step: Step) -> Behaviour {
+fn always(step: Reaction) -> Behaviour {
     Arc::new(move |_| step)
 }
 
 fn answers(clients: usize, count: u64) -> LoadSpec {
     let mut load = LoadSpec::closed(clients, Duration::ZERO, Duration::from_secs(1));
-    load.ending = Ending::Answers(count);
+    load.ending = EndCondition::Answers(count);
     load
 }
 
@@ -47,9 +47,9 @@ fn constant(rate: f64, seconds: u64, in_flight_max: usize) -> LoadSpec {
 #[test]
 fn a_closed_loop_counts_every_answer_once() {
     for (server, protocol) in [
-        (servers::grpc(always(Step::Answer)), Protocol::Grpc),
-        (servers::rest(always(Step::Answer)), Protocol::Rest),
-        (servers::rest(always(Step::Answer)), Protocol::RestBinary),
+        (servers::grpc(always(Reaction::Answer)), LoadProtocol::Grpc),
+        (servers::rest(always(Reaction::Answer)), LoadProtocol::Rest),
+        (servers::rest(always(Reaction::Answer)), LoadProtocol::RestBinary),
     ] {
         let outcome = measure(&server, protocol, &answers(4, 500));
         assert_eq!(outcome.failed, 0, "{protocol:?}: {:?}", outcome.errors);
@@ -67,9 +67,9 @@ fn a_closed_loop_counts_every_answer_once() {
 
 #[test]
 fn warm_up_is_sent_and_not_counted() {
-    let server = servers::grpc(always(Step::Answer));
+    let server = servers::grpc(always(Reaction::Answer));
     let load = LoadSpec::closed(1, Duration::from_millis(300), Duration::from_millis(300));
-    let outcome = measure(&server, Protocol::Grpc, &load);
+    let outcome = measure(&server, LoadProtocol::Grpc, &load);
     assert!(outcome.answered > 0);
     assert!(outcome.answered_since_start > outcome.answered);
     assert!((outcome.seconds - 0.3).abs() < 0.001);
@@ -77,8 +77,8 @@ fn warm_up_is_sent_and_not_counted() {
 
 #[test]
 fn an_open_loop_keeps_its_rate() {
-    let server = servers::grpc(always(Step::Answer));
-    let outcome = measure(&server, Protocol::Grpc, &constant(500.0, 2, 256));
+    let server = servers::grpc(always(Reaction::Answer));
+    let outcome = measure(&server, LoadProtocol::Grpc, &constant(500.0, 2, 256));
     // The intended times are 0, 2, 4, … 1,998 ms, which makes exactly a thousand requests.
     assert_eq!(outcome.answered + outcome.failed + outcome.not_sent, 1_000, "{:?}", outcome.errors);
     assert_eq!(outcome.failed, 0);
@@ -91,11 +91,11 @@ fn a_server_that_stalls_cannot_hide_it() {
     // slow request among 121.
     let pause = Duration::from_millis(400);
     let stalls: Behaviour =
-        Arc::new(move |request| if request == 60 { Step::StallAll(pause) } else { Step::Answer });
+        Arc::new(move |request| if request == 60 { Reaction::StallAll(pause) } else { Reaction::Answer });
     let server = servers::grpc(stalls);
     let mut load = constant(200.0, 1, 1);
     load.connections = 1;
-    let outcome = measure(&server, Protocol::Grpc, &load);
+    let outcome = measure(&server, LoadProtocol::Grpc, &load);
     assert_eq!(outcome.answered + outcome.not_sent, 200, "{:?}", outcome.errors);
     let latency = outcome.latency.unwrap();
     // A tenth of all requests, which is 20, was due in the first 100 ms of the stall, and waited for at least
@@ -109,10 +109,10 @@ fn a_server_that_stalls_cannot_hide_it() {
 
 #[test]
 fn what_had_no_place_until_the_end_is_counted() {
-    let server = servers::grpc(always(Step::Forget));
+    let server = servers::grpc(always(Reaction::Forget));
     let mut load = constant(100.0, 1, 2);
     load.timeout = Duration::from_millis(1_500);
-    let outcome = measure(&server, Protocol::Grpc, &load);
+    let outcome = measure(&server, LoadProtocol::Grpc, &load);
     assert_eq!((outcome.answered, outcome.failed, outcome.not_sent), (0, 2, 98));
     assert_eq!(outcome.errors["timeout"].count, 2);
 }
@@ -120,11 +120,11 @@ fn what_had_no_place_until_the_end_is_counted() {
 #[test]
 fn refusals_are_counted_by_code_with_the_words_of_the_first() {
     let every_third = |code| -> Behaviour {
-        Arc::new(move |request| if request % 3 == 2 { Step::Refuse(code) } else { Step::Answer })
+        Arc::new(move |request| if request % 3 == 2 { Reaction::Refuse(code) } else { Reaction::Answer })
     };
     for (server, protocol, code, words) in [
-        (servers::grpc(every_third(8)), Protocol::Grpc, "RESOURCE_EXHAUSTED", "the queue is full"),
-        (servers::rest(every_third(429)), Protocol::Rest, "429", "{\"error\":\"the queue is full\"}"),
+        (servers::grpc(every_third(8)), LoadProtocol::Grpc, "RESOURCE_EXHAUSTED", "the queue is full"),
+        (servers::rest(every_third(429)), LoadProtocol::Rest, "429", "{\"error\":\"the queue is full\"}"),
     ] {
         let outcome = measure(&server, protocol, &answers(1, 20));
         assert_eq!((outcome.answered, outcome.failed), (20, 9), "{protocol:?}");
@@ -136,12 +136,12 @@ fn refusals_are_counted_by_code_with_the_words_of_the_first() {
 #[test]
 fn a_broken_connection_is_dialled_again() {
     let hangs_up = |requests: RangeInclusive<u64>| -> Behaviour {
-        Arc::new(move |request| if requests.contains(&request) { Step::HangUp } else { Step::Answer })
+        Arc::new(move |request| if requests.contains(&request) { Reaction::HangUp } else { Reaction::Answer })
     };
     for (server, protocol) in [
-        (servers::grpc(hangs_up(5..=5)), Protocol::Grpc),
+        (servers::grpc(hangs_up(5..=5)), LoadProtocol::Grpc),
         // Over REST, the first closed connection could be an idle one, so it is not a failure.
-        (servers::rest(hangs_up(5..=6)), Protocol::Rest),
+        (servers::rest(hangs_up(5..=6)), LoadProtocol::Rest),
     ] {
         let outcome = measure(&server, protocol, &answers(1, 20));
         assert_eq!((outcome.answered, outcome.failed), (20, 1), "{protocol:?}");
@@ -152,11 +152,11 @@ fn a_broken_connection_is_dialled_again() {
 #[test]
 fn connections_that_the_server_closes_politely_cost_no_request_and_no_pause() {
     let closes: Behaviour =
-        Arc::new(|request| if request % 10 == 9 { Step::AnswerAndClose } else { Step::Answer });
+        Arc::new(|request| if request % 10 == 9 { Reaction::AnswerAndClose } else { Reaction::Answer });
     for (server, protocol) in [
-        (servers::grpc(closes.clone()), Protocol::Grpc),
-        (servers::rest(closes.clone()), Protocol::Rest),
-        (servers::rest(always(Step::AnswerAndClose)), Protocol::Rest),
+        (servers::grpc(closes.clone()), LoadProtocol::Grpc),
+        (servers::rest(closes.clone()), LoadProtocol::Rest),
+        (servers::rest(always(Reaction::AnswerAndClose)), LoadProtocol::Rest),
     ] {
         let outcome = measure(&server, protocol, &answers(8, 400));
         assert_eq!(outcome.failed, 0, "{protocol:?}: {:?}", outcome.errors);
@@ -170,30 +170,32 @@ fn connections_that_the_server_closes_politely_cost_no_request_and_no_pause() {
 #[test]
 fn a_request_that_was_not_looked_at_is_sent_again() {
     // The REST server reads the request, and closes the connection without an answer.
-    let hangs_up_once: Behaviour = Arc::new(|request| if request == 5 { Step::HangUp } else { Step::Answer });
+    let hangs_up_once: Behaviour =
+        Arc::new(|request| if request == 5 { Reaction::HangUp } else { Reaction::Answer });
     let server = servers::rest(hangs_up_once);
-    let outcome = measure(&server, Protocol::Rest, &answers(1, 20));
+    let outcome = measure(&server, LoadProtocol::Rest, &answers(1, 20));
     assert_eq!((outcome.answered, outcome.failed), (20, 0), "{:?}", outcome.errors);
     // The gRPC server sends a GOAWAY frame whose last stream is before the request.
     let server = servers::grpc_after_going_away(2);
-    let outcome = measure(&server, Protocol::Grpc, &answers(1, 20));
+    let outcome = measure(&server, LoadProtocol::Grpc, &answers(1, 20));
     assert_eq!((outcome.answered, outcome.failed), (20, 0), "{:?}", outcome.errors);
 }
 
 #[test]
 fn a_request_that_no_connection_begins_with_fails_in_the_end() {
     let server = servers::grpc_after_going_away(u32::MAX);
-    let outcome = measure(&server, Protocol::Grpc, &answers(1, 1));
+    let outcome = measure(&server, LoadProtocol::Grpc, &answers(1, 1));
     assert_eq!((outcome.answered, outcome.failed), (0, 1));
     assert_eq!(outcome.errors["connection"].count, 1);
 }
 
 #[test]
 fn a_request_that_is_not_answered_in_time_fails_and_the_next_one_is_sent() {
-    let forgets_once: Behaviour = Arc::new(|request| if request == 1 { Step::Forget } else { Step::Answer });
+    let forgets_once: Behaviour =
+        Arc::new(|request| if request == 1 { Reaction::Forget } else { Reaction::Answer });
     for (server, protocol) in [
-        (servers::grpc(forgets_once.clone()), Protocol::Grpc),
-        (servers::rest(forgets_once.clone()), Protocol::Rest),
+        (servers::grpc(forgets_once.clone()), LoadProtocol::Grpc),
+        (servers::rest(forgets_once.clone()), LoadProtocol::Rest),
     ] {
         let mut load = answers(1, 5);
         load.timeout = Duration::from_millis(300);
@@ -205,10 +207,10 @@ fn a_request_that_is_not_answered_in_time_fails_and_the_next_one_is_sent() {
 
 #[test]
 fn stopping_ends_an_endless_load_and_keeps_what_was_measured() {
-    let server = servers::grpc(always(Step::Answer));
+    let server = servers::grpc(always(Reaction::Answer));
     let load = LoadSpec::closed(2, Duration::ZERO, Duration::from_secs(3_600));
     let running =
-        generator::start(&server.address, &payload(Protocol::Grpc, &server.address), &load).unwrap();
+        generator::start(&server.address, &payload(LoadProtocol::Grpc, &server.address), &load).unwrap();
     while running.progress().answered < 50 {
         std::thread::yield_now();
     }
@@ -223,6 +225,6 @@ fn nobody_there_is_an_error_that_says_where() {
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
     let load = LoadSpec::closed(1, Duration::ZERO, Duration::from_secs(1));
-    let error = generator::measure(&address, &payload(Protocol::Grpc, &address), &load).unwrap_err();
+    let error = generator::measure(&address, &payload(LoadProtocol::Grpc, &address), &load).unwrap_err();
     assert!(matches!(&error, BenchError::Unreachable { server, .. } if *server == address), "{error}");
 }

@@ -50,7 +50,6 @@ impl Admin {
         Ok(answer.map_err(|_| anyhow!("no status within {limit:?}"))??.into_inner())
     }
 
-    /// Uploads a version from a file.
     pub async fn push(&self, model: &str, label: &str, file: &Path) -> Result<wire::PushVersionResponse> {
         let bytes =
             Bytes::from(std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?);
@@ -227,7 +226,6 @@ impl Admin {
         .await
     }
 
-    /// Deletes a model with all its versions.
     pub async fn delete_model(&self, model: &str) -> Result<wire::WriteResponse> {
         let request = wire::DeleteModelRequest { model: model.to_owned(), request_id: request_id() };
         self.write(|mut client| {
@@ -271,7 +269,6 @@ impl Admin {
         .await
     }
 
-    /// Removes a node from the cluster.
     pub async fn remove(&self, node_id: u64) -> Result<wire::WriteResponse> {
         let request = wire::RemoveNodeRequest { node_id, request_id: request_id() };
         self.write(|mut client| {
@@ -317,7 +314,6 @@ impl Admin {
         Ok(answer.routes)
     }
 
-    /// All events from a log index on.
     pub async fn events(&self, from_index: u64) -> Result<Vec<wire::EventRecord>> {
         self.write(|mut client| async move {
             let request = wire::EventsRequest { from_index, ..wire::EventsRequest::default() };
@@ -348,7 +344,7 @@ impl Admin {
             }
             match tokio::time::timeout(CALL_LIMIT, call(AdminClient::new(channel.clone()))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) if may_pass(&status) => {
+                Ok(Err(status)) if is_transient(&status) => {
                     last = format!("{}: {}", status.code(), status.message())
                 }
                 Ok(Err(status)) => return Err(status.into()),
@@ -365,7 +361,7 @@ pub fn channel(address: &SocketAddr) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(CONNECT_LIMIT).connect_lazy())
 }
 
-fn may_pass(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
 }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use crate::cluster::START_LIMIT;
-use crate::site::Site;
+use crate::site::TestPaths;
 use crate::wait;
 
 /// Folder in which Debian's Alertmanager looks for its message templates.
@@ -17,16 +17,16 @@ const NAME: &str = "prometheus-alertmanager";
 
 /// Dropping the value stops the process.
 #[derive(Debug)]
-pub struct Alertmanager {
+pub struct TestAlertmanager {
     /// Address such as `http://127.0.0.1:4711`.
     pub url: String,
     _child: Child,
     _folder: TempDir,
 }
 
-impl Alertmanager {
+impl TestAlertmanager {
     /// Starts an Alertmanager that posts to this local port.
-    pub async fn start(site: &Site, receiver_port: u16) -> Result<Self> {
+    pub async fn start(site: &TestPaths, receiver_port: u16) -> Result<Self> {
         let (binary, folder) = (find(site)?, tempfile::tempdir()?);
         let config = folder.path().join("config.yml");
         let route = "{ receiver: people, group_wait: 1s, group_interval: 1s, repeat_interval: 1h }";
@@ -59,7 +59,7 @@ impl Alertmanager {
     }
 }
 
-fn find(site: &Site) -> Result<PathBuf> {
+fn find(site: &TestPaths) -> Result<PathBuf> {
     let named = std::env::var_os("ALERTMANAGER").map(PathBuf::from);
     let on_path = std::env::var_os("PATH").unwrap_or_default();
     let fetched = site.models.join("../../.cache/debian/usr/bin").join(NAME);

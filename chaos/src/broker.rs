@@ -17,8 +17,8 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
 use rdkafka::{ClientConfig, ClientContext};
 use tempfile::TempDir;
 
-use crate::kept_port::KeptPort;
-use crate::site::Site;
+use crate::reserved_port::ReservedPort;
+use crate::site::TestPaths;
 
 /// Number of keys. The order of messages is checked for each key.
 const KEYS: u64 = 50;
@@ -32,15 +32,16 @@ const QUIET: Duration = Duration::from_secs(3);
 pub struct Broker {
     script: PathBuf,
     folder: TempDir,
-    port: KeptPort,
-    advertised: KeptPort,
+    port: ReservedPort,
+    advertised: ReservedPort,
 }
 
 impl Broker {
     /// Starts a broker. Maven downloads it the first time. Clients can reach it only once a proxy listens at
     /// its address.
-    pub fn start(site: &Site) -> Result<Self> {
-        let (port, advertised) = (KeptPort::on(Ipv4Addr::LOCALHOST)?, KeptPort::on(Ipv4Addr::LOCALHOST)?);
+    pub fn start(site: &TestPaths) -> Result<Self> {
+        let (port, advertised) =
+            (ReservedPort::on(Ipv4Addr::LOCALHOST)?, ReservedPort::on(Ipv4Addr::LOCALHOST)?);
         let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
         let line = format!("advertised.listeners=PLAINTEXT://127.0.0.1:{}\n", advertised.port);
         std::fs::write(folder.path().join("more.properties"), line)?;
@@ -97,7 +98,7 @@ impl Broker {
 
     /// Starts to write numbered messages. `value` returns the content of each message, or `None` to delete
     /// the value of its key.
-    pub fn write(&self, topic: &str, value: fn(u64) -> Option<String>) -> Result<Writing> {
+    pub fn write(&self, topic: &str, value: fn(u64) -> Option<String>) -> Result<TopicWriter> {
         let mut config = self.config();
         // Messages are retried for as long as the broker is away.
         config.set("enable.idempotence", "true").set("message.timeout.ms", "0");
@@ -124,7 +125,7 @@ impl Broker {
             taken.sort_unstable();
             Ok(taken)
         });
-        Ok(Writing { is_over, thread })
+        Ok(TopicWriter { is_over, thread })
     }
 
     /// Returns the messages that readers with `read_committed` see, as pairs of key and value, in the order
@@ -160,19 +161,18 @@ impl Drop for Broker {
     }
 }
 
-/// Key of a numbered message.
 pub fn key(number: u64) -> String {
     format!("customer-{}", number % KEYS)
 }
 
 /// A writer that continues until it is stopped.
 #[derive(Debug)]
-pub struct Writing {
+pub struct TopicWriter {
     is_over: Arc<AtomicBool>,
     thread: JoinHandle<Result<Vec<u64>>>,
 }
 
-impl Writing {
+impl TopicWriter {
     /// Stops the writer. Returns the numbers of the messages that the broker has accepted.
     pub fn end(self) -> Result<Vec<u64>> {
         self.is_over.store(true, Ordering::Relaxed);

@@ -13,7 +13,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::cause::Cause;
 
-/// Time limit of one attempt.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(5);
 /// Time after which a request is not tried again.
 const REQUEST_LIMIT: Duration = Duration::from_secs(20);
@@ -47,26 +46,24 @@ impl Targets {
     }
 }
 
-/// A failed attempt.
 #[derive(Debug, Clone)]
-pub struct Miss {
+pub struct FailedAttempt {
     /// Index of the node.
     pub node: usize,
     pub cause: Cause,
-    /// Error message.
     pub message: String,
 }
 
 /// Sends requests one after the other.
 #[derive(Debug)]
-pub struct Caller {
+pub struct RetryingClient {
     targets: Targets,
     home: usize,
     links: Vec<Option<GrpcInferenceServiceClient<Channel>>>,
     home_again_at: Instant,
 }
 
-impl Caller {
+impl RetryingClient {
     /// Creates a client that prefers the node with the index `home`.
     pub fn new(targets: Targets, home: usize) -> Self {
         let links = vec![None; targets.count()];
@@ -79,8 +76,8 @@ impl Caller {
     pub async fn infer(
         &mut self,
         request: &ModelInferRequest,
-        mut missed: impl FnMut(Miss),
-    ) -> Result<ModelInferResponse, Miss> {
+        mut missed: impl FnMut(FailedAttempt),
+    ) -> Result<ModelInferResponse, FailedAttempt> {
         let deadline = Instant::now() + REQUEST_LIMIT;
         let nodes = self.links.len();
         let mut node = if Instant::now() < self.home_again_at { (self.home + 1) % nodes } else { self.home };
@@ -93,7 +90,7 @@ impl Caller {
             if node == self.home {
                 self.home_again_at = Instant::now() + HOME_AGAIN_AFTER;
             }
-            if !miss.cause.may_pass() || Instant::now() >= deadline {
+            if !miss.cause.is_transient() || Instant::now() >= deadline {
                 return Err(miss);
             }
             missed(miss);
@@ -109,7 +106,7 @@ impl Caller {
         &mut self,
         node: usize,
         request: &ModelInferRequest,
-    ) -> Result<ModelInferResponse, Miss> {
+    ) -> Result<ModelInferResponse, FailedAttempt> {
         let mut resends = 0;
         loop {
             let miss = match self.send(node, request).await {
@@ -124,7 +121,11 @@ impl Caller {
         }
     }
 
-    async fn send(&mut self, node: usize, request: &ModelInferRequest) -> Result<ModelInferResponse, Miss> {
+    async fn send(
+        &mut self,
+        node: usize,
+        request: &ModelInferRequest,
+    ) -> Result<ModelInferResponse, FailedAttempt> {
         let mut client = match self.links[node].take() {
             Some(client) => client,
             None => self.connect(node).await?,
@@ -140,9 +141,9 @@ impl Caller {
             }
             Ok(Err(status)) => {
                 let cause = Cause::of_call(&status);
-                Err(Miss { node, cause, message: described(&status) })
+                Err(FailedAttempt { node, cause, message: described(&status) })
             }
-            Err(_) => Err(Miss {
+            Err(_) => Err(FailedAttempt {
                 node,
                 cause: Cause::TimedOut,
                 message: format!("no answer within {ATTEMPT_LIMIT:?}"),
@@ -150,13 +151,13 @@ impl Caller {
         }
     }
 
-    async fn connect(&self, node: usize) -> Result<GrpcInferenceServiceClient<Channel>, Miss> {
-        let refused = |message: String| Miss { node, cause: Cause::Refused, message };
+    async fn connect(&self, node: usize) -> Result<GrpcInferenceServiceClient<Channel>, FailedAttempt> {
+        let refused = |message: String| FailedAttempt { node, cause: Cause::Refused, message };
         let address = self.targets.get(node).ok_or_else(|| refused("no such node".to_owned()))?;
         let endpoint =
             Endpoint::from_shared(format!("http://{address}")).map_err(|error| refused(error.to_string()))?;
         let channel = endpoint.connect_timeout(CONNECT_LIMIT).tcp_nodelay(true).connect().await;
-        channel.map(GrpcInferenceServiceClient::new).map_err(|error| Miss {
+        channel.map(GrpcInferenceServiceClient::new).map_err(|error| FailedAttempt {
             node,
             cause: Cause::of_connect(&error),
             message: described(&error),

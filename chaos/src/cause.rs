@@ -63,7 +63,7 @@ impl Cause {
     }
 
     /// Whether the same request may succeed on another node.
-    pub fn may_pass(self) -> bool {
+    pub fn is_transient(self) -> bool {
         match self {
             Self::Refused | Self::Unsent | Self::Broken | Self::TimedOut => true,
             Self::Answered(code) => matches!(Code::from(code), Code::Unavailable | Code::ResourceExhausted),
@@ -145,7 +145,7 @@ mod tests {
     fn an_error_that_the_server_sent_is_an_answer() {
         let status = Status::unavailable("draining");
         assert_eq!(Cause::of_call(&status).to_string(), "answered Unavailable");
-        assert!(Cause::of_call(&status).may_pass());
-        assert!(!Cause::of_call(&Status::invalid_argument("shape")).may_pass());
+        assert!(Cause::of_call(&status).is_transient());
+        assert!(!Cause::of_call(&Status::invalid_argument("shape")).is_transient());
     }
 }

@@ -12,17 +12,16 @@ use tempfile::TempDir;
 
 use crate::admin::Admin;
 use crate::caller::Targets;
-use crate::kept_port::KeptPort;
 use crate::network::Network;
 use crate::process::{NodeProcess, NodeSpec, Ports};
-use crate::site::Site;
+use crate::reserved_port::ReservedPort;
+use crate::site::TestPaths;
 use crate::wait;
 
 /// This is long enough for a debug build on two busy cores.
 pub const START_LIMIT: Duration = Duration::from_secs(60);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Settings of a cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
     /// Shortest and longest silence of the leader before an election. `None` for the defaults.
@@ -75,14 +74,13 @@ impl ClusterConfig {
     }
 }
 
-/// The nodes of a cluster, running or not.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct TestCluster {
     // This field comes before the folder, so that the processes end before their files are removed.
     nodes: Vec<NodeProcess>,
-    kept_ports: Vec<KeptPort>,
+    kept_ports: Vec<ReservedPort>,
     network: Network,
-    site: Site,
+    site: TestPaths,
     config: ClusterConfig,
     // Second and third octet of the nodes' own addresses.
     subnet: (u8, u8),
@@ -90,9 +88,9 @@ pub struct Cluster {
     folder: PathBuf,
 }
 
-impl Cluster {
+impl TestCluster {
     /// Creates a cluster without nodes.
-    pub fn empty(site: &Site, config: ClusterConfig) -> Result<Self> {
+    pub fn empty(site: &TestPaths, config: ClusterConfig) -> Result<Self> {
         let root = tempfile::Builder::new()
             .prefix("starling-")
             .tempdir()
@@ -114,7 +112,7 @@ impl Cluster {
 
     /// Starts a cluster. The first node founds it, and the others join by `--join`. Returns once the cluster
     /// has settled.
-    pub async fn start(site: &Site, config: ClusterConfig, nodes: usize) -> Result<Self> {
+    pub async fn start(site: &TestPaths, config: ClusterConfig, nodes: usize) -> Result<Self> {
         let mut cluster = Self::empty(site, config)?;
         for node in 0..nodes {
             cluster.add(&[]).await?;
@@ -162,7 +160,7 @@ impl Cluster {
         node.listening(START_LIMIT).await?;
         if self.config.partitionable {
             let real = SocketAddr::from((node.spec().host, node.ports().peer));
-            self.network.stand_before(index, node.peer(), real).await?;
+            self.network.start_proxy(index, node.peer(), real).await?;
         }
         Ok(index)
     }
@@ -203,7 +201,7 @@ impl Cluster {
     pub fn free_ports(&mut self, index: usize) -> Result<Ports> {
         let host = self.host(index);
         let mut port = || -> Result<u16> {
-            let kept = KeptPort::on(host)?;
+            let kept = ReservedPort::on(host)?;
             let port = kept.port;
             self.kept_ports.push(kept);
             Ok(port)
@@ -212,7 +210,7 @@ impl Cluster {
     }
 
     /// Nodes that are started from now on run the binary of `site`.
-    pub fn upgrade(&mut self, site: &Site) {
+    pub fn upgrade(&mut self, site: &TestPaths) {
         self.site = site.clone();
     }
 
@@ -268,7 +266,7 @@ impl Cluster {
     }
 
     /// Binaries and files that the cluster uses.
-    pub fn site(&self) -> &Site {
+    pub fn site(&self) -> &TestPaths {
         &self.site
     }
 
@@ -299,7 +297,6 @@ impl Cluster {
         Admin::new(&[self.nodes[index].grpc()])
     }
 
-    /// Status of the cluster as a node reports it.
     pub async fn status_of(&self, index: usize) -> Result<wire::ClusterStatusResponse> {
         self.admin_of(index)?.status_of(0, PROBE_LIMIT).await
     }

@@ -68,9 +68,8 @@ pub fn read(folder: &Path) -> Result<Vec<Digit>> {
     Ok(digits.collect())
 }
 
-/// Fields of an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prediction {
+pub struct DigitPrediction {
     /// Label that the model chose.
     pub label: i64,
     /// Version that ran.
@@ -87,7 +86,7 @@ pub struct Prediction {
     pub cut_off: bool,
 }
 
-impl Prediction {
+impl DigitPrediction {
     /// Reads an answer. An error names the missing field.
     pub fn read(response: &ModelInferResponse) -> Result<Self> {
         let position = response
@@ -117,7 +116,6 @@ impl Prediction {
     }
 }
 
-/// Returns a response parameter as text.
 fn parameter(response: &ModelInferResponse, name: &str) -> Result<String> {
     let choice = response.parameters.get(name).and_then(|parameter| parameter.parameter_choice.as_ref());
     match choice.with_context(|| format!("the answer has no parameter {name}"))? {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::cluster::{Cluster, START_LIMIT};
+use crate::cluster::{START_LIMIT, TestCluster};
 use crate::process::children;
 use crate::scenarios::SETTLE_LIMIT;
 
@@ -16,12 +16,10 @@ const SILENCE: Duration = Duration::from_secs(25);
 pub const OUTSIDE: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum JobFault {
     /// Kills all processes that run jobs.
     KillWorker,
-    /// Kills a random node.
     KillNode,
-    /// Kills the leader.
     KillLeader,
     /// Kills all nodes at the same time.
     KillAll,
@@ -31,16 +29,16 @@ pub enum Fault {
     CutOff,
 }
 
-impl Fault {
+impl JobFault {
     pub const ALL: [Self; 6] =
         [Self::KillWorker, Self::KillNode, Self::KillLeader, Self::PauseNode, Self::CutOff, Self::KillAll];
 }
 
 /// Causes the fault, and waits until all nodes have the same log again.
-pub async fn strike(cluster: &mut Cluster, fault: Fault, random: &mut StdRng) -> Result<()> {
+pub async fn inject(cluster: &mut TestCluster, fault: JobFault, random: &mut StdRng) -> Result<()> {
     let any = random.random_range(0..3);
     match fault {
-        Fault::KillWorker => {
+        JobFault::KillWorker => {
             for pid in (0..3).flat_map(|node| children(cluster.nodes()[node].pid())) {
                 let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
                 if let Some(pid) = pid {
@@ -49,16 +47,16 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, random: &mut StdRng) ->
                 }
             }
         }
-        Fault::KillNode => {
+        JobFault::KillNode => {
             cluster.node(any).kill().await?;
             cluster.restart(any).await?;
         }
-        Fault::KillLeader => {
+        JobFault::KillLeader => {
             let leader = cluster.leader(SETTLE_LIMIT).await?;
             cluster.node(leader).kill().await?;
             cluster.restart(leader).await?;
         }
-        Fault::KillAll => {
+        JobFault::KillAll => {
             for node in 0..3 {
                 cluster.node(node).kill().await?;
             }
@@ -70,12 +68,12 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, random: &mut StdRng) ->
                 cluster.node(node).ready(START_LIMIT).await?;
             }
         }
-        Fault::PauseNode => {
+        JobFault::PauseNode => {
             cluster.node(any).pause()?;
             tokio::time::sleep(SILENCE).await;
             cluster.node(any).resume()?;
         }
-        Fault::CutOff => {
+        JobFault::CutOff => {
             let others: Vec<usize> = (0..=OUTSIDE).filter(|other| *other != any).collect();
             cluster.network().partition(&[&[any], &others]);
             tokio::time::sleep(SILENCE).await;

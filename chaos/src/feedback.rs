@@ -13,7 +13,7 @@ use tonic::Request;
 
 use crate::admin::channel;
 use crate::caller::Targets;
-use crate::load::Reward;
+use crate::load::SentReward;
 
 const BATCH_MAX: usize = 500;
 const CALL_LIMIT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// Sends all rewards from the channel, and returns the number of accepted ones. Fails if no node accepts a
 /// batch within a minute.
-pub async fn tell(targets: Targets, mut rewards: mpsc::Receiver<Reward>) -> Result<u64> {
+pub async fn send_rewards(targets: Targets, mut rewards: mpsc::Receiver<SentReward>) -> Result<u64> {
     let mut taken = 0;
     let mut node = 0;
     let mut batch = Vec::with_capacity(BATCH_MAX);
@@ -57,7 +57,7 @@ async fn record(targets: &Targets, node: &mut usize, request: &RecordRequest) ->
     }
 }
 
-fn item(reward: Reward) -> FeedbackItem {
+fn item(reward: SentReward) -> FeedbackItem {
     FeedbackItem {
         decision: reward.decision,
         said: Some(Said::Flag(reward.correct)),

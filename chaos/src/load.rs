@@ -11,14 +11,13 @@ use hdrhistogram::Histogram;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::caller::{Caller, Miss, Targets};
+use crate::caller::{FailedAttempt, RetryingClient, Targets};
 use crate::cause::Cause;
-use crate::digits::{Digit, Prediction};
+use crate::digits::{Digit, DigitPrediction};
 
 const LATENCY_MAX_US: u64 = 60_000_000;
 const LATENCY_DIGITS: u8 = 3;
 
-/// Intensity of the load.
 #[derive(Debug, Clone, Copy)]
 pub struct LoadConfig {
     /// Number of clients for each home node.
@@ -38,10 +37,8 @@ pub enum Draw {
     WithReplacement,
 }
 
-/// Feedback about a prediction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reward {
-    /// Id of the decision.
+pub struct SentReward {
     pub decision: String,
     /// Whether the predicted label was right.
     pub correct: bool,
@@ -66,7 +63,7 @@ pub struct Misses {
 
 /// Counts of one version in one phase.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Served {
+pub struct VersionCounts {
     /// Number of predictions.
     pub count: u64,
     /// Number of predictions with the right label.
@@ -75,12 +72,12 @@ pub struct Served {
 
 /// Latencies of a home node's clients in one phase, including retries.
 #[derive(Debug, Clone)]
-pub struct Felt {
+pub struct ClientLatency {
     /// In microseconds.
     pub latency_us: Histogram<u64>,
 }
 
-impl Felt {
+impl ClientLatency {
     fn new() -> Result<Self> {
         let latency_us =
             Histogram::new_with_max(LATENCY_MAX_US, LATENCY_DIGITS).context("a latency histogram")?;
@@ -88,34 +85,32 @@ impl Felt {
     }
 }
 
-/// All counts.
 #[derive(Debug, Clone, Default)]
-pub struct Ledger {
+pub struct LoadStats {
     /// Number of requests.
     pub sent: u64,
-    /// Number of answered requests.
     pub answered: u64,
     /// Failed requests, by the cause of the last attempt.
     pub failed: BTreeMap<MissKind, Misses>,
     /// Attempts that were followed by another one.
     pub retried: BTreeMap<MissKind, Misses>,
     /// By phase and version label.
-    pub served: BTreeMap<(String, String), Served>,
+    pub served: BTreeMap<(String, String), VersionCounts>,
     /// By phase and home node.
-    pub felt: BTreeMap<(String, usize), Felt>,
+    pub client_latency: BTreeMap<(String, usize), ClientLatency>,
     /// Phases in the order in which they ended, with their durations.
     pub lasted: Vec<(String, Duration)>,
     /// Largest epoch in an answer.
     pub newest_epoch: u64,
 }
 
-impl Ledger {
+impl LoadStats {
     /// Number of requests that failed after all retries.
     pub fn failures(&self) -> u64 {
         self.failed.values().map(|misses| misses.count).sum()
     }
 
-    pub fn served_in(&self, phase: &str, version: &str) -> Served {
+    pub fn served_in(&self, phase: &str, version: &str) -> VersionCounts {
         self.served.get(&(phase.to_owned(), version.to_owned())).copied().unwrap_or_default()
     }
 
@@ -135,11 +130,13 @@ impl Ledger {
             sum.count += served.count;
             sum.correct += served.correct;
         }
-        for (key, felt) in &other.felt {
-            match self.felt.get_mut(key) {
-                Some(sum) => sum.latency_us.add(&felt.latency_us).context("latencies of one kind")?,
+        for (key, client_latency) in &other.client_latency {
+            match self.client_latency.get_mut(key) {
+                Some(sum) => {
+                    sum.latency_us.add(&client_latency.latency_us).context("latencies of one kind")?
+                }
                 None => {
-                    self.felt.insert(key.clone(), felt.clone());
+                    self.client_latency.insert(key.clone(), client_latency.clone());
                 }
             }
         }
@@ -147,7 +144,7 @@ impl Ledger {
     }
 }
 
-fn count_miss(misses: &mut BTreeMap<MissKind, Misses>, phase: &str, miss: Miss) {
+fn count_miss(misses: &mut BTreeMap<MissKind, Misses>, phase: &str, miss: FailedAttempt) {
     let kind = MissKind { phase: phase.to_owned(), node: miss.node, cause: miss.cause };
     misses.entry(kind).or_insert_with(|| Misses { count: 0, example: miss.message }).count += 1;
 }
@@ -163,7 +160,7 @@ struct Inner {
     draw: Draw,
     pause_us: AtomicU64,
     /// Receiver of the feedback about predictions.
-    rewards: Option<mpsc::Sender<Reward>>,
+    rewards: Option<mpsc::Sender<SentReward>>,
 }
 
 impl Inner {
@@ -183,24 +180,24 @@ impl Inner {
 #[derive(Debug)]
 pub struct Load {
     inner: Arc<Inner>,
-    ledgers: Vec<Arc<Mutex<Ledger>>>,
+    ledgers: Vec<Arc<Mutex<LoadStats>>>,
     workers: Vec<JoinHandle<Result<()>>>,
 }
 
 impl Load {
     /// Starts the workers in a first phase.
     pub fn start(targets: &Targets, images: Vec<Digit>, config: LoadConfig, phase: &str) -> Self {
-        Self::start_telling(targets, images, config, phase, None)
+        Self::start_with_rewards(targets, images, config, phase, None)
     }
 
     /// Starts the workers, and sends feedback for every prediction of a rollout to `rewards`. Its receiver
     /// may be dropped before the workers end.
-    pub fn start_telling(
+    pub fn start_with_rewards(
         targets: &Targets,
         images: Vec<Digit>,
         config: LoadConfig,
         phase: &str,
-        rewards: Option<mpsc::Sender<Reward>>,
+        rewards: Option<mpsc::Sender<SentReward>>,
     ) -> Self {
         let inner = Arc::new(Inner {
             phase: Mutex::new((phase.to_owned(), Instant::now())),
@@ -215,16 +212,15 @@ impl Load {
         let mut ledgers = Vec::new();
         let mut workers = Vec::new();
         for worker in 0..targets.count() * config.workers_per_node {
-            let ledger = Arc::new(Mutex::new(Ledger::default()));
+            let ledger = Arc::new(Mutex::new(LoadStats::default()));
             let home = worker % targets.count();
-            let caller = Caller::new(targets.clone(), home);
+            let caller = RetryingClient::new(targets.clone(), home);
             workers.push(tokio::spawn(work(Arc::clone(&inner), Arc::clone(&ledger), caller, home)));
             ledgers.push(ledger);
         }
         Self { inner, ledgers, workers }
     }
 
-    /// Begins a new phase.
     pub fn phase(&self, name: &str) {
         let mut phase = self.inner.phase.lock().unwrap_or_else(PoisonError::into_inner);
         let (ended, since) = std::mem::replace(&mut *phase, (name.to_owned(), Instant::now()));
@@ -238,8 +234,8 @@ impl Load {
     }
 
     /// Counts so far.
-    pub fn ledger(&self) -> Result<Ledger> {
-        let mut sum = Ledger::default();
+    pub fn ledger(&self) -> Result<LoadStats> {
+        let mut sum = LoadStats::default();
         for ledger in &self.ledgers {
             sum.add(&ledger.lock().unwrap_or_else(PoisonError::into_inner))?;
         }
@@ -248,7 +244,7 @@ impl Load {
     }
 
     /// Lets each worker finish its request, and returns the counts.
-    pub async fn stop(mut self) -> Result<Ledger> {
+    pub async fn stop(mut self) -> Result<LoadStats> {
         self.inner.stop.store(true, Ordering::Relaxed);
         for worker in std::mem::take(&mut self.workers) {
             worker.await.context("a worker has panicked")??;
@@ -270,7 +266,12 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-async fn work(inner: Arc<Inner>, ledger: Arc<Mutex<Ledger>>, mut caller: Caller, home: usize) -> Result<()> {
+async fn work(
+    inner: Arc<Inner>,
+    ledger: Arc<Mutex<LoadStats>>,
+    mut caller: RetryingClient,
+    home: usize,
+) -> Result<()> {
     let locked = || ledger.lock().unwrap_or_else(PoisonError::into_inner);
     while !inner.stop.load(Ordering::Relaxed) {
         let image = inner.draw();
@@ -287,12 +288,12 @@ async fn work(inner: Arc<Inner>, ledger: Arc<Mutex<Ledger>>, mut caller: Caller,
         let latency_us = micros(begun.elapsed()).clamp(1, LATENCY_MAX_US);
         match answer {
             Ok(response) => {
-                let prediction = Prediction::read(&response)?;
+                let prediction = DigitPrediction::read(&response)?;
                 let correct = prediction.label == i64::from(image.label);
                 count_answer(&mut locked(), begun_in, home, &prediction, correct, latency_us)?;
                 if let Some(rewards) = inner.rewards.as_ref().filter(|_| !prediction.rollout.is_empty()) {
                     // If the receiver is gone, the rollouts are over.
-                    let _ = rewards.send(Reward { decision: prediction.decision, correct }).await;
+                    let _ = rewards.send(SentReward { decision: prediction.decision, correct }).await;
                 }
             }
             Err(miss) => count_miss(&mut locked().failed, &inner.phase(), miss),
@@ -306,10 +307,10 @@ async fn work(inner: Arc<Inner>, ledger: Arc<Mutex<Ledger>>, mut caller: Caller,
 }
 
 fn count_answer(
-    ledger: &mut Ledger,
+    ledger: &mut LoadStats,
     begun_in: String,
     home: usize,
-    prediction: &Prediction,
+    prediction: &DigitPrediction,
     correct: bool,
     latency_us: u64,
 ) -> Result<()> {
@@ -318,10 +319,10 @@ fn count_answer(
     let served = ledger.served.entry((begun_in.clone(), prediction.version.clone())).or_default();
     served.count += 1;
     served.correct += u64::from(correct);
-    let felt = match ledger.felt.entry((begun_in, home)) {
-        std::collections::btree_map::Entry::Occupied(felt) => felt.into_mut(),
-        std::collections::btree_map::Entry::Vacant(none) => none.insert(Felt::new()?),
+    let client_latency = match ledger.client_latency.entry((begun_in, home)) {
+        std::collections::btree_map::Entry::Occupied(client_latency) => client_latency.into_mut(),
+        std::collections::btree_map::Entry::Vacant(none) => none.insert(ClientLatency::new()?),
     };
-    felt.latency_us.saturating_record(latency_us);
+    client_latency.latency_us.saturating_record(latency_us);
     Ok(())
 }

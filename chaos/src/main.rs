@@ -7,15 +7,15 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use starling_chaos::report::Report;
+use starling_chaos::report::ChaosReport;
 use starling_chaos::run::prove::{parse_seeds, prove};
-use starling_chaos::run::{self, Kind, Options};
+use starling_chaos::run::{self, FaultKind, Options};
 use starling_chaos::scenarios::demo::DemoOptions;
 use starling_chaos::scenarios::{
     alerts, bootstrap_race, demo, failover, jobs, join_snapshot, kill_all, leader_fault, locking, machines,
     partition, rolling_restart, rollouts, upgrade,
 };
-use starling_chaos::site::Site;
+use starling_chaos::site::TestPaths;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Breaks real Starling clusters on purpose and reports what happened.
@@ -162,22 +162,23 @@ async fn interrupted() -> std::io::Result<()> {
 async fn execute(command: ChaosCommand) -> Result<ExitCode> {
     match command {
         ChaosCommand::Run { seed, report, options } => {
-            let site = Site::find_binary()?;
+            let site = TestPaths::find_binary()?;
             let judgement =
                 Box::pin(run::run(&site, &options, seed, &report, |line| println!("{line}"))).await?;
             println!("\n{judgement}\nreport: {}", report.join("report.html").display());
             Ok(judgement.conclusion().exit_code())
         }
         ChaosCommand::Prove { seeds, parallel, report, options } => {
-            let has_passed = prove(&Site::find_binary()?, &options, seeds, parallel.into(), &report).await?;
+            let has_passed =
+                prove(&TestPaths::find_binary()?, &options, seeds, parallel.into(), &report).await?;
             Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         ChaosCommand::Scenario(scenario) => Ok(Box::pin(run_scenario(scenario)).await?.exit_code()),
     }
 }
 
-async fn run_scenario(scenario: Scenario) -> Result<Report> {
-    let site = Site::find()?;
+async fn run_scenario(scenario: Scenario) -> Result<ChaosReport> {
+    let site = TestPaths::find()?;
     let report = match scenario {
         // The demo prints its own table before it suggests the next steps.
         Scenario::Demo { keep } => return demo::run(&site, DemoOptions { keep }).await,
@@ -190,9 +191,9 @@ async fn run_scenario(scenario: Scenario) -> Result<Report> {
             starling_chaos::scenarios::streams::run(&site, seed, faults).await?
         }
         Scenario::Failover { kills } => failover::run(&site, kills).await?,
-        Scenario::KillLeader => leader_fault::run(&site, Kind::Kill).await?,
+        Scenario::KillLeader => leader_fault::run(&site, FaultKind::Kill).await?,
         Scenario::KillAll => kill_all::run(&site).await?,
-        Scenario::PauseLeader => leader_fault::run(&site, Kind::Pause).await?,
+        Scenario::PauseLeader => leader_fault::run(&site, FaultKind::Pause).await?,
         Scenario::Partition => partition::run(&site).await?,
         Scenario::RollingRestart => rolling_restart::run(&site).await?,
         Scenario::Locking => locking::run(&site).await?,

@@ -25,15 +25,15 @@ const PIECES_MAX: usize = 64;
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// An ordered pair of node indexes: (from, to).
-pub type Link = (usize, usize);
+pub type NodePair = (usize, usize);
 
 /// The present faults.
 #[derive(Debug, Default)]
 struct Rules {
     /// Bytes from the first node to the second are held, whichever of them opened the connection.
-    cut: BTreeSet<Link>,
+    cut: BTreeSet<NodePair>,
     /// Connections that the first node opens to the second are held in both directions.
-    undiallable: BTreeSet<Link>,
+    undiallable: BTreeSet<NodePair>,
     /// Time that bytes take in each direction.
     delay: Duration,
 }
@@ -71,7 +71,7 @@ impl Network {
     }
 
     /// Starts a proxy at `advertised` for a node that listens at `real`.
-    pub async fn stand_before(&self, node: usize, advertised: SocketAddr, real: SocketAddr) -> Result<()> {
+    pub async fn start_proxy(&self, node: usize, advertised: SocketAddr, real: SocketAddr) -> Result<()> {
         let listener =
             TcpListener::bind(advertised).await.with_context(|| format!("cannot stand at {advertised}"))?;
         let (directory, strangers) = (Arc::clone(&self.directory), Arc::clone(&self.strangers));
@@ -94,13 +94,13 @@ impl Network {
     }
 
     /// Holds the bytes on exactly these links, in one direction each.
-    pub fn cut(&self, links: &[Link]) {
+    pub fn cut(&self, links: &[NodePair]) {
         self.rules.send_modify(|rules| rules.cut = links.iter().copied().collect());
     }
 
     /// Holds the connections that the first node of a link opens to the second, as a firewall in front of
     /// the second would. Connections that the second node opens itself keep working.
-    pub fn block_dialling(&self, links: &[Link]) {
+    pub fn block_dialling(&self, links: &[NodePair]) {
         self.rules.send_modify(|rules| rules.undiallable = links.iter().copied().collect());
     }
 
@@ -127,7 +127,7 @@ impl Drop for Network {
 }
 
 /// All links between nodes of different groups, in both directions.
-pub fn links_between(groups: &[&[usize]]) -> Vec<Link> {
+pub fn links_between(groups: &[&[usize]]) -> Vec<NodePair> {
     let mut links = Vec::new();
     for (position, group) in groups.iter().enumerate() {
         for &other in groups[position + 1..].iter().copied().flatten() {
@@ -202,12 +202,11 @@ impl Proxy {
     }
 }
 
-/// One direction of a connection.
 #[derive(Clone)]
 struct Direction {
     rules: watch::Receiver<Rules>,
     /// The node that opened the connection, and the one that it called. `None` for another program.
-    dialled: Option<Link>,
+    dialled: Option<NodePair>,
     is_reply: bool,
 }
 
@@ -261,18 +260,18 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::kept_port::KeptPort;
+    use crate::reserved_port::ReservedPort;
 
     const SILENCE: Duration = Duration::from_millis(100);
 
     /// A connection from this process, as node 0, through the proxy of node 1.
     async fn connection() -> (Network, TcpStream, TcpStream) {
         let real = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let kept = KeptPort::on([127, 0, 0, 1].into()).unwrap();
+        let kept = ReservedPort::on([127, 0, 0, 1].into()).unwrap();
         let advertised = SocketAddr::from(([127, 0, 0, 1], kept.port));
         let network = Network::default();
         network.set_pid(0, std::process::id());
-        network.stand_before(1, advertised, real.local_addr().unwrap()).await.unwrap();
+        network.start_proxy(1, advertised, real.local_addr().unwrap()).await.unwrap();
         let client = TcpStream::connect(advertised).await.unwrap();
         let (server, _) = real.accept().await.unwrap();
         (network, client, server)

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tokio::process::{Child, Command};
 
-use crate::site::Site;
+use crate::site::TestPaths;
 use crate::wait;
 
 /// Ports of a node. For 0, the system chooses a port.
@@ -72,7 +72,7 @@ pub struct NodeProcess {
 
 impl NodeProcess {
     /// Starts the process. Returns before it listens.
-    pub fn spawn(site: &Site, spec: NodeSpec) -> Result<Self> {
+    pub fn spawn(site: &TestPaths, spec: NodeSpec) -> Result<Self> {
         std::fs::create_dir_all(&spec.home)
             .with_context(|| format!("cannot create {}", spec.home.display()))?;
         let ready_file = spec.home.join("ready.json");
@@ -209,7 +209,6 @@ impl NodeProcess {
         self.node_id
     }
 
-    /// Ports on which the node listens.
     pub fn ports(&self) -> Ports {
         self.ports
     }
@@ -239,7 +238,6 @@ impl NodeProcess {
         std::fs::read_to_string(self.spec.home.join("node.log")).unwrap_or_default()
     }
 
-    /// End of the log.
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
@@ -274,7 +272,7 @@ impl Drop for NodeProcess {
 
 /// Runs `starling` with these arguments until it ends. Returns the exit code, and stdout together with
 /// stderr.
-pub async fn run_to_end(site: &Site, args: &[&str], limit: Duration) -> Result<(Option<i32>, String)> {
+pub async fn run_to_end(site: &TestPaths, args: &[&str], limit: Duration) -> Result<(Option<i32>, String)> {
     let mut command = Command::new(&site.binary);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     if let Some(library) = &site.onnxruntime {

@@ -21,7 +21,7 @@ use crate::scenarios::SETTLE_LIMIT;
 use crate::wait;
 
 #[derive(Debug, Default)]
-pub struct Receiver {
+pub struct WebhookReceiver {
     inbox: Mutex<Inbox>,
 }
 
@@ -32,7 +32,7 @@ struct Inbox {
     told: Vec<Value>,
 }
 
-impl Receiver {
+impl WebhookReceiver {
     /// Starts to listen. Returns the port too.
     pub async fn start(tls: Option<TlsAcceptor>) -> Result<(Arc<Self>, u16)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
@@ -76,8 +76,7 @@ impl Receiver {
         StatusCode::OK
     }
 
-    /// Sets whether all notifications are refused.
-    pub fn is_unwell(&self, is_unwell: bool) {
+    pub fn set_refusing(&self, is_unwell: bool) {
         self.inbox().is_unwell = is_unwell;
     }
 
@@ -90,8 +89,7 @@ impl Receiver {
         .await
     }
 
-    /// All received notifications, in order.
-    pub fn told(&self) -> Vec<Value> {
+    pub fn received(&self) -> Vec<Value> {
         self.inbox().told.clone()
     }
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use comfy_table::{Table, presets::UTF8_FULL_CONDENSED};
 
-use crate::load::{Ledger, MissKind, Misses};
+use crate::load::{LoadStats, MissKind, Misses};
 
 /// A row of the report.
 #[derive(Debug, Clone)]
@@ -14,25 +14,23 @@ struct Finding {
     held: Option<bool>,
 }
 
-/// All findings of one run.
 #[derive(Debug, Clone, Default)]
-pub struct Report {
+pub struct ChaosReport {
     findings: Vec<Finding>,
 }
 
-impl Report {
+impl ChaosReport {
     /// Adds a value without a check.
-    pub fn tell(&mut self, what: impl Into<String>, value: impl Into<String>) {
+    pub fn info(&mut self, what: impl Into<String>, value: impl Into<String>) {
         self.findings.push(Finding { what: what.into(), value: value.into(), held: None });
     }
 
-    /// Adds a check and its result.
     pub fn check(&mut self, what: impl Into<String>, value: impl Into<String>, held: bool) {
         self.findings.push(Finding { what: what.into(), value: value.into(), held: Some(held) });
     }
 
     /// Whether there was at least one check, and all have passed.
-    pub fn held(&self) -> bool {
+    pub fn passed(&self) -> bool {
         let mut claims = self.findings.iter().filter_map(|finding| finding.held).peekable();
         claims.peek().is_some() && claims.all(|held| held)
     }
@@ -45,7 +43,7 @@ impl Report {
 
     /// Returns 0 if all checks have passed.
     pub fn exit_code(&self) -> ExitCode {
-        if self.held() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if self.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
     pub fn table(&self) -> String {
@@ -64,7 +62,7 @@ impl Report {
 
     /// Adds the number of sent and failed requests, and every retry with its cause. `allowed` returns whether
     /// a client has to expect that retry.
-    pub fn traffic(&mut self, ledger: &Ledger, names: &[String], allowed: impl Fn(&MissKind) -> bool) {
+    pub fn traffic(&mut self, ledger: &LoadStats, names: &[String], allowed: impl Fn(&MissKind) -> bool) {
         let failures = ledger.failures();
         self.check("requests sent", ledger.sent.to_string(), ledger.sent > 0);
         self.check("requests failed", failures.to_string(), failures == 0);
@@ -77,7 +75,7 @@ impl Report {
             self.check(format!("failed in {}", told(kind, names)), example(misses), false);
         }
         if ledger.retried.is_empty() {
-            self.tell("retries", "none");
+            self.info("retries", "none");
         }
         for (kind, misses) in &ledger.retried {
             let held = allowed(kind);
@@ -102,18 +100,18 @@ mod tests {
 
     #[test]
     fn a_report_without_claims_has_not_held() {
-        let mut report = Report::default();
-        report.tell("rate", "100/s");
-        assert!(!report.held());
+        let mut report = ChaosReport::default();
+        report.info("rate", "100/s");
+        assert!(!report.passed());
     }
 
     #[test]
     fn one_claim_that_did_not_hold_is_enough() {
-        let mut report = Report::default();
+        let mut report = ChaosReport::default();
         report.check("digests equal", "yes", true);
-        assert!(report.held());
+        assert!(report.passed());
         report.check("requests failed", "1", false);
-        assert!(!report.held());
+        assert!(!report.passed());
         assert!(report.table().contains("NO"));
     }
 }

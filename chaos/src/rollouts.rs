@@ -9,31 +9,26 @@ use serde::Deserialize;
 use starling_proto::admin as wire;
 
 use crate::admin::Admin;
-use crate::cluster::Cluster;
+use crate::cluster::TestCluster;
 use crate::process::run_to_end;
 use crate::wait;
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(40);
 
-/// An event of a rollout.
 #[derive(Debug, Clone)]
-pub struct Happening {
-    /// Index of the log entry.
+pub struct ObservedEvent {
     pub log_index: u64,
-    /// Log time in microseconds.
     pub log_time_us: u64,
     /// Microseconds since the Unix epoch, by the leader's clock.
     pub wall_time_us: u64,
     /// Type of the event, such as `RolloutAdvanced`.
     pub kind: String,
-    /// Content of the event.
-    pub said: Said,
+    pub said: EventFields,
 }
 
 /// The fields of rollout events that the scenarios check.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Said {
-    /// Name of the rollout.
+pub struct EventFields {
     pub name: String,
     /// Number of the stage that began.
     #[serde(default)]
@@ -71,14 +66,14 @@ impl std::fmt::Display for Evidence {
 
 /// Runs `starling` with these arguments against the first running node. If the exit code is not 0, returns
 /// the output as an error.
-pub async fn starling(cluster: &mut Cluster, words: &[&str]) -> Result<String> {
+pub async fn starling(cluster: &mut TestCluster, words: &[&str]) -> Result<String> {
     let (code, text) = starling_exit(cluster, words).await?;
     ensure!(code == Some(0), "starling {} exited with {code:?}: {text}", words.join(" "));
     Ok(text)
 }
 
 /// Runs `starling` in the same way, and returns its exit code and output.
-pub async fn starling_exit(cluster: &mut Cluster, words: &[&str]) -> Result<(Option<i32>, String)> {
+pub async fn starling_exit(cluster: &mut TestCluster, words: &[&str]) -> Result<(Option<i32>, String)> {
     let first = cluster.running().first().copied().context("no node runs")?;
     let server = cluster.nodes()[first].grpc().to_string();
     let mut args = vec!["--server", server.as_str()];
@@ -86,13 +81,13 @@ pub async fn starling_exit(cluster: &mut Cluster, words: &[&str]) -> Result<(Opt
     run_to_end(cluster.site(), &args, COMMAND_LIMIT).await
 }
 
-pub async fn apply(cluster: &mut Cluster, manifest: &Path) -> Result<String> {
+pub async fn apply(cluster: &mut TestCluster, manifest: &Path) -> Result<String> {
     let manifest = manifest.to_str().context("a path that is no text")?;
     starling(cluster, &["apply", "-f", manifest]).await
 }
 
 /// All events of a rollout so far, in order.
-pub async fn history(admin: &Admin, name: &str) -> Result<Vec<Happening>> {
+pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
     let records = admin.events(0).await?;
     let of_rollouts = records.into_iter().filter(|record| record.kind.starts_with("Rollout"));
     let mut happenings = Vec::new();
@@ -105,21 +100,21 @@ pub async fn history(admin: &Admin, name: &str) -> Result<Vec<Happening>> {
     Ok(happenings)
 }
 
-fn happening(record: wire::EventRecord) -> Result<Happening> {
+fn happening(record: wire::EventRecord) -> Result<ObservedEvent> {
     let said = serde_json::from_str(&record.json)
         .with_context(|| format!("event {} at {}: {}", record.kind, record.log_index, record.json))?;
     let wire::EventRecord { log_index, log_time_us, wall_time_us, kind, .. } = record;
-    Ok(Happening { log_index, log_time_us, wall_time_us, kind, said })
+    Ok(ObservedEvent { log_index, log_time_us, wall_time_us, kind, said })
 }
 
 /// Waits until a rollout has at least `at_least` events of this kind.
 pub async fn happened(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     name: &str,
     kind: &str,
     at_least: usize,
     limit: Duration,
-) -> Result<Vec<Happening>> {
+) -> Result<Vec<ObservedEvent>> {
     let admin = cluster.admin()?;
     wait::until(&format!("{kind} of {name}"), limit, || async {
         let happenings = history(&admin, name).await?;
@@ -134,12 +129,12 @@ pub async fn happened(
 }
 
 /// Waits until a rollout has finished.
-pub async fn over(cluster: &mut Cluster, name: &str, limit: Duration) -> Result<Vec<Happening>> {
+pub async fn over(cluster: &mut TestCluster, name: &str, limit: Duration) -> Result<Vec<ObservedEvent>> {
     happened(cluster, name, "RolloutFinished", 1, limit).await
 }
 
 /// Checks that every stage began once, in order, and that the rollout finished once.
-pub fn each_step_once(happenings: &[Happening]) -> Result<()> {
+pub fn each_step_once(happenings: &[ObservedEvent]) -> Result<()> {
     let stages: Vec<u32> = happenings.iter().filter_map(|happening| happening.said.stage).collect();
     let expected: Vec<u32> = (1..=stages.len() as u32).collect();
     ensure!(stages == expected, "the stages entered are {stages:?}");

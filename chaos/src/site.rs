@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-/// Paths of the files that a run needs.
 #[derive(Debug, Clone)]
-pub struct Site {
+pub struct TestPaths {
     /// The `starling` binary.
     pub binary: PathBuf,
     /// Shared library of ONNX Runtime; `None` if the binary has to find it itself.
@@ -15,7 +14,7 @@ pub struct Site {
     pub models: PathBuf,
 }
 
-impl Site {
+impl TestPaths {
     /// Uses `STARLING_BIN` and `ORT_DYLIB_PATH`. Other files are searched in the checkout that this program
     /// was built from, or in the current folder.
     pub fn find() -> Result<Self> {

@@ -36,7 +36,7 @@ use bincode::config::{BigEndian, Configuration, Fixint, Limit, NoLimit};
 use bincode::error::DecodeError;
 pub use bincode::{Decode, Encode};
 use bytes::Bytes;
-use numbers::{Found, Numbered};
+use numbers::{Numbered, PartReader};
 use sha2::{Digest, Sha256};
 
 use crate::{Command, Event, Outcome, State};
@@ -106,7 +106,7 @@ pub fn store_command(command: &Command) -> Stored {
 }
 
 pub fn restore_command(number: u16, version: u16, payload: &[u8]) -> Result<Command, CodecError> {
-    Found { what: "command", number, version, payload }.restore()
+    PartReader { what: "command", number, version, payload }.restore()
 }
 
 /// Converts an event to a stored value, for an envelope.
@@ -115,7 +115,7 @@ pub fn store_event(event: &Event) -> Stored {
 }
 
 pub fn restore_event(number: u16, version: u16, payload: &[u8]) -> Result<Event, CodecError> {
-    Found { what: "event", number, version, payload }.restore()
+    PartReader { what: "event", number, version, payload }.restore()
 }
 
 /// Encodes a command as number, version and fields.
@@ -320,12 +320,12 @@ fn join(stored: Stored) -> Bytes {
     bytes.into()
 }
 
-fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<Found<'a>, CodecError> {
+fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<PartReader<'a>, CodecError> {
     let short = || CodecError::Damaged { what, reason: format!("{} bytes are too few", bytes.len()) };
     let (number, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
     let (version, payload) = rest.split_first_chunk::<2>().ok_or_else(short)?;
     let (number, version) = (u16::from_be_bytes(*number), u16::from_be_bytes(*version));
-    Ok(Found { what, number, version, payload })
+    Ok(PartReader { what, number, version, payload })
 }
 
 #[cfg(test)]

@@ -31,7 +31,6 @@ pub struct Decision {
     pub sequence: u64,
     /// See [`super::Model::id`].
     pub model_id: u64,
-    /// Epoch of the route.
     pub epoch: Epoch,
     /// Index of the matching rule; `None` if no rule matched.
     pub rule: Option<u16>,

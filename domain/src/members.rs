@@ -176,7 +176,7 @@ impl Members {
 
     /// The next older member, or the oldest one if there is none: see [`super::succession`]. `None` if the
     /// node is a member itself, or if there are no members.
-    pub(super) fn standing_in_for(&self, node_id: NodeId) -> Option<NodeId> {
+    pub(super) fn successor(&self, node_id: NodeId) -> Option<NodeId> {
         if self.by_id.contains_key(&node_id) {
             return None;
         }
@@ -186,7 +186,7 @@ impl Members {
 
     /// The member that would stand in for a node if the one that answers for it now were removed.
     pub(super) fn next_in_line_for(&self, node_id: NodeId) -> Option<NodeId> {
-        let answers = self.standing_in_for(node_id).unwrap_or(node_id);
+        let answers = self.successor(node_id).unwrap_or(node_id);
         let older = self.by_id.range(..answers).next_back();
         let younger = || self.by_id.range((Bound::Excluded(answers), Bound::Unbounded)).next();
         older.or_else(younger).map(|(id, _)| *id)

@@ -18,12 +18,12 @@ pub const INTERVALS_MAX: usize = 4_096;
 /// Intervals that cover `0..BUCKETS` in order. Neighbours have different owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnershipTable {
-    intervals: Vec<Interval>,
+    intervals: Vec<BucketRange>,
 }
 
 /// The buckets `start..end` and the version that owns them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Interval {
+pub struct BucketRange {
     pub start: u32,
     /// Exclusive.
     pub end: u32,
@@ -37,15 +37,15 @@ impl OwnershipTable {
         let mut intervals = Vec::with_capacity(weights.len());
         for (owner, weight) in weights {
             let end = start + weight.get();
-            intervals.push(Interval { start, end, owner: *owner });
+            intervals.push(BucketRange { start, end, owner: *owner });
             start = end;
         }
         Self::from_intervals(intervals)
     }
 
     /// Expects intervals that cover all buckets in order. Neighbours with the same owner are merged.
-    pub fn from_intervals(intervals: Vec<Interval>) -> Self {
-        let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
+    pub fn from_intervals(intervals: Vec<BucketRange>) -> Self {
+        let mut merged: Vec<BucketRange> = Vec::with_capacity(intervals.len());
         for interval in intervals.into_iter().filter(|interval| interval.start < interval.end) {
             match merged.last_mut() {
                 Some(last) if last.owner == interval.owner => last.end = interval.end,
@@ -55,7 +55,7 @@ impl OwnershipTable {
         Self { intervals: merged }
     }
 
-    pub fn intervals(&self) -> &[Interval] {
+    pub fn intervals(&self) -> &[BucketRange] {
         &self.intervals
     }
 
@@ -73,7 +73,7 @@ impl OwnershipTable {
             weights.iter().find(|(named, _)| *named == owner).map_or(0, |(_, weight)| weight.get())
         };
         let mut kept: Vec<(Ordinal, u32)> = Vec::new();
-        let mut intervals: Vec<Interval> = Vec::with_capacity(self.intervals.len() + weights.len());
+        let mut intervals: Vec<BucketRange> = Vec::with_capacity(self.intervals.len() + weights.len());
         let mut freed: Vec<(u32, u32)> = Vec::new();
         for interval in &self.intervals {
             let position = match kept.iter().position(|(owner, _)| *owner == interval.owner) {
@@ -87,7 +87,7 @@ impl OwnershipTable {
             let keep = room.min(interval.end - interval.start);
             kept[position].1 += keep;
             let cut = interval.start + keep;
-            intervals.push(Interval { start: interval.start, end: cut, owner: interval.owner });
+            intervals.push(BucketRange { start: interval.start, end: cut, owner: interval.owner });
             freed.push((cut, interval.end));
         }
         let mut freed = freed.into_iter().filter(|(start, end)| start < end);
@@ -98,7 +98,7 @@ impl OwnershipTable {
             while wanted > 0 {
                 let Some((start, end)) = current else { break };
                 let take = wanted.min(end - start);
-                intervals.push(Interval { start, end: start + take, owner: *owner });
+                intervals.push(BucketRange { start, end: start + take, owner: *owner });
                 wanted -= take;
                 current = if start + take < end { Some((start + take, end)) } else { freed.next() };
             }

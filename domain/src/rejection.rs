@@ -62,7 +62,6 @@ pub enum Rejection {
     )]
     EpochMismatch {
         model: ModelName,
-        /// Epoch that the command expected.
         expected: Epoch,
         /// Current epoch of the route.
         found: Epoch,

@@ -51,7 +51,7 @@ pub struct Resource {
     /// Status of the current document, set by its controller.
     pub status: Option<Arc<str>>,
     /// True if the resource will be deleted as soon as its controller has ended its work.
-    pub is_going: bool,
+    pub is_terminating: bool,
     /// Details of the resource's parts, by name of the part. They survive changes of the document.
     pub details: OrdMap<Arc<str>, Detail>,
 }
@@ -136,7 +136,6 @@ pub enum ResourceCommand {
         /// The details that changed in one round of the controllers.
         details: Vec<DetailUpdate>,
     },
-    /// Deletes a resource.
     Delete {
         key: ResourceKey,
         /// If set, only the resource with this [`Resource::uid`] is deleted, and not a later one with the
@@ -207,7 +206,6 @@ impl Resources {
         self.by_key.values()
     }
 
-    /// Resources of one kind, in order of name.
     pub fn of_kind<'a>(&'a self, kind: &KindName) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
         // The empty name is invalid, and sorts before all others.
         let first = ResourceKey { kind: kind.clone(), name: ResourceName::before_all() };
@@ -269,7 +267,7 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
                 return Err(Rejection::FeatureNotEnabled { needed, current });
             }
             let known = resources.get(key);
-            if known.is_some_and(|known| known.is_going) {
+            if known.is_some_and(|known| known.is_terminating) {
                 return Err(Rejection::ResourceGoing(key.clone()));
             }
             if known.is_some_and(|known| known.document == *document) {
@@ -318,7 +316,7 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
                 (Some(known), Some(uid)) if known.uid != *uid => return Ok(vec![]),
                 (Some(known), _) => known,
             };
-            match (at_once, known.is_going) {
+            match (at_once, known.is_terminating) {
                 (true, _) => vec![ResourceEvent::ResourceDeleted { key: key.clone() }],
                 (false, false) => vec![ResourceEvent::ResourceGoing { key: key.clone() }],
                 (false, true) => vec![],
@@ -373,8 +371,8 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &Resource
             let details = known.map_or_else(OrdMap::new, |known| known.details.clone());
             let (key, document) = (key.clone(), Arc::clone(document));
             // The status described the previous document.
-            let (status, is_going) = (None, false);
-            resources.insert(Resource { key, uid, revision, document, status, is_going, details });
+            let (status, is_terminating) = (None, false);
+            resources.insert(Resource { key, uid, revision, document, status, is_terminating, details });
         }
         ResourceEvent::ResourceStatusesSet { statuses } => {
             for StatusUpdate { key, status, .. } in statuses {
@@ -388,7 +386,9 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &Resource
                 resources.set_detail(key, about, (!is_last).then_some(detail));
             }
         }
-        ResourceEvent::ResourceGoing { key } => resources.update(key, |resource| resource.is_going = true),
+        ResourceEvent::ResourceGoing { key } => {
+            resources.update(key, |resource| resource.is_terminating = true)
+        }
         ResourceEvent::ResourceDeleted { key } => resources.remove(key),
     }
 }

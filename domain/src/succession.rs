@@ -13,13 +13,13 @@ impl State {
     /// was one, or if it left before the log recorded which decisions were rewarded.
     pub fn successor_of(&self, home: NodeId) -> Option<NodeId> {
         self.rollouts.newest_credited(home)?;
-        self.members.standing_in_for(home)
+        self.members.successor(home)
     }
 
     /// Removed nodes that this one answers for, in order.
     pub fn predecessors_of(&self, node: NodeId) -> Vec<NodeId> {
         let homes = self.rollouts.credited().map(|(home, _)| home);
-        homes.filter(|home| self.members.standing_in_for(*home) == Some(node)).collect()
+        homes.filter(|home| self.members.successor(*home) == Some(node)).collect()
     }
 
     /// Nodes whose decisions this one would answer for if one other member were removed, in no order. It
@@ -33,6 +33,6 @@ impl State {
 
     /// Whether rewards of `home`'s decisions may come from this node.
     pub(super) fn answers_for(&self, node: NodeId, home: NodeId) -> bool {
-        node == home || self.members.standing_in_for(home) == Some(node)
+        node == home || self.members.successor(home) == Some(node)
     }
 }

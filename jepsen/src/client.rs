@@ -19,20 +19,20 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 
-use crate::credentials::Credentials;
+use crate::credentials::ClientCredentials;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 /// The gRPC port of a node, written as for `starling --server`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Address {
+pub struct NodeAddress {
     pub is_tls: bool,
     /// An IPv6 address has its brackets.
     host: String,
     port: u16,
 }
 
-impl Address {
+impl NodeAddress {
     pub fn host_and_port(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
@@ -46,7 +46,7 @@ impl Address {
     }
 }
 
-impl FromStr for Address {
+impl FromStr for NodeAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -68,7 +68,7 @@ impl FromStr for Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for NodeAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", if self.is_tls { "https://" } else { "" }, self.host_and_port())
     }
@@ -96,13 +96,13 @@ impl Interceptor for Headers {
 
 /// Connects at the first call, and again after the connection broke.
 #[derive(Clone)]
-pub struct Client {
+pub struct NodeClient {
     channel: Channel,
     authorization: Option<MetadataValue<Ascii>>,
 }
 
-impl Client {
-    pub fn new(address: &Address, credentials: &Credentials) -> Result<Self> {
+impl NodeClient {
+    pub fn new(address: &NodeAddress, credentials: &ClientCredentials) -> Result<Self> {
         ensure!(
             credentials.token.is_none() || address.is_tls || address.is_on_this_machine(),
             "a token is sent only over TLS: give the server as https://{address}"
@@ -127,7 +127,6 @@ impl Client {
         Ok(Self { channel: endpoint.connect_with_connector_lazy(tower::service_fn(connect)), authorization })
     }
 
-    /// Makes one call.
     pub async fn call<T, F>(&self, limit: Duration, call: impl FnOnce(Service) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -141,7 +140,7 @@ impl Client {
     }
 }
 
-fn tls_connector(credentials: &Credentials) -> Result<TlsConnector> {
+fn tls_connector(credentials: &ClientCredentials) -> Result<TlsConnector> {
     let mut trusted = RootCertStore::empty();
     trusted.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     trusted.add_parsable_certificates(credentials.authorities.iter().cloned());
@@ -176,17 +175,17 @@ mod tests {
         for (typed, meant) in
             [("a", "a:8001"), ("https://a/", "https://a:443"), ("http://[::1]:9001", "[::1]:9001")]
         {
-            assert_eq!(typed.parse::<Address>().unwrap().to_string(), meant);
+            assert_eq!(typed.parse::<NodeAddress>().unwrap().to_string(), meant);
         }
         for wrong in ["", ":1", "a:99999", "a/v2", "me@a", "ftp://a"] {
-            assert!(wrong.parse::<Address>().is_err(), "{wrong}");
+            assert!(wrong.parse::<NodeAddress>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn a_token_is_not_sent_to_another_machine_without_tls() {
-        let credentials = Credentials { token: Some("t".to_owned()), ..Credentials::default() };
-        let refusal = Client::new(&"node.invalid:8001".parse().unwrap(), &credentials).err().unwrap();
+        let credentials = ClientCredentials { token: Some("t".to_owned()), ..ClientCredentials::default() };
+        let refusal = NodeClient::new(&"node.invalid:8001".parse().unwrap(), &credentials).err().unwrap();
         assert!(refusal.to_string().contains("only over TLS"));
     }
 }

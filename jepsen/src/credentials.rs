@@ -9,11 +9,10 @@ use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::client::Address;
+use crate::client::NodeAddress;
 
-/// Credentials for one server.
 #[derive(Clone, Default)]
-pub struct Credentials {
+pub struct ClientCredentials {
     pub token: Option<String>,
     /// Trusted in addition to the authorities of this machine.
     pub authorities: Vec<CertificateDer<'static>>,
@@ -30,10 +29,10 @@ struct Login {
     ca: String,
 }
 
-impl Credentials {
+impl ClientCredentials {
     /// Uses the saved login if the server is a node of its cluster. `STARLING_TOKEN` replaces its token, and
     /// `STARLING_CA` adds authorities.
-    pub fn of_user(server: &Address) -> Result<Self> {
+    pub fn of_user(server: &NodeAddress) -> Result<Self> {
         let config = variable("XDG_CONFIG_HOME").map(PathBuf::from);
         let config = config.or_else(|| variable("HOME").map(|home| Path::new(&home).join(".config")));
         let mut credentials = match config {
@@ -56,7 +55,7 @@ impl Credentials {
 
     /// Reads the login that is saved below a configuration folder such as `~/.config`. The credentials are
     /// empty if there is no login, or if it belongs to another cluster.
-    pub fn of_login(config: &Path, server: &Address) -> Result<Self> {
+    pub fn of_login(config: &Path, server: &NodeAddress) -> Result<Self> {
         let path = config.join("starling/login.json");
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
@@ -75,8 +74,8 @@ impl Credentials {
 
 /// Whether the user logged in at this server, or at another node of its cluster. `known` is the content of
 /// `nodes.json`.
-fn is_valid_for(login_server: &str, known: &Value, server: &Address) -> bool {
-    let Ok(login) = login_server.parse::<Address>() else { return false };
+fn is_valid_for(login_server: &str, known: &Value, server: &NodeAddress) -> bool {
+    let Ok(login) = login_server.parse::<NodeAddress>() else { return false };
     let mut nodes = known["nodes"].as_array().into_iter().flatten();
     let is_known =
         known["login"] == login_server && nodes.any(|node| node["grpc"] == server.host_and_port().as_str());

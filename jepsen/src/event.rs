@@ -5,32 +5,31 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fault::Fault;
+use crate::fault::FaultEvent;
 
 /// One line. Like a read or a write, it has its type in the field `call`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
-pub enum Event {
-    Run(Run),
-    Predict(Prediction),
+pub enum HistoryEvent {
+    Run(RunHeader),
+    Predict(PredictionEvent),
     Route(RoutedVersions),
-    Deploy(Deploy),
-    Reward(Reward),
-    Status(Status),
-    View(View),
+    Deploy(DeployEvent),
+    Reward(RewardEvent),
+    Status(StatusEvent),
+    View(LeaderView),
     Verify(Verification),
-    Fault(Fault),
+    Fault(FaultEvent),
     Incident(Incident),
-    Output(Output),
+    Output(OutputCheck),
     /// All clients have stopped, so the history is complete.
     End {
         at_ns: u64,
     },
 }
 
-/// The first line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunHeader {
     pub seed: u64,
     /// The settings of the run, for people.
     pub description: String,
@@ -38,7 +37,6 @@ pub struct Run {
     pub has_schedule: bool,
 }
 
-/// The role of a model in the workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ModelRole {
@@ -55,7 +53,7 @@ pub enum ModelRole {
 
 /// An inference request, which is sent once.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prediction {
+pub struct PredictionEvent {
     pub node: usize,
     pub model: String,
     pub role: ModelRole,
@@ -63,14 +61,13 @@ pub struct Prediction {
     pub returned_ns: u64,
     /// Absent if the request failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub served: Option<Served>,
+    pub served: Option<ServedBy>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
 }
 
-/// Where a prediction came from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServedBy {
     pub version: String,
     /// Epoch of the route that chose the version.
     pub epoch: u64,
@@ -88,7 +85,7 @@ pub struct RoutedVersions {
 
 /// A push followed by a canary. The line is repeated after each step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deploy {
+pub struct DeployEvent {
     pub version: String,
     pub began_ns: u64,
     /// Time at which the version was seen to have all traffic.
@@ -99,7 +96,7 @@ pub struct Deploy {
 
 /// Feedback about a prediction. Each reward is sent twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reward {
+pub struct RewardEvent {
     pub node: usize,
     pub called_ns: u64,
     pub decision: String,
@@ -111,18 +108,18 @@ pub struct Reward {
 
 /// The result of `starling status` at one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct StatusEvent {
     pub node: usize,
     pub called_ns: u64,
     pub returned_ns: u64,
     /// Without findings and without an error, it said "nothing is wrong".
-    pub findings: Vec<Finding>,
+    pub findings: Vec<StatusFinding>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
+pub struct StatusFinding {
     pub signal: String,
     pub about: String,
     pub why: String,
@@ -133,9 +130,9 @@ pub struct Finding {
 const UNRELATED_SIGNALS: [&str; 6] =
     ["diskFree", "memory", "clockSkew", "errorRatio", "turnedAwayRatio", "refusedRatio"];
 
-impl Status {
+impl StatusEvent {
     /// The findings about the present state of the cluster.
-    pub fn problems(&self) -> impl Iterator<Item = &Finding> {
+    pub fn problems(&self) -> impl Iterator<Item = &StatusFinding> {
         self.findings.iter().filter(|finding| !UNRELATED_SIGNALS.contains(&finding.signal.as_str()))
     }
 
@@ -147,7 +144,7 @@ impl Status {
     /// The error or the first problem, for people.
     pub fn summary(&self) -> String {
         match self.problems().next() {
-            Some(Finding { signal, about, why }) => format!("{signal}, {about}: {why}"),
+            Some(StatusFinding { signal, about, why }) => format!("{signal}, {about}: {why}"),
             None if self.error.is_empty() => "nothing is wrong".to_owned(),
             None => self.error.clone(),
         }
@@ -156,7 +153,7 @@ impl Status {
 
 /// The leader and the voters as one node sees them. It is recorded when it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
+pub struct LeaderView {
     pub node: usize,
     pub at_ns: u64,
     pub node_id: u64,
@@ -201,7 +198,7 @@ pub struct Incident {
 
 /// A comparison of the output of a job or stream with its input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Output {
+pub struct OutputCheck {
     pub at_ns: u64,
     pub what: String,
     pub is_correct: bool,

@@ -8,7 +8,7 @@ const SYNC_MS_MAX: u64 = 1_000;
 /// The line is repeated as the fault goes on. The faults of a run do not overlap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Fault {
+pub struct FaultEvent {
     /// Position in the schedule.
     pub number: usize,
     /// Name as in `starling-chaos run --faults`.
@@ -42,7 +42,7 @@ pub struct Fault {
     pub round_trip_ms: u64,
 }
 
-impl Fault {
+impl FaultEvent {
     /// The time from which the fault was fully in effect, and its end. `None` if the run ended before that.
     pub fn span_ns(&self) -> Option<(u64, u64)> {
         self.applied_ns.zip(self.ended_ns)

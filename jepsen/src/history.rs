@@ -7,31 +7,31 @@ use anyhow::Context;
 use serde_json::Value;
 
 use crate::event::{
-    Deploy, Event, Incident, Output, Prediction, Reward, RoutedVersions, Run, Status, Verification, View,
+    DeployEvent, HistoryEvent, Incident, LeaderView, OutputCheck, PredictionEvent, RewardEvent,
+    RoutedVersions, RunHeader, StatusEvent, Verification,
 };
-use crate::fault::Fault;
+use crate::fault::FaultEvent;
 use crate::operation::Operation;
 
-/// All lines by type, in the order in which they were recorded.
 #[derive(Debug, Clone, Default)]
-pub struct History {
+pub struct RunHistory {
     /// Absent in older files, which hold only operations.
-    pub run: Option<Run>,
+    pub run: Option<RunHeader>,
     pub operations: Vec<Operation>,
-    pub predictions: Vec<Prediction>,
+    pub predictions: Vec<PredictionEvent>,
     pub routes: Vec<RoutedVersions>,
-    pub deploys: Vec<Deploy>,
-    pub rewards: Vec<Reward>,
-    pub statuses: Vec<Status>,
-    pub views: Vec<View>,
+    pub deploys: Vec<DeployEvent>,
+    pub rewards: Vec<RewardEvent>,
+    pub statuses: Vec<StatusEvent>,
+    pub views: Vec<LeaderView>,
     pub verifications: Vec<Verification>,
-    pub faults: Vec<Fault>,
+    pub faults: Vec<FaultEvent>,
     pub incidents: Vec<Incident>,
-    pub outputs: Vec<Output>,
+    pub outputs: Vec<OutputCheck>,
     pub ended_ns: Option<u64>,
 }
 
-impl History {
+impl RunHistory {
     /// Reads a history file of this or an earlier release.
     pub fn read(file: impl BufRead) -> anyhow::Result<Self> {
         let mut history = Self::default();
@@ -54,26 +54,26 @@ impl History {
     }
 
     /// Adds a line. A repeated deploy or fault replaces the earlier line.
-    pub fn add(&mut self, event: Event) {
+    pub fn add(&mut self, event: HistoryEvent) {
         match event {
-            Event::Run(run) => self.run = Some(run),
-            Event::Predict(prediction) => self.predictions.push(prediction),
-            Event::Route(route) => self.routes.push(route),
-            Event::Deploy(deploy) => {
+            HistoryEvent::Run(run) => self.run = Some(run),
+            HistoryEvent::Predict(prediction) => self.predictions.push(prediction),
+            HistoryEvent::Route(route) => self.routes.push(route),
+            HistoryEvent::Deploy(deploy) => {
                 self.deploys.pop_if(|last| last.version == deploy.version);
                 self.deploys.push(deploy);
             }
-            Event::Reward(reward) => self.rewards.push(reward),
-            Event::Status(status) => self.statuses.push(status),
-            Event::View(view) => self.views.push(view),
-            Event::Verify(verification) => self.verifications.push(verification),
-            Event::Fault(fault) => {
+            HistoryEvent::Reward(reward) => self.rewards.push(reward),
+            HistoryEvent::Status(status) => self.statuses.push(status),
+            HistoryEvent::View(view) => self.views.push(view),
+            HistoryEvent::Verify(verification) => self.verifications.push(verification),
+            HistoryEvent::Fault(fault) => {
                 self.faults.pop_if(|last| last.number == fault.number);
                 self.faults.push(fault);
             }
-            Event::Incident(incident) => self.incidents.push(incident),
-            Event::Output(output) => self.outputs.push(output),
-            Event::End { at_ns } => self.ended_ns = Some(at_ns),
+            HistoryEvent::Incident(incident) => self.incidents.push(incident),
+            HistoryEvent::Output(output) => self.outputs.push(output),
+            HistoryEvent::End { at_ns } => self.ended_ns = Some(at_ns),
         }
     }
 
@@ -82,15 +82,14 @@ impl History {
         self.run.as_ref().is_some_and(|run| run.has_schedule)
     }
 
-    /// The node that has this id in the cluster.
     pub fn node_of(&self, node_id: u64) -> Option<usize> {
         self.views.iter().find(|view| view.node_id == node_id).map(|view| view.node)
     }
 
     /// The latest view of each of these nodes at a time.
-    pub fn views_at(&self, nodes: &[usize], at_ns: u64) -> Vec<&View> {
+    pub fn views_at(&self, nodes: &[usize], at_ns: u64) -> Vec<&LeaderView> {
         let known = self.views.iter().filter(|view| view.at_ns <= at_ns && nodes.contains(&view.node));
-        let latest: BTreeMap<usize, &View> = known.map(|view| (view.node, view)).collect();
+        let latest: BTreeMap<usize, &LeaderView> = known.map(|view| (view.node, view)).collect();
         latest.into_values().collect()
     }
 
@@ -110,22 +109,23 @@ mod tests {
     fn files_of_earlier_releases_stay_readable() {
         let file = r#"{"client":0,"model":"m","called_ns":0,"returned_ns":5,"call":"read","answer":{"value":{"epoch":7,"value":1}}}
 {"client":1,"model":"m","called_ns":6,"returned_ns":null,"call":{"write_at":{"epoch":7,"value":2}},"answer":"unknown"}"#;
-        let history = History::read(file.as_bytes()).unwrap();
+        let history = RunHistory::read(file.as_bytes()).unwrap();
         assert_eq!(history.operations.len(), 2);
         assert!(!history.has_schedule());
     }
 
     #[test]
     fn a_repeated_fault_replaces_the_earlier_line() {
-        let began = Fault { number: 3, cut: vec![(0, 1)], ..Fault::default() };
-        let ended = Fault { ended_ns: Some(9), ..began.clone() };
-        let lines = [began, ended.clone()].map(|fault| serde_json::to_string(&Event::Fault(fault)).unwrap());
-        assert_eq!(History::read(lines.join("\n").as_bytes()).unwrap().faults, [ended]);
+        let began = FaultEvent { number: 3, cut: vec![(0, 1)], ..FaultEvent::default() };
+        let ended = FaultEvent { ended_ns: Some(9), ..began.clone() };
+        let lines =
+            [began, ended.clone()].map(|fault| serde_json::to_string(&HistoryEvent::Fault(fault)).unwrap());
+        assert_eq!(RunHistory::read(lines.join("\n").as_bytes()).unwrap().faults, [ended]);
     }
 
     #[test]
     fn a_wrong_line_is_named() {
-        let error = History::read("{\"call\":\"end\",\"at_ns\":1}\n[]".as_bytes()).unwrap_err();
+        let error = RunHistory::read("{\"call\":\"end\",\"at_ns\":1}\n[]".as_bytes()).unwrap_err();
         assert_eq!(error.to_string(), "line 2 is not part of a history");
     }
 }

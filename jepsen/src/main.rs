@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
-use starling_jepsen::client::{Address, Client};
-use starling_jepsen::credentials::Credentials;
-use starling_jepsen::event::Run;
-use starling_jepsen::history::History;
-use starling_jepsen::recorder::Recorder;
-use starling_jepsen::workload::{Settings, TestModel, Workload};
+use starling_jepsen::client::{NodeAddress, NodeClient};
+use starling_jepsen::credentials::ClientCredentials;
+use starling_jepsen::event::RunHeader;
+use starling_jepsen::history::RunHistory;
+use starling_jepsen::recorder::RunRecorder;
+use starling_jepsen::workload::{TestModel, Workload, WorkloadConfig};
 use starling_jepsen::{checks, duration, page, stream_history};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -54,7 +54,7 @@ enum JepsenCommand {
 struct RunArgs {
     /// HOST:GRPC_PORT or https://HOST:GRPC_PORT of every node, comma-separated
     #[arg(long, value_delimiter = ',', required = true)]
-    servers: Vec<Address>,
+    servers: Vec<NodeAddress>,
     /// Rewrite the traffic splits of these models, which need two ready versions each, and restore them at
     /// the end. Default: only a model of the test's own
     #[arg(long, value_delimiter = ',')]
@@ -88,7 +88,8 @@ fn main() -> Result<ExitCode> {
             Ok(if verdict.is_exactly_once() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         JepsenCommand::Check { history: path, html } => {
-            let history = History::read(open(&path)?).with_context(|| format!("read {}", path.display()))?;
+            let history =
+                RunHistory::read(open(&path)?).with_context(|| format!("read {}", path.display()))?;
             judge(&history, html.as_deref())
         }
     }
@@ -96,13 +97,13 @@ fn main() -> Result<ExitCode> {
 
 async fn run(args: RunArgs) -> Result<ExitCode> {
     let mut interruption = Interruption::listen()?;
-    let connect = |server| Client::new(server, &Credentials::of_user(server)?);
-    let clients: Vec<Client> = args.servers.iter().map(connect).collect::<Result<_>>()?;
-    let servers: Vec<String> = args.servers.iter().map(Address::to_string).collect();
+    let connect = |server| NodeClient::new(server, &ClientCredentials::of_user(server)?);
+    let clients: Vec<NodeClient> = args.servers.iter().map(connect).collect::<Result<_>>()?;
+    let servers: Vec<String> = args.servers.iter().map(NodeAddress::to_string).collect();
     let description = format!("servers {}", servers.join(", "));
     let recorder =
-        Recorder::create(&args.history, Run { seed: args.seed, description, has_schedule: false })?;
-    let settings = Settings {
+        RunRecorder::create(&args.history, RunHeader { seed: args.seed, description, has_schedule: false })?;
+    let settings = WorkloadConfig {
         prefix: format!("jepsen-{:08x}", rand::random::<u32>()),
         model: TestModel::built_in(),
         registers: args.models,
@@ -166,7 +167,7 @@ fn open(path: &Path) -> Result<BufReader<File>> {
     Ok(BufReader::new(File::open(path).with_context(|| format!("read {}", path.display()))?))
 }
 
-fn judge(history: &History, html: Option<&Path>) -> Result<ExitCode> {
+fn judge(history: &RunHistory, html: Option<&Path>) -> Result<ExitCode> {
     let judgement = checks::judge(history);
     println!("{judgement}");
     if let Some(path) = html {

@@ -15,11 +15,11 @@ pub struct Operation {
     /// effect at any later time, or never.
     pub returned_ns: Option<u64>,
     pub call: Call,
-    pub answer: Answer,
+    pub answer: CallResult,
     /// Node that the client called. Older files lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<usize>,
-    /// With [`Answer::OtherEpoch`], the epoch that the route had instead. Older files lack it.
+    /// With [`CallResult::OtherEpoch`], the epoch that the route had instead. Older files lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_epoch: Option<u64>,
 }
@@ -27,7 +27,7 @@ pub struct Operation {
 impl Operation {
     /// Whether this is a write on which a quorum has decided, for or against.
     pub fn is_decided_write(&self) -> bool {
-        matches!(self.answer, Answer::Written { .. } | Answer::Unchanged | Answer::OtherEpoch)
+        matches!(self.answer, CallResult::Written { .. } | CallResult::Unchanged | CallResult::OtherEpoch)
     }
 }
 
@@ -51,10 +51,9 @@ pub enum Call {
     },
 }
 
-/// An answer to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum CallResult {
     /// Answer to a read.
     Value {
         /// Log index at which the route was last set.

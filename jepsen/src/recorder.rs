@@ -9,32 +9,32 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use crate::event::{Event, Run};
-use crate::history::History;
+use crate::event::{HistoryEvent, RunHeader};
+use crate::history::RunHistory;
 use crate::operation::Operation;
 
 /// The clock and the history of a run. Clones share both.
 #[derive(Debug, Clone)]
-pub struct Recorder {
+pub struct RunRecorder {
     began: Instant,
     recording: Arc<Mutex<Recording>>,
 }
 
 #[derive(Debug)]
 struct Recording {
-    history: History,
+    history: RunHistory,
     file: File,
     /// The first failure to write. It is reported at the end.
     failure: Option<std::io::Error>,
 }
 
-impl Recorder {
+impl RunRecorder {
     /// Creates the file, and starts the clock.
-    pub fn create(path: &Path, run: Run) -> Result<Self> {
+    pub fn create(path: &Path, run: RunHeader) -> Result<Self> {
         let file = File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
-        let recording = Recording { history: History::default(), file, failure: None };
+        let recording = Recording { history: RunHistory::default(), file, failure: None };
         let recorder = Self { began: Instant::now(), recording: Arc::new(Mutex::new(recording)) };
-        recorder.record(Event::Run(run));
+        recorder.record(HistoryEvent::Run(run));
         Ok(recorder)
     }
 
@@ -42,7 +42,7 @@ impl Recorder {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    pub fn record(&self, event: Event) {
+    pub fn record(&self, event: HistoryEvent) {
         let mut recording = self.lock();
         recording.append(&event);
         recording.history.add(event);
@@ -55,13 +55,13 @@ impl Recorder {
     }
 
     /// Passes the history so far to a function. All clients wait meanwhile.
-    pub fn read<T>(&self, read: impl FnOnce(&History) -> T) -> T {
+    pub fn read<T>(&self, read: impl FnOnce(&RunHistory) -> T) -> T {
         read(&self.lock().history)
     }
 
     /// Marks the history as complete, and returns it.
-    pub fn finish(&self) -> Result<History> {
-        self.record(Event::End { at_ns: self.now_ns() });
+    pub fn finish(&self) -> Result<RunHistory> {
+        self.record(HistoryEvent::End { at_ns: self.now_ns() });
         let mut recording = self.lock();
         match recording.failure.take() {
             Some(error) => Err(error).context("cannot write the history file"),

@@ -8,9 +8,8 @@ use std::io::BufRead;
 use anyhow::Context;
 use serde::Deserialize;
 
-/// A line of a history.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Line {
+pub struct StreamEvent {
     /// Number of a message that the broker has accepted.
     pub sent: Option<u64>,
     /// Number of the message that an answer belongs to. Answers are in the order of their partition.
@@ -20,7 +19,7 @@ pub struct Line {
 
 /// Result of the check. The fields hold numbers of messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct StreamVerdict {
     answered: usize,
     lost: Vec<u64>,
     doubled: Vec<u64>,
@@ -30,7 +29,7 @@ pub struct Verdict {
     strange: Vec<u64>,
 }
 
-impl Verdict {
+impl StreamVerdict {
     /// Whether there were messages, and all of them were answered correctly.
     pub fn is_exactly_once(&self) -> bool {
         let Self { answered, lost, doubled, early, strange } = self;
@@ -38,7 +37,7 @@ impl Verdict {
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for StreamVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { answered, lost, doubled, early, strange } = self;
         write!(f, "{answered} messages answered: ")?;
@@ -58,17 +57,17 @@ impl fmt::Display for Verdict {
 }
 
 /// Reads a file with one JSON object on each line.
-pub fn read(file: impl BufRead) -> anyhow::Result<Vec<Line>> {
+pub fn read(file: impl BufRead) -> anyhow::Result<Vec<StreamEvent>> {
     file.lines()
         .map(|line| serde_json::from_str(&line?).context("a line that is none of a history"))
         .collect()
 }
 
-pub fn check(history: &[Line]) -> Verdict {
+pub fn check(history: &[StreamEvent]) -> StreamVerdict {
     let sent: HashMap<u64, &str> =
         history.iter().filter_map(|line| Some((line.sent?, line.key.as_str()))).collect();
     let (mut seen, mut newest) = (HashSet::new(), HashMap::new());
-    let mut verdict = Verdict::default();
+    let mut verdict = StreamVerdict::default();
     for line in history {
         let Some(number) = line.read else { continue };
         if sent.get(&number) != Some(&line.key.as_str()) {

@@ -18,7 +18,7 @@ unsafe extern "C" {
 }
 
 /// Makes the allocator return free memory soon, unless `MIMALLOC_PURGE_DELAY` sets a delay.
-pub(crate) fn give_back_soon() {
+pub(crate) fn purge_soon() {
     // SAFETY: the function accepts any number, and ignores numbers that are not an option.
     unsafe { mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MILLIS) }
 }

@@ -11,10 +11,10 @@
 pub mod certificates;
 mod client_stream;
 mod connection;
-mod heads;
-mod joint_writes;
+mod header_tracker;
+mod idle_reaper;
 pub(crate) mod validity;
-mod watch;
+mod write_coalescing;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -34,11 +34,11 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use connection::{Port, Wire};
+pub(crate) use connection::{HttpVersions, Port};
 
-use connection::{Dealt, Link, serve_connection};
-use joint_writes::send_when_turns_end;
-use watch::{LOOK_EVERY, Watch};
+use connection::{AcceptedConnection, ConnectionState, serve_connection};
+use idle_reaper::{IdleReaper, LOOK_EVERY};
+use write_coalescing::send_when_turns_end;
 
 use crate::config::Settings;
 
@@ -90,17 +90,17 @@ impl DataPlane {
         for index in 0..threads {
             let (sender, receiver) = mpsc::channel(CONNECTIONS_WAITING_MAX);
             cores.push(start_core(index, receiver, end_connections.clone())?);
-            desks.push(Desk::new(sender));
+            desks.push(CoreQueue::new(sender));
         }
         let close_ports = CancellationToken::new();
         let mut acceptors = JoinSet::new();
-        let desks: Arc<[Desk]> = desks.into();
+        let desks: Arc<[CoreQueue]> = desks.into();
         if let Some(forwarding) = forwarding {
             // Peers have a dealer of their own, so that the connections of clients are spread evenly.
-            let dealer = Dealer::new(Arc::clone(&desks));
+            let dealer = Distributor::new(Arc::clone(&desks));
             acceptors.spawn_on(take_forwarding(forwarding, dealer, close_ports.clone()), control);
         }
-        let dealer = Arc::new(Dealer::new(desks));
+        let dealer = Arc::new(Distributor::new(desks));
         let _entered = control.enter();
         for (listener, port) in ports {
             let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -119,7 +119,7 @@ impl DataPlane {
         let end_connections = CancellationToken::new();
         let close_ports = CancellationToken::new();
         let (sender, receiver) = mpsc::channel(CONNECTIONS_WAITING_MAX);
-        let dealer = Arc::new(Dealer::new(Arc::new([Desk::new(sender)])));
+        let dealer = Arc::new(Distributor::new(Arc::new([CoreQueue::new(sender)])));
         let _entered = control.enter();
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let mut acceptors = JoinSet::new();
@@ -170,18 +170,18 @@ fn join(cores: Vec<JoinHandle<()>>) -> oneshot::Receiver<()> {
 
 /// A connection that is handed to a core.
 enum Connection {
-    Client(Dealt),
+    Client(AcceptedConnection),
     Peer(TcpStream, PeerInferenceService),
 }
 
 /// Assigns connections to the cores in turn.
-struct Dealer {
-    desks: Arc<[Desk]>,
+struct Distributor {
+    desks: Arc<[CoreQueue]>,
     next: AtomicUsize,
 }
 
 /// Queue of connections that wait for one core.
-struct Desk {
+struct CoreQueue {
     line: mpsc::Sender<Connection>,
     opened: Instant,
     /// Time at which the queue last became non-empty, in microseconds since `opened`.
@@ -194,12 +194,11 @@ enum CoreState {
     Free,
     /// A connection has been waiting for a while.
     HeldUp,
-    /// The queue is full.
     Full,
 }
 
-impl Dealer {
-    fn new(desks: Arc<[Desk]>) -> Self {
+impl Distributor {
+    fn new(desks: Arc<[CoreQueue]>) -> Self {
         Self { desks, next: AtomicUsize::new(0) }
     }
 
@@ -212,7 +211,7 @@ impl Dealer {
     }
 }
 
-impl Desk {
+impl CoreQueue {
     fn new(line: mpsc::Sender<Connection>) -> Self {
         Self { line, opened: Instant::now(), since_micros: AtomicU64::new(0) }
     }
@@ -243,7 +242,7 @@ fn next_core(turn: usize, cores: usize, state: impl Fn(usize) -> CoreState) -> u
 }
 
 /// Stops taking connections once the ports are closed. Peers then forward by gRPC calls.
-async fn take_forwarding(forwarding: Forwarding, dealer: Dealer, close: CancellationToken) {
+async fn take_forwarding(forwarding: Forwarding, dealer: Distributor, close: CancellationToken) {
     let Forwarding { mut connections, service } = forwarding;
     loop {
         let taken = tokio::select! {
@@ -258,7 +257,7 @@ async fn take_forwarding(forwarding: Forwarding, dealer: Dealer, close: Cancella
 async fn accept(
     listener: tokio::net::TcpListener,
     port: Arc<Port>,
-    dealer: Arc<Dealer>,
+    dealer: Arc<Distributor>,
     close: CancellationToken,
 ) {
     loop {
@@ -281,10 +280,14 @@ async fn waiting(
     tokio::time::timeout(Duration::from_millis(1), listener.accept()).await.ok()
 }
 
-async fn take(accepted: io::Result<(tokio::net::TcpStream, SocketAddr)>, port: &Arc<Port>, dealer: &Dealer) {
+async fn take(
+    accepted: io::Result<(tokio::net::TcpStream, SocketAddr)>,
+    port: &Arc<Port>,
+    dealer: &Distributor,
+) {
     let connection = accepted.and_then(|(stream, peer)| {
         stream.set_nodelay(true)?;
-        notice_silence(&stream, port.patience.nothing_taken)?;
+        notice_silence(&stream, port.patience.write_stall)?;
         Ok((stream.into_std()?, peer))
     });
     let (stream, peer) = match connection {
@@ -295,8 +298,10 @@ async fn take(accepted: io::Result<(tokio::net::TcpStream, SocketAddr)>, port: &
             return;
         }
     };
-    if let Some(seat) = port.take_seat() {
-        dealer.deal(Connection::Client(Dealt { stream, peer, port: port.clone(), seat })).await;
+    if let Some(permit) = port.try_acquire() {
+        dealer
+            .deal(Connection::Client(AcceptedConnection { stream, peer, port: port.clone(), permit }))
+            .await;
     }
 }
 
@@ -328,24 +333,24 @@ fn start_core(
 /// Serves the connections of a core. Ends once no acceptor is left and every connection has ended.
 async fn serve_core(mut connections: mpsc::Receiver<Connection>, end: CancellationToken) {
     let open = TaskTracker::new();
-    let mut watch = Watch::default();
+    let mut watch = IdleReaper::default();
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let connection = tokio::select! {
             connection = connections.recv() => connection,
             _ = look.tick() => {
-                watch.look();
+                watch.sweep();
                 continue;
             }
         };
         match connection {
-            Some(Connection::Client(Dealt { stream, peer, port, seat })) => {
+            Some(Connection::Client(AcceptedConnection { stream, peer, port, permit })) => {
                 // If the system does not report the address, the connection counts as external, so it needs a
                 // token.
                 let dialled = stream.local_addr().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |own| own.ip());
-                let link = Arc::new(Link::new(port, peer, dialled));
-                let task = open.spawn(serve_connection(Arc::clone(&link), stream, seat, end.clone()));
+                let link = Arc::new(ConnectionState::new(port, peer, dialled));
+                let task = open.spawn(serve_connection(Arc::clone(&link), stream, permit, end.clone()));
                 watch.add(link, task.abort_handle());
             }
             Some(Connection::Peer(stream, service)) => {
@@ -369,7 +374,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::config::{Given, Settings, resolve};
+    use crate::config::{RawSettings, Settings, resolve};
     use crate::servers::{self, Node};
 
     const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -389,7 +394,7 @@ mod tests {
 
     fn settings(flags: &[(&'static str, &str)]) -> Settings {
         let flags = flags.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        resolve(&Given { flags, ..Given::default() }).unwrap()
+        resolve(&RawSettings { flags, ..RawSettings::default() }).unwrap()
     }
 
     /// Starts a server that answers `/livez` by `handler`.
@@ -399,7 +404,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let node = Node::alone(settings);
         let entry = servers::to_handlers(Router::new().route("/livez", get(handler)), &node);
-        let port = Port::new("test", Wire::Http1OrHttp2, entry, &node.settings, &node.metrics, None);
+        let port = Port::new("test", HttpVersions::Http1OrHttp2, entry, &node.settings, &node.metrics, None);
         let ports = vec![(listener, port)];
         let plane = DataPlane::start(2, ports, None, &Handle::current());
         (plane.unwrap(), address)

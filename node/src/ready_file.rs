@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use serde::Serialize;
-use starling_raft::whole_file;
+use starling_raft::atomic_file;
 
 /// The file's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -21,7 +21,7 @@ pub(crate) struct ReadyFile {
 }
 
 pub(crate) fn write(path: &Path, content: &ReadyFile) -> io::Result<()> {
-    whole_file::replace(path, |mut file| {
+    atomic_file::replace(path, |mut file| {
         file.write_all(&serde_json::to_vec(content)?)?;
         file.write_all(b"\n")
     })

@@ -3,12 +3,12 @@
 pub(crate) mod heartbeats;
 pub(crate) mod log_clock;
 pub mod network;
-pub(crate) mod older_copy;
 pub(crate) mod proposals;
 pub mod raft_config;
 pub(crate) mod raft_service;
 pub(crate) mod raft_status;
 pub mod raft_types;
+pub(crate) mod stale_disk;
 pub mod state_machine;
 pub mod wire;
 
@@ -323,7 +323,7 @@ impl Core {
     /// Waits for an election. Gives up with the reason at the deadline, or earlier if too few voters are
     /// there for an election to succeed.
     pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> Result<(), String> {
-        let patience = self.timing.election_patience();
+        let patience = self.timing.max_election_time();
         loop {
             let Some(remaining) = time_until(deadline) else {
                 return Err(self.why_no_leader());

@@ -1,12 +1,12 @@
 //! Replicates, stores and publishes what [`starling_domain`] decides: Raft's log, its files, votes, gossip,
-//! and the artefact store. The rest of the system holds a [`flock::Flock`] and does not depend on Raft.
+//! and the artefact store. The rest of the system holds a [`cluster_node::ClusterNode`] and does not depend on Raft.
 
 pub mod artefacts;
+pub mod atomic_file;
+pub mod cluster_node;
 pub mod consensus;
-pub mod flock;
 pub mod gossip;
 pub mod health;
 pub mod log;
 pub mod membership;
 pub mod peers;
-pub mod whole_file;

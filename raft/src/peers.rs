@@ -34,11 +34,9 @@ pub const TO_KEY: &str = "x-starling-to";
 /// Largest message between peers, needed for an append of many entries.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// The identity of this node towards its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub cluster_id: ClusterId,
-    /// Id of the node in its cluster.
     pub node_id: NodeId,
 }
 
@@ -164,8 +162,8 @@ impl Peers {
     }
 
     /// Records whether a call to a node has worked. A link that stays down is reported to the leader.
-    pub fn note_link(&self, to: NodeId, is_up: bool) {
-        self.links().note(to, is_up);
+    pub fn record_link(&self, to: NodeId, is_up: bool) {
+        self.links().record(to, is_up);
     }
 
     pub(crate) fn links(&self) -> MutexGuard<'_, Links> {
@@ -201,12 +199,11 @@ impl Peers {
 
     /// Drops the connections to a node because another node answers at its address. The next call looks the
     /// name up again.
-    pub fn hang_up(&self, node_id: NodeId) {
+    pub fn disconnect(&self, node_id: NodeId) {
         lock(&self.inner.channels).retain(|(known, _), _| *known != node_id);
     }
 
-    /// Records that a node has just answered.
-    pub(crate) fn note_contact(&self, node_id: NodeId) {
+    pub(crate) fn record_contact(&self, node_id: NodeId) {
         lock(&self.inner.contacts).insert(node_id, Instant::now());
     }
 
@@ -285,7 +282,7 @@ mod tests {
         let other = NodeId::new(1001);
         peers.learn_address(other, &listener.local_addr().unwrap().to_string());
         let first = dialled(&peers, other, &listener).await;
-        peers.hang_up(other);
+        peers.disconnect(other);
         let second = dialled(&peers, other, &listener).await;
         assert_ne!(first.peer_addr().unwrap(), second.peer_addr().unwrap());
     }

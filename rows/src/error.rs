@@ -83,7 +83,7 @@ impl RowsError {
     fn unwrapped(error: Box<dyn Error + Send + Sync>) -> Self {
         match error.downcast::<Self>() {
             Ok(ours) => *ours,
-            Err(other) if may_pass(other.as_ref()) => Self::storage(FILES, other),
+            Err(other) if is_transient(other.as_ref()) => Self::storage(FILES, other),
             Err(other) => Self::Refused(other.to_string()),
         }
     }
@@ -91,7 +91,7 @@ impl RowsError {
 
 /// Whether another attempt may help, because a bucket, a disk or the network failed. Errors inside other
 /// errors count too. Missing, denied and damaged files would fail again.
-pub(crate) fn may_pass(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {
         if error.is::<HttpError>() {
@@ -149,8 +149,8 @@ impl From<DataFusionError> for RowsError {
                 Self::storage(FILES, error)
             }
             DataFusionError::Context(_, inner) | DataFusionError::Diagnostic(_, inner) => (*inner).into(),
-            DataFusionError::SchemaError(error, _) => Self::Refused(unknown_names::in_words(&error)),
-            other if may_pass(&other) => Self::storage(FILES, other.strip_backtrace()),
+            DataFusionError::SchemaError(error, _) => Self::Refused(unknown_names::describe(&error)),
+            other if is_transient(&other) => Self::storage(FILES, other.strip_backtrace()),
             other => Self::Refused(other.strip_backtrace()),
         }
     }
@@ -191,11 +191,11 @@ mod tests {
             (io::Error::from_raw_os_error(2).into(), false),
             (io::Error::other("Unknown frame descriptor").into(), false),
         ];
-        for (cause, may_pass) in cases {
+        for (cause, is_transient) in cases {
             let said = cause.to_string();
             let read = DataFusionError::ParquetError(Box::new(ParquetError::External(cause)));
             let error = RowsError::from(read.context("part 3"));
-            assert_eq!(matches!(error, RowsError::Storage { .. }), may_pass, "{said}");
+            assert_eq!(matches!(error, RowsError::Storage { .. }), is_transient, "{said}");
             assert!(error.to_string().contains(&said), "{error}");
         }
     }

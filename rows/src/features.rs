@@ -6,7 +6,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
-use starling_statistics::drift::Values;
+use starling_statistics::drift::ColumnValues;
 
 use crate::RowsError;
 use crate::quarantine::Quarantine;
@@ -22,26 +22,24 @@ const WORDS_MAX: usize = 1_000;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Feature {
     /// Values that are present.
-    pub values: Values,
+    pub values: ColumnValues,
     /// Number of values that are missing or not finite.
     pub missing: u64,
 }
 
-/// The features of a file.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Features {
+pub struct FeatureSet {
     /// Features by name. For an element of a list, the name ends with its position, counted from 1.
     pub by_name: BTreeMap<String, Feature>,
     /// Columns that are ignored as a whole or in part, each with the reason.
     pub left_out: BTreeMap<String, String>,
 }
 
-/// Reads a file as features.
-pub async fn read(path: String) -> Result<Features, RowsError> {
+pub async fn read(path: String) -> Result<FeatureSet, RowsError> {
     let nobody = Arc::new(Quarantine::new(None, u64::MAX));
     let source = Source::open(&Selection { from: vec![path], ..Selection::default() }, nobody).await?;
     let names: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
-    let mut features = Features::default();
+    let mut features = FeatureSet::default();
     let mut rows = source.read(&[], &names).await?;
     while let Some(batch) = rows.next().await {
         let batch = batch?.kept()?;
@@ -53,7 +51,7 @@ pub async fn read(path: String) -> Result<Features, RowsError> {
     Ok(features)
 }
 
-impl Features {
+impl FeatureSet {
     fn add(&mut self, name: &str, column: &ArrayRef) -> Result<(), RowsError> {
         if let Some(lists) =
             column.as_list_opt::<i32>().filter(|lists| lists.values().data_type().is_numeric())
@@ -87,9 +85,9 @@ impl Features {
         let known = self
             .by_name
             .entry(name.to_owned())
-            .or_insert_with(|| Feature { values: Values::Words(BTreeMap::new()), missing: 0 });
+            .or_insert_with(|| Feature { values: ColumnValues::Words(BTreeMap::new()), missing: 0 });
         known.missing += texts.null_count() as u64;
-        if let Values::Words(words) = &mut known.values {
+        if let ColumnValues::Words(words) = &mut known.values {
             for text in texts.as_string::<i32>().iter().flatten() {
                 if words.len() <= WORDS_MAX {
                     *words.entry(text.to_owned()).or_default() += 1;
@@ -100,7 +98,8 @@ impl Features {
     }
 
     fn leave_names_out(&mut self) {
-        let has_names = |values: &Values| matches!(values, Values::Words(words) if words.len() > WORDS_MAX);
+        let has_names =
+            |values: &ColumnValues| matches!(values, ColumnValues::Words(words) if words.len() > WORDS_MAX);
         for (name, _) in self.by_name.extract_if(.., |_, feature| has_names(&feature.values)) {
             let reason = format!("it has more than {WORDS_MAX} different texts, as names have");
             self.left_out.insert(name, reason);
@@ -109,10 +108,10 @@ impl Features {
 }
 
 fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f64>) {
-    let nothing = || Feature { values: Values::Numbers(Vec::new()), missing: 0 };
+    let nothing = || Feature { values: ColumnValues::Numbers(Vec::new()), missing: 0 };
     let known = features.entry(name).or_insert_with(nothing);
     match (&mut known.values, number.filter(|number| number.is_finite())) {
-        (Values::Numbers(numbers), Some(number)) => numbers.push(number),
+        (ColumnValues::Numbers(numbers), Some(number)) => numbers.push(number),
         _ => known.missing += 1,
     }
 }
@@ -134,7 +133,7 @@ mod tests {
         let texts = |count: i64| -> ArrayRef {
             Arc::new(StringArray::from_iter_values((0..count).map(|number| number.to_string())))
         };
-        let mut features = Features::default();
+        let mut features = FeatureSet::default();
         for (name, column) in
             [("short", lists(2)), ("pixels", lists(257)), ("city", texts(1_000)), ("customer", texts(1_001))]
         {

@@ -8,7 +8,7 @@ static OF_PROCESS: OnceLock<u64> = OnceLock::new();
 
 /// Sets the memory that this process may use. Only the first call counts. Without a call, queries may use 1
 /// GiB.
-pub fn know(bytes: u64) {
+pub fn set_limit(bytes: u64) {
     let _ = OF_PROCESS.set(bytes);
 }
 

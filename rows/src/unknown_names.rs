@@ -27,7 +27,7 @@ pub(crate) fn column(error: &DataFusionError) -> Option<&str> {
     }
 }
 
-pub(crate) fn in_words(error: &SchemaError) -> String {
+pub(crate) fn describe(error: &SchemaError) -> String {
     match error {
         SchemaError::FieldNotFound { field, valid_fields } => {
             // Internal columns begin with a control character.

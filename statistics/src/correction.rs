@@ -7,7 +7,7 @@ use crate::error::InferenceError;
 
 /// Method of correction, and the error rate that it keeps below alpha.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Correction {
+pub enum CorrectionMethod {
     /// No correction, for guardrails that each have a level of their own.
     None,
     /// Controls the chance of any false rejection; Bonferroni, in a single step.
@@ -21,7 +21,7 @@ pub enum Correction {
     BenjaminiHochberg,
 }
 
-impl Correction {
+impl CorrectionMethod {
     /// Returns the adjusted p-values in the given order. Reject those at or below alpha.
     pub fn adjust(self, p_values: &[f64]) -> Result<Vec<f64>, InferenceError> {
         for p in p_values {
@@ -74,16 +74,16 @@ mod tests {
     #[test]
     fn adjusted_p_values_keep_their_places() {
         let p = [0.04, 0.01, 0.03];
-        assert_eq!(Correction::None.adjust(&p).unwrap(), p);
+        assert_eq!(CorrectionMethod::None.adjust(&p).unwrap(), p);
         let close = |got: Vec<f64>, expected: [f64; 3]| {
             for (got, expected) in got.iter().zip(expected) {
                 assert!((got - expected).abs() < 1e-15, "{got} {expected}");
             }
         };
-        close(Correction::Holm.adjust(&p).unwrap(), [0.06, 0.03, 0.06]);
-        close(Correction::BenjaminiHochberg.adjust(&p).unwrap(), [0.04, 0.03, 0.04]);
-        close(Correction::Bonferroni.adjust(&p).unwrap(), [0.12, 0.03, 0.09]);
-        assert!(Correction::Holm.adjust(&[]).unwrap().is_empty());
-        assert!(Correction::Holm.adjust(&[f64::NAN]).is_err());
+        close(CorrectionMethod::Holm.adjust(&p).unwrap(), [0.06, 0.03, 0.06]);
+        close(CorrectionMethod::BenjaminiHochberg.adjust(&p).unwrap(), [0.04, 0.03, 0.04]);
+        close(CorrectionMethod::Bonferroni.adjust(&p).unwrap(), [0.12, 0.03, 0.09]);
+        assert!(CorrectionMethod::Holm.adjust(&[]).unwrap().is_empty());
+        assert!(CorrectionMethod::Holm.adjust(&[f64::NAN]).is_err());
     }
 }

@@ -22,18 +22,16 @@ const EXPECTED_MIN: f64 = 5.0;
 /// Largest number of pairs for which the exact distribution of the Kolmogorov–Smirnov statistic is computed.
 const PAIRS_MAX: usize = 20_000_000;
 
-/// Values of a column.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Values {
+pub enum ColumnValues {
     /// Finite numbers.
     Numbers(Vec<f64>),
     /// Count of each word.
     Words(BTreeMap<String, u64>),
 }
 
-/// Method by which a difference was measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Measure {
+pub enum DriftMethod {
     /// Largest distance between the two distribution functions (two-sample, exact).
     KolmogorovSmirnov,
     /// Average distance that values have moved, in standard deviations of the reference.
@@ -49,7 +47,7 @@ pub enum Measure {
 /// Result of a comparison.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Drift {
-    pub measure: Measure,
+    pub measure: DriftMethod,
     /// A p-value if the measure is a test, or else a distance.
     pub score: f64,
     /// Whether the difference is significant, or the distance large enough.
@@ -65,7 +63,7 @@ impl Drift {
     }
 }
 
-impl Measure {
+impl DriftMethod {
     /// Whether the score is a p-value.
     pub fn is_test(self) -> bool {
         matches!(self, Self::KolmogorovSmirnov | Self::ChiSquared | Self::Proportions)
@@ -78,28 +76,30 @@ impl Measure {
 }
 
 /// Compares a column with its reference. Both must have values.
-pub fn drift(reference: &Values, current: &Values) -> Result<Drift, InferenceError> {
+pub fn drift(reference: &ColumnValues, current: &ColumnValues) -> Result<Drift, InferenceError> {
     match (reference, current) {
-        (Values::Numbers(reference), Values::Numbers(current)) if has_more_values(reference, WORDS_MAX) => {
+        (ColumnValues::Numbers(reference), ColumnValues::Numbers(current))
+            if has_more_values(reference, WORDS_MAX) =>
+        {
             let chance = kolmogorov_smirnov(reference, current);
             if reference.len() <= SMALL_MAX {
-                return Ok(Measure::KolmogorovSmirnov.found(chance, chance));
+                return Ok(DriftMethod::KolmogorovSmirnov.found(chance, chance));
             }
             let moved = wasserstein(reference, current) / deviation(reference).max(DEVIATION_MIN);
-            Ok(Measure::Wasserstein.found(moved, chance))
+            Ok(DriftMethod::Wasserstein.found(moved, chance))
         }
         _ => {
             let (reference, current) = (words(reference), words(current));
             let chance = homogeneity(&reference, &current)?;
             let rows: u64 = reference.values().sum();
             if rows as usize > SMALL_MAX {
-                return Ok(Measure::JensenShannon.found(jensen_shannon(&reference, &current), chance));
+                return Ok(DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), chance));
             }
             let known = reference.keys().chain(current.keys()).collect::<std::collections::BTreeSet<_>>();
             if known.len() == 2 {
-                return Ok(Measure::Proportions.found(proportions(&reference, &current), chance));
+                return Ok(DriftMethod::Proportions.found(proportions(&reference, &current), chance));
             }
-            Ok(Measure::ChiSquared.found(chi_squared(&reference, &current)?, chance))
+            Ok(DriftMethod::ChiSquared.found(chi_squared(&reference, &current)?, chance))
         }
     }
 }
@@ -117,10 +117,10 @@ fn has_more_values(numbers: &[f64], than: usize) -> bool {
     false
 }
 
-fn words(values: &Values) -> BTreeMap<String, u64> {
+fn words(values: &ColumnValues) -> BTreeMap<String, u64> {
     match values {
-        Values::Words(words) => words.clone(),
-        Values::Numbers(numbers) => {
+        ColumnValues::Words(words) => words.clone(),
+        ColumnValues::Numbers(numbers) => {
             let mut words = BTreeMap::new();
             for number in numbers {
                 *words.entry(number.to_string()).or_default() += 1;
@@ -287,20 +287,20 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn counts(counts: &[(&str, u64)]) -> Values {
-        Values::Words(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
+    fn counts(counts: &[(&str, u64)]) -> ColumnValues {
+        ColumnValues::Words(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
     }
 
     #[test]
     fn each_size_and_kind_has_its_measure() {
-        let ramp = |count: usize| Values::Numbers((0..count).map(|number| number as f64).collect());
-        let few = Values::Numbers([0.0, 1.0, 2.0].repeat(20));
+        let ramp = |count: usize| ColumnValues::Numbers((0..count).map(|number| number as f64).collect());
+        let few = ColumnValues::Numbers([0.0, 1.0, 2.0].repeat(20));
         for (reference, current, measure) in [
-            (ramp(900), ramp(900), Measure::KolmogorovSmirnov),
-            (ramp(1_001), ramp(900), Measure::Wasserstein),
-            (few.clone(), few, Measure::ChiSquared),
-            (counts(&[("a", 30), ("b", 30)]), counts(&[("a", 30), ("b", 30)]), Measure::Proportions),
-            (counts(&[("a", 900), ("b", 900)]), counts(&[("a", 30)]), Measure::JensenShannon),
+            (ramp(900), ramp(900), DriftMethod::KolmogorovSmirnov),
+            (ramp(1_001), ramp(900), DriftMethod::Wasserstein),
+            (few.clone(), few, DriftMethod::ChiSquared),
+            (counts(&[("a", 30), ("b", 30)]), counts(&[("a", 30), ("b", 30)]), DriftMethod::Proportions),
+            (counts(&[("a", 900), ("b", 900)]), counts(&[("a", 30)]), DriftMethod::JensenShannon),
         ] {
             assert_eq!(drift(&reference, &current).unwrap().measure, measure);
         }
@@ -331,9 +331,9 @@ mod tests {
                 for number in numbers {
                     *words.entry(format!("{number}")).or_default() += 1;
                 }
-                Values::Words(words)
+                ColumnValues::Words(words)
             };
-            [Values::Numbers(numbers), count(words), count(of(&|drawn| drawn))]
+            [ColumnValues::Numbers(numbers), count(words), count(of(&|drawn| drawn))]
         };
         for (before, now) in [(60, 60), (60, 2_000), (1_100, 60), (2_000, 1_000)] {
             let mut alarms = 0;

@@ -76,7 +76,6 @@ pub enum InferenceError {
     NotSums { count: u64 },
 }
 
-/// Returns the number if it is finite.
 pub(crate) fn finite(what: &'static str, got: f64) -> Result<f64, InferenceError> {
     if got.is_finite() { Ok(got) } else { Err(InferenceError::NotFinite { what, got }) }
 }

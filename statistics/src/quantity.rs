@@ -114,7 +114,6 @@ impl Interval {
         self.lower <= value && value <= self.upper
     }
 
-    /// The interval for the negated quantity.
     #[must_use]
     pub fn negated(&self) -> Self {
         Self { lower: -self.upper, upper: -self.lower }

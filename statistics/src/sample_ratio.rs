@@ -68,11 +68,8 @@ fn in_play(stratum: &StratumCounts) -> impl Iterator<Item = (u64, f64)> {
 /// An arm that got units while its weight was 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leak {
-    /// Index of the stratum.
     pub stratum: usize,
-    /// Index of the arm.
     pub arm: usize,
-    /// Number of units.
     pub units: u64,
 }
 
@@ -128,7 +125,7 @@ impl SequentialSampleRatio {
 
     /// Smallest p-value of all looks, including this one. `before` is the result of the previous look.
     #[must_use]
-    pub fn look(&self, strata: &[StratumCounts], before: RunningPValue) -> RunningPValue {
+    pub fn evaluate(&self, strata: &[StratumCounts], before: RunningPValue) -> RunningPValue {
         before.after((-self.log_evidence(strata)).exp())
     }
 }
@@ -146,13 +143,13 @@ mod tests {
     fn a_unit_in_an_arm_of_weight_zero_is_a_leak_and_beyond_doubt() {
         let strata = [stratum(&[90, 10], &[0.9, 0.1]), stratum(&[100, 1], &[1.0, 0.0])];
         assert_eq!(leaks(&strata), [Leak { stratum: 1, arm: 1, units: 1 }]);
-        let p = SequentialSampleRatio::DEFAULT.look(&strata, RunningPValue::default());
+        let p = SequentialSampleRatio::DEFAULT.evaluate(&strata, RunningPValue::default());
         assert_eq!(p.get(), 0.0);
     }
 
     #[test]
     fn nothing_counted_raises_no_alarm() {
-        let p = SequentialSampleRatio::DEFAULT.look(&[], RunningPValue::default());
+        let p = SequentialSampleRatio::DEFAULT.evaluate(&[], RunningPValue::default());
         assert_eq!(p.get(), 1.0);
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use starling_control::rollout::rounds::{Rounds, View};
+use starling_control::rollout::rounds::{RoundInput, Rounds};
 use starling_domain::models::{DataType, TensorSpec, VersionSettings};
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::rollouts::spec::{
@@ -24,7 +24,7 @@ use starling_proto::peer::NodeReport;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::cluster_traffic::ClusterTraffic;
 use starling_serving::traffic::stage_traffic::Traffic;
-use starling_serving::traffic::{CellKey, Ending, TrafficRecorder};
+use starling_serving::traffic::{CellKey, RequestOutcome, TrafficRecorder};
 use uuid::Uuid;
 
 const ROLLOUTS: usize = 1_000;
@@ -54,14 +54,14 @@ fn main() -> Result<()> {
         let traffic = Traffic { requests: counts.requests, ..Traffic::default() };
         let merged = began.elapsed();
         let due: Vec<Arc<Rollout>> = log.state.rollouts.active().cloned().collect();
-        let view = View {
+        let view = RoundInput {
             state: &log.state,
             traffic: &traffic,
             now: LogTime::from_micros(400 * SECOND),
-            unheard: &[],
+            unreported: &[],
             gone: &|_, _| Default::default(),
         };
-        let looked = rounds.look(&view, &due, Instant::now());
+        let looked = rounds.evaluate(&view, &due, Instant::now());
         let commands = looked.iter().filter(|looked| looked.plan.command.is_some()).count();
         ensure!(looked.len() == ROLLOUTS, "{} were looked at", looked.len());
         println!(
@@ -187,8 +187,8 @@ fn reward(log: &mut Log, node: NodeId, rollouts: &[Arc<Rollout>]) -> Result<()> 
     let one = 1_i128 << 24;
     let learning = rollouts.iter().filter(|rollout| !rollout.spec.arms().is_empty());
     for (sequence, rollout) in (1..).zip(learning) {
-        let clusters = if rollout.tells_clusters_apart() { 256 } else { 1 };
-        let slices = if rollout.tells_clusters_apart() { 1 } else { 32 };
+        let clusters = if rollout.is_clustered() { 256 } else { 1 };
+        let slices = if rollout.is_clustered() { 1 } else { 32 };
         let mut sums = Vec::new();
         for arm in rollout.spec.arms() {
             for place in 0..clusters * slices {
@@ -229,7 +229,7 @@ fn counted(state: &State, rollouts: &[Arc<Rollout>]) -> ClusterTraffic {
                 let key = CellKey { version: VersionId { model_id: model.id, ordinal }, epoch };
                 for request in 0..REQUESTS / NODES {
                     let micros = 200 + (request * 7_919) % 20_000;
-                    recorder.record(key, Ending::Answered(Duration::from_micros(micros)));
+                    recorder.record(key, RequestOutcome::Answered(Duration::from_micros(micros)));
                 }
             }
         }

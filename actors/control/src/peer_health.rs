@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use starling_domain::{NodeId, State};
-use starling_raft::health::{ClusterHealth, Problem};
+use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_raft::membership::is_non_voting;
 use starling_raft::peers::Peers;
 
@@ -13,7 +13,7 @@ use starling_raft::peers::Peers;
 const CALL_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// The reason why a member gets no work. `None` also for a new member that has not been judged yet.
-pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&Problem> {
+pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&NodeProblem> {
     health.problems.get(&node).filter(|_| !health.healthy.contains(&node))
 }
 

@@ -24,13 +24,13 @@ use starling_domain::{
 };
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::Parameters;
+use starling_serving::ParameterMap;
 use starling_serving::routing::decision_ids::DecisionIds;
 use starling_serving::routing::router::{RouteRequest, route};
 use starling_serving::routing::routing_table::RoutingTable;
 use starling_serving::routing::rule_matching::Attributes;
-use starling_serving::traffic::Ending;
-use starling_serving::traffic::tally::RequestCounts;
+use starling_serving::traffic::RequestOutcome;
+use starling_serving::traffic::request_counts::RequestCounts;
 use uuid::Uuid;
 
 const MODEL: &str = "digits";
@@ -136,7 +136,7 @@ fn full() -> RoutingTable {
 }
 
 /// Returns the parameters and headers of a request, among them those that the rules test.
-fn said(tier: &str) -> (Parameters, HeaderMap) {
+fn said(tier: &str) -> (ParameterMap, HeaderMap) {
     let text =
         |text: &str| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.to_owned())) };
     let parameters = [("tier", tier), ("channel", "web"), ("amount", "12.5")];
@@ -247,7 +247,7 @@ fn counting(criterion: &mut Criterion) {
                 counted += 1;
                 let one = &mut routed[(counted % 4_096) as usize];
                 one.decision.arm = Some(Bucket::of_hash(counted.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-                counts.count(one, Ending::Answered(Duration::from_micros(300 + counted % 64)));
+                counts.count(one, RequestOutcome::Answered(Duration::from_micros(300 + counted % 64)));
             }
             let took = began.elapsed();
             counts.drawn.read();

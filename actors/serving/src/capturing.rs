@@ -13,10 +13,10 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::record::Reward;
 use tokio::sync::oneshot;
 
-use super::held::Held;
-use super::request::answering::Answered;
+use super::deferred_counts::DeferredCounts;
 use super::request::decision_parameters::text_parameter;
-use super::routing::decision_ids::Ticket;
+use super::request::dispatch::NodeResponse;
+use super::routing::decision_ids::DecisionSerial;
 use super::routing::request_context::{RequestContext, RoutingKey};
 use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
@@ -45,12 +45,11 @@ pub struct CaptureRules {
     /// Inputs, outputs and parameters of which only a hash is recorded.
     pub hash: Vec<String>,
     /// Form in which routing keys are recorded.
-    pub key: KeptKey,
+    pub key: KeyCapture,
 }
 
-/// Form in which routing keys are recorded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum KeptKey {
+pub enum KeyCapture {
     /// Keys are left out, because they may name people.
     #[default]
     Nothing,
@@ -62,7 +61,6 @@ pub enum KeptKey {
 /// A routed request with its outcome.
 #[derive(Debug)]
 pub struct Captured {
-    /// Rules for recording it.
     pub rules: Arc<CaptureRules>,
     /// The request as it arrived.
     pub request: ModelInferRequest,
@@ -93,9 +91,7 @@ pub struct Captured {
 /// A shadow's answer to the copy of a recorded request.
 #[derive(Debug)]
 pub struct CapturedShadow {
-    /// Rules for recording it.
     pub rules: Arc<CaptureRules>,
-    /// The decision for the request.
     pub decision: Decision,
     /// The version that gave this answer.
     pub shadow: Arc<RoutedVersion>,
@@ -104,13 +100,11 @@ pub struct CapturedShadow {
     pub response: ModelInferResponse,
     /// Description of the difference; empty if the answers agree.
     pub difference: String,
-    /// Latency of the shadow's answer.
     pub latency: Duration,
 }
 
-/// An entry for the record.
 #[derive(Debug)]
-pub enum Noted {
+pub enum CaptureEntry {
     /// A request with its answer.
     Prediction(Box<Captured>),
     /// A shadow's answer to such a request.
@@ -119,7 +113,7 @@ pub enum Noted {
     Reward(Box<Reward>),
 }
 
-impl Noted {
+impl CaptureEntry {
     /// Approximate size in memory.
     pub fn bytes(&self) -> u64 {
         let of = |response: &ModelInferResponse| {
@@ -137,30 +131,29 @@ impl Noted {
 /// Stores the record. Called while requests are served, so it must not block.
 pub trait CaptureSink: Send + Sync {
     /// Stores an entry, or drops it and counts that.
-    fn take(&self, noted: Noted);
+    fn take(&self, noted: CaptureEntry);
 
     /// Stores an entry and reports when it is on disk, or the reason why it is not.
-    fn take_surely(&self, noted: Noted) -> oneshot::Receiver<Result<(), String>>;
+    fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>>;
 }
 
-/// Rules and destination for the records of this node.
 #[derive(Default)]
-pub struct Capturing {
+pub struct CaptureRecorder {
     /// By the id of the model.
     rules: ArcSwap<HashMap<u64, Arc<CaptureRules>>>,
     sink: OnceLock<Arc<dyn CaptureSink>>,
     /// By the value of [`COUNT_WITH`].
-    held: Held<Noted, HELD_BYTES_MAX>,
+    held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
 }
 
-impl Capturing {
+impl CaptureRecorder {
     /// Replaces the rules. The keys are model ids.
-    pub fn go_by(&self, rules: HashMap<u64, Arc<CaptureRules>>) {
+    pub fn set_rules(&self, rules: HashMap<u64, Arc<CaptureRules>>) {
         self.rules.store(Arc::new(rules));
     }
 
     /// Sets the destination. Only the first call has an effect.
-    pub fn give_to(&self, sink: Arc<dyn CaptureSink>) {
+    pub fn set_sink(&self, sink: Arc<dyn CaptureSink>) {
         let _ = self.sink.set(sink);
     }
 
@@ -184,18 +177,17 @@ impl Capturing {
         let rules = self.rules.load();
         let rules = rules.get(&decision.model_id)?;
         let Decision { node, boot, sequence, .. } = *decision;
-        let drawn = || Bucket::of(SALT, &Ticket { node, boot, sequence }.as_key()).get();
+        let drawn = || Bucket::of(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
         let is_drawn = rules.sample == PartsPerMillion::WHOLE || drawn() < rules.sample.get();
         is_drawn.then(|| Arc::clone(rules))
     }
 
     /// Records the predictions that were held back for this group, because their answers are kept.
-    pub(super) fn note_held(&self, group: &str) {
-        self.held.take(group).into_iter().for_each(|noted| self.note(noted));
+    pub(super) fn record_held(&self, group: &str) {
+        self.held.take(group).into_iter().for_each(|noted| self.record(noted));
     }
 
-    /// Records an entry at once.
-    pub fn note(&self, noted: Noted) {
+    pub fn record(&self, noted: CaptureEntry) {
         if let Some(sink) = self.sink.get() {
             sink.take(noted);
         }
@@ -205,7 +197,7 @@ impl Capturing {
 /// A recorded request that has not ended yet.
 pub(super) struct PendingCapture<'a> {
     sink: &'a dyn CaptureSink,
-    held: &'a Held<Noted, HELD_BYTES_MAX>,
+    held: &'a DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
     /// The group with which the request is recorded; `None` to record it at once.
     group: Option<String>,
     rules: Arc<CaptureRules>,
@@ -221,19 +213,21 @@ impl PendingCapture<'_> {
     pub(super) async fn end(
         pending: Option<Box<Self>>,
         latency: Duration,
-        answer: Result<&Answered, &InferError>,
+        answer: Result<&NodeResponse, &InferError>,
     ) -> Result<(), InferError> {
         let Some(mut pending) = pending else { return Ok(()) };
         let is_answered = answer.is_ok();
         let Some(captured) = pending.captured(latency, answer) else { return Ok(()) };
         if !pending.rules.is_required {
-            pending.note(captured);
+            pending.record(captured);
             return Ok(());
         }
         // This includes predictions for streams, because their answers may not leave before they are
         // recorded. Boxed, because every request holds space for the largest of its futures.
-        let recorded =
-            tokio::time::timeout(RECORDED_WITHIN, pending.sink.take_surely(Noted::Prediction(captured)));
+        let recorded = tokio::time::timeout(
+            RECORDED_WITHIN,
+            pending.sink.take_surely(CaptureEntry::Prediction(captured)),
+        );
         let recorded = Box::pin(recorded).await;
         let why = match recorded {
             Ok(Ok(Ok(()))) => return Ok(()),
@@ -250,8 +244,8 @@ impl PendingCapture<'_> {
         )))
     }
 
-    fn note(&self, captured: Box<Captured>) {
-        let noted = Noted::Prediction(captured);
+    fn record(&self, captured: Box<Captured>) {
+        let noted = CaptureEntry::Prediction(captured);
         let now = match &self.group {
             Some(group) => {
                 let bytes = noted.bytes();
@@ -267,13 +261,13 @@ impl PendingCapture<'_> {
     fn captured(
         &mut self,
         latency: Duration,
-        answer: Result<&Answered, &InferError>,
+        answer: Result<&NodeResponse, &InferError>,
     ) -> Option<Box<Captured>> {
         let (context, routed) = (self.context, self.routed);
         let answered = answer.ok();
         let version = answered.and_then(|answered| answered.retried_on.as_ref()).unwrap_or(&routed.version);
         let rollout = routed.rollout();
-        let key = context.routing_key.as_ref().filter(|_| self.rules.key != KeptKey::Nothing);
+        let key = context.routing_key.as_ref().filter(|_| self.rules.key != KeyCapture::Nothing);
         Some(Box::new(Captured {
             rules: Arc::clone(&self.rules),
             request: self.request.take()?,
@@ -297,7 +291,7 @@ impl Drop for PendingCapture<'_> {
     fn drop(&mut self) {
         let latency = self.context.arrived.elapsed();
         if let Some(captured) = self.captured(latency, Err(&InferError::Cancelled)) {
-            self.note(captured);
+            self.record(captured);
         }
     }
 }
@@ -322,13 +316,13 @@ mod tests {
     struct Sink(Mutex<Vec<String>>);
 
     impl CaptureSink for Sink {
-        fn take(&self, noted: Noted) {
-            if let Noted::Prediction(one) = noted {
+        fn take(&self, noted: CaptureEntry) {
+            if let CaptureEntry::Prediction(one) = noted {
                 self.0.lock().unwrap().push(one.request.id);
             }
         }
 
-        fn take_surely(&self, noted: Noted) -> oneshot::Receiver<Result<(), String>> {
+        fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
             self.take(noted);
             oneshot::channel().1
         }
@@ -354,16 +348,16 @@ mod tests {
             metadata: None,
             traced: None,
         };
-        let (capturing, sink) = (Capturing::default(), Arc::new(Sink::default()));
+        let (capturing, sink) = (CaptureRecorder::default(), Arc::new(Sink::default()));
         let rules = CaptureRules {
             sample: PartsPerMillion::WHOLE,
             is_required: false,
             drop: Vec::new(),
             hash: Vec::new(),
-            key: KeptKey::Nothing,
+            key: KeyCapture::Nothing,
         };
-        capturing.go_by([(routed.decision.model_id, Arc::new(rules))].into());
-        capturing.give_to(Arc::clone(&sink) as _);
+        capturing.set_rules([(routed.decision.model_id, Arc::new(rules))].into());
+        capturing.set_sink(Arc::clone(&sink) as _);
         let ask = |id: &str, group: Option<&str>| {
             let mut request = ModelInferRequest { id: id.to_owned(), ..ModelInferRequest::default() };
             if let Some(group) = group {
@@ -376,7 +370,7 @@ mod tests {
         ask("in vain", Some("first"));
         ask("again", Some("second"));
         assert!(sink.0.lock().unwrap().is_empty());
-        capturing.note_held("second");
+        capturing.record_held("second");
         ask("by itself", None);
         assert_eq!(*sink.0.lock().unwrap(), ["again", "by itself"]);
     }

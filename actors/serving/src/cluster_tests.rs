@@ -17,7 +17,7 @@ use starling_domain::{
 };
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_raft::flock::{Durability, Flock, FlockConfig};
+use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Durability};
 use starling_raft::peers::tls::PeerTls;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -38,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Node {
     runtime: Runtime,
-    flock: Flock,
+    cluster: ClusterNode,
     inference: Inference,
     registry: prometheus::Registry,
     core: Option<DataPlaneCore>,
@@ -97,7 +97,7 @@ impl Node {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
-        let config = FlockConfig {
+        let config = ClusterNodeConfig {
             data_dir: data.path().to_owned(),
             peer_listener: listener,
             addresses: Addresses { peer: peer_address.clone(), ..Addresses::default() },
@@ -138,24 +138,24 @@ impl Node {
         let service = PeerInferenceService::default();
         let registry = prometheus::Registry::new();
         let started = runtime.block_on(async {
-            let flock = Flock::start(config, service.routes(), || {}).await.unwrap();
-            let inference = Inference::start(onnx_runtime(), &flock, &service, inference_config, &registry)
+            let cluster = ClusterNode::start(config, service.routes(), || {}).await.unwrap();
+            let inference = Inference::start(onnx_runtime(), &cluster, &service, inference_config, &registry)
                 .await
                 .unwrap();
-            (flock, inference)
+            (cluster, inference)
         });
-        let (flock, inference) = started;
+        let (cluster, inference) = started;
         let core = (data_plane_cores > 0).then(|| DataPlaneCore::start(connections, service));
-        Self { runtime, flock, inference, registry, core, peer_address, _data: data }
+        Self { runtime, cluster, inference, registry, core, peer_address, _data: data }
     }
 
     fn id(&self) -> NodeId {
-        self.flock.consensus.node_id()
+        self.cluster.consensus.node_id()
     }
 
     fn propose(&self, command: Command) -> Option<u64> {
         let request_id = RequestId::new(Uuid::now_v7());
-        let consensus = &self.flock.consensus;
+        let consensus = &self.cluster.consensus;
         let accepted = self
             .runtime
             .block_on(consensus.propose(&Principal::local(), request_id, command, PATIENCE))
@@ -170,7 +170,7 @@ impl Node {
 
     fn push_with(&self, model: &str, file: &str, settings: VersionSettings) -> Ordinal {
         let bytes = std::fs::read(model_file(file)).unwrap();
-        let artefacts = &self.flock.artefacts;
+        let artefacts = &self.cluster.artefacts;
         let (digest, size_bytes) = self.runtime.block_on(async {
             let mut upload = artefacts.upload(0).await.unwrap();
             upload.write(bytes.into()).await.unwrap();
@@ -247,8 +247,8 @@ fn three_nodes() -> Vec<Node> {
     let nodes = vec![first, second, third];
     eventually("every node sees three alive and three voters", || {
         let sees_all = |node: &Node| {
-            let alive = node.flock.peers.live().borrow().len();
-            alive == 3 && node.flock.consensus.status().voters.len() == 3
+            let alive = node.cluster.peers.live().borrow().len();
+            alive == 3 && node.cluster.consensus.status().voters.len() == 3
         };
         nodes.iter().all(sees_all)
     });
@@ -342,7 +342,7 @@ fn same_key_same_version_everywhere(nodes: &[Node]) {
         weights: vec![("v1".parse().unwrap(), half), ("v2".parse().unwrap(), half)],
         expected_epoch: None,
     }));
-    let epoch = nodes[0].flock.consensus.applied().state.routes.get("digits").unwrap().epoch.get();
+    let epoch = nodes[0].cluster.consensus.applied().state.routes.get("digits").unwrap().epoch.get();
     let mut versions = BTreeSet::new();
     for number in 0..20 {
         let context = || RequestContext {

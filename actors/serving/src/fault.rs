@@ -53,7 +53,7 @@ impl Fault {
     }
 
     /// Whether another version might have answered the request.
-    pub fn is_worth_another_version(self) -> bool {
+    pub fn allows_fallback(self) -> bool {
         matches!(self, Self::Version | Self::Shortage)
     }
 }

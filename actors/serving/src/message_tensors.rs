@@ -11,7 +11,7 @@ use crate::engine::tensor::bytes_elements;
 use crate::engine::tensor::data_type::{element_bytes, from_name};
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Tensor<'a> {
+pub struct MessageTensor<'a> {
     /// The type as the message names it, which may be unknown to the protocol.
     pub datatype: &'a str,
     pub shape: &'a [i64],
@@ -19,14 +19,14 @@ pub struct Tensor<'a> {
     pub raw: Option<Bytes>,
 }
 
-impl Tensor<'_> {
+impl MessageTensor<'_> {
     pub fn data_type(&self) -> Option<DataType> {
         from_name(self.datatype)
     }
 }
 
 /// The outputs of an answer, by name.
-pub fn outputs(response: &ModelInferResponse) -> BTreeMap<&str, Tensor<'_>> {
+pub fn outputs(response: &ModelInferResponse) -> BTreeMap<&str, MessageTensor<'_>> {
     let tensor = |(index, output)| {
         let output: &starling_proto::inference::model_infer_response::InferOutputTensor = output;
         let raw = response.raw_output_contents.get(index);
@@ -36,7 +36,7 @@ pub fn outputs(response: &ModelInferResponse) -> BTreeMap<&str, Tensor<'_>> {
 }
 
 /// The inputs of a request, in its order.
-pub fn inputs(request: &ModelInferRequest) -> Vec<(&str, Tensor<'_>)> {
+pub fn inputs(request: &ModelInferRequest) -> Vec<(&str, MessageTensor<'_>)> {
     let tensor = |(index, input)| {
         let input: &starling_proto::inference::model_infer_request::InferInputTensor = input;
         let raw = request.raw_input_contents.get(index);
@@ -50,7 +50,7 @@ fn tensor<'a>(
     shape: &'a [i64],
     raw: Option<&Bytes>,
     contents: Option<&InferTensorContents>,
-) -> Tensor<'a> {
+) -> MessageTensor<'a> {
     let data_type = from_name(datatype);
     let raw = match (raw, contents, data_type) {
         (Some(raw), _, _) => Some(Cow::Borrowed(raw)),
@@ -58,7 +58,7 @@ fn tensor<'a>(
         _ => None,
     };
     let fits = |raw: &Cow<'_, Bytes>| data_type.is_some_and(|data_type| fits(data_type, shape, raw));
-    Tensor { datatype, shape, raw: raw.filter(fits).map(Cow::into_owned) }
+    MessageTensor { datatype, shape, raw: raw.filter(fits).map(Cow::into_owned) }
 }
 
 /// Whether raw contents have the size that type and shape ask for.

@@ -5,9 +5,9 @@
 //! counts are in every report. All other sections come every few seconds.
 
 mod changes;
+mod history_slices;
 pub mod latest_scale;
 pub mod notified;
-mod pieces;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,8 +18,8 @@ use starling_domain::NodeId;
 use starling_proto::peer::node_report::Scale;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{NodeReport, NodeReportResponse, NodeReportsRequest};
+use starling_raft::cluster_node::{ClusterNode, NOTIFIED_FILE};
 use starling_raft::consensus::Consensus;
-use starling_raft::flock::{Flock, WEBHOOKS_TOLD_FILE};
 use starling_raft::peers::Peers;
 use tokio::time::Instant;
 
@@ -102,9 +102,9 @@ fn keep(
 }
 
 impl NodeReports {
-    pub(crate) fn new(flock: &Flock, traffic: TrafficSection, interval: Duration) -> Self {
-        let notified = Arc::new(NotifiedMark::open(&flock.data_dir().join(WEBHOOKS_TOLD_FILE)));
-        let (consensus, peers) = (flock.consensus.clone(), flock.peers.clone());
+    pub(crate) fn new(cluster: &ClusterNode, traffic: TrafficSection, interval: Duration) -> Self {
+        let notified = Arc::new(NotifiedMark::open(&cluster.data_dir().join(NOTIFIED_FILE)));
+        let (consensus, peers) = (cluster.consensus.clone(), cluster.peers.clone());
         let (sections, sequence, latest) = (Mutex::default(), AtomicU64::default(), Mutex::default());
         let looked_at = tokio::sync::Mutex::default();
         let scale = LatestScale::new(interval);
@@ -159,7 +159,7 @@ impl NodeReports {
             self.traffic.want_windows(answer.windows_ms.iter().copied().map(Duration::from_millis));
             (Listener { node: leader, boot: answer.boot }, answer.accepts_changes.then_some(delivered))
         };
-        self.traffic.requests.exposures.told(listener, &units);
+        self.traffic.requests.exposures.confirm(listener, &units);
         Ok(delivered)
     }
 
@@ -173,7 +173,7 @@ impl NodeReports {
 
     /// Asks all live nodes for the progress of webhook notifications. A node that has just restarted and
     /// become the leader does not know it.
-    pub async fn learn_what_was_told(&self) {
+    pub async fn sync_notify_progress(&self) {
         let this = self.consensus.node_id();
         let others: Vec<NodeId> =
             self.peers.live().borrow().keys().copied().filter(|id| *id != this).collect();
@@ -200,7 +200,7 @@ impl NodeReports {
                 fill(&mut report);
             }
             report.scale = self.scale_as_leader();
-            self.traffic.history.note(&report);
+            self.traffic.history.record(&report);
         }
         report.sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
         (report, ledgers)
@@ -229,8 +229,7 @@ impl NodeReports {
         Listener { node: self.consensus.node_id(), boot: self.consensus.boot().into() }
     }
 
-    /// Whether the node has reported to this one within `window`.
-    pub fn heard_within(&self, node_id: NodeId, window: Duration) -> bool {
+    pub fn reported_within(&self, node_id: NodeId, window: Duration) -> bool {
         lock(&self.latest).get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
     }
 
@@ -246,7 +245,7 @@ impl NodeReports {
     /// not have the reports of all nodes.
     pub fn refresh(&self) -> bool {
         let leads = self.consensus.status().is_leader;
-        if leads && !self.heard_within(self.consensus.node_id(), OWN_REPORT_MAX_AGE) {
+        if leads && !self.reported_within(self.consensus.node_id(), OWN_REPORT_MAX_AGE) {
             self.accept_own(self.own_report());
         }
         leads
@@ -255,7 +254,7 @@ impl NodeReports {
     /// Reports of all nodes with their counts. For the next few seconds, all nodes report these windows.
     /// Fails if this node is not the leader.
     pub(crate) fn all(&self, windows: &[Duration]) -> Result<Vec<NodeReport>, InferError> {
-        self.traffic.look_at_windows(windows);
+        self.traffic.request_windows(windows);
         if !self.consensus.status().is_leader {
             return Err(InferError::Unavailable("this node does not lead; ask the leader".to_owned()));
         }
@@ -274,7 +273,7 @@ impl NodeReports {
 
     /// Like [`Self::ask_leader`], but the reports may be a second old: one question serves all who look at
     /// this node.
-    pub async fn look(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
+    pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
         let late = |_| InferError::Unavailable(format!("others have waited for the leader for {timeout:?}"));
         let mut looked_at = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(late)?;
         if let Some((at, reports)) = &*looked_at

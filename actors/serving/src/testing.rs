@@ -12,7 +12,7 @@ use starling_proto::inference::{ModelInferRequest, model_infer_request::InferInp
 
 use super::engine::runtime::NotAModel;
 use super::scheduling::queue::QueueDefaults;
-use super::{Equipment, LoadedVersion, OnnxRuntime, PythonSettings, VersionHost, VersionKey};
+use super::{LoadedVersion, OnnxRuntime, OrtOptions, PythonSettings, VersionHost, VersionKey};
 
 fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -42,7 +42,7 @@ pub(crate) fn runtime() -> OnnxRuntime {
 /// library.
 pub(crate) fn runtime_with_python() -> OnnxRuntime {
     let python = PythonSettings::new("python3".into());
-    runtime().equip(Equipment { python: Some(python), ..Equipment::default() }).unwrap()
+    runtime().with_options(OrtOptions { python: Some(python), ..OrtOptions::default() }).unwrap()
 }
 
 /// A folder with this `model.py`.
@@ -110,7 +110,6 @@ pub(crate) fn key(name: &str) -> VersionKey {
     VersionKey { model: name.parse().unwrap(), ordinal: Ordinal::new(1) }
 }
 
-/// A request with one raw input.
 pub(crate) fn raw_request(name: &str, datatype: &str, shape: &[i64], raw: Vec<u8>) -> ModelInferRequest {
     ModelInferRequest {
         inputs: vec![InferInputTensor {

@@ -12,15 +12,15 @@ pub mod exposures;
 pub mod history;
 pub mod latency_sketch;
 pub(super) mod ledgers;
+mod metric_alias;
 pub(super) mod metrics;
+pub mod request_counts;
 pub mod request_metrics;
 pub mod route_traffic;
 pub(super) mod run_statistics;
-mod second_name;
 pub mod shadow_cells;
 pub(super) mod sharded;
 pub mod stage_traffic;
-pub mod tally;
 pub mod traffic_section;
 pub mod windows;
 
@@ -64,7 +64,7 @@ pub struct CellKey {
 
 /// Counts of one version at one epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Cell {
+pub struct TrafficCell {
     /// All requests that were routed.
     pub requests: u64,
     /// Requests that the version failed.
@@ -89,7 +89,7 @@ pub trait Counts: Clone + Default + Eq {
 /// Counts of one node, bounded in size. Clones share their cells, so cloning a ledger and comparing it with a
 /// clone cost no time for cells that have not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ledger<C = Cell> {
+pub struct Ledger<C = TrafficCell> {
     cells: OrdMap<CellKey, Arc<C>>,
     dropped: u64,
 }
@@ -100,9 +100,8 @@ impl<C> Default for Ledger<C> {
     }
 }
 
-/// Outcome of a request for the traffic counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum RequestOutcome {
     /// The latency of the answer.
     Answered(Duration),
     Failed(Fault),
@@ -112,12 +111,12 @@ pub enum Ending {
 #[derive(Debug, Default)]
 pub struct TrafficRecorder {
     /// Counts since the last reading.
-    fresh: Sharded<HashMap<CellKey, Cell>>,
+    fresh: Sharded<HashMap<CellKey, TrafficCell>>,
     ledger: Mutex<Ledger>,
     dropped: AtomicU64,
 }
 
-impl Cell {
+impl TrafficCell {
     fn from_wire(wire: &WireCell) -> (CellKey, Self) {
         let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
         let latency = wire.latency.as_ref().map(LatencySketch::from_wire).unwrap_or_default();
@@ -125,14 +124,14 @@ impl Cell {
         (CellKey { version, epoch }, Self { requests, errors, turned_away, refused, latency })
     }
 
-    fn count(&mut self, ending: Ending) {
+    fn count(&mut self, ending: RequestOutcome) {
         self.requests += 1;
         match ending {
-            Ending::Answered(latency) => self.latency.record(latency),
-            Ending::Failed(Fault::Version) => self.errors += 1,
-            Ending::Failed(Fault::Shortage) => self.turned_away += 1,
-            Ending::Failed(Fault::Request) => self.refused += 1,
-            Ending::Failed(Fault::Caller) => {}
+            RequestOutcome::Answered(latency) => self.latency.record(latency),
+            RequestOutcome::Failed(Fault::Version) => self.errors += 1,
+            RequestOutcome::Failed(Fault::Shortage) => self.turned_away += 1,
+            RequestOutcome::Failed(Fault::Request) => self.refused += 1,
+            RequestOutcome::Failed(Fault::Caller) => {}
         }
     }
 
@@ -162,7 +161,7 @@ impl Cell {
     }
 }
 
-impl Counts for Cell {
+impl Counts for TrafficCell {
     const CELLS_MAX: usize = CELLS_MAX;
 
     fn merge(&mut self, other: &Self) {
@@ -294,9 +293,9 @@ impl<C: Counts> Ledger<C> {
     }
 }
 
-impl Ledger<Cell> {
+impl Ledger<TrafficCell> {
     pub fn to_wire(&self) -> Vec<WireCell> {
-        let to_wire = |(key, cell): (&CellKey, &Cell)| WireCell {
+        let to_wire = |(key, cell): (&CellKey, &TrafficCell)| WireCell {
             model_id: key.version.model_id,
             ordinal: key.version.ordinal.get(),
             epoch: key.epoch,
@@ -312,15 +311,15 @@ impl Ledger<Cell> {
     /// Reads the cells of a report. Cells beyond the limits are merged or dropped.
     pub fn from_wire(cells: &[WireCell]) -> Self {
         let mut ledger = Self::default();
-        ledger.absorb(cells.iter().map(Cell::from_wire));
+        ledger.absorb(cells.iter().map(TrafficCell::from_wire));
         ledger
     }
 }
 
 impl TrafficRecorder {
     /// Counts one request. Called once per request, on the node that received it from the client.
-    pub fn record(&self, key: CellKey, ending: Ending) {
-        let mut fresh = self.fresh.here();
+    pub fn record(&self, key: CellKey, ending: RequestOutcome) {
+        let mut fresh = self.fresh.local();
         if fresh.len() >= CELLS_MAX && !fresh.contains_key(&key) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
@@ -363,17 +362,17 @@ mod tests {
     #[test]
     fn requests_errors_and_latencies_are_counted_per_version_and_epoch() {
         let recorder = TrafficRecorder::default();
-        recorder.record(key(1, 1, 5), Ending::Answered(Duration::from_micros(100)));
-        recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
+        recorder.record(key(1, 1, 5), RequestOutcome::Answered(Duration::from_micros(100)));
+        recorder.record(key(1, 1, 5), RequestOutcome::Failed(Fault::Version));
         for fault in [Fault::Shortage, Fault::Shortage, Fault::Request, Fault::Caller] {
-            recorder.record(key(1, 1, 5), Ending::Failed(fault));
+            recorder.record(key(1, 1, 5), RequestOutcome::Failed(fault));
         }
-        recorder.record(key(1, 2, 5), Ending::Failed(Fault::Version));
+        recorder.record(key(1, 2, 5), RequestOutcome::Failed(Fault::Version));
         let ledger = recorder.read();
         let counts: Vec<_> = ledger
             .cells()
             .map(|(key, cell)| {
-                let Cell { requests, errors, turned_away, refused, .. } = *cell;
+                let TrafficCell { requests, errors, turned_away, refused, .. } = *cell;
                 (key.version.ordinal.get(), [requests, errors, turned_away, refused, cell.judged()])
             })
             .collect();
@@ -383,10 +382,10 @@ mod tests {
     #[test]
     fn reading_twice_counts_once() {
         let recorder = TrafficRecorder::default();
-        recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
+        recorder.record(key(1, 1, 5), RequestOutcome::Failed(Fault::Version));
         let first = recorder.read();
         assert_eq!(recorder.read(), first);
-        recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
+        recorder.record(key(1, 1, 5), RequestOutcome::Failed(Fault::Version));
         assert_eq!(recorder.read().cells().next().unwrap().1.requests, 2);
     }
 
@@ -398,7 +397,7 @@ mod tests {
                 let recorder = Arc::clone(&recorder);
                 std::thread::spawn(move || {
                     for _ in 0..1_000 {
-                        recorder.record(key(1, 1, 5), Ending::Answered(Duration::from_micros(7)));
+                        recorder.record(key(1, 1, 5), RequestOutcome::Answered(Duration::from_micros(7)));
                     }
                 })
             })
@@ -413,7 +412,7 @@ mod tests {
     fn epochs_beyond_the_newest_are_folded_and_nothing_is_lost() {
         let recorder = TrafficRecorder::default();
         for epoch in 1..=20 {
-            recorder.record(key(1, 1, epoch), Ending::Answered(Duration::from_micros(epoch)));
+            recorder.record(key(1, 1, epoch), RequestOutcome::Answered(Duration::from_micros(epoch)));
             recorder.read();
         }
         let ledger = recorder.read();
@@ -427,10 +426,10 @@ mod tests {
         let recorder = TrafficRecorder::default();
         let stages = StageStarts::from([(1, 5)]);
         for epoch in 1..=20 {
-            recorder.record(key(1, 1, epoch), Ending::Answered(Duration::from_micros(epoch)));
+            recorder.record(key(1, 1, epoch), RequestOutcome::Answered(Duration::from_micros(epoch)));
             recorder.read_by_stage(&stages);
         }
-        let ledger = Ledger::<Cell>::from_wire(&recorder.read_by_stage(&stages).to_wire());
+        let ledger = Ledger::<TrafficCell>::from_wire(&recorder.read_by_stage(&stages).to_wire());
         let counts: Vec<_> = ledger.cells().map(|(key, cell)| (key.epoch, cell.requests)).collect();
         assert_eq!(counts[..3], [(0, 4), (5, 8), (13, 1)]);
         assert_eq!(counts.len(), 10);
@@ -439,15 +438,15 @@ mod tests {
     #[test]
     fn folding_one_model_leaves_the_others_alone() {
         let mut ledger = Ledger::default();
-        ledger.absorb((1..=20).map(|epoch| (key(1, 1, epoch), Cell::default())));
-        ledger.absorb([(key(2, 1, 1), Cell::default())]);
+        ledger.absorb((1..=20).map(|epoch| (key(1, 1, epoch), TrafficCell::default())));
+        ledger.absorb([(key(2, 1, 1), TrafficCell::default())]);
         assert!(ledger.cells().any(|(cell, _)| *cell == key(2, 1, 1)));
     }
 
     #[test]
     fn a_full_ledger_counts_what_it_drops() {
         let mut ledger = Ledger::default();
-        let cell = Cell { requests: 3, ..Cell::default() };
+        let cell = TrafficCell { requests: 3, ..TrafficCell::default() };
         ledger.absorb((0..CELLS_MAX as u64).map(|model_id| (key(model_id, 1, 1), cell.clone())));
         ledger.absorb([(key(CELLS_MAX as u64, 1, 1), cell.clone()), (key(0, 1, 1), cell)]);
         assert_eq!(ledger.cells().count(), CELLS_MAX);
@@ -457,8 +456,8 @@ mod tests {
     #[test]
     fn models_that_are_gone_are_forgotten() {
         let recorder = TrafficRecorder::default();
-        recorder.record(key(1, 1, 5), Ending::Failed(Fault::Version));
-        recorder.record(key(2, 1, 5), Ending::Failed(Fault::Version));
+        recorder.record(key(1, 1, 5), RequestOutcome::Failed(Fault::Version));
+        recorder.record(key(2, 1, 5), RequestOutcome::Failed(Fault::Version));
         assert_eq!(recorder.read().cells_of(1).count(), 1);
         recorder.retain_models(|model_id| model_id == 2);
         assert_eq!(recorder.read().cells().count(), 1);
@@ -467,11 +466,11 @@ mod tests {
     #[test]
     fn the_wire_changes_nothing() {
         let recorder = TrafficRecorder::default();
-        recorder.record(key(1, 2, 5), Ending::Answered(Duration::from_millis(3)));
+        recorder.record(key(1, 2, 5), RequestOutcome::Answered(Duration::from_millis(3)));
         for fault in [Fault::Version, Fault::Shortage, Fault::Request] {
-            recorder.record(key(1, 1, 5), Ending::Failed(fault));
+            recorder.record(key(1, 1, 5), RequestOutcome::Failed(fault));
         }
         let ledger = recorder.read();
-        assert_eq!(Ledger::<Cell>::from_wire(&ledger.to_wire()), ledger);
+        assert_eq!(Ledger::<TrafficCell>::from_wire(&ledger.to_wire()), ledger);
     }
 }

@@ -20,7 +20,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(version, about = "Measure Starling against a bare gRPC echo and a bare session loop")]
 enum Arguments {
     /// Run the comparison and print its table
-    Run(harness::RunArgs),
+    Run(harness::HarnessArgs),
     /// Print the figures of an earlier run as Markdown
     Report {
         /// The file that `run --json` wrote

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{HeaderMap, StatusCode};
 
-use super::{Address, ErrorCode, Failure, RECONNECT_PAUSE, Trouble, bounded, dial};
+use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, bounded, dial};
 use crate::BenchError;
 use crate::payload::PreparedRequest;
 
@@ -20,7 +20,7 @@ const SENT_MAX: usize = 5;
 /// A connection that several clients share. All clones use the same connection.
 #[derive(Clone)]
 pub(crate) struct GrpcConnection {
-    address: Address,
+    address: ServerAddress,
     sender: Arc<Mutex<Numbered>>,
     dialling: Arc<tokio::sync::Mutex<()>>,
 }
@@ -34,7 +34,7 @@ struct Numbered {
 
 impl GrpcConnection {
     /// Opens a connection. Must be called on the runtime that will drive it.
-    pub(crate) async fn connect(address: &Address) -> Result<Self, BenchError> {
+    pub(crate) async fn connect(address: &ServerAddress) -> Result<Self, BenchError> {
         let numbered = Numbered { number: 0, sender: handshake(address).await? };
         Ok(Self {
             address: address.clone(),
@@ -43,17 +43,17 @@ impl GrpcConnection {
         })
     }
 
-    pub(super) async fn call(&self, request: &PreparedRequest) -> Result<(), Failure> {
+    pub(super) async fn call(&self, request: &PreparedRequest) -> Result<(), CallError> {
         let mut sent = 1;
         loop {
             let Numbered { number, sender } = self.current();
             match exchange(sender, request).await {
                 Ok(()) => return Ok(()),
-                Err(Trouble::NotBegun(_)) if sent < SENT_MAX => self.replace(number).await?,
-                Err(Trouble::Failed(failure)) if failure.code != ErrorCode::Connection => {
+                Err(Failure::NotBegun(_)) if sent < SENT_MAX => self.replace(number).await?,
+                Err(Failure::Failed(failure)) if failure.code != ErrorCode::Connection => {
                     return Err(failure);
                 }
-                Err(Trouble::NotBegun(failure) | Trouble::Failed(failure)) => {
+                Err(Failure::NotBegun(failure) | Failure::Failed(failure)) => {
                     tokio::time::sleep(RECONNECT_PAUSE).await;
                     // If this fails, the next request fails too, and connects again.
                     let _ = self.replace(number).await;
@@ -69,7 +69,7 @@ impl GrpcConnection {
     }
 
     /// Replaces a connection that has ended. Only one of its clients opens the new one.
-    async fn replace(&self, ended: u64) -> Result<(), Failure> {
+    async fn replace(&self, ended: u64) -> Result<(), CallError> {
         let _dialling = self.dialling.lock().await;
         if self.current().number != ended {
             return Ok(());
@@ -83,13 +83,13 @@ impl GrpcConnection {
             Err(error) => {
                 // Without a pause, clients that fail at once would only open connections.
                 tokio::time::sleep(RECONNECT_PAUSE).await;
-                Err(Failure::connection(error))
+                Err(CallError::connection(error))
             }
         }
     }
 }
 
-async fn handshake(address: &Address) -> Result<SendRequest<Bytes>, BenchError> {
+async fn handshake(address: &ServerAddress) -> Result<SendRequest<Bytes>, BenchError> {
     let stream = dial(address).await?;
     let mut builder = h2::client::Builder::new();
     builder
@@ -107,18 +107,18 @@ async fn handshake(address: &Address) -> Result<SendRequest<Bytes>, BenchError> 
     Ok(sender)
 }
 
-async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Result<(), Trouble> {
-    let not_begun = |error: h2::Error| Trouble::NotBegun(Failure::connection(error));
+async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Result<(), Failure> {
+    let not_begun = |error: h2::Error| Failure::NotBegun(CallError::connection(error));
     let mut sender = sender.ready().await.map_err(not_begun)?;
     let (answer, mut body) = sender.send_request(request.head.clone(), false).map_err(not_begun)?;
     body.send_data(request.body.clone(), true).map_err(trouble)?;
     let answer = answer.await.map_err(trouble)?;
     if answer.status() != StatusCode::OK {
         let code = ErrorCode::Http(answer.status().as_u16());
-        return Err(Trouble::Failed(Failure { code, message: format!("HTTP {}", answer.status()) }));
+        return Err(Failure::Failed(CallError { code, message: format!("HTTP {}", answer.status()) }));
     }
     if let Some(outcome) = status_in(answer.headers()) {
-        return outcome.map_err(Trouble::Failed);
+        return outcome.map_err(Failure::Failed);
     }
     let mut body = answer.into_body();
     while let Some(data) = body.data().await {
@@ -126,22 +126,22 @@ async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Resu
         body.flow_control().release_capacity(data.len()).map_err(trouble)?;
     }
     let trailers = body.trailers().await.map_err(trouble)?.unwrap_or_default();
-    let missing = || Failure { code: ErrorCode::Grpc(2), message: "the answer has no grpc-status".into() };
-    status_in(&trailers).unwrap_or_else(|| Err(missing())).map_err(Trouble::Failed)
+    let missing = || CallError { code: ErrorCode::Grpc(2), message: "the answer has no grpc-status".into() };
+    status_in(&trailers).unwrap_or_else(|| Err(missing())).map_err(Failure::Failed)
 }
 
-fn trouble(error: h2::Error) -> Trouble {
+fn trouble(error: h2::Error) -> Failure {
     if error.is_reset() {
-        return Trouble::Failed(Failure { code: ErrorCode::Reset, message: bounded(error.to_string()) });
+        return Failure::Failed(CallError { code: ErrorCode::Reset, message: bounded(error.to_string()) });
     }
     // Only streams after the last one that a GOAWAY frame names end with its error. The server has not
     // processed them, and will not.
     let not_looked_at = error.is_go_away() && error.is_remote();
-    let failure = Failure::connection(error);
-    if not_looked_at { Trouble::NotBegun(failure) } else { Trouble::Failed(failure) }
+    let failure = CallError::connection(error);
+    if not_looked_at { Failure::NotBegun(failure) } else { Failure::Failed(failure) }
 }
 
-fn status_in(headers: &HeaderMap) -> Option<Result<(), Failure>> {
+fn status_in(headers: &HeaderMap) -> Option<Result<(), CallError>> {
     let status = headers.get("grpc-status")?;
     if status.as_bytes() == b"0" {
         return Some(Ok(()));
@@ -149,5 +149,5 @@ fn status_in(headers: &HeaderMap) -> Option<Result<(), Failure>> {
     let number = status.to_str().ok().and_then(|number| number.parse().ok()).unwrap_or(2);
     // tonic decodes the percent signs.
     let message = tonic::Status::from_header_map(headers).map(|status| status.message().to_owned());
-    Some(Err(Failure { code: ErrorCode::Grpc(number), message: bounded(message.unwrap_or_default()) }))
+    Some(Err(CallError { code: ErrorCode::Grpc(number), message: bounded(message.unwrap_or_default()) }))
 }

@@ -27,7 +27,6 @@ const MESSAGE_BYTES_MAX: usize = 512;
 /// Category of a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ErrorCode {
-    /// Code of a gRPC status.
     Grpc(i32),
     Http(u16),
     /// There was no answer within the timeout.
@@ -73,32 +72,29 @@ fn grpc_name(number: i32) -> &'static str {
     usize::try_from(number).ok().and_then(|index| NAMES.get(index)).unwrap_or(&"no such status")
 }
 
-/// A failed request, with its category and message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct CallError {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
 }
 
-impl Failure {
+impl CallError {
     pub(crate) fn connection(error: impl fmt::Display) -> Self {
         Self { code: ErrorCode::Connection, message: bounded(error.to_string()) }
     }
 }
 
-/// Reason why a request has no valid answer.
 #[derive(Debug)]
-enum Trouble {
+enum Failure {
     /// The connection has ended before the server began to process the request. Servers may close a
     /// connection at any time, so clients send such a request again, and it is not a failure.
-    NotBegun(Failure),
+    NotBegun(CallError),
     /// The server has refused the request, or not completed it.
-    Failed(Failure),
+    Failed(CallError),
 }
 
-/// Address of a server, with the TLS settings.
 #[derive(Debug, Clone)]
-pub(crate) struct Address {
+pub(crate) struct ServerAddress {
     /// HOST:PORT.
     pub(crate) server: Arc<str>,
     pub(crate) tls: Option<Tls>,
@@ -113,7 +109,11 @@ pub(crate) enum Connection {
 impl Connection {
     /// Sends a request, and reads its answer to the end. If the server has closed the connection, opens a new
     /// one.
-    pub(crate) async fn call(&mut self, request: &PreparedRequest, timeout: Duration) -> Result<(), Failure> {
+    pub(crate) async fn call(
+        &mut self,
+        request: &PreparedRequest,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
         let answer = async {
             match self {
                 Self::Grpc(connection) => connection.call(request).await,
@@ -128,18 +128,18 @@ impl Connection {
                     // request.
                     connection.give_up();
                 }
-                Err(Failure { code: ErrorCode::Timeout, message: format!("no answer within {timeout:?}") })
+                Err(CallError { code: ErrorCode::Timeout, message: format!("no answer within {timeout:?}") })
             }
         }
     }
 }
 
 /// A stream with or without TLS.
-pub(crate) type Stream = Either<TcpStream, TlsStream<TcpStream>>;
+pub(crate) type IoStream = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// Opens a stream. Fails if the server cannot be reached, if it does not support TLS, or if there are no more
 /// file descriptors.
-pub(crate) async fn dial(address: &Address) -> Result<Stream, BenchError> {
+pub(crate) async fn dial(address: &ServerAddress) -> Result<IoStream, BenchError> {
     let server = &address.server[..];
     let unreachable = |reason: String| BenchError::Unreachable { server: server.to_owned(), reason };
     let dialling = async {

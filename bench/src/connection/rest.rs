@@ -5,22 +5,21 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 
-use super::{Address, ErrorCode, Failure, RECONNECT_PAUSE, Trouble, bounded, dial};
+use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, bounded, dial};
 use crate::BenchError;
 use crate::payload::PreparedRequest;
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// Connection of one client.
 pub(crate) struct RestConnection {
-    address: Address,
+    address: ServerAddress,
     /// `None` after the connection has broken.
     sender: Option<Sender>,
 }
 
 impl RestConnection {
     /// Opens a connection. Must be called on the runtime that will drive it.
-    pub(crate) async fn connect(address: &Address) -> Result<Self, BenchError> {
+    pub(crate) async fn connect(address: &ServerAddress) -> Result<Self, BenchError> {
         let sender = Some(handshake(address).await?);
         Ok(Self { address: address.clone(), sender })
     }
@@ -30,32 +29,32 @@ impl RestConnection {
         self.sender = None;
     }
 
-    pub(super) async fn call(&mut self, request: &PreparedRequest) -> Result<(), Failure> {
+    pub(super) async fn call(&mut self, request: &PreparedRequest) -> Result<(), CallError> {
         // The sender is removed first, so that an interrupted call leaves none behind.
         match self.sender.take() {
             None => tokio::time::sleep(RECONNECT_PAUSE).await,
             Some(sender) => match exchange(sender, request).await {
-                Err(Trouble::NotBegun(_)) => {}
+                Err(Failure::NotBegun(_)) => {}
                 known => return self.keep(known),
             },
         }
-        let sender = handshake(&self.address).await.map_err(Failure::connection)?;
+        let sender = handshake(&self.address).await.map_err(CallError::connection)?;
         // If the server closes a new connection too, this is a failure, not just the end of an idle
         // connection.
         let outcome = exchange(sender, request).await;
         self.keep(outcome)
     }
 
-    fn keep(&mut self, exchanged: Result<Exchanged, Trouble>) -> Result<(), Failure> {
+    fn keep(&mut self, exchanged: Result<Exchanged, Failure>) -> Result<(), CallError> {
         let (sender, outcome) = exchanged.map_err(|trouble| match trouble {
-            Trouble::NotBegun(failure) | Trouble::Failed(failure) => failure,
+            Failure::NotBegun(failure) | Failure::Failed(failure) => failure,
         })?;
         self.sender = Some(sender);
         outcome
     }
 }
 
-async fn handshake(address: &Address) -> Result<Sender, BenchError> {
+async fn handshake(address: &ServerAddress) -> Result<Sender, BenchError> {
     let stream = TokioIo::new(dial(address).await?);
     let (sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(|error| {
         BenchError::Unreachable { server: address.server.to_string(), reason: error.to_string() }
@@ -67,12 +66,12 @@ async fn handshake(address: &Address) -> Result<Sender, BenchError> {
     Ok(sender)
 }
 
-type Exchanged = (Sender, Result<(), Failure>);
+type Exchanged = (Sender, Result<(), CallError>);
 
 /// After an error, the connection cannot be used any more.
-async fn exchange(mut sender: Sender, request: &PreparedRequest) -> Result<Exchanged, Trouble> {
-    let not_begun = |error: hyper::Error| Trouble::NotBegun(Failure::connection(error));
-    let failed = |error: hyper::Error| Trouble::Failed(Failure::connection(error));
+async fn exchange(mut sender: Sender, request: &PreparedRequest) -> Result<Exchanged, Failure> {
+    let not_begun = |error: hyper::Error| Failure::NotBegun(CallError::connection(error));
+    let failed = |error: hyper::Error| Failure::Failed(CallError::connection(error));
     sender.ready().await.map_err(not_begun)?;
     let body = Full::new(request.body.clone());
     let answer = sender.send_request(request.head.clone().map(|()| body)).await;
@@ -88,5 +87,5 @@ async fn exchange(mut sender: Sender, request: &PreparedRequest) -> Result<Excha
     }
     let text = body.collect().await.map_err(failed)?.to_bytes();
     let message = bounded(String::from_utf8_lossy(&text).into_owned());
-    Ok((sender, Err(Failure { code: ErrorCode::Http(status.as_u16()), message })))
+    Ok((sender, Err(CallError { code: ErrorCode::Http(status.as_u16()), message })))
 }

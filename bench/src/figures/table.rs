@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::{Asked, Figures, Measurement, Row, median};
+use super::{Figure, Figures, Goal, LoadSeries, median};
 
 const ROW_HEADINGS: [&str; 6] = ["scenario", "figure", "asked", "measured", "rounds", "reached"];
 const MEASUREMENT_HEADINGS: [&str; 8] = [
@@ -57,11 +57,11 @@ fn conditions(figures: &Figures) -> String {
     )
 }
 
-fn row_cells(row: &Row) -> Vec<String> {
+fn row_cells(row: &Figure) -> Vec<String> {
     let asked = match row.asked {
-        Asked::AtLeast(bound) => format!("≥ {}", number(bound)),
-        Asked::AtMost(bound) => format!("≤ {}", number(bound)),
-        Asked::Nothing => "-".to_owned(),
+        Goal::AtLeast(bound) => format!("≥ {}", number(bound)),
+        Goal::AtMost(bound) => format!("≤ {}", number(bound)),
+        Goal::Nothing => "-".to_owned(),
     };
     let reached = match row.reached() {
         Some(true) => "yes",
@@ -77,7 +77,7 @@ fn row_cells(row: &Row) -> Vec<String> {
     vec![row.scenario.clone(), row.figure.clone(), asked, number(row.measured), spread, reached.to_owned()]
 }
 
-fn measurement_cells(measurement: &Measurement) -> Vec<String> {
+fn measurement_cells(measurement: &LoadSeries) -> Vec<String> {
     let of = |figure: fn(&super::Sample) -> f64| {
         let median = median(&measurement.rounds.iter().map(figure).collect::<Vec<_>>());
         if median == 0.0 { "-".to_owned() } else { format!("{median:.0}") }
@@ -157,10 +157,10 @@ mod tests {
             rounds: 3,
             seconds: 3.0,
             rows: vec![
-                Row::new("tiny", "rate of echo", Asked::AtLeast(0.9), vec![0.91, 0.95, 0.93]),
-                Row::new("memory", "idle MiB", Asked::AtMost(120.0), vec![130.2]),
+                Figure::new("tiny", "rate of echo", Goal::AtLeast(0.9), vec![0.91, 0.95, 0.93]),
+                Figure::new("memory", "idle MiB", Goal::AtMost(120.0), vec![130.2]),
             ],
-            measurements: vec![Measurement {
+            measurements: vec![LoadSeries {
                 scenario: "tiny".into(),
                 contestant: "echo, 16 clients".into(),
                 rounds: vec![sample, sample],

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use starling_proto::inference::ModelInferRequest;
 
 use crate::BenchError;
-use crate::access::Access;
-use crate::load::Protocol;
+use crate::access::ServerAccess;
+use crate::load::LoadProtocol;
 use crate::tls::Tls;
 
 pub use random::{Inputs, inputs_of, random_request};
@@ -29,7 +29,7 @@ pub(crate) struct PreparedRequest {
 /// Requests of a measurement, which are sent in turn.
 #[derive(Debug, Clone)]
 pub struct Payload {
-    protocol: Protocol,
+    protocol: LoadProtocol,
     /// Contains at least one request.
     requests: Vec<PreparedRequest>,
     tls: Option<Tls>,
@@ -40,7 +40,7 @@ impl Payload {
     /// that the server can refuse requests that it cannot answer in time. Fails without requests, or if the
     /// protocol does not support a tensor.
     pub fn new(
-        protocol: Protocol,
+        protocol: LoadProtocol,
         server: &str,
         requests: &[ModelInferRequest],
         deadline: Option<Duration>,
@@ -48,20 +48,20 @@ impl Payload {
         if requests.is_empty() {
             return Err(BenchError::Asked("there is no request to send".to_owned()));
         }
-        if deadline.is_some() && protocol != Protocol::Grpc {
+        if deadline.is_some() && protocol != LoadProtocol::Grpc {
             return Err(BenchError::Asked("only gRPC requests carry a deadline".to_owned()));
         }
         let prepare = |request: &ModelInferRequest| match protocol {
-            Protocol::Grpc => grpc::prepare(server, request, deadline),
-            Protocol::Rest => rest::prepare_json(server, request),
-            Protocol::RestBinary => rest::prepare_binary(server, request),
+            LoadProtocol::Grpc => grpc::prepare(server, request, deadline),
+            LoadProtocol::Rest => rest::prepare_json(server, request),
+            LoadProtocol::RestBinary => rest::prepare_binary(server, request),
         };
         let requests = requests.iter().map(prepare).collect::<Result<_, _>>()?;
         Ok(Self { protocol, requests, tls: None })
     }
 
     /// Adds headers and TLS settings for `server` to the requests. Fails if the host is invalid.
-    pub fn with_access(mut self, access: &Access, server: &str) -> Result<Self, BenchError> {
+    pub fn with_access(mut self, access: &ServerAccess, server: &str) -> Result<Self, BenchError> {
         for request in &mut self.requests {
             access.put_on(&mut request.head, server)?;
         }
@@ -73,7 +73,7 @@ impl Payload {
         self.tls.as_ref()
     }
 
-    pub fn protocol(&self) -> Protocol {
+    pub fn protocol(&self) -> LoadProtocol {
         self.protocol
     }
 

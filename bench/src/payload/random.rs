@@ -9,7 +9,7 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 
 use crate::BenchError;
-use crate::server::Signature;
+use crate::server::ModelInputs;
 
 /// Largest number of elements in a tensor.
 const ELEMENTS_MAX: i64 = 1 << 28;
@@ -30,7 +30,7 @@ pub struct Inputs {
 /// Fails if there is a batch but no open axis, if a shape does not match the signature, or if a data type is
 /// unknown.
 pub fn random_request(
-    signature: &Signature,
+    signature: &ModelInputs,
     inputs: &Inputs,
     seed: u64,
 ) -> Result<ModelInferRequest, BenchError> {
@@ -60,7 +60,7 @@ pub fn random_request(
 }
 
 /// Shape of each input, in the order of the signature.
-pub fn inputs_of(signature: &Signature, inputs: &Inputs) -> Result<Vec<Vec<i64>>, BenchError> {
+pub fn inputs_of(signature: &ModelInputs, inputs: &Inputs) -> Result<Vec<Vec<i64>>, BenchError> {
     let refuse = |reason: String| Err(BenchError::Asked(reason));
     let known = |name: &String| signature.inputs.iter().any(|input| input.name == *name);
     if let Some(name) = inputs.shapes.keys().find(|name| !known(name)) {
@@ -155,15 +155,15 @@ fn text(random: &mut StdRng) -> Vec<u8> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::server::TensorSpec;
+    use crate::server::InputSpec;
 
-    fn signature(tensors: &[(&str, &str, &[i64])]) -> Signature {
-        let inputs = tensors.iter().map(|(name, datatype, shape)| TensorSpec {
+    fn signature(tensors: &[(&str, &str, &[i64])]) -> ModelInputs {
+        let inputs = tensors.iter().map(|(name, datatype, shape)| InputSpec {
             name: (*name).to_owned(),
             datatype: (*datatype).to_owned(),
             shape: shape.to_vec(),
         });
-        Signature { model: "m".into(), version: String::new(), inputs: inputs.collect() }
+        ModelInputs { model: "m".into(), version: String::new(), inputs: inputs.collect() }
     }
 
     #[test]

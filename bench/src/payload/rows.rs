@@ -2,11 +2,11 @@
 
 use starling_proto::inference::ModelInferRequest;
 
-use crate::server::Signature;
+use crate::server::ModelInputs;
 
 /// Returns the first axis of the first input whose first axis has no fixed length. If the server does not
 /// report the signature, uses the first input. Returns 1 if the model does not take rows.
-pub fn rows_of(request: &ModelInferRequest, signature: &Signature) -> u64 {
+pub fn rows_of(request: &ModelInferRequest, signature: &ModelInputs) -> u64 {
     let has_free_axis = |name: &str| {
         let spec = signature.inputs.iter().find(|spec| spec.name == name);
         spec.map_or(signature.inputs.is_empty(), |spec| spec.shape.first() == Some(&-1))
@@ -21,7 +21,7 @@ mod tests {
     use starling_proto::inference::model_infer_request::InferInputTensor;
 
     use super::*;
-    use crate::server::TensorSpec;
+    use crate::server::InputSpec;
 
     #[test]
     fn rows_are_counted_where_they_stand() {
@@ -34,13 +34,13 @@ mod tests {
             (&[], &[("x", &[])], 1),
         ];
         for (takes, sent, rows) in cases {
-            let inputs = takes.iter().map(|(name, shape)| TensorSpec {
+            let inputs = takes.iter().map(|(name, shape)| InputSpec {
                 name: (*name).to_owned(),
                 datatype: "FP32".to_owned(),
                 shape: shape.to_vec(),
             });
             let signature =
-                Signature { model: "m".to_owned(), version: String::new(), inputs: inputs.collect() };
+                ModelInputs { model: "m".to_owned(), version: String::new(), inputs: inputs.collect() };
             let inputs = sent.iter().map(|(name, shape)| InferInputTensor {
                 name: (*name).to_owned(),
                 shape: shape.to_vec(),

@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tower::service_fn;
 
-use super::{ServedModel, Signature, Spent, Statistics, TensorSpec};
+use super::{InputSpec, ModelInputs, ServedModel, Statistics, TimeSpent};
 use crate::BenchError;
 use crate::connection::dial;
 
@@ -65,7 +65,7 @@ fn innermost(error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-pub(super) async fn signature(model: &ServedModel) -> Result<Signature, BenchError> {
+pub(super) async fn signature(model: &ServedModel) -> Result<ModelInputs, BenchError> {
     let mut client = client(model).await?;
     let (name, version) = (model.model.clone(), model.version.clone());
     let request = ModelMetadataRequest { name: name.clone(), version: version.clone() };
@@ -76,12 +76,12 @@ pub(super) async fn signature(model: &ServedModel) -> Result<Signature, BenchErr
     if !ready.map_err(|status| refusal(model, &status))?.into_inner().ready {
         return Err(model.not_ready());
     }
-    let inputs = metadata.into_inner().inputs.into_iter().map(|input| TensorSpec {
+    let inputs = metadata.into_inner().inputs.into_iter().map(|input| InputSpec {
         name: input.name,
         datatype: input.datatype,
         shape: input.shape,
     });
-    Ok(Signature { model: name, version, inputs: inputs.collect() })
+    Ok(ModelInputs { model: name, version, inputs: inputs.collect() })
 }
 
 pub(super) async fn statistics(model: &ServedModel) -> Result<Statistics, BenchError> {
@@ -103,7 +103,7 @@ pub(super) async fn statistics(model: &ServedModel) -> Result<Statistics, BenchE
     Ok(sum)
 }
 
-fn add(sum: Spent, more: Option<StatisticDuration>) -> Spent {
+fn add(sum: TimeSpent, more: Option<StatisticDuration>) -> TimeSpent {
     let more = more.unwrap_or_default();
-    Spent { count: sum.count + more.count, nanos: sum.nanos + more.ns }
+    TimeSpent { count: sum.count + more.count, nanos: sum.nanos + more.ns }
 }

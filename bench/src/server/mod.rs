@@ -9,15 +9,15 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::BenchError;
-use crate::access::Access;
-use crate::connection::Address;
-use crate::load::Protocol;
+use crate::access::ServerAccess;
+use crate::connection::ServerAddress;
+use crate::load::LoadProtocol;
 
 /// Time limit of each of these requests.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TensorSpec {
+pub struct InputSpec {
     pub name: String,
     /// Name of the type in the protocol, such as FP32.
     pub datatype: String,
@@ -25,15 +25,13 @@ pub struct TensorSpec {
     pub shape: Vec<i64>,
 }
 
-/// Inputs of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Signature {
-    /// Name of the model.
+pub struct ModelInputs {
     pub model: String,
     /// The requested version; empty if the server chooses it.
     pub version: String,
     /// Inputs in the server's order.
-    pub inputs: Vec<TensorSpec>,
+    pub inputs: Vec<InputSpec>,
 }
 
 /// Cumulative statistics of a model, over all its versions.
@@ -44,27 +42,27 @@ pub struct Statistics {
     /// Number of rows.
     pub inferences: u64,
     /// Successful requests, from their arrival to the end of their answer.
-    pub success: Spent,
+    pub success: TimeSpent,
     /// Time in the queue.
-    pub queue: Spent,
+    pub queue: TimeSpent,
     /// Time for preparing inputs.
-    pub input: Spent,
+    pub input: TimeSpent,
     /// Time for running the model.
-    pub infer: Spent,
+    pub infer: TimeSpent,
     /// Time for preparing outputs.
-    pub output: Spent,
+    pub output: TimeSpent,
 }
 
 /// Number of requests with their total duration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Spent {
+pub struct TimeSpent {
     /// Number of requests.
     pub count: u64,
     /// Total duration in nanoseconds.
     pub nanos: u64,
 }
 
-impl Sub for Spent {
+impl Sub for TimeSpent {
     type Output = Self;
 
     /// Returns the increase since `earlier`, or zero if the server has restarted.
@@ -76,7 +74,7 @@ impl Sub for Spent {
     }
 }
 
-impl Spent {
+impl TimeSpent {
     fn mean_us(self) -> f64 {
         if self.count == 0 { 0.0 } else { self.nanos as f64 / self.count as f64 / 1_000.0 }
     }
@@ -134,23 +132,23 @@ impl ServerTimes {
 pub struct ServedModel {
     /// HOST:PORT of the protocol's port.
     pub server: String,
-    pub protocol: Protocol,
+    pub protocol: LoadProtocol,
     pub model: String,
     /// The requested version; empty if the server chooses it.
     pub version: String,
     /// Headers and TLS settings.
-    pub access: Access,
+    pub access: ServerAccess,
 }
 
 impl ServedModel {
     /// Returns the signature of a model that is ready. Fails if the server cannot be reached, or if the model
     /// does not exist or is not ready.
-    pub async fn signature(&self) -> Result<Signature, BenchError> {
+    pub async fn signature(&self) -> Result<ModelInputs, BenchError> {
         self.check_address()?;
         let work = async {
             match self.protocol {
-                Protocol::Grpc => grpc::signature(self).await,
-                Protocol::Rest | Protocol::RestBinary => rest::signature(self).await,
+                LoadProtocol::Grpc => grpc::signature(self).await,
+                LoadProtocol::Rest | LoadProtocol::RestBinary => rest::signature(self).await,
             }
         };
         self.in_time(work).await
@@ -160,8 +158,8 @@ impl ServedModel {
     pub async fn statistics(&self) -> Option<Statistics> {
         let work = async {
             match self.protocol {
-                Protocol::Grpc => grpc::statistics(self).await,
-                Protocol::Rest | Protocol::RestBinary => rest::statistics(self).await,
+                LoadProtocol::Grpc => grpc::statistics(self).await,
+                LoadProtocol::Rest | LoadProtocol::RestBinary => rest::statistics(self).await,
             }
         };
         self.in_time(work).await.ok()
@@ -181,8 +179,8 @@ impl ServedModel {
         Ok(())
     }
 
-    fn address(&self) -> Address {
-        Address { server: self.server.as_str().into(), tls: self.access.tls().cloned() }
+    fn address(&self) -> ServerAddress {
+        ServerAddress { server: self.server.as_str().into(), tls: self.access.tls().cloned() }
     }
 
     fn unreachable(&self, reason: impl ToString) -> BenchError {
@@ -199,8 +197,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn spent(count: u64, micros: u64) -> Spent {
-        Spent { count, nanos: micros * 1_000 }
+    fn spent(count: u64, micros: u64) -> TimeSpent {
+        TimeSpent { count, nanos: micros * 1_000 }
     }
 
     #[test]
@@ -240,10 +238,10 @@ mod tests {
     async fn an_address_without_a_port_is_refused_before_it_is_dialled() {
         let model = ServedModel {
             server: "localhost".into(),
-            protocol: Protocol::Grpc,
+            protocol: LoadProtocol::Grpc,
             model: "m".into(),
             version: String::new(),
-            access: Access::default(),
+            access: ServerAccess::default(),
         };
         let error = model.signature().await.unwrap_err();
         assert_eq!(error.to_string(), "'localhost' is not HOST:PORT");

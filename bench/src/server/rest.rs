@@ -7,7 +7,7 @@ use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tonic::Code;
 
-use super::{ServedModel, Signature, Spent, Statistics, TensorSpec};
+use super::{InputSpec, ModelInputs, ServedModel, Statistics, TimeSpent};
 use crate::BenchError;
 use crate::connection::dial;
 use crate::path::model_path;
@@ -65,7 +65,7 @@ struct Time {
     ns: u64,
 }
 
-pub(super) async fn signature(model: &ServedModel) -> Result<Signature, BenchError> {
+pub(super) async fn signature(model: &ServedModel) -> Result<ModelInputs, BenchError> {
     let (status, body) = get(model, "").await?;
     if !status.is_success() {
         return Err(refusal(status, &body));
@@ -75,12 +75,12 @@ pub(super) async fn signature(model: &ServedModel) -> Result<Signature, BenchErr
     if !ready.is_success() {
         return Err(model.not_ready());
     }
-    let inputs = metadata.inputs.into_iter().map(|input| TensorSpec {
+    let inputs = metadata.inputs.into_iter().map(|input| InputSpec {
         name: input.name,
         datatype: input.datatype,
         shape: input.shape,
     });
-    Ok(Signature { model: model.model.clone(), version: model.version.clone(), inputs: inputs.collect() })
+    Ok(ModelInputs { model: model.model.clone(), version: model.version.clone(), inputs: inputs.collect() })
 }
 
 pub(super) async fn statistics(model: &ServedModel) -> Result<Statistics, BenchError> {
@@ -103,8 +103,8 @@ pub(super) async fn statistics(model: &ServedModel) -> Result<Statistics, BenchE
     Ok(sum)
 }
 
-fn add(sum: Spent, more: &Time) -> Spent {
-    Spent { count: sum.count + more.count, nanos: sum.nanos + more.ns }
+fn add(sum: TimeSpent, more: &Time) -> TimeSpent {
+    TimeSpent { count: sum.count + more.count, nanos: sum.nanos + more.ns }
 }
 
 async fn get(model: &ServedModel, suffix: &str) -> Result<(StatusCode, Bytes), BenchError> {

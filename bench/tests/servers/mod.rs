@@ -16,11 +16,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
 /// Returns the server's reaction to the n-th request, counted from 0.
-pub type Behaviour = Arc<dyn Fn(u64) -> Step + Send + Sync>;
+pub type Behaviour = Arc<dyn Fn(u64) -> Reaction + Send + Sync>;
 
-/// Reaction of a server to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum Reaction {
     Answer,
     /// Answers, and closes the connection in order: `Connection: close` or GOAWAY.
     AnswerAndClose,
@@ -34,14 +33,14 @@ pub enum Step {
 }
 
 /// Dropping the value stops the server.
-pub struct Server {
+pub struct StubServer {
     pub address: String,
     pub requests: Arc<AtomicU64>,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for Server {
+impl Drop for StubServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
@@ -51,21 +50,21 @@ impl Drop for Server {
 }
 
 /// HTTP/2 server with gRPC statuses.
-pub fn grpc(behaviour: Behaviour) -> Server {
+pub fn grpc(behaviour: Behaviour) -> StubServer {
     start(behaviour, true, 0)
 }
 
 /// HTTP/1.1 server.
-pub fn rest(behaviour: Behaviour) -> Server {
+pub fn rest(behaviour: Behaviour) -> StubServer {
     start(behaviour, false, 0)
 }
 
 /// HTTP/2 server that closes its first connections at their first request, without processing it.
-pub fn grpc_after_going_away(connections: u32) -> Server {
-    start(Arc::new(|_| Step::Answer), true, connections)
+pub fn grpc_after_going_away(connections: u32) -> StubServer {
+    start(Arc::new(|_| Reaction::Answer), true, connections)
 }
 
-fn start(behaviour: Behaviour, grpc: bool, going_away: u32) -> Server {
+fn start(behaviour: Behaviour, grpc: bool, going_away: u32) -> StubServer {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
@@ -90,7 +89,7 @@ fn start(behaviour: Behaviour, grpc: bool, going_away: u32) -> Server {
             }
         });
     });
-    Server { address: address.to_string(), requests, stop: Some(stop), thread: Some(thread) }
+    StubServer { address: address.to_string(), requests, stop: Some(stop), thread: Some(thread) }
 }
 
 /// Reads frames until there is a request, and then reports that no stream was processed.
@@ -130,10 +129,10 @@ async fn accept(listener: TcpListener, behaviour: Behaviour, requests: Arc<Atomi
             async move {
                 request.into_body().collect().await.map_err(std::io::Error::other)?;
                 let step = behaviour(requests.fetch_add(1, Ordering::Relaxed));
-                if step == Step::HangUp {
+                if step == Reaction::HangUp {
                     hang_up.notify_one();
                 }
-                if step == Step::AnswerAndClose {
+                if step == Reaction::AnswerAndClose {
                     close.notify_one();
                 }
                 answer(step, grpc).await
@@ -166,16 +165,16 @@ async fn accept(listener: TcpListener, behaviour: Behaviour, requests: Arc<Atomi
 
 type Answered = Result<http::Response<Full<Bytes>>, std::io::Error>;
 
-async fn answer(step: Step, grpc: bool) -> Answered {
+async fn answer(step: Reaction, grpc: bool) -> Answered {
     let mut builder = http::Response::builder();
     let mut body = Bytes::from_static(b"{}");
     let mut code = 0;
     match step {
-        Step::AnswerAndClose if !grpc => builder = builder.header("connection", "close"),
-        Step::Answer | Step::AnswerAndClose => {}
-        Step::StallAll(pause) => std::thread::sleep(pause),
-        Step::Forget | Step::HangUp => std::future::pending().await,
-        Step::Refuse(refusal) => code = refusal,
+        Reaction::AnswerAndClose if !grpc => builder = builder.header("connection", "close"),
+        Reaction::Answer | Reaction::AnswerAndClose => {}
+        Reaction::StallAll(pause) => std::thread::sleep(pause),
+        Reaction::Forget | Reaction::HangUp => std::future::pending().await,
+        Reaction::Refuse(refusal) => code = refusal,
     }
     if grpc {
         builder = builder.header("grpc-status", code).header("grpc-message", "the%20queue is full");

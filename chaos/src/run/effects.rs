@@ -3,10 +3,10 @@
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use starling_jepsen::fault::{Fault, node_name, node_names};
+use starling_jepsen::fault::{FaultEvent, node_name, node_names};
 
-use super::schedule::{Action, SCALE_STEP, Spread, Step, Target};
-use crate::network::{Link, links_between};
+use super::schedule::{FaultAction, FaultStep, FaultTarget, SCALE_STEP, Spread};
+use crate::network::{NodePair, links_between};
 
 const ROUND_TRIP_MS: u64 = 100;
 /// Longer than any fault lasts.
@@ -28,13 +28,13 @@ pub(super) struct Roles {
 
 impl Roles {
     /// All members in random order, with the target first.
-    pub(super) fn order(&self, step: &Step) -> Vec<usize> {
+    pub(super) fn order(&self, step: &FaultStep) -> Vec<usize> {
         let mut order = self.members.clone();
         order.shuffle(&mut StdRng::seed_from_u64(step.shuffle.into()));
         order.sort_by_key(|node| match step.target {
-            Target::Leader => Some(*node) != self.leader,
-            Target::Follower => Some(*node) == self.leader,
-            Target::Holder => Some(*node) != self.holder,
+            FaultTarget::Leader => Some(*node) != self.leader,
+            FaultTarget::Follower => Some(*node) == self.leader,
+            FaultTarget::Holder => Some(*node) != self.holder,
         });
         order
     }
@@ -67,66 +67,66 @@ impl Roles {
 }
 
 /// Describes the fault for the history, without its number and times. There are at least three members.
-pub(super) fn fault_of(step: &Step, roles: &Roles) -> Fault {
+pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
     let order = roles.order(step);
-    let mut fault = Fault {
+    let mut fault = FaultEvent {
         kind: step.kind.to_string(),
         members: roles.members.clone(),
         non_voting: roles.non_voting.clone(),
         touched: vec![order[0]],
-        ..Fault::default()
+        ..FaultEvent::default()
     };
     let (target, others) = order.split_at(1);
     let name = roles.name(target);
     let pace = |one_by_one| if one_by_one { "one by one" } else { "all at once" };
     let description = match step.action {
-        Action::Kill { spread } | Action::Pause { spread } => {
+        FaultAction::Kill { spread } | FaultAction::Pause { spread } => {
             fault.down = order[..roles.count(spread)].to_vec();
-            let signal = if matches!(step.action, Action::Kill { .. }) { "SIGKILL" } else { "SIGSTOP" };
+            let signal = if matches!(step.action, FaultAction::Kill { .. }) { "SIGKILL" } else { "SIGSTOP" };
             format!("{signal} to {}", roles.name(&fault.down))
         }
         // A non-voting node would leave the cluster for good, which is what scaling in tests.
-        Action::Sigterm { spread } => {
+        FaultAction::Sigterm { spread } => {
             (fault.down, fault.is_graceful) = (roles.ordinary(&order)[..roles.count(spread)].to_vec(), true);
             format!("SIGTERM to {}", roles.name(&fault.down))
         }
-        Action::Join => {
+        FaultAction::Join => {
             fault.added = vec![roles.next_node];
             format!("{} joins", node_name(roles.next_node))
         }
-        Action::Leave => {
+        FaultAction::Leave => {
             fault.removed = vec![roles.ordinary(&order)[0]];
             format!("{} is removed", roles.name(&fault.removed))
         }
-        Action::ScaleOut { non_voting, one_by_one } => {
+        FaultAction::ScaleOut { non_voting, one_by_one } => {
             fault.added = (roles.next_node..).take(SCALE_STEP).collect();
             let role = if non_voting { "non-voting " } else { "" };
             format!("{role}{} join {}", node_names(&fault.added), pace(one_by_one))
         }
-        Action::ScaleIn { non_voting: true, one_by_one, .. } => {
+        FaultAction::ScaleIn { non_voting: true, one_by_one, .. } => {
             (fault.removed, fault.is_graceful) = (roles.non_voting.clone(), true);
             format!("SIGTERM to non-voting {}, {}", roles.name(&fault.removed), pace(one_by_one))
         }
-        Action::ScaleIn { one_by_one, oldest, .. } => {
+        FaultAction::ScaleIn { one_by_one, oldest, .. } => {
             let first = if oldest { 0 } else { roles.members.len() - SCALE_STEP };
             fault.down = roles.members[first..first + SCALE_STEP].to_vec();
             (fault.removed, fault.is_graceful) = (fault.down.clone(), true);
             format!("SIGTERM to {}, {}; they stay away", roles.name(&fault.down), pace(one_by_one))
         }
-        Action::Isolation => {
+        FaultAction::Isolation => {
             fault.cut = links_between(&[target, others]);
             format!("{name} is cut off")
         }
-        Action::Flapping { period_ms } => {
+        FaultAction::Flapping { period_ms } => {
             (fault.cut, fault.is_intermittent) = (links_between(&[target, others]), true);
             format!("{name} is cut off and reconnected every {period_ms} ms")
         }
-        Action::Halves => {
+        FaultAction::Halves => {
             let (smaller, larger) = order.split_at(order.len() / 2);
             (fault.cut, fault.touched) = (links_between(&[smaller, larger]), smaller.to_vec());
             format!("the network splits {} from {}", roles.name(smaller), roles.name(larger))
         }
-        Action::Bridge => {
+        FaultAction::Bridge => {
             let middle = order.len() / 2;
             let (left, right) = (&order[..middle], &order[middle + 1..]);
             (fault.cut, fault.touched) = (links_between(&[left, right]), [left, right].concat());
@@ -137,40 +137,40 @@ pub(super) fn fault_of(step: &Step, roles: &Roles) -> Fault {
                 roles.name(right)
             )
         }
-        Action::Ring => {
+        FaultAction::Ring => {
             (fault.cut, fault.touched) = (ring(&order), order.clone());
             format!("{} reach only their neighbours in a ring", node_names(&order))
         }
-        Action::BrokenLink => {
+        FaultAction::BrokenLink => {
             (fault.cut, fault.touched) = (links_between(&[target, &others[..1]]), order[..2].to_vec());
             format!("the link between {name} and {} is down", roles.name(&others[..1]))
         }
-        Action::OneWay { inbound: false } => {
+        FaultAction::OneWay { inbound: false } => {
             fault.cut = others.iter().map(|other| (order[0], *other)).collect();
             format!("nothing that {name} sends arrives")
         }
-        Action::OneWay { inbound: true } => {
+        FaultAction::OneWay { inbound: true } => {
             fault.cut = others.iter().map(|other| (*other, order[0])).collect();
             format!("{name} receives nothing")
         }
-        Action::ClosedPort => {
+        FaultAction::ClosedPort => {
             fault.cut = others.iter().map(|other| (*other, order[0])).collect();
             format!("{name} cannot be dialled")
         }
-        Action::Delay => {
+        FaultAction::Delay => {
             (fault.round_trip_ms, fault.touched) = (ROUND_TRIP_MS, Vec::new());
             format!("a round trip between nodes takes {ROUND_TRIP_MS} ms")
         }
-        Action::SlowDisk { sync_ms } => {
+        FaultAction::SlowDisk { sync_ms } => {
             fault.sync_ms = sync_ms;
             format!("each fsync of {name} takes {sync_ms} ms")
         }
-        Action::HangingDisk => {
+        FaultAction::HangingDisk => {
             fault.sync_ms = HANGING_MS;
             format!("the disk of {name} hangs")
         }
         // A wrong clock excuses no failure.
-        Action::Clock => {
+        FaultAction::Clock => {
             fault.touched.clear();
             String::new()
         }
@@ -190,7 +190,7 @@ pub(super) fn fault_of(step: &Step, roles: &Roles) -> Fault {
 }
 
 /// Cuts the links between distant nodes, so that each node reaches a majority but no two reach the same.
-fn ring(order: &[usize]) -> Vec<Link> {
+fn ring(order: &[usize]) -> Vec<NodePair> {
     let (count, reach) = (order.len(), (order.len() / 2).div_ceil(2));
     let pairs = (0..count).flat_map(|one| (0..count).map(move |other| (one, other)));
     let distant = pairs.filter(|(one, other)| one.abs_diff(*other).min(count - one.abs_diff(*other)) > reach);
@@ -200,11 +200,18 @@ fn ring(order: &[usize]) -> Vec<Link> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::schedule::Kind;
+    use crate::run::schedule::FaultKind;
 
-    fn fault(action: Action, target: Target) -> Fault {
-        let step =
-            Step { at_s: 0, lasts_s: 1, kind: Kind::Kill, action, target, shuffle: 1, clock_jump_s: 0 };
+    fn fault(action: FaultAction, target: FaultTarget) -> FaultEvent {
+        let step = FaultStep {
+            at_s: 0,
+            lasts_s: 1,
+            kind: FaultKind::Kill,
+            action,
+            target,
+            shuffle: 1,
+            clock_jump_s: 0,
+        };
         let members = (0..5).collect();
         fault_of(
             &step,
@@ -212,29 +219,30 @@ mod tests {
         )
     }
 
-    fn reached_by(fault: &Fault, node: usize) -> usize {
+    fn reached_by(fault: &FaultEvent, node: usize) -> usize {
         (0..5).filter(|other| fault.are_connected(node, *other)).count()
     }
 
     #[test]
     fn a_fault_hits_its_target() {
-        let kill = Action::Kill { spread: Spread::One };
-        assert_eq!(fault(kill, Target::Leader).description, "SIGKILL to node 3 (leader)");
-        assert_eq!(fault(kill, Target::Holder).touched, [4]);
-        assert!(!fault(Action::BrokenLink, Target::Follower).touched.contains(&2));
+        let kill = FaultAction::Kill { spread: Spread::One };
+        assert_eq!(fault(kill, FaultTarget::Leader).description, "SIGKILL to node 3 (leader)");
+        assert_eq!(fault(kill, FaultTarget::Holder).touched, [4]);
+        assert!(!fault(FaultAction::BrokenLink, FaultTarget::Follower).touched.contains(&2));
     }
 
     #[test]
     fn each_partition_has_its_shape() {
         let reach = |action| {
-            let mut counts = [0, 1, 2, 3, 4].map(|node| reached_by(&fault(action, Target::Leader), node));
+            let mut counts =
+                [0, 1, 2, 3, 4].map(|node| reached_by(&fault(action, FaultTarget::Leader), node));
             counts.sort_unstable();
             counts
         };
-        assert_eq!(reach(Action::Isolation), [1, 4, 4, 4, 4]);
-        assert_eq!(reach(Action::Halves), [2, 2, 3, 3, 3]);
-        assert_eq!(reach(Action::Bridge), [3, 3, 3, 3, 5]);
-        assert_eq!(reach(Action::Ring), [3; 5]);
-        assert_eq!(reach(Action::BrokenLink), [4, 4, 5, 5, 5]);
+        assert_eq!(reach(FaultAction::Isolation), [1, 4, 4, 4, 4]);
+        assert_eq!(reach(FaultAction::Halves), [2, 2, 3, 3, 3]);
+        assert_eq!(reach(FaultAction::Bridge), [3, 3, 3, 3, 5]);
+        assert_eq!(reach(FaultAction::Ring), [3; 5]);
+        assert_eq!(reach(FaultAction::BrokenLink), [4, 4, 5, 5, 5]);
     }
 }

@@ -2,15 +2,15 @@
 
 use anyhow::Result;
 use clap::ValueEnum;
-use starling_jepsen::event::{Event, Output};
-use starling_jepsen::recorder::Recorder;
+use starling_jepsen::event::{HistoryEvent, OutputCheck};
+use starling_jepsen::recorder::RunRecorder;
 
-use crate::cluster::Cluster;
-use crate::report::Report;
-use crate::scenarios::jobs::Job;
+use crate::cluster::TestCluster;
+use crate::report::ChaosReport;
+use crate::scenarios::jobs::TestJob;
 #[cfg(feature = "streams")]
-use crate::scenarios::streams::Stream;
-use crate::site::Site;
+use crate::scenarios::streams::TestStream;
+use crate::site::TestPaths;
 
 /// Index of the broker in the network. No node has it, so no fault cuts the broker off.
 #[cfg(feature = "streams")]
@@ -26,33 +26,33 @@ pub enum Extra {
 }
 
 pub(super) struct Extras {
-    job: Option<Job>,
+    job: Option<TestJob>,
     #[cfg(feature = "streams")]
-    stream: Option<Stream>,
+    stream: Option<TestStream>,
 }
 
 impl Extras {
-    pub(super) fn prepare(site: &Site, wanted: &[Extra]) -> Result<Self> {
+    pub(super) fn prepare(site: &TestPaths, wanted: &[Extra]) -> Result<Self> {
         anyhow::ensure!(
             wanted.is_empty() || site.models.is_dir(),
             "--with needs the models and scripts of a checkout of Starling; run it in one"
         );
         Ok(Self {
-            job: wanted.contains(&Extra::Jobs).then(Job::prepare).transpose()?,
+            job: wanted.contains(&Extra::Jobs).then(TestJob::prepare).transpose()?,
             #[cfg(feature = "streams")]
-            stream: wanted.contains(&Extra::Streams).then(|| Stream::prepare(site)).transpose()?,
+            stream: wanted.contains(&Extra::Streams).then(|| TestStream::prepare(site)).transpose()?,
         })
     }
 
     /// The flags that the nodes need.
     pub(super) fn node_args(&self) -> Vec<String> {
-        let places = self.job.iter().map(Job::place);
+        let places = self.job.iter().map(TestJob::place);
         #[cfg(feature = "streams")]
-        let places = places.chain(self.stream.iter().map(Stream::place));
+        let places = places.chain(self.stream.iter().map(TestStream::place));
         places.flat_map(|place| ["--job-places".to_owned(), place]).collect()
     }
 
-    pub(super) async fn start(&mut self, cluster: &mut Cluster) -> Result<()> {
+    pub(super) async fn start(&mut self, cluster: &mut TestCluster) -> Result<()> {
         #[cfg(feature = "streams")]
         if let Some(stream) = &mut self.stream {
             stream.start(cluster, BROKER).await?;
@@ -64,8 +64,8 @@ impl Extras {
     }
 
     /// Waits for all output, and records how it compares with the input.
-    pub(super) async fn finish(self, cluster: &mut Cluster, recorder: &Recorder) {
-        let mut report = Report::default();
+    pub(super) async fn finish(self, cluster: &mut TestCluster, recorder: &RunRecorder) {
+        let mut report = ChaosReport::default();
         #[cfg(feature = "streams")]
         if let Some(stream) = self.stream
             && let Err(error) = stream.finish(&mut report).await
@@ -78,7 +78,7 @@ impl Extras {
             report.check("the job", format!("{error:#}"), false);
         }
         for (what, is_correct) in report.checks() {
-            recorder.record(Event::Output(Output { at_ns: recorder.now_ns(), what, is_correct }));
+            recorder.record(HistoryEvent::Output(OutputCheck { at_ns: recorder.now_ns(), what, is_correct }));
         }
     }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use starling_jepsen::checks::healing::{HEAL_BOUND_NS, clean_ns, healed_ns};
 use starling_jepsen::checks::progress::{DEPLOY_BOUND_NS, WRITE_BOUND_NS, has_deployed, leaves_a_majority};
-use starling_jepsen::event::{Event, Incident, ModelRole};
-use starling_jepsen::fault::{Fault, node_name};
-use starling_jepsen::history::History;
-use starling_jepsen::recorder::Recorder;
+use starling_jepsen::event::{HistoryEvent, Incident, ModelRole};
+use starling_jepsen::fault::{FaultEvent, node_name};
+use starling_jepsen::history::RunHistory;
+use starling_jepsen::recorder::RunRecorder;
 use starling_jepsen::workload::Workload;
 use tokio::time::{Instant, sleep};
 
 use super::effects::{DEFAULT_VOTERS_MAX, Roles, fault_of};
-use super::schedule::{Action, Step};
+use super::schedule::{FaultAction, FaultStep};
 use super::testbed::Testbed;
 use crate::admin::Admin;
 use crate::cluster::START_LIMIT;
@@ -30,13 +30,17 @@ const SLOW_LOAD: Duration = Duration::from_secs(4);
 pub(super) struct Injector<'a> {
     testbed: &'a mut Testbed,
     workload: &'a mut Workload,
-    recorder: &'a Recorder,
+    recorder: &'a RunRecorder,
     members: Vec<usize>,
     non_voting: Vec<usize>,
 }
 
 impl<'a> Injector<'a> {
-    pub(super) fn new(testbed: &'a mut Testbed, workload: &'a mut Workload, recorder: &'a Recorder) -> Self {
+    pub(super) fn new(
+        testbed: &'a mut Testbed,
+        workload: &'a mut Workload,
+        recorder: &'a RunRecorder,
+    ) -> Self {
         let members = (0..testbed.cluster.nodes().len()).collect();
         Self { testbed, workload, recorder, members, non_voting: Vec::new() }
     }
@@ -45,9 +49,9 @@ impl<'a> Injector<'a> {
     /// cluster does not recover from one of them; the history then shows why. `tell` gets each fault as it begins.
     pub(super) async fn run(
         &mut self,
-        steps: &[Step],
+        steps: &[FaultStep],
         duration: Duration,
-        tell: impl Fn(&Fault),
+        tell: impl Fn(&FaultEvent),
     ) -> Result<bool> {
         let began = Instant::now();
         let deadline_ns = self.recorder.now_ns() + HEAL_BOUND_NS;
@@ -57,7 +61,8 @@ impl<'a> Injector<'a> {
             tokio::time::sleep_until(began + Duration::from_secs(step.at_s)).await;
             self.wait(self.recorder.now_ns() + VOTES_LIMIT_NS, |history| self.are_votes_in_place(history))
                 .await;
-            let fault = Fault { number, began_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
+            let fault =
+                FaultEvent { number, began_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
             tell(&fault);
             match self.strike(step, fault).await {
                 Ok(true) => {}
@@ -73,18 +78,18 @@ impl<'a> Injector<'a> {
     }
 
     /// Returns whether the cluster has healed. An error is something that a node did wrong.
-    async fn strike(&mut self, step: &Step, mut fault: Fault) -> Result<bool> {
-        self.recorder.record(Event::Fault(fault.clone()));
+    async fn strike(&mut self, step: &FaultStep, mut fault: FaultEvent) -> Result<bool> {
+        self.recorder.record(HistoryEvent::Fault(fault.clone()));
         self.apply(step, &fault).await.with_context(|| fault.description.clone())?;
         fault.applied_ns = Some(self.recorder.now_ns());
-        self.recorder.record(Event::Fault(fault.clone()));
+        self.recorder.record(HistoryEvent::Fault(fault.clone()));
         tokio::select! {
             () = self.hold(step, &fault) => {}
             () = self.flap(step, &fault) => {}
         }
         let ended_ns = self.recorder.now_ns();
         fault.ended_ns = Some(ended_ns);
-        self.recorder.record(Event::Fault(fault.clone()));
+        self.recorder.record(HistoryEvent::Fault(fault.clone()));
         self.repair(step, &fault).await.with_context(|| format!("after {}", fault.description))?;
 
         let deadline_ns = ended_ns + HEAL_BOUND_NS;
@@ -103,7 +108,7 @@ impl<'a> Injector<'a> {
         Ok(false)
     }
 
-    async fn apply(&mut self, step: &Step, fault: &Fault) -> Result<()> {
+    async fn apply(&mut self, step: &FaultStep, fault: &FaultEvent) -> Result<()> {
         if let Some(preload) = self.testbed.preload() {
             preload.shift_clock(self.roles().order(step)[0], step.clock_jump_s)?;
             for node in fault.touched.iter().filter(|_| fault.sync_ms > 0) {
@@ -115,26 +120,28 @@ impl<'a> Injector<'a> {
         }
         let cluster = &mut self.testbed.cluster;
         match step.action {
-            Action::Kill { .. } => {
+            FaultAction::Kill { .. } => {
                 for node in &fault.down {
                     cluster.node(*node).kill().await?;
                 }
             }
-            Action::Pause { .. } => fault.down.iter().try_for_each(|node| cluster.node(*node).pause())?,
-            Action::Sigterm { .. } => self.stop(&fault.down, false).await?,
-            Action::ScaleIn { one_by_one, .. } => self.stop(&fault.removed, one_by_one).await?,
-            Action::Join => self.add(fault.added.len(), false, false).await?,
-            Action::ScaleOut { non_voting, one_by_one } => {
+            FaultAction::Pause { .. } => {
+                fault.down.iter().try_for_each(|node| cluster.node(*node).pause())?
+            }
+            FaultAction::Sigterm { .. } => self.stop(&fault.down, false).await?,
+            FaultAction::ScaleIn { one_by_one, .. } => self.stop(&fault.removed, one_by_one).await?,
+            FaultAction::Join => self.add(fault.added.len(), false, false).await?,
+            FaultAction::ScaleOut { non_voting, one_by_one } => {
                 self.add(fault.added.len(), non_voting, one_by_one).await?
             }
-            Action::Leave => {
+            FaultAction::Leave => {
                 self.remove(fault).await?;
                 for node in &fault.removed {
                     self.testbed.cluster.node(*node).ended(STOP_LIMIT).await?;
                 }
             }
-            Action::ClosedPort => cluster.network().block_dialling(&fault.cut),
-            Action::Delay => cluster.network().delay(Duration::from_millis(fault.round_trip_ms)),
+            FaultAction::ClosedPort => cluster.network().block_dialling(&fault.cut),
+            FaultAction::Delay => cluster.network().delay(Duration::from_millis(fault.round_trip_ms)),
             _ => cluster.network().cut(&fault.cut),
         }
         fault.removed.iter().for_each(|node| self.workload.remove_node(*node));
@@ -145,7 +152,7 @@ impl<'a> Injector<'a> {
 
     /// A lasting fault is kept beyond its time until a deploy has finished, or is overdue. So a busy machine
     /// makes a run longer instead of making it fail.
-    async fn hold(&self, step: &Step, fault: &Fault) {
+    async fn hold(&self, step: &FaultStep, fault: &FaultEvent) {
         let (applied_ns, lasts) = (self.recorder.now_ns(), Duration::from_secs(step.lasts_s));
         sleep(lasts).await;
         let is_lasting = lasts >= Duration::from_nanos(WRITE_BOUND_NS);
@@ -155,23 +162,25 @@ impl<'a> Injector<'a> {
     }
 
     /// Never returns.
-    async fn flap(&self, step: &Step, fault: &Fault) {
-        let Action::Flapping { period_ms } = step.action else { return std::future::pending().await };
+    async fn flap(&self, step: &FaultStep, fault: &FaultEvent) {
+        let FaultAction::Flapping { period_ms } = step.action else { return std::future::pending().await };
         for links in [&[][..], &fault.cut].into_iter().cycle() {
             sleep(Duration::from_millis(period_ms)).await;
             self.testbed.cluster.network().cut(links);
         }
     }
 
-    async fn repair(&mut self, step: &Step, fault: &Fault) -> Result<()> {
+    async fn repair(&mut self, step: &FaultStep, fault: &FaultEvent) -> Result<()> {
         if let Some(preload) = self.testbed.preload() {
             fault.members.iter().try_for_each(|node| preload.reset(*node))?;
         }
         let cluster = &mut self.testbed.cluster;
         cluster.network().heal();
         match step.action {
-            Action::Pause { .. } => fault.down.iter().try_for_each(|node| cluster.node(*node).resume())?,
-            Action::Kill { .. } | Action::Sigterm { .. } => {
+            FaultAction::Pause { .. } => {
+                fault.down.iter().try_for_each(|node| cluster.node(*node).resume())?
+            }
+            FaultAction::Kill { .. } | FaultAction::Sigterm { .. } => {
                 for node in &fault.down {
                     let ports = cluster.node(*node).ports();
                     cluster.start_again(*node, ports, None).await?;
@@ -181,7 +190,7 @@ impl<'a> Injector<'a> {
                 }
             }
             // Non-voting nodes must have removed themselves.
-            Action::ScaleIn { non_voting: false, .. } => self.remove(fault).await?,
+            FaultAction::ScaleIn { non_voting: false, .. } => self.remove(fault).await?,
             _ => {}
         }
         Ok(())
@@ -218,7 +227,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Runs `node remove` for the nodes that leave, through those that stay.
-    async fn remove(&self, fault: &Fault) -> Result<()> {
+    async fn remove(&self, fault: &FaultEvent) -> Result<()> {
         let nodes = self.testbed.cluster.nodes();
         let staying: Vec<_> = fault.members_afterwards().iter().map(|node| nodes[*node].grpc()).collect();
         let admin = Admin::new(&staying)?;
@@ -246,7 +255,7 @@ impl<'a> Injector<'a> {
     fn report(&self, error: &anyhow::Error) {
         // Further lines are the end of a log, which the report has anyway.
         let what = format!("{error:#}").lines().next().unwrap_or_default().trim_end_matches(':').to_owned();
-        self.recorder.record(Event::Incident(Incident { at_ns: self.recorder.now_ns(), what }));
+        self.recorder.record(HistoryEvent::Incident(Incident { at_ns: self.recorder.now_ns(), what }));
     }
 
     fn roles(&self) -> Roles {
@@ -264,7 +273,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Whether all nodes agree on the leader, and the largest possible odd number of them votes.
-    fn are_votes_in_place(&self, history: &History) -> bool {
+    fn are_votes_in_place(&self, history: &RunHistory) -> bool {
         let possible = (self.members.len() - self.non_voting.len()).min(DEFAULT_VOTERS_MAX);
         let voters = possible - usize::from(possible.is_multiple_of(2));
         let views = history.views_at(&self.members, u64::MAX);
@@ -276,7 +285,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Returns whether the condition came to hold before the deadline.
-    async fn wait(&self, deadline_ns: u64, holds: impl Fn(&History) -> bool) -> bool {
+    async fn wait(&self, deadline_ns: u64, holds: impl Fn(&RunHistory) -> bool) -> bool {
         while !self.recorder.read(&holds) {
             if self.recorder.now_ns() > deadline_ns {
                 return false;

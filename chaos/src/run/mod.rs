@@ -15,20 +15,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
-use starling_jepsen::checks::{self, Judgement};
+use starling_jepsen::checks::{self, CheckReport};
 use starling_jepsen::duration::{self, seconds};
-use starling_jepsen::event::{ModelRole, Run};
+use starling_jepsen::event::{ModelRole, RunHeader};
 use starling_jepsen::page;
-use starling_jepsen::recorder::Recorder;
-use starling_jepsen::workload::{Settings, TestModel, Workload};
+use starling_jepsen::recorder::RunRecorder;
+use starling_jepsen::workload::{TestModel, Workload, WorkloadConfig};
 
 pub use self::extras::Extra;
 use self::extras::Extras;
 use self::injector::Injector;
-pub use self::schedule::{Kind, Target};
-use self::schedule::{Plan, Schedule};
-use self::testbed::{Equipment, Testbed};
-use crate::site::Site;
+pub use self::schedule::{FaultKind, FaultTarget};
+use self::schedule::{Schedule, ScheduleSpec};
+use self::testbed::{SharedFiles, Testbed};
+use crate::site::TestPaths;
 
 /// The load is light, so that several runs fit on a small machine.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,10 +44,10 @@ pub struct Options {
     pub duration: Duration,
     /// The faults to draw from, comma-separated. Default: all
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub faults: Vec<Kind>,
+    pub faults: Vec<FaultKind>,
     /// Aim every fault at this node alone. Default: drawn for each fault, most often the leader
     #[arg(long, value_enum)]
-    pub target: Option<Target>,
+    pub target: Option<FaultTarget>,
     /// TLS between the nodes, and TLS and a token for clients. Default: on for odd seeds
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub tls: Option<bool>,
@@ -68,13 +68,13 @@ pub struct Options {
 impl Options {
     /// Three nodes, and one fault at the leader that lasts long enough for every check. The election timeouts
     /// suit a machine that is busy with other tests.
-    pub fn one_fault_at_the_leader(kind: Kind) -> Self {
+    pub fn one_fault_at_the_leader(kind: FaultKind) -> Self {
         let timeouts = ["--election-timeout-min=750ms", "--election-timeout-max=1500ms"];
         Self {
             nodes: 3,
             duration: Duration::from_secs(27),
             faults: vec![kind],
-            target: Some(Target::Leader),
+            target: Some(FaultTarget::Leader),
             tls: None,
             model: None,
             input: None,
@@ -87,15 +87,15 @@ impl Options {
 /// Runs one seed, and fills the report folder. `tell` gets lines about the progress. An error means that the
 /// run could not be carried out or cannot be trusted, not that a check has failed.
 pub async fn run(
-    site: &Site,
+    site: &TestPaths,
     options: &Options,
     seed: u64,
     report: &Path,
     tell: impl Fn(&str),
-) -> Result<Judgement> {
+) -> Result<CheckReport> {
     let model = options.model.as_deref().map_or_else(|| Ok(TestModel::built_in()), TestModel::read)?;
-    let equipment = Equipment::prepare().await?;
-    let schedule = Schedule::draw(Plan {
+    let equipment = SharedFiles::prepare().await?;
+    let schedule = Schedule::draw(ScheduleSpec {
         seed,
         nodes: usize::from(options.nodes),
         duration_s: options.duration.as_secs(),
@@ -113,9 +113,11 @@ pub async fn run(
     let (nodes, args) = (schedule.plan.nodes, [extras.node_args(), options.node_args.clone()].concat());
     let mut testbed = Box::pin(Testbed::start(site, equipment, (nodes, schedule.tls), &args, logs)).await?;
     Box::pin(extras.start(&mut testbed.cluster)).await?;
-    let recorder =
-        Recorder::create(&report.join("history.jsonl"), Run { seed, description, has_schedule: true })?;
-    let settings = Settings {
+    let recorder = RunRecorder::create(
+        &report.join("history.jsonl"),
+        RunHeader { seed, description, has_schedule: true },
+    )?;
+    let settings = WorkloadConfig {
         prefix: "chaos".to_owned(),
         model,
         registers: Vec::new(),
@@ -160,16 +162,19 @@ pub async fn run(
 }
 
 /// The kinds of faults to draw from. One that is impossible is refused by name.
-fn kinds(options: &Options, equipment: &Equipment) -> Result<Vec<Kind>> {
+fn kinds(options: &Options, equipment: &SharedFiles) -> Result<Vec<FaultKind>> {
     let has_ring = options.nodes >= 4;
-    ensure!(has_ring || !options.faults.contains(&Kind::Ring), "the fault 'ring' needs --nodes 4 or more");
-    let is_wanted = |kind: &Kind| match options.faults.is_empty() {
-        true => has_ring || *kind != Kind::Ring,
+    ensure!(
+        has_ring || !options.faults.contains(&FaultKind::Ring),
+        "the fault 'ring' needs --nodes 4 or more"
+    );
+    let is_wanted = |kind: &FaultKind| match options.faults.is_empty() {
+        true => has_ring || *kind != FaultKind::Ring,
         false => options.faults.contains(kind),
     };
-    let kinds: Vec<Kind> = Kind::value_variants().iter().copied().filter(is_wanted).collect();
+    let kinds: Vec<FaultKind> = FaultKind::value_variants().iter().copied().filter(is_wanted).collect();
     let preloaded: Vec<String> =
-        kinds.iter().filter(|kind| kind.needs_preload()).map(Kind::to_string).collect();
+        kinds.iter().filter(|kind| kind.needs_preload()).map(FaultKind::to_string).collect();
     if let Err(error) = &equipment.preload
         && !preloaded.is_empty()
     {

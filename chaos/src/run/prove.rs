@@ -8,7 +8,7 @@ use futures::StreamExt;
 use starling_jepsen::checks::Conclusion;
 
 use super::{Options, run};
-use crate::site::Site;
+use crate::site::TestPaths;
 
 const SEEDS_MAX: u64 = 10_000;
 
@@ -23,7 +23,7 @@ pub fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
 
 /// Each seed gets a folder below `reports`. Returns whether all of them have passed.
 pub async fn prove(
-    site: &Site,
+    site: &TestPaths,
     options: &Options,
     seeds: RangeInclusive<u64>,
     parallel: usize,

@@ -23,7 +23,7 @@ const CLOCK_JUMPS_S: [i64; 4] = [-6 * 3_600, -90, 90, 6 * 3_600];
 /// The kinds of faults, as named by `--faults`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum FaultKind {
     /// SIGKILL to one node, a minority or all nodes, which are then restarted
     Kill,
     /// SIGSTOP to one node or a minority
@@ -64,14 +64,14 @@ pub enum Kind {
     Clock,
 }
 
-impl Kind {
+impl FaultKind {
     pub(super) fn needs_preload(self) -> bool {
         matches!(self, Self::SlowDisk | Self::HangingDisk | Self::Clock)
     }
 
     /// Whether a lasting fault of this kind gives every check something to judge.
     fn exercises_all_checks(self) -> bool {
-        use Kind::{
+        use FaultKind::{
             Bridge, BrokenLink, ClosedPort, Halves, HangingDisk, Isolation, Kill, OneWay, Pause, Sigterm,
         };
         [Kill, Pause, Sigterm, Isolation, Halves, Bridge, BrokenLink, OneWay, ClosedPort, HangingDisk]
@@ -79,7 +79,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
@@ -88,7 +88,7 @@ impl fmt::Display for Kind {
 /// The node at which a fault is aimed. It is looked up when the fault begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Target {
+pub enum FaultTarget {
     Leader,
     Follower,
     /// The only node that holds a model
@@ -104,10 +104,9 @@ pub(super) enum Spread {
     All,
 }
 
-/// A kind of fault with its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(tag = "fault", rename_all = "kebab-case")]
-pub(super) enum Action {
+pub(super) enum FaultAction {
     Kill {
         spread: Spread,
     },
@@ -150,30 +149,29 @@ pub(super) enum Action {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(super) struct Step {
+pub(super) struct FaultStep {
     /// Earliest start, counted from the start of the traffic.
     pub(super) at_s: u64,
     pub(super) lasts_s: u64,
     #[serde(skip)]
-    pub(super) kind: Kind,
+    pub(super) kind: FaultKind,
     #[serde(flatten)]
-    pub(super) action: Action,
-    pub(super) target: Target,
+    pub(super) action: FaultAction,
+    pub(super) target: FaultTarget,
     /// Orders the other nodes.
     pub(super) shuffle: u32,
     /// The clock of the target jumps this far while the fault lasts.
     pub(super) clock_jump_s: i64,
 }
 
-/// Everything that a schedule depends on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Plan {
+pub(super) struct ScheduleSpec {
     pub(super) seed: u64,
     pub(super) nodes: usize,
     pub(super) duration_s: u64,
-    pub(super) faults: Vec<Kind>,
+    pub(super) faults: Vec<FaultKind>,
     /// If set, each fault hits this node alone.
-    pub(super) target: Option<Target>,
+    pub(super) target: Option<FaultTarget>,
     /// Whether the binary under test has `--non-voting`.
     pub(super) non_voting: bool,
     /// If absent, odd seeds use TLS.
@@ -184,9 +182,9 @@ pub(super) struct Plan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Schedule {
     #[serde(flatten)]
-    pub(super) plan: Plan,
+    pub(super) plan: ScheduleSpec,
     pub(super) tls: bool,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<FaultStep>,
 }
 
 /// The size of the cluster at a point of the schedule.
@@ -199,7 +197,7 @@ struct Size {
 }
 
 impl Schedule {
-    pub(super) fn draw(plan: Plan) -> Self {
+    pub(super) fn draw(plan: ScheduleSpec) -> Self {
         let mut random = StdRng::seed_from_u64(plan.seed);
         let mut size = Size { nodes: plan.nodes, scaled_out: None, started: plan.nodes };
         let (mut deck, mut steps, mut at_s) = (VecDeque::new(), Vec::new(), 2);
@@ -211,21 +209,29 @@ impl Schedule {
             let kind = prerequisite(drawn, &plan, &size).unwrap_or(drawn);
             if kind != drawn {
                 deck.push_front(drawn);
-            } else if kind == Kind::ScaleOut && plan.faults.contains(&Kind::ScaleIn) {
+            } else if kind == FaultKind::ScaleOut && plan.faults.contains(&FaultKind::ScaleIn) {
                 // At most one other fault hits the larger cluster.
-                deck.retain(|other| *other != Kind::ScaleIn);
-                deck.insert(random.random_range(0..=deck.len().min(1)), Kind::ScaleIn);
+                deck.retain(|other| *other != FaultKind::ScaleIn);
+                deck.insert(random.random_range(0..=deck.len().min(1)), FaultKind::ScaleIn);
             }
             // The first fault lasts, so that even a short run can be judged.
             let is_brief = !steps.is_empty() && random.random_bool(0.4);
             let action = action(kind, is_brief, &plan, &mut size, &mut random);
             let wanted_s = random.random_range(if lasts(action, is_brief) { LASTING_S } else { BRIEF_S });
             let lasts_s = wanted_s.min(plan.duration_s.saturating_sub(at_s).max(1));
-            let has_jump =
-                kind == Kind::Clock || (plan.faults.contains(&Kind::Clock) && random.random_bool(0.15));
+            let has_jump = kind == FaultKind::Clock
+                || (plan.faults.contains(&FaultKind::Clock) && random.random_bool(0.15));
             let clock_jump_s = if has_jump { pick(&CLOCK_JUMPS_S, &mut random) } else { 0 };
             let target = plan.target.unwrap_or_else(|| target(kind, &mut random));
-            steps.push(Step { at_s, lasts_s, kind, action, target, shuffle: random.random(), clock_jump_s });
+            steps.push(FaultStep {
+                at_s,
+                lasts_s,
+                kind,
+                action,
+                target,
+                shuffle: random.random(),
+                clock_jump_s,
+            });
             at_s += lasts_s + RECOVERY_S;
         }
         Self { tls: plan.tls.unwrap_or(plan.seed % 2 == 1), plan, steps }
@@ -233,10 +239,12 @@ impl Schedule {
 }
 
 /// Every kind comes once before any comes again.
-fn shuffled(plan: &Plan, size: &Size, is_first: bool, random: &mut StdRng) -> VecDeque<Kind> {
+fn shuffled(plan: &ScheduleSpec, size: &Size, is_first: bool, random: &mut StdRng) -> VecDeque<FaultKind> {
     let mut kinds = plan.faults.clone();
     if size.started + 2 * (SCALE_STEP + 1) > STARTED_NODES_MAX {
-        kinds.retain(|kind| !matches!(kind, Kind::Join | Kind::Leave | Kind::ScaleOut | Kind::ScaleIn));
+        kinds.retain(|kind| {
+            !matches!(kind, FaultKind::Join | FaultKind::Leave | FaultKind::ScaleOut | FaultKind::ScaleIn)
+        });
     }
     kinds.shuffle(random);
     if let Some(position) = kinds.iter().position(|kind| is_first && kind.exercises_all_checks()) {
@@ -246,70 +254,81 @@ fn shuffled(plan: &Plan, size: &Size, is_first: bool, random: &mut StdRng) -> Ve
 }
 
 /// The change that must come first, so that the cluster stays near its size and has at least three nodes.
-fn prerequisite(kind: Kind, plan: &Plan, size: &Size) -> Option<Kind> {
+fn prerequisite(kind: FaultKind, plan: &ScheduleSpec, size: &Size) -> Option<FaultKind> {
     match kind {
-        Kind::Join if size.nodes > plan.nodes => Some(Kind::Leave),
-        Kind::Leave if size.nodes <= (plan.nodes - 1).max(3) => Some(Kind::Join),
-        Kind::ScaleOut if size.scaled_out.is_some() => Some(Kind::ScaleIn),
-        Kind::ScaleIn if size.scaled_out.is_none() => Some(Kind::ScaleOut),
+        FaultKind::Join if size.nodes > plan.nodes => Some(FaultKind::Leave),
+        FaultKind::Leave if size.nodes <= (plan.nodes - 1).max(3) => Some(FaultKind::Join),
+        FaultKind::ScaleOut if size.scaled_out.is_some() => Some(FaultKind::ScaleIn),
+        FaultKind::ScaleIn if size.scaled_out.is_none() => Some(FaultKind::ScaleOut),
         _ => None,
     }
 }
 
-fn action(kind: Kind, is_brief: bool, plan: &Plan, size: &mut Size, random: &mut StdRng) -> Action {
+fn action(
+    kind: FaultKind,
+    is_brief: bool,
+    plan: &ScheduleSpec,
+    size: &mut Size,
+    random: &mut StdRng,
+) -> FaultAction {
     let spread =
         if plan.target.is_none() && random.random_bool(0.3) { Spread::Minority } else { Spread::One };
     let one_by_one = random.random_bool(0.4);
     match kind {
-        Kind::Kill if is_brief && spread == Spread::Minority => Action::Kill { spread: Spread::All },
-        Kind::Kill => Action::Kill { spread },
-        Kind::Pause => Action::Pause { spread },
-        Kind::Sigterm => Action::Sigterm { spread },
-        Kind::Join => {
+        FaultKind::Kill if is_brief && spread == Spread::Minority => {
+            FaultAction::Kill { spread: Spread::All }
+        }
+        FaultKind::Kill => FaultAction::Kill { spread },
+        FaultKind::Pause => FaultAction::Pause { spread },
+        FaultKind::Sigterm => FaultAction::Sigterm { spread },
+        FaultKind::Join => {
             (size.nodes, size.started) = (size.nodes + 1, size.started + 1);
-            Action::Join
+            FaultAction::Join
         }
-        Kind::Leave => {
+        FaultKind::Leave => {
             size.nodes -= 1;
-            Action::Leave
+            FaultAction::Leave
         }
-        Kind::ScaleOut => {
+        FaultKind::ScaleOut => {
             let non_voting = random.random_bool(0.5) && plan.non_voting;
             (size.scaled_out, size.started) = (Some(non_voting), size.started + SCALE_STEP);
-            Action::ScaleOut { non_voting, one_by_one }
+            FaultAction::ScaleOut { non_voting, one_by_one }
         }
-        Kind::ScaleIn => {
+        FaultKind::ScaleIn => {
             let non_voting = size.scaled_out.take().unwrap_or_default();
-            Action::ScaleIn { non_voting, one_by_one, oldest: random.random_bool(0.75) }
+            FaultAction::ScaleIn { non_voting, one_by_one, oldest: random.random_bool(0.75) }
         }
-        Kind::Isolation => Action::Isolation,
-        Kind::Halves => Action::Halves,
-        Kind::Bridge => Action::Bridge,
-        Kind::Ring => Action::Ring,
-        Kind::BrokenLink => Action::BrokenLink,
-        Kind::OneWay => Action::OneWay { inbound: random.random() },
-        Kind::ClosedPort => Action::ClosedPort,
-        Kind::Flapping => Action::Flapping { period_ms: pick(&[500, 1_500, 4_000], random) },
-        Kind::Delay => Action::Delay,
-        Kind::SlowDisk => Action::SlowDisk { sync_ms: pick(&[200, 1_500, 1_500], random) },
-        Kind::HangingDisk => Action::HangingDisk,
-        Kind::Clock => Action::Clock,
+        FaultKind::Isolation => FaultAction::Isolation,
+        FaultKind::Halves => FaultAction::Halves,
+        FaultKind::Bridge => FaultAction::Bridge,
+        FaultKind::Ring => FaultAction::Ring,
+        FaultKind::BrokenLink => FaultAction::BrokenLink,
+        FaultKind::OneWay => FaultAction::OneWay { inbound: random.random() },
+        FaultKind::ClosedPort => FaultAction::ClosedPort,
+        FaultKind::Flapping => FaultAction::Flapping { period_ms: pick(&[500, 1_500, 4_000], random) },
+        FaultKind::Delay => FaultAction::Delay,
+        FaultKind::SlowDisk => FaultAction::SlowDisk { sync_ms: pick(&[200, 1_500, 1_500], random) },
+        FaultKind::HangingDisk => FaultAction::HangingDisk,
+        FaultKind::Clock => FaultAction::Clock,
     }
 }
 
-fn lasts(action: Action, is_brief: bool) -> bool {
+fn lasts(action: FaultAction, is_brief: bool) -> bool {
     match action {
-        Action::Join | Action::Leave | Action::ScaleOut { .. } | Action::Clock => false,
-        Action::ScaleIn { non_voting, .. } => !non_voting,
-        Action::Kill { .. } | Action::Pause { .. } | Action::Sigterm { .. } | Action::Isolation => !is_brief,
+        FaultAction::Join | FaultAction::Leave | FaultAction::ScaleOut { .. } | FaultAction::Clock => false,
+        FaultAction::ScaleIn { non_voting, .. } => !non_voting,
+        FaultAction::Kill { .. }
+        | FaultAction::Pause { .. }
+        | FaultAction::Sigterm { .. }
+        | FaultAction::Isolation => !is_brief,
         _ => true,
     }
 }
 
-fn target(kind: Kind, random: &mut StdRng) -> Target {
-    use Target::{Follower, Holder, Leader};
+fn target(kind: FaultKind, random: &mut StdRng) -> FaultTarget {
+    use FaultTarget::{Follower, Holder, Leader};
     let weighted = match kind {
-        Kind::Sigterm => [Leader, Leader, Holder, Holder, Follower],
+        FaultKind::Sigterm => [Leader, Leader, Holder, Holder, Follower],
         _ => [Leader, Leader, Leader, Holder, Follower],
     };
     pick(&weighted, random)
@@ -323,14 +342,22 @@ fn pick<T: Copy, const N: usize>(choices: &[T; N], random: &mut StdRng) -> T {
 mod tests {
     use super::*;
 
-    fn schedule(seed: u64, nodes: usize, duration_s: u64, faults: &[Kind]) -> Schedule {
+    fn schedule(seed: u64, nodes: usize, duration_s: u64, faults: &[FaultKind]) -> Schedule {
         let faults = faults.to_vec();
-        Schedule::draw(Plan { seed, nodes, duration_s, faults, target: None, non_voting: true, tls: None })
+        Schedule::draw(ScheduleSpec {
+            seed,
+            nodes,
+            duration_s,
+            faults,
+            target: None,
+            non_voting: true,
+            tls: None,
+        })
     }
 
     #[test]
     fn a_seed_always_gives_the_same_schedule() {
-        let of = |seed| schedule(seed, 5, 120, Kind::value_variants());
+        let of = |seed| schedule(seed, 5, 120, FaultKind::value_variants());
         assert_eq!(of(7), of(7));
         assert_ne!(of(7).steps, of(8).steps);
     }
@@ -338,8 +365,8 @@ mod tests {
     #[test]
     fn thirty_seeds_cover_every_fault_and_each_begins_with_one_that_can_be_judged() {
         let schedules: Vec<Schedule> =
-            (1..=30).map(|seed| schedule(seed, 5, 120, Kind::value_variants())).collect();
-        for kind in Kind::value_variants() {
+            (1..=30).map(|seed| schedule(seed, 5, 120, FaultKind::value_variants())).collect();
+        for kind in FaultKind::value_variants() {
             assert!(schedules.iter().flat_map(|one| &one.steps).any(|step| step.kind == *kind), "{kind}");
         }
         for Schedule { steps, .. } in &schedules {
@@ -350,16 +377,20 @@ mod tests {
 
     #[test]
     fn the_cluster_stays_near_its_size_however_long_the_run_is() {
-        for faults in
-            [&[Kind::Leave][..], &[Kind::Join], &[Kind::ScaleIn], &[Kind::ScaleOut], Kind::value_variants()]
-        {
+        for faults in [
+            &[FaultKind::Leave][..],
+            &[FaultKind::Join],
+            &[FaultKind::ScaleIn],
+            &[FaultKind::ScaleOut],
+            FaultKind::value_variants(),
+        ] {
             let (mut nodes, mut started) = (3, 3);
             for step in schedule(1, 3, 20_000, faults).steps {
                 let (added, removed) = match step.kind {
-                    Kind::Join => (1, 0),
-                    Kind::Leave => (0, 1),
-                    Kind::ScaleOut => (SCALE_STEP, 0),
-                    Kind::ScaleIn => (0, SCALE_STEP),
+                    FaultKind::Join => (1, 0),
+                    FaultKind::Leave => (0, 1),
+                    FaultKind::ScaleOut => (SCALE_STEP, 0),
+                    FaultKind::ScaleIn => (0, SCALE_STEP),
                     _ => (0, 0),
                 };
                 (nodes, started) = (nodes + added - removed, started + added);

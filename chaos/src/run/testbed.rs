@@ -4,22 +4,22 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use starling_jepsen::client::{Address, Client};
-use starling_jepsen::credentials::Credentials;
+use starling_jepsen::client::{NodeAddress, NodeClient};
+use starling_jepsen::credentials::ClientCredentials;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::preload::Preload;
-use crate::site::Site;
+use crate::site::TestPaths;
 
 /// A folder with the files that the nodes share, and the library if it could be compiled.
-pub(super) struct Equipment {
+pub(super) struct SharedFiles {
     pub(super) preload: Result<Preload>,
     folder: TempDir,
 }
 
-impl Equipment {
+impl SharedFiles {
     pub(super) async fn prepare() -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("starling-").tempdir();
         let folder = folder.context("cannot create a temporary folder")?;
@@ -29,18 +29,18 @@ impl Equipment {
 
 pub(super) struct Testbed {
     // This field comes first, so that the nodes end before their files are removed.
-    pub(super) cluster: Cluster,
-    equipment: Equipment,
+    pub(super) cluster: TestCluster,
+    equipment: SharedFiles,
     /// Set if the cluster has a secret. The workload then uses TLS and a token.
-    credentials: Option<Credentials>,
+    credentials: Option<ClientCredentials>,
     logs: PathBuf,
 }
 
 impl Testbed {
     /// Returns once all nodes are ready. The nodes have the product's default timings unless `args` sets others.
     pub(super) async fn start(
-        site: &Site,
-        equipment: Equipment,
+        site: &TestPaths,
+        equipment: SharedFiles,
         (nodes, tls): (usize, bool),
         args: &[String],
         logs: PathBuf,
@@ -53,7 +53,8 @@ impl Testbed {
             output(starling(site).args(["secret", "new"]).arg(&secret)).await?;
             config = config.arg("--secret-file", secret.display());
         }
-        let mut testbed = Self { cluster: Cluster::empty(site, config)?, equipment, credentials: None, logs };
+        let mut testbed =
+            Self { cluster: TestCluster::empty(site, config)?, equipment, credentials: None, logs };
         testbed.spawn(&[]).await?;
         testbed.cluster.node(0).ready(START_LIMIT).await?;
         for _ in 1..nodes {
@@ -67,7 +68,7 @@ impl Testbed {
             let mut login = starling(site);
             login.env("STARLING_SECRET_FILE", &secret).env("XDG_CONFIG_HOME", &folder);
             output(login.arg("login").arg(server.to_string())).await?;
-            testbed.credentials = Some(Credentials::of_login(&folder, &server)?);
+            testbed.credentials = Some(ClientCredentials::of_login(&folder, &server)?);
         }
         Ok(testbed)
     }
@@ -91,12 +92,12 @@ impl Testbed {
         self.equipment.preload.as_ref().ok()
     }
 
-    pub(super) fn client(&self, node: usize) -> Result<Client> {
+    pub(super) fn client(&self, node: usize) -> Result<NodeClient> {
         let address = self.address(node, self.credentials.is_some())?;
-        Client::new(&address, &self.credentials.clone().unwrap_or_default())
+        NodeClient::new(&address, &self.credentials.clone().unwrap_or_default())
     }
 
-    fn address(&self, node: usize, is_tls: bool) -> Result<Address> {
+    fn address(&self, node: usize, is_tls: bool) -> Result<NodeAddress> {
         let scheme = if is_tls { "https://" } else { "" };
         format!("{scheme}{}", self.cluster.nodes()[node].grpc()).parse().map_err(anyhow::Error::msg)
     }
@@ -111,12 +112,12 @@ impl Testbed {
 }
 
 /// Whether the binary under test has this flag of `starling serve`.
-pub(super) async fn has_flag(site: &Site, flag: &str) -> Result<bool> {
+pub(super) async fn has_flag(site: &TestPaths, flag: &str) -> Result<bool> {
     Ok(output(starling(site).args(["serve", "--help"])).await?.contains(flag))
 }
 
 /// The `starling` command, without the user's credentials for other clusters.
-fn starling(site: &Site) -> Command {
+fn starling(site: &TestPaths) -> Command {
     let mut command = Command::new(&site.binary);
     command.env_remove("STARLING_TOKEN").env_remove("STARLING_SECRET_FILE").env_remove("STARLING_CA");
     command.stdin(Stdio::null()).kill_on_drop(true);

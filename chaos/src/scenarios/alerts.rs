@@ -7,14 +7,14 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::{FAILOVER_LIMIT, GENTLE, SETTLE_LIMIT, answers_more, time_without_leader};
-use crate::alertmanager::Alertmanager;
-use crate::cluster::{Cluster, ClusterConfig};
+use crate::alertmanager::TestAlertmanager;
+use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::{self, Digit};
 use crate::load::Load;
-use crate::receiver::Receiver;
-use crate::report::Report;
+use crate::receiver::WebhookReceiver;
+use crate::report::ChaosReport;
 use crate::rollouts::starling;
-use crate::site::Site;
+use crate::site::TestPaths;
 use crate::wait;
 
 const FIRES_WITHIN: Duration = Duration::from_secs(60);
@@ -44,12 +44,12 @@ spec:
   runbook: https://wiki.example/errors
 ";
 
-pub async fn run(site: &Site) -> Result<Report> {
-    let mut report = Report::default();
-    let (oncall, oncall_port) = Receiver::start(None).await?;
-    let (people, people_port) = Receiver::start(None).await?;
-    let manager = Alertmanager::start(site, people_port).await?;
-    let mut cluster = Cluster::start(site, ClusterConfig::patient(), 3).await?;
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+    let mut report = ChaosReport::default();
+    let (oncall, oncall_port) = WebhookReceiver::start(None).await?;
+    let (people, people_port) = WebhookReceiver::start(None).await?;
+    let manager = TestAlertmanager::start(site, people_port).await?;
+    let mut cluster = TestCluster::start(site, ClusterConfig::patient(), 3).await?;
     // The model answers black images, and fails for all others.
     cluster.serve_digits("v1", &site.digits("broken")).await?;
     let manifest = cluster.folder().join("alerts.yaml");
@@ -64,18 +64,18 @@ pub async fn run(site: &Site) -> Result<Report> {
     let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well");
     answers_more(&well, 100).await?;
     well.stop().await?;
-    ensure!(oncall.told().is_empty(), "nothing was wrong, and people were told: {:?}", oncall.told());
+    ensure!(oncall.received().is_empty(), "nothing was wrong, and people were told: {:?}", oncall.received());
 
     let ill = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, "ill");
     state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let began = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;
     wait::until("people to be told", FIRES_WITHIN, || async {
-        ensure!(!oncall.told().is_empty() && !people.told().is_empty(), "nobody was");
+        ensure!(!oncall.received().is_empty() && !people.received().is_empty(), "nobody was");
         Ok(())
     })
     .await?;
-    report.tell(
+    report.info(
         "from pending to the first word, over a killed leader",
         format!("{:.1} s", began.elapsed().as_secs_f64()),
     );
@@ -84,8 +84,8 @@ pub async fn run(site: &Site) -> Result<Report> {
     tokio::time::sleep(WATCHED).await;
     report.check(
         "told by the leader after that",
-        oncall.told().len().saturating_sub(1).to_string(),
-        oncall.told().len() == 1,
+        oncall.received().len().saturating_sub(1).to_string(),
+        oncall.received().len() == 1,
     );
     back(&mut cluster, second).await?;
     ill.stop().await?;
@@ -93,7 +93,7 @@ pub async fn run(site: &Site) -> Result<Report> {
     let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well again");
     wait::until("people to be told of the end", OVER_WITHIN, || async {
         let is_over = |told: Vec<Value>| told.len() > 1;
-        ensure!(is_over(oncall.told()) && is_over(people.told()), "nobody was");
+        ensure!(is_over(oncall.received()) && is_over(people.received()), "nobody was");
         Ok(())
     })
     .await?;
@@ -101,22 +101,22 @@ pub async fn run(site: &Site) -> Result<Report> {
     state(&mut cluster, "ok", SETTLE_LIMIT).await?;
 
     let word = |said: &Value, field: &str| said[field].as_str().unwrap_or_default().to_owned();
-    for said in oncall.told() {
-        report.tell("told to contact oncall", word(&said, "text").lines().next().unwrap_or_default());
+    for said in oncall.received() {
+        report.info("told to contact oncall", word(&said, "text").lines().next().unwrap_or_default());
     }
-    for said in people.told() {
+    for said in people.received() {
         let labels = &said["alerts"][0]["labels"];
         let about = format!("{} of {}", word(labels, "alertname"), word(labels, "model"));
-        report.tell("told by the Alertmanager", format!("{}: {about}", word(&said, "status")));
+        report.info("told by the Alertmanager", format!("{}: {about}", word(&said, "status")));
     }
-    let of_oncall: Vec<String> = oncall.told().iter().map(|said| word(said, "event")).collect();
-    let of_people: Vec<String> = people.told().iter().map(|said| word(said, "status")).collect();
+    let of_oncall: Vec<String> = oncall.received().iter().map(|said| word(said, "event")).collect();
+    let of_people: Vec<String> = people.received().iter().map(|said| word(said, "status")).collect();
     report.check("oncall is told once of each", of_oncall.join(", "), of_oncall == ["fires", "isOver"]);
     report.check("and so does the Alertmanager", of_people.join(", "), of_people == ["firing", "resolved"]);
     Ok(report)
 }
 
-async fn kill_the_leader(cluster: &mut Cluster) -> Result<usize> {
+async fn kill_the_leader(cluster: &mut TestCluster) -> Result<usize> {
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let id = cluster.node(leader).node_id().context("a leader without an id")?;
     cluster.node(leader).kill().await?;
@@ -125,13 +125,13 @@ async fn kill_the_leader(cluster: &mut Cluster) -> Result<usize> {
     Ok(leader)
 }
 
-async fn back(cluster: &mut Cluster, index: usize) -> Result<()> {
+async fn back(cluster: &mut TestCluster, index: usize) -> Result<()> {
     cluster.restart(index).await?;
     cluster.settled(SETTLE_LIMIT).await
 }
 
 /// Waits until the status of the alert is `expected`.
-async fn state(cluster: &mut Cluster, expected: &str, limit: Duration) -> Result<()> {
+async fn state(cluster: &mut TestCluster, expected: &str, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
     loop {
         let said = starling(cluster, &["get", "alert", "errors", "-o", "json"]).await?;

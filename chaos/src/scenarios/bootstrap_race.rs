@@ -9,18 +9,18 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{SETTLE_LIMIT, digests_equal};
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
-use crate::report::Report;
-use crate::site::Site;
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 
 const KILLS: u32 = 4;
 /// Founding takes a few hundred milliseconds, so some kills occur during it.
 const KILL_WITHIN: Duration = Duration::from_millis(700);
 
 /// Runs the scenario. The same seed kills the same nodes after the same pauses.
-pub async fn run(site: &Site, seed: u64) -> Result<Report> {
+pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::empty(site, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(site, ClusterConfig::patient())?;
     let ports = [cluster.free_ports(0)?, cluster.free_ports(1)?, cluster.free_ports(2)?];
     let seeds: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
     let args: Vec<String> =
@@ -41,7 +41,7 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
     }
     cluster.settled(SETTLE_LIMIT).await?;
 
-    let mut report = Report::default();
+    let mut report = ChaosReport::default();
     let mut cluster_ids = BTreeSet::new();
     let mut node_ids = BTreeSet::new();
     for index in 0..3 {
@@ -49,7 +49,7 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
         cluster_ids.insert(status.cluster_id);
         node_ids.insert(status.node_id);
     }
-    report.tell("seed", seed.to_string());
+    report.info("seed", seed.to_string());
     report.check("cluster ids", format!("{cluster_ids:?}"), cluster_ids.len() == 1);
     report.check("node ids", format!("{node_ids:?}"), node_ids.len() == 3);
     digests_equal(&mut cluster, &mut report).await?;

@@ -11,11 +11,11 @@ use super::{
     time_without_leader,
 };
 use crate::cause::Cause;
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::{self, MODEL};
-use crate::load::{Draw, Ledger, Load, LoadConfig};
-use crate::report::Report;
-use crate::site::Site;
+use crate::load::{Draw, Load, LoadConfig, LoadStats};
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 use crate::wait;
 
 /// Each request is sent as soon as the previous one is answered.
@@ -31,10 +31,10 @@ pub struct DemoOptions {
 }
 
 /// Runs the demo, and prints its progress.
-pub async fn run(site: &Site, options: DemoOptions) -> Result<Report> {
-    let mut report = Report::default();
+pub async fn run(site: &TestPaths, options: DemoOptions) -> Result<ChaosReport> {
+    let mut report = ChaosReport::default();
     println!("Starting three nodes on loopback");
-    let mut cluster = Cluster::start(site, ClusterConfig::brisk(), 3).await?;
+    let mut cluster = TestCluster::start(site, ClusterConfig::brisk(), 3).await?;
     for node in cluster.nodes() {
         println!("  {}: gRPC {}, REST {}", node.spec().name, node.grpc(), node.rest());
     }
@@ -74,7 +74,7 @@ pub async fn run(site: &Site, options: DemoOptions) -> Result<Report> {
     Ok(report)
 }
 
-async fn move_route(cluster: &mut Cluster, load: &Load) -> Result<()> {
+async fn move_route(cluster: &mut TestCluster, load: &Load) -> Result<()> {
     let admin = cluster.admin()?;
     admin.push(MODEL, "v2", &cluster.site().digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 3, START_LIMIT).await?;
@@ -89,7 +89,11 @@ async fn move_route(cluster: &mut Cluster, load: &Load) -> Result<()> {
 }
 
 /// Drains the leader, which is the most difficult node to replace. Returns the index of the new leader.
-async fn drain_and_undrain(cluster: &mut Cluster, load: &Load, report: &mut Report) -> Result<usize> {
+async fn drain_and_undrain(
+    cluster: &mut TestCluster,
+    load: &Load,
+    report: &mut ChaosReport,
+) -> Result<usize> {
     let drained = cluster.leader(FAILOVER_LIMIT).await?;
     let drained_id = cluster.node(drained).node_id().context("a leader without an id")?;
     println!("Draining {}, which leads, and undraining it", cluster.names()[drained]);
@@ -118,10 +122,10 @@ async fn drain_and_undrain(cluster: &mut Cluster, load: &Load, report: &mut Repo
 }
 
 async fn kill_and_return(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     load: &Load,
     leader: usize,
-    report: &mut Report,
+    report: &mut ChaosReport,
 ) -> Result<()> {
     let gone = cluster.node(leader).node_id().context("a leader without an id")?;
     println!("Killing {}, which leads now, with SIGKILL", cluster.names()[leader]);
@@ -144,7 +148,7 @@ async fn kill_and_return(
     cluster.version_ready(MODEL, "v2", 3, SETTLE_LIMIT).await
 }
 
-async fn restart_one_by_one(cluster: &mut Cluster, load: &Load, report: &mut Report) -> Result<()> {
+async fn restart_one_by_one(cluster: &mut TestCluster, load: &Load, report: &mut ChaosReport) -> Result<()> {
     println!("Restarting all three, one by one");
     load.phase("restart one by one");
     for index in 0..3 {
@@ -155,7 +159,7 @@ async fn restart_one_by_one(cluster: &mut Cluster, load: &Load, report: &mut Rep
         cluster.node(index).ask_to_stop()?;
         if leader == index {
             let without = time_without_leader(cluster, &others, id, stopped_at).await?;
-            report.tell("stop of a leader until another leads", milliseconds(without));
+            report.info("stop of a leader until another leads", milliseconds(without));
         }
         let ended = cluster.node(index).ended(STOP_LIMIT).await?;
         let name = cluster.names()[index].clone();
@@ -167,7 +171,7 @@ async fn restart_one_by_one(cluster: &mut Cluster, load: &Load, report: &mut Rep
     answers_more(load, 100).await
 }
 
-fn versions_served(ledger: &Ledger, report: &mut Report) {
+fn versions_served(ledger: &LoadStats, report: &mut ChaosReport) {
     for (version, expected) in [("v1", 0.80..0.95), ("v2", 0.95..1.0)] {
         let mut count = 0;
         let mut correct = 0;
@@ -189,7 +193,7 @@ fn versions_served(ledger: &Ledger, report: &mut Report) {
 }
 
 /// Accuracy, rate and latencies for the clients of each node, by phase.
-fn per_node(ledger: &Ledger, names: &[String]) -> String {
+fn per_node(ledger: &LoadStats, names: &[String]) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED).set_header([
         "phase",
@@ -207,8 +211,8 @@ fn per_node(ledger: &Ledger, names: &[String]) -> String {
             served.fold((0, 0), |sum, (_, served)| (sum.0 + served.count, sum.1 + served.correct));
         let accuracy = correct as f64 / u64::max(count, 1) as f64 * 100.0;
         for (node, name) in names.iter().enumerate() {
-            let Some(felt) = ledger.felt.get(&(phase.clone(), node)) else { continue };
-            let latency = &felt.latency_us;
+            let Some(client_latency) = ledger.client_latency.get(&(phase.clone(), node)) else { continue };
+            let latency = &client_latency.latency_us;
             table.add_row([
                 phase.clone(),
                 format!("{seconds:.1}"),
@@ -226,7 +230,7 @@ fn per_node(ledger: &Ledger, names: &[String]) -> String {
     table.to_string()
 }
 
-fn keep(cluster: Cluster, site: &Site) {
+fn keep(cluster: TestCluster, site: &TestPaths) {
     let starling = site.binary.display();
     let grpc: Vec<String> = cluster.nodes().iter().map(|node| node.grpc().to_string()).collect();
     let rest = cluster.nodes()[0].rest();

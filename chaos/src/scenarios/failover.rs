@@ -7,13 +7,13 @@ use anyhow::{Result, ensure};
 
 use super::{SETTLE_LIMIT, digests_equal, milliseconds};
 use crate::admin::Admin;
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 
-pub async fn run(site: &Site, kills: u32) -> Result<Report> {
-    let mut cluster = Cluster::start(site, ClusterConfig::default_timings(), 3).await?;
+pub async fn run(site: &TestPaths, kills: u32) -> Result<ChaosReport> {
+    let mut cluster = TestCluster::start(site, ClusterConfig::default_timings(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 3, START_LIMIT).await?;
@@ -37,12 +37,12 @@ pub async fn run(site: &Site, kills: u32) -> Result<Report> {
         cluster.settled(SETTLE_LIMIT).await?;
     }
     times.sort_unstable();
-    let mut report = Report::default();
-    report.tell("leaders killed", kills.to_string());
+    let mut report = ChaosReport::default();
+    report.info("leaders killed", kills.to_string());
     if let (Some(best), Some(worst)) = (times.first(), times.last()) {
         let median = (times[(times.len() - 1) / 2] + times[times.len() / 2]) / 2;
         for (what, time) in [("best", *best), ("median", median), ("worst", *worst)] {
-            report.tell(format!("time to the next acknowledged write, {what}"), milliseconds(time));
+            report.info(format!("time to the next acknowledged write, {what}"), milliseconds(time));
         }
     }
     digests_equal(&mut cluster, &mut report).await?;

@@ -14,11 +14,11 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::SETTLE_LIMIT;
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
-use crate::faults::{Fault, strike};
-use crate::report::Report;
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use crate::faults::{JobFault, inject};
+use crate::report::ChaosReport;
 use crate::rollouts::starling;
-use crate::site::Site;
+use crate::site::TestPaths;
 use crate::wait;
 
 const FILES: u64 = 24;
@@ -29,16 +29,16 @@ const TRIPS: u64 = 10;
 const OVER_WITHIN: Duration = Duration::from_secs(400);
 
 /// Runs the scenario. `seed` determines the order of the faults.
-pub async fn run(site: &Site, seed: u64) -> Result<Report> {
+pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut report = Report::default();
-    let job = Job::prepare()?;
+    let mut report = ChaosReport::default();
+    let job = TestJob::prepare()?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.place());
-    let mut cluster = Cluster::start(site, config, 3).await?;
+    let mut cluster = TestCluster::start(site, config, 3).await?;
     job.start(&mut cluster).await?;
     let began = Instant::now();
 
-    let mut faults = Fault::ALL.to_vec();
+    let mut faults = JobFault::ALL.to_vec();
     faults.shuffle(&mut random);
     let mut done = Vec::new();
     for fault in faults {
@@ -47,13 +47,13 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
             break;
         }
         tracing::info!(?fault, "a bad day");
-        strike(&mut cluster, fault, &mut random).await?;
+        inject(&mut cluster, fault, &mut random).await?;
         done.push(format!("{fault:?}"));
     }
-    report.tell("what happened", done.join(", "));
+    report.info("what happened", done.join(", "));
     job.finish(&mut cluster, &mut report).await?;
-    report.tell("from the start to the end", format!("{:.0} s", began.elapsed().as_secs_f64()));
-    if !report.held() {
+    report.info("from the start to the end", format!("{:.0} s", began.elapsed().as_secs_f64()));
+    if !report.passed() {
         tracing::warn!(
             described = starling(&mut cluster, &["describe", "job", "lake"]).await?,
             "not as promised"
@@ -63,11 +63,11 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
 }
 
 /// A batch job, with a folder for its input and output.
-pub(crate) struct Job {
+pub(crate) struct TestJob {
     lake: TempDir,
 }
 
-impl Job {
+impl TestJob {
     pub(crate) fn prepare() -> Result<Self> {
         let lake = tempfile::tempdir().context("cannot create a temporary folder")?;
         write_files(lake.path())?;
@@ -79,7 +79,7 @@ impl Job {
         self.lake.path().display().to_string()
     }
 
-    pub(crate) async fn start(&self, cluster: &mut Cluster) -> Result<()> {
+    pub(crate) async fn start(&self, cluster: &mut TestCluster) -> Result<()> {
         let (model, nodes) =
             (cluster.site().models.join("../testdata/slow_loop.onnx"), cluster.nodes().len());
         cluster.admin()?.push("loop", "v1", &model).await?;
@@ -102,7 +102,7 @@ impl Job {
     }
 
     /// Waits until the job has ended, and compares its output with its input.
-    pub(crate) async fn finish(self, cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+    pub(crate) async fn finish(self, cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
         let deadline = Instant::now() + OVER_WITHIN;
         let ended = loop {
             let state = state(cluster).await.unwrap_or_default();
@@ -157,7 +157,7 @@ fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
     Ok(rows)
 }
 
-async fn state(cluster: &mut Cluster) -> Result<String> {
+async fn state(cluster: &mut TestCluster) -> Result<String> {
     let shown = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
     let shown: Value = serde_json::from_str(&shown).context("the answer is no JSON")?;
     Ok(shown["status"]["state"].as_str().unwrap_or_default().to_owned())

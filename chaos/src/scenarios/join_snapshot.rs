@@ -4,20 +4,20 @@
 use anyhow::Result;
 
 use super::{FAILOVER_LIMIT, SETTLE_LIMIT, digests_equal};
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 use crate::wait;
 
 const ENTRIES_KEPT: u64 = 100;
 const WRITES: u32 = 400;
 
-pub async fn run(site: &Site) -> Result<Report> {
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let config = ClusterConfig::patient()
         .arg("--snapshot-every-entries", ENTRIES_KEPT)
         .arg("--log-entries-kept", ENTRIES_KEPT);
-    let mut cluster = Cluster::start(site, config, 3).await?;
+    let mut cluster = TestCluster::start(site, config, 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     admin.push(MODEL, "v2", &site.digits_v2()).await?;
@@ -41,8 +41,8 @@ pub async fn run(site: &Site) -> Result<Report> {
     cluster.node(newcomer).ready(START_LIMIT).await?;
     cluster.settled(SETTLE_LIMIT).await?;
 
-    let mut report = Report::default();
-    report.tell("the log begins after", purged.to_string());
+    let mut report = ChaosReport::default();
+    report.info("the log begins after", purged.to_string());
     let installed = cluster.status_of(newcomer).await?.snapshots_installed;
     report.check("snapshots installed by the newcomer", installed.to_string(), installed >= 1);
     let routes = cluster.admin_of(newcomer)?.routes(MODEL).await?;

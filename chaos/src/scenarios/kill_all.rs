@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 
 use super::{SETTLE_LIMIT, digests_equal};
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 
 const WRITES: u32 = 50;
 
-pub async fn run(site: &Site) -> Result<Report> {
-    let mut cluster = Cluster::start(site, ClusterConfig::patient(), 3).await?;
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+    let mut cluster = TestCluster::start(site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     admin.push(MODEL, "v2", &site.digits_v2()).await?;
@@ -45,7 +45,7 @@ pub async fn run(site: &Site) -> Result<Report> {
     }
     cluster.settled(SETTLE_LIMIT).await?;
 
-    let mut report = Report::default();
+    let mut report = ChaosReport::default();
     let after = cluster.status_of(0).await?;
     report.check("same cluster id", after.cluster_id.clone(), after.cluster_id == before.cluster_id);
     let ids_after: Vec<_> = cluster.nodes().iter().map(|node| node.node_id()).collect();

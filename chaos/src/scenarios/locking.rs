@@ -6,17 +6,17 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
-use crate::cluster::{Cluster, ClusterConfig};
+use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::MODEL;
 use crate::load::Load;
-use crate::report::Report;
+use crate::report::ChaosReport;
 use crate::rollouts::starling;
-use crate::site::Site;
+use crate::site::TestPaths;
 use crate::wait;
 
-pub async fn run(site: &Site) -> Result<Report> {
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let (mut cluster, load) = serving_three(site, ClusterConfig::patient(), "steady").await?;
-    let mut report = Report::default();
+    let mut report = ChaosReport::default();
     load.phase("locking");
     lock(&mut cluster, &load).await?;
     strangers_stay_out(&mut cluster, &mut report).await?;
@@ -31,7 +31,7 @@ pub async fn run(site: &Site) -> Result<Report> {
 
 /// Introduces the secret by two rolling restarts. In each of them, nodes of both kinds communicate with each
 /// other.
-pub(super) async fn lock(cluster: &mut Cluster, load: &Load) -> Result<()> {
+pub(super) async fn lock(cluster: &mut TestCluster, load: &Load) -> Result<()> {
     let file = cluster.folder().join("secret").display().to_string();
     starling(cluster, &["secret", "new", &file]).await?;
     for mode in ["prefer", "require"] {
@@ -54,7 +54,7 @@ pub(super) async fn lock(cluster: &mut Cluster, load: &Load) -> Result<()> {
 
 /// Replaces the secret. First the new one is trusted, then it signs the certificates, and last the old one is
 /// removed.
-async fn change_the_secret(cluster: &mut Cluster, load: &Load) -> Result<()> {
+async fn change_the_secret(cluster: &mut TestCluster, load: &Load) -> Result<()> {
     let file = cluster.folder().join("secret");
     let old = std::fs::read_to_string(&file)?;
     let new = format!("{}\n", starling(cluster, &["secret", "new"]).await?.trim());
@@ -86,7 +86,7 @@ fn times_read(home: &Path) -> Result<usize> {
 
 /// Starts a node without a secret, and one with the secret of another cluster. Both must fail to join, and
 /// report why.
-async fn strangers_stay_out(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+async fn strangers_stay_out(cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
     let other = cluster.folder().join(format!("other-{}", cluster.nodes().len())).display().to_string();
     starling(cluster, &["secret", "new", &other]).await?;
     let join = cluster.node(0).peer().to_string();

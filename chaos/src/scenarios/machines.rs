@@ -11,10 +11,10 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal};
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 use crate::wait;
 
 /// Pause between two replacements, like that of a person or a tool.
@@ -33,13 +33,13 @@ enum Fault {
 }
 
 /// Runs the scenario. `seed` determines the order of the faults and the nodes that they affect.
-pub async fn run(site: &Site, seed: u64) -> Result<Report> {
+pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
     // Replaced machines are forgotten while the scenario runs, not after days.
     let config = ClusterConfig::patient().env("STARLING_FORGET_AFTER", "20s");
-    let mut cluster = Cluster::start(site, config, 3).await?;
-    let mut report = Report::default();
-    report.tell("seed", seed.to_string());
+    let mut cluster = TestCluster::start(site, config, 3).await?;
+    let mut report = ChaosReport::default();
+    report.info("seed", seed.to_string());
     let mut writes = Writes { site, labels: Vec::new() };
     writes.more(&mut cluster, 2).await?;
 
@@ -65,12 +65,12 @@ pub async fn run(site: &Site, seed: u64) -> Result<Report> {
 
 /// The acknowledged versions of a model.
 struct Writes<'a> {
-    site: &'a Site,
+    site: &'a TestPaths,
     labels: Vec<String>,
 }
 
 impl Writes<'_> {
-    async fn more(&mut self, cluster: &mut Cluster, count: usize) -> Result<()> {
+    async fn more(&mut self, cluster: &mut TestCluster, count: usize) -> Result<()> {
         for _ in 0..count {
             let label = format!("w{}", self.labels.len());
             cluster.admin()?.push(MODEL, &label, &self.site.digits_v1()).await?;
@@ -81,7 +81,7 @@ impl Writes<'_> {
 }
 
 async fn strike(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     fault: Fault,
     writes: &mut Writes<'_>,
     random: &mut StdRng,
@@ -146,7 +146,7 @@ async fn strike(
 
 /// Waits until all running nodes are members, have the same log and are heard, and there are no other
 /// members.
-async fn all_alive(cluster: &mut Cluster) -> Result<()> {
+async fn all_alive(cluster: &mut TestCluster) -> Result<()> {
     cluster.settled(SETTLE_LIMIT).await?;
     let (running, admin) = (cluster.running().len(), cluster.admin()?);
     wait::until("all members to be alive", SETTLE_LIMIT, || async {

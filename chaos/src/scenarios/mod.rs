@@ -22,11 +22,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::cause::Cause;
-use crate::cluster::{Cluster, ClusterConfig};
+use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits;
 use crate::load::{Draw, Load, LoadConfig, MissKind};
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 use crate::wait;
 
 /// Longest time until there is a new leader.
@@ -41,8 +41,8 @@ const GENTLE: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(3), draw: Draw::InTurn };
 
 /// Starts three nodes that serve the strong digit model, with moderate traffic.
-async fn serving_three(site: &Site, config: ClusterConfig, phase: &str) -> Result<(Cluster, Load)> {
-    let mut cluster = Cluster::start(site, config, 3).await?;
+async fn serving_three(site: &TestPaths, config: ClusterConfig, phase: &str) -> Result<(TestCluster, Load)> {
+    let mut cluster = TestCluster::start(site, config, 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, phase);
     answers_more(&load, 200).await?;
@@ -65,7 +65,7 @@ pub async fn answers_more(load: &Load, count: u64) -> Result<()> {
 /// Asks the other nodes every few milliseconds until one of them reports a leader other than `gone`. Returns
 /// the time since `gone_at`.
 pub async fn time_without_leader(
-    cluster: &Cluster,
+    cluster: &TestCluster,
     others: &[usize],
     gone: u64,
     gone_at: Instant,
@@ -93,7 +93,7 @@ fn only_refused(kind: &MissKind) -> bool {
 }
 
 /// Compares the state digests of all nodes at the same log index.
-async fn digests_equal(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+async fn digests_equal(cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
     let nodes = cluster.running().len();
     let verdict = cluster.admin()?.verify().await?;
     let digests: Vec<String> = verdict

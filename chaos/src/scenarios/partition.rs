@@ -11,14 +11,14 @@ use super::{FAILOVER_LIMIT, SETTLE_LIMIT, answers_more, digests_equal, serving_t
 use crate::admin::Admin;
 use crate::cause::Cause;
 use crate::cluster::{ClusterConfig, START_LIMIT};
-use crate::digits::{self, MODEL, Prediction};
-use crate::report::Report;
-use crate::site::Site;
+use crate::digits::{self, DigitPrediction, MODEL};
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 use crate::{caller, wait};
 
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 
-pub async fn run(site: &Site) -> Result<Report> {
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let (mut cluster, load) =
         serving_three(site, ClusterConfig::patient().with_partitions(), "steady").await?;
     cluster.admin()?.push(MODEL, "v1", &site.digits_v1()).await?;
@@ -30,7 +30,7 @@ pub async fn run(site: &Site) -> Result<Report> {
     load.phase("partition");
     cluster.network().partition(&[&[alone], &majority]);
 
-    let mut report = Report::default();
+    let mut report = ChaosReport::default();
     // The majority elects a leader and changes the route. It cannot inform the node that is cut off.
     let cut_off = cluster.node(alone).node_id().context("a node without an id")?;
     let majority_addresses: Vec<_> = majority.iter().map(|index| cluster.nodes()[*index].grpc()).collect();
@@ -64,10 +64,10 @@ pub async fn run(site: &Site) -> Result<Report> {
 
     let images = digits::read(&site.models)?;
     let address = cluster.nodes()[alone].grpc();
-    let mut client = caller::Caller::new(caller::Targets::new(vec![address]), 0);
+    let mut client = caller::RetryingClient::new(caller::Targets::new(vec![address]), 0);
     let answer = client.infer(&images[0].request(), |_| {}).await;
     let prediction = match answer {
-        Ok(response) => Prediction::read(&response)?,
+        Ok(response) => DigitPrediction::read(&response)?,
         Err(miss) => bail!("the minority does not predict: {}", miss.message),
     };
     report.check(

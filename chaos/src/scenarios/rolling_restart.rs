@@ -5,13 +5,13 @@ use anyhow::Result;
 
 use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
 use crate::cluster::ClusterConfig;
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 
-pub async fn run(site: &Site) -> Result<Report> {
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let (mut cluster, load) = serving_three(site, ClusterConfig::patient(), "steady").await?;
     let voters = cluster.status_of(0).await?.voters;
-    let mut report = Report::default();
+    let mut report = ChaosReport::default();
     load.phase("rolling restart");
     for index in 0..3 {
         let status = cluster.node(index).terminate(STOP_LIMIT).await?;

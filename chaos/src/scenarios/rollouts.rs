@@ -12,13 +12,13 @@ use super::{
     time_without_leader,
 };
 use crate::cause::Cause;
-use crate::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::{self, MODEL};
 use crate::feedback;
 use crate::load::{Draw, Load, LoadConfig};
-use crate::report::Report;
-use crate::rollouts::{Happening, apply, each_step_once, happened, over, starling};
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::rollouts::{ObservedEvent, apply, each_step_once, happened, over, starling};
+use crate::site::TestPaths;
 
 /// This load leaves enough processor time for three nodes, their elections and the clients.
 const TRAFFIC: LoadConfig =
@@ -85,20 +85,19 @@ const PLAYS: [Play; 5] = [
     },
 ];
 
-/// Outcome of a rollout.
 struct Outcome {
     play: &'static Play,
     took: Duration,
     leaderless: Duration,
     killed: usize,
-    happenings: Vec<Happening>,
+    happenings: Vec<ObservedEvent>,
 }
 
 /// Runs the scenario, and prints its progress.
-pub async fn run(site: &Site) -> Result<Report> {
-    let mut report = Report::default();
+pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+    let mut report = ChaosReport::default();
     println!("Starting three nodes on loopback, and pushing four versions of the digit classifier");
-    let mut cluster = Cluster::start(site, ClusterConfig::brisk(), 3).await?;
+    let mut cluster = TestCluster::start(site, ClusterConfig::brisk(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     for (label, file) in
@@ -108,9 +107,9 @@ pub async fn run(site: &Site) -> Result<Report> {
         cluster.version_ready(MODEL, label, 3, START_LIMIT).await?;
     }
     let (rewards, received) = mpsc::channel(REWARDS_MAX);
-    let telling = tokio::spawn(feedback::tell(cluster.targets(), received));
+    let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&site.models)?;
-    let load = Load::start_telling(&cluster.targets(), images, TRAFFIC, "before", Some(rewards));
+    let load = Load::start_with_rewards(&cluster.targets(), images, TRAFFIC, "before", Some(rewards));
     answers_more(&load, 200).await?;
 
     let mut outcomes = Vec::new();
@@ -146,7 +145,7 @@ pub async fn run(site: &Site) -> Result<Report> {
     Ok(report)
 }
 
-async fn run_one(cluster: &mut Cluster, load: &Load, play: &'static Play) -> Result<Outcome> {
+async fn run_one(cluster: &mut TestCluster, load: &Load, play: &'static Play) -> Result<Outcome> {
     println!("{}: applying examples/rollouts/{}", play.strategy, play.manifest);
     load.phase(play.strategy);
     let started = Instant::now();
@@ -168,7 +167,7 @@ async fn run_one(cluster: &mut Cluster, load: &Load, play: &'static Play) -> Res
     Ok(Outcome { play, took, leaderless, killed, happenings })
 }
 
-async fn check(cluster: &mut Cluster, outcome: &Outcome, report: &mut Report) -> Result<()> {
+async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosReport) -> Result<()> {
     let Play { strategy, ending, left, .. } = outcome.play;
     let last = outcome.happenings.iter().rev().find(|happening| happening.kind == "RolloutFinished");
     let said = last.and_then(|last| last.said.ending.clone()).unwrap_or_default();
@@ -181,7 +180,7 @@ async fn check(cluster: &mut Cluster, outcome: &Outcome, report: &mut Report) ->
     let whole = matches!(weights.as_slice(), [only] if only.version == *left);
     let value = weights.iter().map(|weight| format!("{} {}", weight.version, weight.weight_ppm));
     report.check(format!("{strategy}: {left} has the route"), value.collect::<Vec<_>>().join(", "), whole);
-    report.tell(format!("{strategy}: time without a leader"), milliseconds(outcome.leaderless));
+    report.info(format!("{strategy}: time without a leader"), milliseconds(outcome.leaderless));
     Ok(())
 }
 

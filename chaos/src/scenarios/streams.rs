@@ -10,15 +10,15 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
-use starling_jepsen::stream_history::{self, Line};
+use starling_jepsen::stream_history::{self, StreamEvent};
 
 use super::SETTLE_LIMIT;
-use crate::broker::{Broker, Writing, key};
-use crate::cluster::{Cluster, ClusterConfig};
-use crate::faults::{Fault, OUTSIDE, strike};
-use crate::report::Report;
+use crate::broker::{Broker, TopicWriter, key};
+use crate::cluster::{ClusterConfig, TestCluster};
+use crate::faults::{JobFault, OUTSIDE, inject};
+use crate::report::ChaosReport;
 use crate::rollouts::starling;
-use crate::site::Site;
+use crate::site::TestPaths;
 use crate::wait;
 
 const PARTITIONS: i32 = 4;
@@ -28,23 +28,23 @@ const DEAD_LETTERS: &str = "scores.dead-letters";
 const ANSWERED_WITHIN: Duration = Duration::from_secs(180);
 
 /// Runs the scenario. `seed` determines the order of the faults, and `faults` their number.
-pub async fn run(site: &Site, seed: u64, faults: usize) -> Result<Report> {
+pub async fn run(site: &TestPaths, seed: u64, faults: usize) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut report = Report::default();
-    let mut stream = Stream::prepare(site)?;
+    let mut report = ChaosReport::default();
+    let mut stream = TestStream::prepare(site)?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", stream.place());
-    let mut cluster = Cluster::start(site, config, 3).await?;
+    let mut cluster = TestCluster::start(site, config, 3).await?;
     stream.start(&mut cluster, OUTSIDE).await?;
 
     // `None` is a crash of the broker.
-    let mut days: Vec<Option<Fault>> = Fault::ALL.into_iter().map(Some).chain([None]).collect();
+    let mut days: Vec<Option<JobFault>> = JobFault::ALL.into_iter().map(Some).chain([None]).collect();
     days.shuffle(&mut random);
     days.truncate(faults);
     for day in &days {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..8_000))).await;
         tracing::info!(?day, "a bad day");
         match day {
-            Some(fault) => strike(&mut cluster, *fault, &mut random).await?,
+            Some(fault) => inject(&mut cluster, *fault, &mut random).await?,
             None => {
                 stream.broker.crash()?;
                 stream.broker.start_again()?;
@@ -53,9 +53,9 @@ pub async fn run(site: &Site, seed: u64, faults: usize) -> Result<Report> {
     }
     let happened: Vec<String> =
         days.iter().map(|day| day.map_or("CrashBroker".to_owned(), |fault| format!("{fault:?}"))).collect();
-    report.tell("what happened", happened.join(", "));
+    report.info("what happened", happened.join(", "));
     stream.finish(&mut report).await?;
-    if !report.held() {
+    if !report.passed() {
         let described = starling(&mut cluster, &["describe", "job", "fraud"]).await?;
         tracing::warn!(described, "not as promised");
     }
@@ -63,13 +63,13 @@ pub async fn run(site: &Site, seed: u64, faults: usize) -> Result<Report> {
 }
 
 /// A stream, with its broker and a writer of messages.
-pub(crate) struct Stream {
+pub(crate) struct TestStream {
     broker: Broker,
-    writing: Option<Writing>,
+    writing: Option<TopicWriter>,
 }
 
-impl Stream {
-    pub(crate) fn prepare(site: &Site) -> Result<Self> {
+impl TestStream {
+    pub(crate) fn prepare(site: &TestPaths) -> Result<Self> {
         Ok(Self { broker: Broker::start(site)?, writing: None })
     }
 
@@ -79,9 +79,9 @@ impl Stream {
     }
 
     /// `index` is that of the broker in the cluster's network.
-    pub(crate) async fn start(&mut self, cluster: &mut Cluster, index: usize) -> Result<()> {
+    pub(crate) async fn start(&mut self, cluster: &mut TestCluster, index: usize) -> Result<()> {
         let (broker, brokers, model) = (&self.broker, self.place(), cluster.site().digits_v2());
-        cluster.network().stand_before(index, broker.address(), broker.behind()).await?;
+        cluster.network().start_proxy(index, broker.address(), broker.behind()).await?;
         broker.topics(&["payments", "scores", DEAD_LETTERS], PARTITIONS).await?;
         cluster.serve_digits("v1", &model).await?;
         let (from, to) = (format!("{brokers}/payments"), format!("{brokers}/scores"));
@@ -109,7 +109,7 @@ impl Stream {
     }
 
     /// Stops the writer, and compares the answers with its messages.
-    pub(crate) async fn finish(self, report: &mut Report) -> Result<()> {
+    pub(crate) async fn finish(self, report: &mut ChaosReport) -> Result<()> {
         let (broker, writing) = (self.broker, self.writing.context("the stream was not started")?);
         let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
         let ended = Instant::now();
@@ -125,8 +125,8 @@ impl Stream {
         })
         .await?;
         let (deleted, read): (Vec<_>, Vec<_>) = read?.into_iter().partition(|(_, value)| value.is_empty());
-        report.tell("messages", sent.len().to_string());
-        report.tell("all answered after the last", format!("{:.0} s", ended.elapsed().as_secs_f64()));
+        report.info("messages", sent.len().to_string());
+        report.info("all answered after the last", format!("{:.0} s", ended.elapsed().as_secs_f64()));
         let verdict = stream_history::check(&history(&rows, &read)?);
         report.check("starling-jepsen says", verdict.to_string(), verdict.is_exactly_once());
         let mut keys: [Vec<String>; 2] = [
@@ -178,9 +178,11 @@ fn id(value: &[u8]) -> Result<u64> {
 }
 
 /// Lists first the messages that were sent, then the answers, each in their order.
-fn history(sent: &[u64], read: &[(String, Vec<u8>)]) -> Result<Vec<Line>> {
-    let sent = sent.iter().map(|number| Ok(Line { sent: Some(*number), read: None, key: key(*number) }));
-    let read =
-        read.iter().map(|(key, value)| Ok(Line { sent: None, read: Some(id(value)?), key: key.clone() }));
+fn history(sent: &[u64], read: &[(String, Vec<u8>)]) -> Result<Vec<StreamEvent>> {
+    let sent =
+        sent.iter().map(|number| Ok(StreamEvent { sent: Some(*number), read: None, key: key(*number) }));
+    let read = read
+        .iter()
+        .map(|(key, value)| Ok(StreamEvent { sent: None, read: Some(id(value)?), key: key.clone() }));
     sent.chain(read).collect()
 }

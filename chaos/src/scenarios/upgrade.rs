@@ -9,15 +9,15 @@ use super::locking::lock;
 use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
 use crate::cluster::ClusterConfig;
 use crate::digits::MODEL;
-use crate::report::Report;
-use crate::site::Site;
+use crate::report::ChaosReport;
+use crate::site::TestPaths;
 
 /// Upgrades from the binary `older` to that of `site`.
-pub async fn run(site: &Site, older: &Path) -> Result<Report> {
+pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
     let older = std::path::absolute(older)?;
-    let old_site = Site { binary: older, ..site.clone() };
+    let old_site = TestPaths { binary: older, ..site.clone() };
     let (mut cluster, load) = serving_three(&old_site, ClusterConfig::patient(), "steady").await?;
-    let mut report = Report::default();
+    let mut report = ChaosReport::default();
     load.phase("rolling upgrade");
     for index in 0..3 {
         let label = format!("during-{}", index + 1);

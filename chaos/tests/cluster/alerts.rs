@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig};
-use starling_chaos::receiver::Receiver;
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
+use starling_chaos::receiver::WebhookReceiver;
 use starling_chaos::rollouts::starling;
 use starling_chaos::scenarios::{SETTLE_LIMIT, alerts};
 use starling_chaos::wait;
@@ -17,15 +17,15 @@ const TOLD_WITHIN: Duration = Duration::from_secs(60);
 async fn a_failing_model_is_told_once_though_the_leader_dies_while_pending_and_while_firing() -> Result<()> {
     let _turn = my_turn().await;
     let report = alerts::run(&site()?).await?;
-    assert!(report.held(), "{}", report.table());
+    assert!(report.passed(), "{}", report.table());
     Ok(())
 }
 
 #[tokio::test]
 async fn a_paused_node_is_told_and_its_return_and_both_stand_in_the_history() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
-    let (receiver, port) = Receiver::start(None).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let (receiver, port) = WebhookReceiver::start(None).await?;
     let manifest = cluster.folder().join("alerts.yaml");
     let head =
         |kind, name| format!("apiVersion: starling/v1\nkind: {kind}\nmetadata: {{ name: {name} }}\nspec: ");
@@ -47,7 +47,7 @@ async fn a_paused_node_is_told_and_its_return_and_both_stand_in_the_history() ->
     // On a busy machine, another node may be silent for a moment too.
     let told = async |what: &str| {
         wait::until("people to be told", TOLD_WITHIN, || async {
-            let told = receiver.told();
+            let told = receiver.received();
             let said = told.iter().filter_map(|said| said["text"].as_str());
             let mut said =
                 said.filter(|said| said.starts_with(what) && said.contains(&node)).map(str::to_owned);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use starling_chaos::cluster::{Cluster, ClusterConfig};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::MODEL;
 use starling_chaos::process::run_to_end;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;
     let grpc = cluster.node(0).grpc().to_string();
     let rest = cluster.node(0).rest().to_string();
@@ -74,7 +74,7 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
 async fn ctrl_c_shows_what_was_measured() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;
     let grpc = cluster.node(0).grpc().to_string();
     let mut bench = Command::new(&site.binary)
@@ -104,7 +104,7 @@ async fn ctrl_c_shows_what_was_measured() -> Result<()> {
 }
 
 /// Number of requests that the cluster has counted.
-async fn served(cluster: &Cluster) -> Result<u64> {
+async fn served(cluster: &TestCluster) -> Result<u64> {
     let routes = cluster.admin_of(0)?.routes(MODEL).await?;
     Ok(routes.iter().flat_map(|route| &route.traffic).map(|traffic| traffic.requests).sum())
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, history, over, starling};
@@ -21,7 +21,7 @@ const NODES: usize = 3;
 async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_unnoticed() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), NODES).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), NODES).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     admin.push(MODEL, "v2", &site.digits_v2()).await?;

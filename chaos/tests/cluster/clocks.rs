@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, each_step_once, happened, over};
@@ -33,7 +33,7 @@ impl Clocks {
         Ok(Self { library, folder })
     }
 
-    async fn start_node(&self, cluster: &mut Cluster) -> Result<()> {
+    async fn start_node(&self, cluster: &mut TestCluster) -> Result<()> {
         let file = self.file(cluster.nodes().len());
         set(&file, 0)?;
         let environment = [("LD_PRELOAD", &self.library), ("CLOCK_SHIFT_FILE", &file)];
@@ -45,7 +45,6 @@ impl Clocks {
         self.folder.path().join(format!("seconds-of-{node}"))
     }
 
-    /// Moves the clock of a node by this number of seconds.
     fn shift(&self, node: usize, seconds: i64) -> Result<()> {
         set(&self.file(node), seconds)
     }
@@ -63,7 +62,7 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
     let _turn = my_turn().await;
     let site = site()?;
     let clocks = Clocks::new()?;
-    let mut cluster = Cluster::empty(&site, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site, ClusterConfig::patient())?;
     for _ in 0..3 {
         clocks.start_node(&mut cluster).await?;
     }

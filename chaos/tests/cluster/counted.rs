@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use starling_chaos::admin::channel;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::feedback;
 use starling_chaos::load::{Draw, Load, LoadConfig};
@@ -24,9 +24,9 @@ const LOAD: LoadConfig =
 const SLICE: Duration = Duration::from_secs(1);
 
 /// Starts a node on which `v1` has the whole route, and the other versions are ready.
-async fn serving(others: &[(&str, PathBuf)]) -> Result<Cluster> {
+async fn serving(others: &[(&str, PathBuf)]) -> Result<TestCluster> {
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     for (label, file) in others {
         cluster.admin()?.push(MODEL, label, file).await?;
@@ -35,7 +35,7 @@ async fn serving(others: &[(&str, PathBuf)]) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn manifest(cluster: &Cluster, name: &str, spec: &str) -> Result<PathBuf> {
+fn manifest(cluster: &TestCluster, name: &str, spec: &str) -> Result<PathBuf> {
     let path = cluster.folder().join(format!("{name}.yaml"));
     let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
     std::fs::write(&path, format!("{head}spec: {{ model: {MODEL}, {spec} }}\n"))?;
@@ -44,7 +44,7 @@ fn manifest(cluster: &Cluster, name: &str, spec: &str) -> Result<PathBuf> {
 
 /// Requests predictions for this number of images, and ignores errors. If `version` is not empty, requests
 /// that version.
-async fn ask(cluster: &Cluster, version: &str, images: usize) -> Result<()> {
+async fn ask(cluster: &TestCluster, version: &str, images: usize) -> Result<()> {
     let mut client = GrpcInferenceServiceClient::new(channel(&cluster.nodes()[0].grpc())?);
     for image in digits::read(&cluster.site().models)?.iter().take(images) {
         let mut request = image.request();
@@ -58,7 +58,7 @@ async fn ask(cluster: &Cluster, version: &str, images: usize) -> Result<()> {
 }
 
 /// Runs a dry run. Returns its output, and the verdict and samples of its only gate.
-async fn dry_run(cluster: &mut Cluster, plan: &[&str]) -> Result<(String, String, String)> {
+async fn dry_run(cluster: &mut TestCluster, plan: &[&str]) -> Result<(String, String, String)> {
     let said = starling(cluster, &[&["rollout", "start", "--dry-run"], plan].concat()).await?;
     let gate = said.lines().find(|line| line.starts_with("  error rate: ")).context("a line of the gate")?;
     let (numbers, verdict) = gate.rsplit_once("): ").context("the verdict of the gate")?;
@@ -107,18 +107,18 @@ fn text(path: &Path) -> Result<&str> {
 }
 
 /// Sends rewards for at least `answers` more answers, and returns their number once all of them are counted.
-async fn learn(cluster: &Cluster, answers: u64) -> Result<u64> {
+async fn learn(cluster: &TestCluster, answers: u64) -> Result<u64> {
     let (rewards, received) = tokio::sync::mpsc::channel(10_000);
-    let telling = tokio::spawn(feedback::tell(cluster.targets(), received));
+    let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&cluster.site().models)?;
-    let load = Load::start_telling(&cluster.targets(), images, LOAD, "all", Some(rewards));
+    let load = Load::start_with_rewards(&cluster.targets(), images, LOAD, "all", Some(rewards));
     answers_more(&load, answers).await?;
     load.stop().await?;
     telling.await?
 }
 
 /// Waits until the bandit has exactly this number of rewards.
-async fn knows(cluster: &mut Cluster, expected: u64) -> Result<()> {
+async fn knows(cluster: &mut TestCluster, expected: u64) -> Result<()> {
     let server = cluster.nodes()[0].grpc().to_string();
     let site = cluster.site();
     wait::until(&format!("{expected} rewards"), SETTLE_LIMIT, || async {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
@@ -23,7 +23,7 @@ async fn a_version_that_ends_the_process_again_rests_and_the_others_are_served()
     let site = site()?;
     let folder = tempfile::tempdir()?;
     let operators = shared_library::build("crash_on_light", folder.path())?;
-    let mut cluster = Cluster::empty(&site, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site, ClusterConfig::patient())?;
     let operators = operators.to_str().context("a path that is no text")?;
     let node = cluster.add(&["--custom-op-libraries", operators]).await?;
     cluster.node(node).ready(START_LIMIT).await?;
@@ -56,7 +56,7 @@ async fn a_version_that_ends_the_process_again_rests_and_the_others_are_served()
 }
 
 /// Sends a request once, without retries.
-async fn ask(cluster: &Cluster, node: usize, request: &ModelInferRequest) -> Result<(), Status> {
+async fn ask(cluster: &TestCluster, node: usize, request: &ModelInferRequest) -> Result<(), Status> {
     let address = format!("http://{}", cluster.nodes()[node].grpc());
     let client = GrpcInferenceServiceClient::connect(address).await;
     let mut client = client.map_err(|error| Status::unknown(error.to_string()))?;

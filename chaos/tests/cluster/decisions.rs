@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use starling_chaos::caller::{Caller, Targets};
-use starling_chaos::cluster::{Cluster, ClusterConfig};
+use starling_chaos::caller::{RetryingClient, Targets};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::process::run_to_end;
 use starling_proto::inference::InferParameter;
@@ -19,7 +19,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 2).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     let (first, second) = (cluster.nodes()[0].grpc(), cluster.nodes()[1].grpc());
     let home = cluster.nodes()[0].node_id().context("the first node has an id")?;
@@ -35,7 +35,7 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
     ] {
         request.parameters.insert(name.to_owned(), InferParameter { parameter_choice: Some(choice) });
     }
-    let mut client = Caller::new(Targets::new(vec![first]), 0);
+    let mut client = RetryingClient::new(Targets::new(vec![first]), 0);
     let response = client.infer(&request, |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
     let decision = match &response.parameters.get("starling_decision").context("a decision")?.parameter_choice
     {

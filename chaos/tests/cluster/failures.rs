@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::MODEL;
-use starling_chaos::run::Kind;
+use starling_chaos::run::FaultKind;
 use starling_chaos::scenarios::{self, kill_all, leader_fault, locking, partition, rolling_restart};
 
 use crate::{assert_held, my_turn, site};
@@ -13,7 +13,7 @@ use crate::{assert_held, my_turn, site};
 #[tokio::test]
 async fn a_killed_leader_is_replaced_and_fails_only_what_was_in_flight_on_it() -> Result<()> {
     let _turn = my_turn().await;
-    assert_held(&leader_fault::run(&site()?, Kind::Kill).await?);
+    assert_held(&leader_fault::run(&site()?, FaultKind::Kill).await?);
     Ok(())
 }
 
@@ -27,7 +27,7 @@ async fn acknowledged_writes_survive_the_death_of_all_three_at_once() -> Result<
 #[tokio::test]
 async fn a_leader_that_was_paused_follows_when_it_goes_on() -> Result<()> {
     let _turn = my_turn().await;
-    assert_held(&leader_fault::run(&site()?, Kind::Pause).await?);
+    assert_held(&leader_fault::run(&site()?, FaultKind::Pause).await?);
     Ok(())
 }
 
@@ -56,7 +56,7 @@ async fn nobody_notices_that_a_cluster_gets_a_secret_and_then_another_one() -> R
 async fn a_node_whose_log_fails_exits_and_recovers_when_it_is_started_again() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     let healthy = cluster.node(1).spec().clone();
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
 use starling_chaos::admin::Admin;
-use starling_chaos::caller::{Caller, Targets};
-use starling_chaos::cluster::{Cluster, ClusterConfig};
-use starling_chaos::digits::{self, MODEL, Prediction};
+use starling_chaos::caller::{RetryingClient, Targets};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
+use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::{rollouts, wait};
 use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::feedback::feedback_item::Said;
@@ -42,13 +42,13 @@ spec:
 ";
 
 /// Starts three nodes with an experiment on the digits.
-pub(crate) async fn experiment() -> Result<Cluster> {
+pub(crate) async fn experiment() -> Result<TestCluster> {
     experiment_on(ClusterConfig::patient()).await
 }
 
-async fn experiment_on(config: ClusterConfig) -> Result<Cluster> {
+async fn experiment_on(config: ClusterConfig) -> Result<TestCluster> {
     let site = site()?;
-    let mut cluster = Cluster::start(&site, config, 3).await?;
+    let mut cluster = TestCluster::start(&site, config, 3).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;
     let admin = cluster.admin()?;
     admin.push(MODEL, "v2", &site.digits_v2()).await?;
@@ -60,13 +60,13 @@ async fn experiment_on(config: ClusterConfig) -> Result<Cluster> {
 }
 
 /// Requests predictions from one node, and returns their decisions that are part of the experiment.
-pub(crate) async fn decide(cluster: &Cluster, node: usize, count: usize) -> Result<Vec<String>> {
+pub(crate) async fn decide(cluster: &TestCluster, node: usize, count: usize) -> Result<Vec<String>> {
     let image = digits::read(&cluster.site().models)?.remove(0);
-    let mut client = Caller::new(Targets::new(vec![cluster.nodes()[node].grpc()]), 0);
+    let mut client = RetryingClient::new(Targets::new(vec![cluster.nodes()[node].grpc()]), 0);
     let mut decisions = Vec::with_capacity(count);
     while decisions.len() < count {
         let response = client.infer(&image.request(), |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
-        let prediction = Prediction::read(&response)?;
+        let prediction = DigitPrediction::read(&response)?;
         // A node may learn of the experiment a moment later than others.
         if !prediction.rollout.is_empty() {
             decisions.push(prediction.decision);
@@ -121,7 +121,7 @@ pub(crate) async fn in_the_log(admin: &Admin) -> Result<(i64, i64)> {
 }
 
 /// Waits until `count` rewards of 1 are in the log.
-pub(crate) async fn counted(cluster: &mut Cluster, count: i64) -> Result<()> {
+pub(crate) async fn counted(cluster: &mut TestCluster, count: i64) -> Result<()> {
     let admin = cluster.admin()?;
     let found = wait::until("the rewards to be in the log", COUNT_LIMIT, || async {
         let found = in_the_log(&admin).await?;
@@ -300,11 +300,11 @@ async fn a_minority_keeps_its_weights_says_its_epoch_and_its_rewards_arrive_once
 }
 
 /// Epoch of the route that a node uses.
-async fn decided_at(cluster: &Cluster, node: usize) -> Result<u64> {
+async fn decided_at(cluster: &TestCluster, node: usize) -> Result<u64> {
     let image = digits::read(&cluster.site().models)?.remove(0);
-    let mut client = Caller::new(Targets::new(vec![cluster.nodes()[node].grpc()]), 0);
+    let mut client = RetryingClient::new(Targets::new(vec![cluster.nodes()[node].grpc()]), 0);
     let response = client.infer(&image.request(), |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
-    Ok(Prediction::read(&response)?.epoch)
+    Ok(DigitPrediction::read(&response)?.epoch)
 }
 
 #[tokio::test]

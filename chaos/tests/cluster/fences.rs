@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use starling_chaos::admin::Admin;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
-use starling_chaos::digits::{self, MODEL, Prediction};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::rollouts;
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT};
 use starling_chaos::wait;
@@ -40,9 +40,9 @@ spec:
 ";
 
 /// Starts three nodes with two versions of each model. The first version has the route.
-async fn with_two_versions(config: ClusterConfig, models: &[&str]) -> Result<Cluster> {
+async fn with_two_versions(config: ClusterConfig, models: &[&str]) -> Result<TestCluster> {
     let site = site()?;
-    let mut cluster = Cluster::start(&site, config, 3).await?;
+    let mut cluster = TestCluster::start(&site, config, 3).await?;
     for model in models {
         for (version, file) in [("v1", site.digits_v1()), ("v2", site.digits_v2())] {
             cluster.admin()?.push(model, version, &file).await?;
@@ -52,7 +52,7 @@ async fn with_two_versions(config: ClusterConfig, models: &[&str]) -> Result<Clu
     Ok(cluster)
 }
 
-fn image_of(cluster: &Cluster, model: &str) -> Result<ModelInferRequest> {
+fn image_of(cluster: &TestCluster, model: &str) -> Result<ModelInferRequest> {
     let request = digits::read(&cluster.site().models)?.remove(0).request();
     Ok(ModelInferRequest { model_name: model.to_owned(), ..request })
 }
@@ -65,11 +65,11 @@ async fn connect(node: SocketAddr) -> Result<GrpcInferenceServiceClient<Channel>
 async fn ask(
     client: &mut GrpcInferenceServiceClient<Channel>,
     request: &ModelInferRequest,
-) -> Result<Prediction, Status> {
+) -> Result<DigitPrediction, Status> {
     let mut request = Request::new(request.clone());
     request.set_timeout(CALL_LIMIT);
     let answer = client.model_infer(request).await?.into_inner();
-    Prediction::read(&answer).map_err(|error| Status::internal(error.to_string()))
+    DigitPrediction::read(&answer).map_err(|error| Status::internal(error.to_string()))
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn fence(admin: &Admin) -> Result<RouteFence> {
 }
 
 /// Index of a node that does not lead.
-async fn follower(cluster: &mut Cluster) -> Result<usize> {
+async fn follower(cluster: &mut TestCluster) -> Result<usize> {
     Ok((cluster.leader(FAILOVER_LIMIT).await? + 1) % 3)
 }
 
@@ -312,7 +312,7 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
     let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     let path = cluster.folder().join("model.yaml");
-    let manifest = |cluster: &Cluster, version: &str| {
+    let manifest = |cluster: &TestCluster, version: &str| {
         let text = format!(
             "apiVersion: starling/v1\nkind: Model\nmetadata: {{ name: digits }}\nspec:\n  versions: {{}}\n  route: {{ {version}: 100% }}\n  fence: {{ whenCutOff: refuse }}\n"
         );

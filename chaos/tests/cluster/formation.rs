@@ -1,7 +1,7 @@
 //! Tests how a cluster is founded.
 
 use anyhow::Result;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::scenarios::{SETTLE_LIMIT, bootstrap_race};
 
 use crate::{assert_held, my_turn, site};
@@ -9,7 +9,7 @@ use crate::{assert_held, my_turn, site};
 #[tokio::test]
 async fn a_node_alone_founds_a_cluster_of_one() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     let status = cluster.status_of(0).await?;
     assert_eq!(status.voters, vec![status.node_id]);
     assert_eq!(status.leader_id, status.node_id);
@@ -21,7 +21,7 @@ async fn a_node_alone_founds_a_cluster_of_one() -> Result<()> {
 #[tokio::test]
 async fn three_nodes_that_expect_three_found_one_cluster() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::empty(&site()?, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let ports = [cluster.free_ports(0)?, cluster.free_ports(1)?, cluster.free_ports(2)?];
     let seeds: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
     let args = ["--bootstrap-expect", "3", "--join", &seeds.join(",")].map(str::to_owned);

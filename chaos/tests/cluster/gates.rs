@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, Digit, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, happened, over, starling};
@@ -17,9 +17,9 @@ const LOAD: LoadConfig =
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(60);
 
 /// Starts a node with these versions. `v2` has the whole route.
-pub(crate) async fn serving(candidates: &[(&str, &str)]) -> Result<Cluster> {
+pub(crate) async fn serving(candidates: &[(&str, &str)]) -> Result<TestCluster> {
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     for (label, fault) in candidates {
         let file = if fault.is_empty() { site.digits_v1() } else { site.digits(fault) };
@@ -29,7 +29,7 @@ pub(crate) async fn serving(candidates: &[(&str, &str)]) -> Result<Cluster> {
     Ok(cluster)
 }
 
-pub(crate) async fn begin(cluster: &mut Cluster, name: &str, spec: &str) -> Result<()> {
+pub(crate) async fn begin(cluster: &mut TestCluster, name: &str, spec: &str) -> Result<()> {
     let manifest = cluster.folder().join("rollout.yaml");
     let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
     let common = "model: digits, from: v2, interval: 200ms";

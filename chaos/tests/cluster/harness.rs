@@ -5,9 +5,9 @@ use std::process::{Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::MODEL;
-use starling_chaos::run::{self, Kind, Options};
+use starling_chaos::run::{self, FaultKind, Options};
 use starling_chaos::wait;
 use starling_jepsen::checks::Conclusion;
 use tokio::process::Command;
@@ -37,7 +37,7 @@ async fn a_short_seed_passes_and_its_history_can_be_judged_again() -> Result<()>
         tls: Some(true),
         model: Some(models.join("identity_any_width.onnx")),
         input: Some(input),
-        ..Options::one_fault_at_the_leader(Kind::BrokenLink)
+        ..Options::one_fault_at_the_leader(FaultKind::BrokenLink)
     };
     let judgement = Box::pin(run::run(&site, &options, 1, report.path(), |_| ())).await?;
     if judgement.conclusion() != Conclusion::Passed {
@@ -75,7 +75,7 @@ async fn a_run_with_the_users_login_leaves_the_cluster_as_it_was_even_after_ctrl
     let (home, secret) = (home.path(), home.path().join("secret"));
     ensure!(program("starling", home)?.args(["secret", "new"]).arg(&secret).output().await?.status.success());
     let config = ClusterConfig::patient().arg("--secret-file", secret.display());
-    let mut cluster = Cluster::start(&site, config, 1).await?;
+    let mut cluster = TestCluster::start(&site, config, 1).await?;
     let epoch = cluster.serve_digits("v1", &site.digits_v1()).await?;
     let (server, history) = (format!("https://{}", cluster.node(0).grpc()), home.join("history.jsonl"));
     let mut jepsen = program("starling-jepsen", home)?;

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leader};
 use tokio::process::Command;
 
@@ -19,7 +19,7 @@ const SECONDS: u64 = 20;
 #[tokio::test]
 async fn routes_are_linearizable_while_leaders_are_killed_and_paused() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let files = [cluster.site().digits_v1(), cluster.site().digits_v2()];
     for model in MODELS {
         for (label, file) in ["v1", "v2"].into_iter().zip(&files) {
@@ -64,7 +64,7 @@ async fn routes_are_linearizable_while_leaders_are_killed_and_paused() -> Result
 }
 
 /// Path of `starling-jepsen`, which is built into the folder of the binary under test.
-fn recorder(cluster: &Cluster) -> Result<PathBuf> {
+fn recorder(cluster: &TestCluster) -> Result<PathBuf> {
     let recorder = cluster.site().binary.with_file_name("starling-jepsen");
     ensure!(recorder.is_file(), "{} is not built; `cargo build --workspace` builds it", recorder.display());
     Ok(recorder)

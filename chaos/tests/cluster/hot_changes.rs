@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Ledger, Load, LoadConfig};
+use starling_chaos::load::{Draw, Load, LoadConfig, LoadStats};
 use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
 use starling_chaos::wait;
@@ -23,7 +23,7 @@ const WHOLE_PPM: u32 = 1_000_000;
 const LOAD: LoadConfig = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: Draw::InTurn };
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-fn assert_untroubled(ledger: &Ledger) {
+fn assert_untroubled(ledger: &LoadStats) {
     assert_eq!(ledger.failures(), 0, "{:?}", ledger.failed);
     assert_eq!(ledger.retried.len(), 0, "{:?}", ledger.retried);
     assert_eq!(ledger.answered, ledger.sent);
@@ -33,7 +33,7 @@ fn assert_untroubled(ledger: &Ledger) {
 async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothing() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "before");
@@ -64,7 +64,7 @@ async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothin
 #[tokio::test]
 async fn a_further_version_is_loaded_by_one_node_before_the_others_begin() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, "waves", SLOW_TO_LOAD, wire::VersionSettings::default()).await?;
     let admin = cluster.admin()?;
     admin.push("waves", "v2", &test_model(SLOW_TO_LOAD)).await?;
@@ -88,7 +88,7 @@ async fn a_further_version_is_loaded_by_one_node_before_the_others_begin() -> Re
 async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_was_forwarded() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     admin.set_placement(MODEL, 1).await?;
@@ -119,7 +119,7 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
 async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "all");
@@ -184,7 +184,7 @@ fn has_thread(pid: u32, name: &str) -> Result<bool> {
 async fn a_deleted_version_gives_its_memory_and_its_threads_back() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     // This loads everything that the runtime needs for any model.
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let (admin, pid) = (cluster.admin()?, cluster.node(0).pid());

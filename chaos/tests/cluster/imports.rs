@@ -4,16 +4,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use starling_chaos::cluster::{Cluster, ClusterConfig};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::process::run_to_end;
-use starling_chaos::site::Site;
+use starling_chaos::site::TestPaths;
 
 use crate::{my_turn, site};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 /// Writes two models: digits in two versions, and a matrix that is stored in a separate file.
-fn write_repository(site: &Site, root: &Path) -> Result<()> {
+fn write_repository(site: &TestPaths, root: &Path) -> Result<()> {
     let copy = |from: PathBuf, to: &str| -> Result<()> {
         let to = root.join(to);
         std::fs::create_dir_all(to.parent().context("a file in a folder")?)?;
@@ -35,7 +35,7 @@ fn write_repository(site: &Site, root: &Path) -> Result<()> {
 async fn a_triton_repository_is_imported_and_answers_as_it_did() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let root = tempfile::tempdir()?;
     write_repository(&site, root.path())?;
     let server = cluster.nodes()[0].grpc().to_string();

@@ -9,6 +9,6 @@ use crate::{my_turn, site};
 async fn every_row_is_scored_once_whoever_dies_meanwhile() -> Result<()> {
     let _turn = my_turn().await;
     let report = jobs::run(&site()?, 1).await?;
-    ensure!(report.held(), "{}", report.table());
+    ensure!(report.passed(), "{}", report.table());
     Ok(())
 }

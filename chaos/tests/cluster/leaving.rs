@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::rollouts::starling;
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT};
 use starling_chaos::wait;
@@ -14,21 +14,21 @@ use crate::feedback::{counted, counts, decide, experiment, successes, tell};
 use crate::{my_turn, site};
 
 /// Adds a node and waits until it is ready.
-async fn add(cluster: &mut Cluster, flags: &[&str]) -> Result<usize> {
+async fn add(cluster: &mut TestCluster, flags: &[&str]) -> Result<usize> {
     let node = cluster.add(flags).await?;
     cluster.node(node).ready(START_LIMIT).await?;
     Ok(node)
 }
 
-fn id_of(cluster: &Cluster, node: usize) -> Result<u64> {
+fn id_of(cluster: &TestCluster, node: usize) -> Result<u64> {
     cluster.nodes()[node].node_id().context("a node without an id")
 }
 
-async fn members(cluster: &Cluster) -> Result<Vec<u64>> {
+async fn members(cluster: &TestCluster) -> Result<Vec<u64>> {
     Ok(cluster.admin_of(0)?.nodes().await?.iter().map(|node| node.node_id).collect())
 }
 
-async fn stop(cluster: &mut Cluster, node: usize) -> Result<()> {
+async fn stop(cluster: &mut TestCluster, node: usize) -> Result<()> {
     let ended = cluster.node(node).terminate(STOP_LIMIT).await?;
     ensure!(ended.success(), "{ended}:\n{}", cluster.node(node).log_tail());
     Ok(())
@@ -37,7 +37,7 @@ async fn stop(cluster: &mut Cluster, node: usize) -> Result<()> {
 #[tokio::test]
 async fn the_newer_half_takes_writes_after_the_older_half_was_stopped_at_once() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 6).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 6).await?;
     for node in 0..3 {
         cluster.node(node).ask_to_stop()?;
     }
@@ -57,7 +57,7 @@ async fn the_newer_half_takes_writes_after_the_older_half_was_stopped_at_once() 
 #[tokio::test]
 async fn a_non_voting_node_leaves_when_it_stops_and_returns_as_a_new_member() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     // Two ordinary nodes would both get a vote.
     let (stopped, killed) =
         (add(&mut cluster, &["--non-voting"]).await?, add(&mut cluster, &["--non-voting"]).await?);
@@ -93,7 +93,7 @@ async fn a_non_voting_node_leaves_when_it_stops_and_returns_as_a_new_member() ->
 #[tokio::test]
 async fn a_non_voting_node_does_not_stay_beside_a_member_of_an_older_release() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::empty(&site()?, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     add(&mut cluster, &["--announce-feature-level", "11"]).await?;
     let refused = cluster.add(&["--non-voting"]).await?;
     assert_eq!(cluster.node(refused).ended(START_LIMIT).await?.code(), Some(2));

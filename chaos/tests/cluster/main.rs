@@ -44,8 +44,8 @@ mod waiting;
 mod webhooks;
 
 use anyhow::Result;
-use starling_chaos::report::Report;
-use starling_chaos::site::Site;
+use starling_chaos::report::ChaosReport;
+use starling_chaos::site::TestPaths;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// With more clusters at the same time, two cores would not be enough to meet the time limits.
@@ -56,10 +56,10 @@ async fn my_turn() -> SemaphorePermit<'static> {
     TURNS.acquire().await.expect("it is never closed")
 }
 
-fn site() -> Result<Site> {
-    Site::find()
+fn site() -> Result<TestPaths> {
+    TestPaths::find()
 }
 
-fn assert_held(report: &Report) {
-    assert!(report.held(), "not everything held:\n{}", report.table());
+fn assert_held(report: &ChaosReport) {
+    assert!(report.passed(), "not everything held:\n{}", report.table());
 }

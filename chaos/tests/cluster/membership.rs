@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::MODEL;
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT, join_snapshot, machines};
 use starling_chaos::wait;
@@ -13,7 +13,7 @@ use crate::{assert_held, my_turn, site};
 #[tokio::test]
 async fn a_newcomer_joins_votes_and_gets_an_id_of_its_own() -> Result<()> {
     let _turn = my_turn().await;
-    let cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let status = cluster.status_of(2).await?;
     assert_eq!(status.voters.len(), 3);
     assert!(status.learners.is_empty());
@@ -41,7 +41,7 @@ async fn machines_are_replaced_restored_copied_and_moved() -> Result<()> {
 async fn a_drained_node_does_not_lead_keeps_its_seat_and_comes_back() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     let admin = cluster.admin()?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
@@ -74,7 +74,7 @@ async fn a_drained_node_does_not_lead_keeps_its_seat_and_comes_back() -> Result<
 async fn a_removed_node_loses_its_seat_and_the_others_go_on() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let removed = (leader + 1) % 3;
     let id = cluster.node(removed).node_id().context("a node without an id")?;
@@ -98,7 +98,7 @@ async fn a_removed_node_loses_its_seat_and_the_others_go_on() -> Result<()> {
 async fn all_three_come_back_on_new_ports_told_to_each_other_by_join() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     let epoch = cluster.serve_digits("v2", &site.digits_v2()).await?;
     let before = cluster.status_of(0).await?;
     let ids_before: Vec<_> = cluster.nodes().iter().map(|node| node.node_id()).collect();

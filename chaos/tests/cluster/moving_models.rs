@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::wait;
 use starling_proto::admin as wire;
 
-use crate::serving::{Client, HEALTHY, LIMIT, get, healthy_request, serve};
+use crate::serving::{HEALTHY, InferClient, LIMIT, get, healthy_request, serve};
 use crate::{my_turn, site};
 
 /// The only version of the model, as one node sees it.
-async fn version_at(cluster: &Cluster, node: usize) -> Result<wire::Version> {
+async fn version_at(cluster: &TestCluster, node: usize) -> Result<wire::Version> {
     cluster.admin_of(node)?.versions(HEALTHY).await?.pop().context("the model has no version")
 }
 
 /// Waits until a node sees exactly one holder, and returns the index of that holder.
-async fn only_holder(cluster: &Cluster, asked: usize) -> Result<usize> {
+async fn only_holder(cluster: &TestCluster, asked: usize) -> Result<usize> {
     wait::until("one node to hold the version", LIMIT, || async {
         let loaded_on = version_at(cluster, asked).await?.loaded_on;
         ensure!(loaded_on.len() == 1, "it is on {loaded_on:?}");
@@ -27,11 +27,11 @@ async fn only_holder(cluster: &Cluster, asked: usize) -> Result<usize> {
 }
 
 /// Number of loads that all nodes have finished since they were first started.
-fn loads(cluster: &Cluster) -> usize {
+fn loads(cluster: &TestCluster) -> usize {
     cluster.nodes().iter().map(|node| node.log().matches("version is loaded").count()).sum()
 }
 
-async fn wait_until_idle(cluster: &Cluster) -> Result<()> {
+async fn wait_until_idle(cluster: &TestCluster) -> Result<()> {
     for node in 0..cluster.nodes().len() {
         let rest = cluster.nodes()[node].rest();
         wait::until("the version to be unloaded", LIMIT, || async {
@@ -54,13 +54,13 @@ async fn wait_until_idle(cluster: &Cluster) -> Result<()> {
 #[tokio::test]
 async fn an_idle_version_stays_ready_and_a_burst_at_both_nodes_loads_it_once() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 2).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     cluster.admin()?.set_placement_with(HEALTHY, 1, Some(1_000)).await?;
     wait_until_idle(&cluster).await?;
     let before = loads(&cluster);
 
-    let clients = [Client::of(cluster.nodes()[0].grpc())?, Client::of(cluster.nodes()[1].grpc())?];
+    let clients = [InferClient::of(cluster.nodes()[0].grpc())?, InferClient::of(cluster.nodes()[1].grpc())?];
     try_join_all((0..16).map(|number| clients[number % 2].infer(healthy_request()))).await?;
     assert_eq!(loads(&cluster), before + 1);
     wait_until_idle(&cluster).await?;
@@ -79,12 +79,12 @@ async fn an_idle_version_stays_ready_and_a_burst_at_both_nodes_loads_it_once() -
 #[tokio::test]
 async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freezes() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     cluster.admin()?.set_placement(HEALTHY, 1).await?;
     let holder = only_holder(&cluster, 0).await?;
     let asked = (holder + 1) % 3;
-    let client = Client::of(cluster.nodes()[asked].grpc())?;
+    let client = InferClient::of(cluster.nodes()[asked].grpc())?;
 
     // No request is sent during the stop, so only the hand-over can have had the version loaded.
     let before = loads(&cluster);

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::MODEL;
 use starling_chaos::network::links_between;
 use starling_chaos::preload::Preload;
@@ -15,12 +15,12 @@ use starling_proto::admin::admin_client::AdminClient;
 
 use crate::{my_turn, site};
 
-fn id(cluster: &Cluster, index: usize) -> u64 {
+fn id(cluster: &TestCluster, index: usize) -> u64 {
     cluster.nodes()[index].node_id().unwrap_or_default()
 }
 
 /// Waits until `status` at a node has a line that starts with the signal and its subject, and gives the reason.
-async fn reports(cluster: &Cluster, index: usize, finding: &str, reason: &str) -> Result<()> {
+async fn reports(cluster: &TestCluster, index: usize, finding: &str, reason: &str) -> Result<()> {
     let client = AdminClient::new(starling_chaos::admin::channel(&cluster.nodes()[index].grpc())?);
     wait::until(&format!("status to report {finding}: {reason}"), START_LIMIT, || async {
         let found = client.clone().overview(OverviewRequest {}).await?.into_inner().findings;
@@ -32,7 +32,7 @@ async fn reports(cluster: &Cluster, index: usize, finding: &str, reason: &str) -
 }
 
 /// Pushes a version through one node, and waits until it is ready.
-async fn deploy(cluster: &Cluster, index: usize, label: &str) -> Result<()> {
+async fn deploy(cluster: &TestCluster, index: usize, label: &str) -> Result<()> {
     let admin = cluster.admin_of(index)?;
     admin.push(MODEL, label, &cluster.site().digits_v1()).await?;
     wait::until("the version to be ready", START_LIMIT, || async {
@@ -43,7 +43,7 @@ async fn deploy(cluster: &Cluster, index: usize, label: &str) -> Result<()> {
     .await
 }
 
-async fn another_leader(cluster: &Cluster, asked: usize, former: usize) -> Result<()> {
+async fn another_leader(cluster: &TestCluster, asked: usize, former: usize) -> Result<()> {
     wait::until("another node to lead", START_LIMIT, || async {
         let status = cluster.status_of(asked).await?;
         ensure!(status.quorum && status.leader_id != id(cluster, former), "node {} leads", status.leader_id);
@@ -55,7 +55,7 @@ async fn another_leader(cluster: &Cluster, asked: usize, former: usize) -> Resul
 #[tokio::test]
 async fn a_broken_link_is_named_and_a_leader_behind_a_firewall_hands_over() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient().with_partitions(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient().with_partitions(), 3).await?;
     let leader = cluster.leader(START_LIMIT).await?;
     let (second, third) = ((leader + 1) % 3, (leader + 2) % 3);
 
@@ -75,7 +75,7 @@ async fn a_broken_link_is_named_and_a_leader_behind_a_firewall_hands_over() -> R
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_is_named_and_hands_over() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::empty(&site()?, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let preload = Preload::build(cluster.folder()).await?;
     for index in 0..3 {
         let environment = preload.environment(index, Ipv4Addr::LOCALHOST)?;
@@ -99,7 +99,7 @@ async fn a_leader_whose_disk_hangs_is_named_and_hands_over() -> Result<()> {
 #[tokio::test]
 async fn the_command_line_moves_on_from_a_frozen_node() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 2).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     cluster.node(1).pause()?;
     let (frozen, working) = (cluster.nodes()[1].grpc(), cluster.nodes()[0].grpc());
     let servers = format!("{frozen},{working}");

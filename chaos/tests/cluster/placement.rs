@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::caller::{Caller, Targets};
-use starling_chaos::cluster::{Cluster, ClusterConfig};
-use starling_chaos::digits::{self, MODEL, Prediction};
+use starling_chaos::caller::{RetryingClient, Targets};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
+use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
@@ -15,7 +15,7 @@ use crate::{my_turn, site};
 async fn with_one_replica_on_three_nodes_every_node_answers() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     let epoch = cluster.serve_digits("v2", &site.digits_v2()).await?;
     let admin = cluster.admin()?;
     admin.set_placement(MODEL, 1).await?;
@@ -31,11 +31,11 @@ async fn with_one_replica_on_three_nodes_every_node_answers() -> Result<()> {
     let mut ran_on = BTreeSet::new();
     for node in 0..3 {
         let only_this = Targets::new(vec![cluster.nodes()[node].grpc()]);
-        let mut client = Caller::new(only_this, 0);
+        let mut client = RetryingClient::new(only_this, 0);
         for image in &images[..20] {
             let answer = client.infer(&image.request(), |_| {}).await;
             let response = answer.map_err(|miss| anyhow::anyhow!("node {}: {}", node + 1, miss.message))?;
-            let prediction = Prediction::read(&response)?;
+            let prediction = DigitPrediction::read(&response)?;
             assert_eq!(prediction.version, "v2");
             assert!(prediction.epoch >= epoch);
             ran_on.insert(prediction.node);

@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::STOP_LIMIT;
-use starling_chaos::site::Site;
+use starling_chaos::site::TestPaths;
 
 use crate::{my_turn, site};
 
@@ -21,7 +21,7 @@ const FREE_PORTS: [&str; 8] =
     ["--rest-port", "0", "--grpc-port", "0", "--metrics-port", "0", "--peer-port", "0"];
 
 /// Starts a node that must exit with this code, and returns its output.
-async fn refused(site: &Site, expected: i32, args: &[&str]) -> Result<String> {
+async fn refused(site: &TestPaths, expected: i32, args: &[&str]) -> Result<String> {
     let (code, said) = run_to_end(site, &[&["serve"], args].concat(), REFUSAL_LIMIT).await?;
     assert_eq!(code, Some(expected), "it said: {said}");
     Ok(said)
@@ -57,7 +57,7 @@ async fn a_port_in_use_is_named() -> Result<()> {
 async fn a_second_process_on_one_data_directory_is_refused() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let data = cluster.node(0).spec().home.join("data");
     let said =
         refused(&site, TRY_AGAIN, &[&["--data-dir", data.to_str().unwrap()], &FREE_PORTS[..]].concat())
@@ -85,7 +85,7 @@ async fn a_data_directory_that_cannot_be_used_is_named() -> Result<()> {
 async fn without_onnx_runtime_it_lists_where_it_looked() -> Result<()> {
     let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
-    let nowhere = Site { onnxruntime: Some(folder.path().join("missing.so")), ..site()? };
+    let nowhere = TestPaths { onnxruntime: Some(folder.path().join("missing.so")), ..site()? };
     let data = folder.path().join("data");
     let said = refused(
         &nowhere,
@@ -113,8 +113,8 @@ async fn a_node_that_others_reach_joins_them_by_their_secret() -> Result<()> {
 async fn a_member_of_another_cluster_is_refused_and_changes_nothing() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut home = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
-    let mut other = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut home = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut other = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let home_id = home.status_of(0).await?.cluster_id;
     let other_id = other.status_of(0).await?.cluster_id;
     assert_ne!(home_id, other_id);

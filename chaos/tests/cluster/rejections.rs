@@ -3,7 +3,7 @@
 use anyhow::Result;
 use bytes::Bytes;
 use starling_chaos::admin::Admin;
-use starling_chaos::cluster::{Cluster, ClusterConfig};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use tonic::{Code, Status};
 
 use crate::{my_turn, site};
@@ -17,7 +17,7 @@ async fn refusal(admin: &Admin, file: Bytes) -> Status {
 async fn a_file_that_is_no_whole_onnx_model_is_refused_with_the_runtimes_reason() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let admin = cluster.admin()?;
     let whole = Bytes::from(std::fs::read(site.digits_v2())?);
 

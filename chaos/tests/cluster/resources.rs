@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::rollouts::{starling, starling_exit};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT};
 use starling_chaos::{admin, wait};
@@ -22,19 +22,19 @@ fn contact(url: &str) -> String {
     )
 }
 
-fn write(cluster: &Cluster, url: &str) -> Result<String> {
+fn write(cluster: &TestCluster, url: &str) -> Result<String> {
     let manifest = cluster.folder().join("ops.yaml");
     // The file contains JSON, which is valid YAML.
     std::fs::write(&manifest, contact(url))?;
     Ok(manifest.display().to_string())
 }
 
-fn resources(cluster: &Cluster, index: usize) -> Result<ResourcesClient<Channel>> {
+fn resources(cluster: &TestCluster, index: usize) -> Result<ResourcesClient<Channel>> {
     let node = &cluster.nodes()[index];
     Ok(ResourcesClient::new(admin::channel(&SocketAddr::from((node.spec().host, node.ports().grpc)))?))
 }
 
-async fn get(cluster: &Cluster, index: usize) -> Result<Resource> {
+async fn get(cluster: &TestCluster, index: usize) -> Result<Resource> {
     let request = GetResourceRequest { kind: "contacts".into(), name: "ops".into(), stale: false };
     Ok(resources(cluster, index)?.get_resource(request).await?.into_inner())
 }
@@ -42,7 +42,7 @@ async fn get(cluster: &Cluster, index: usize) -> Result<Resource> {
 #[tokio::test]
 async fn of_two_who_apply_at_once_one_is_told_and_nothing_is_lost_with_the_leader() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     wait::until("resources to be taken", SETTLE_LIMIT, || async {
         ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
         Ok(())
@@ -85,7 +85,7 @@ async fn of_two_who_apply_at_once_one_is_told_and_nothing_is_lost_with_the_leade
 #[tokio::test]
 async fn beside_an_older_member_they_are_refused_with_what_to_do() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::empty(&site()?, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let older = cluster.add(&["--announce-feature-level", "7"]).await?;
     cluster.node(older).ready(START_LIMIT).await?;
     let newer = cluster.add(&[]).await?;

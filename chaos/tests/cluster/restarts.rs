@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use starling_chaos::admin::Admin;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::scenarios::STOP_LIMIT;
 use starling_proto::admin as wire;
 use starling_proto::inference::ModelInferRequest;
 use tonic::Code;
 
-use crate::serving::{Client, HEALTHY, LIMIT, healthy_request, serve, test_model};
+use crate::serving::{HEALTHY, InferClient, LIMIT, healthy_request, serve, test_model};
 use crate::{my_turn, site};
 
 /// A single restart may succeed by chance.
@@ -21,7 +21,7 @@ const RESTARTS: usize = 3;
 #[tokio::test]
 async fn a_node_that_comes_or_comes_back_denies_no_model_that_was_there_before() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let others = Admin::new(&[cluster.node(0).grpc(), cluster.node(1).grpc()])?;
     let file = Bytes::from(std::fs::read(test_model("matmul"))?);
     for restart in 0..RESTARTS {
@@ -39,7 +39,7 @@ async fn a_node_that_comes_or_comes_back_denies_no_model_that_was_there_before()
 
 /// Sends requests repeatedly, from before the port is open until there is an answer.
 async fn first_answer(node: SocketAddr, model: &str) -> Result<()> {
-    let client = Client::of(node)?;
+    let client = InferClient::of(node)?;
     let give_up_at = Instant::now() + START_LIMIT;
     loop {
         let request = ModelInferRequest { model_name: model.to_owned(), ..healthy_request() };
@@ -55,7 +55,7 @@ async fn first_answer(node: SocketAddr, model: &str) -> Result<()> {
 #[tokio::test]
 async fn a_node_that_comes_back_alone_answers_for_what_it_knows_and_is_not_ready() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     // The node must have learned that this is committed, and written it to disk.
     first_answer(cluster.node(2).grpc(), HEALTHY).await?;
@@ -66,7 +66,7 @@ async fn a_node_that_comes_back_alone_answers_for_what_it_knows_and_is_not_ready
     let ports = cluster.node(2).ports();
     cluster.start_again(2, ports, None).await?;
     first_answer(cluster.node(2).grpc(), HEALTHY).await?;
-    let client = Client::of(cluster.node(2).grpc())?;
+    let client = InferClient::of(cluster.node(2).grpc())?;
     let unknown = ModelInferRequest { model_name: "unknown".to_owned(), ..healthy_request() };
     let refused = tokio::time::timeout(LIMIT, client.infer(unknown)).await?.expect_err("nobody knows it");
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use starling_chaos::caller::{Caller, Targets};
-use starling_chaos::cluster::Cluster;
-use starling_chaos::digits::{self, Digit, MODEL, Prediction};
-use starling_chaos::rollouts::{Happening, over, starling, starling_exit};
+use starling_chaos::caller::{RetryingClient, Targets};
+use starling_chaos::cluster::TestCluster;
+use starling_chaos::digits::{self, Digit, DigitPrediction, MODEL};
+use starling_chaos::rollouts::{ObservedEvent, over, starling, starling_exit};
 use starling_proto::admin::RouteRule;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, FeedbackVerdict};
@@ -28,14 +28,14 @@ type Opinion = fn(version: &str, nth: u64) -> Option<FeedbackItem>;
 
 /// Requests predictions and sends feedback, without end.
 async fn ask_and_tell(node: SocketAddr, image: Digit, opinion: Opinion) -> Result<Infallible> {
-    let mut client = Caller::new(Targets::new(vec![node]), 0);
+    let mut client = RetryingClient::new(Targets::new(vec![node]), 0);
     let mut answered: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         let mut items = Vec::new();
         for _ in 0..DECISIONS_PER_ROUND {
             let response =
                 client.infer(&image.request(), |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
-            let Prediction { decision, version, .. } = Prediction::read(&response)?;
+            let DigitPrediction { decision, version, .. } = DigitPrediction::read(&response)?;
             let nth = answered.entry(version.clone()).or_default();
             items.extend(opinion(&version, *nth).map(|item| FeedbackItem { decision, ..item }));
             *nth += 1;
@@ -45,7 +45,7 @@ async fn ask_and_tell(node: SocketAddr, image: Digit, opinion: Opinion) -> Resul
 }
 
 /// Returns the last event of a rollout while clients request predictions and send feedback.
-async fn end_of(cluster: &mut Cluster, name: &str, opinion: Opinion) -> Result<Happening> {
+async fn end_of(cluster: &mut TestCluster, name: &str, opinion: Opinion) -> Result<ObservedEvent> {
     let image = digits::read(&cluster.site().models)?.remove(0);
     let node = cluster.nodes()[0].grpc();
     let happenings = tokio::select! {
@@ -84,9 +84,9 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
     let strategy = format!("strategy: {{ abTest: {{ arms: {{ v2: 50%, v3: 50% }}, {guardrails} }} }}");
     begin(&mut cluster, "waits", &strategy).await?;
     let image = digits::read(&cluster.site().models)?.remove(0);
-    let mut client = Caller::new(Targets::new(vec![cluster.nodes()[0].grpc()]), 0);
+    let mut client = RetryingClient::new(Targets::new(vec![cluster.nodes()[0].grpc()]), 0);
     let response = client.infer(&image.request(), |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
-    let decision = Prediction::read(&response)?.decision;
+    let decision = DigitPrediction::read(&response)?.decision;
     let says = ["feedback", &decision, "--value", "1.5", "--metric"];
     let wait = starling(&mut cluster, &[&says[..], &["wait"]].concat()).await?;
     ensure!(wait.starts_with("recorded"), "{wait}");
@@ -115,9 +115,9 @@ async fn a_bandit_takes_a_reward_however_often_its_route_has_changed_since() -> 
     begin(&mut cluster, "labels", "strategy: { bandit: { arms: { v2: 50%, v3: 50% } } }").await?;
     let image = digits::read(&cluster.site().models)?.remove(0);
     let node = cluster.nodes()[0].grpc();
-    let mut client = Caller::new(Targets::new(vec![node]), 0);
+    let mut client = RetryingClient::new(Targets::new(vec![node]), 0);
     let response = client.infer(&image.request(), |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
-    let decision = Prediction::read(&response)?.decision;
+    let decision = DigitPrediction::read(&response)?.decision;
     // Each of these changes begins an epoch, like new weights.
     let admin = cluster.admin()?;
     for number in 0..=EPOCHS_KNOWN {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::starling_exit;
@@ -20,14 +20,14 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// A node with two versions, the first of which has the whole route, and a folder for manifests.
 struct Scene {
-    cluster: Cluster,
+    cluster: TestCluster,
     folder: TempDir,
 }
 
 impl Scene {
     async fn set() -> Result<Self> {
         let site = site()?;
-        let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+        let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
         cluster.serve_digits("v1", &site.digits_v1()).await?;
         cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
         cluster.version_ready(MODEL, "v2", 1, START_LIMIT).await?;

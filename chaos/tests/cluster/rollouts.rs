@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
-use starling_chaos::caller::{Caller, Targets};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::caller::{RetryingClient, Targets};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::feedback;
 use starling_chaos::load::{Draw, Load, LoadConfig};
@@ -49,9 +49,9 @@ spec:
 ";
 
 /// Starts nodes that serve v2 and have the candidate ready.
-async fn serving(nodes: usize, candidate: &str) -> Result<Cluster> {
+async fn serving(nodes: usize, candidate: &str) -> Result<TestCluster> {
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), nodes).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), nodes).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     let file = if candidate == "v3" { site.digits_v1() } else { site.digits(candidate) };
     cluster.admin()?.push(MODEL, candidate, &file).await?;
@@ -60,7 +60,7 @@ async fn serving(nodes: usize, candidate: &str) -> Result<Cluster> {
 }
 
 /// Writes the manifest of a canary from v2, with these steps and with `rest` added to its spec.
-fn canary(cluster: &Cluster, candidate: &str, steps: &str, rest: &str) -> Result<PathBuf> {
+fn canary(cluster: &TestCluster, candidate: &str, steps: &str, rest: &str) -> Result<PathBuf> {
     let manifest = format!(
         "apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: try }}\nspec:\n  model: {MODEL}\n  from: v2\n  to: {candidate}\n  strategy: {{ canary: {{ steps: [{steps}] }} }}\n  interval: 200ms\n{rest}"
     );
@@ -69,7 +69,7 @@ fn canary(cluster: &Cluster, candidate: &str, steps: &str, rest: &str) -> Result
     Ok(path)
 }
 
-fn load_of(cluster: &Cluster, targets: &Targets) -> Result<Load> {
+fn load_of(cluster: &TestCluster, targets: &Targets) -> Result<Load> {
     Ok(Load::start(targets, digits::read(&cluster.site().models)?, LOAD, "all"))
 }
 
@@ -77,7 +77,7 @@ fn path_of(manifest: &Path) -> Result<&str> {
     manifest.to_str().context("a path that is no text")
 }
 
-async fn weights(cluster: &mut Cluster) -> Result<Vec<(String, u32)>> {
+async fn weights(cluster: &mut TestCluster) -> Result<Vec<(String, u32)>> {
     let routes = cluster.admin()?.routes(MODEL).await?;
     let weights = &routes.first().context("no route")?.weights;
     Ok(weights.iter().map(|weight| (weight.version.clone(), weight.weight_ppm)).collect())
@@ -192,9 +192,9 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
     cluster.admin()?.push(MODEL, "wrong", &cluster.site().digits("wrong")).await?;
     cluster.version_ready(MODEL, "wrong", 3, START_LIMIT).await?;
     let (rewards, received) = tokio::sync::mpsc::channel(10_000);
-    let telling = tokio::spawn(feedback::tell(cluster.targets(), received));
+    let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&cluster.site().models)?;
-    let load = Load::start_telling(&cluster.targets(), images, LOAD, "all", Some(rewards));
+    let load = Load::start_with_rewards(&cluster.targets(), images, LOAD, "all", Some(rewards));
     let steps = "{ weight: 50%, pause: 1s }, { weight: 100%, pause: 1s }";
     let rest = "  gates: [{ rewardDifference: { maxDrop: 0.2 } }]\n";
     for (run, (candidate, ending)) in [("wrong", "rolledBack"), ("v3", "promoted")].into_iter().enumerate() {
@@ -213,7 +213,7 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
 async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_notices() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 2).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     let folder = tempfile::tempdir()?;
     let operators = shared_library::build("crash_on_light", folder.path())?;
     // The other nodes lack this operator, so they cannot load the model.
@@ -244,9 +244,9 @@ async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_no
 }
 
 /// Starts a node with a candidate that needs a custom operator, and a canary that waits.
-async fn needing_an_operator(folder: &Path) -> Result<Cluster> {
+async fn needing_an_operator(folder: &Path) -> Result<TestCluster> {
     let operators = shared_library::build("crash_on_light", folder)?;
-    let mut cluster = Cluster::empty(&site()?, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let node = cluster.add(&[OPERATORS_FLAG, path_of(&operators)?]).await?;
     cluster.node(node).ready(START_LIMIT).await?;
     cluster.serve_digits("v2", &cluster.site().digits_v2()).await?;
@@ -312,7 +312,7 @@ async fn without_traffic_a_rollout_waits_says_what_for_and_goes_on_once_there_is
     let status: Value = serde_json::from_str(&text)?;
     assert_eq!(status["name"], "try", "{text}");
     // Requests of a tester who names the candidate do not count as traffic.
-    let mut tester = Caller::new(cluster.targets(), 0);
+    let mut tester = RetryingClient::new(cluster.targets(), 0);
     let mut pinned = digits::read(&cluster.site().models)?.remove(0).request();
     pinned.model_version = "v3".to_owned();
     for _ in 0..150 {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
-use starling_chaos::digits::{self, MODEL, Prediction};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::rollouts;
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_proto::admin as wire;
@@ -36,9 +36,9 @@ spec:
     - { name: vip, when: [{ parameter: vip, equals: 'true' }], portion: 0%, version: v2 }
 ";
 
-async fn with_rules() -> Result<Cluster> {
+async fn with_rules() -> Result<TestCluster> {
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 2).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 2, START_LIMIT).await?;
@@ -55,7 +55,7 @@ async fn with_rules() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn request(cluster: &Cluster, parameters: &[(&str, ParameterChoice)]) -> Result<ModelInferRequest> {
+fn request(cluster: &TestCluster, parameters: &[(&str, ParameterChoice)]) -> Result<ModelInferRequest> {
     let mut request = digits::read(&cluster.site().models)?.remove(0).request();
     for (name, choice) in parameters {
         let parameter = InferParameter { parameter_choice: Some(choice.clone()) };
@@ -77,7 +77,7 @@ async fn ask(
         request.metadata_mut().insert("x-country", country.parse()?);
     }
     let answer = GrpcInferenceServiceClient::new(channel).model_infer(request).await?.into_inner();
-    let prediction = Prediction::read(&answer)?;
+    let prediction = DigitPrediction::read(&answer)?;
     Ok((prediction.version, prediction.decision))
 }
 
@@ -201,7 +201,7 @@ fn long_rule(number: usize) -> wire::RouteRule {
 async fn a_history_of_many_megabytes_is_read_to_its_end() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 1, START_LIMIT).await?;
@@ -220,7 +220,7 @@ async fn a_history_of_many_megabytes_is_read_to_its_end() -> Result<()> {
     Ok(())
 }
 
-async fn explain(cluster: &mut Cluster, what: &[&str]) -> Result<Value> {
+async fn explain(cluster: &mut TestCluster, what: &[&str]) -> Result<Value> {
     let words = [&["explain"], what, &["-o", "json"]].concat();
     let text = rollouts::starling(cluster, &words).await?;
     serde_json::from_str(&text).map_err(|error| anyhow!("{error} in {text}"))

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use futures::{StreamExt, TryStreamExt};
 use starling_chaos::admin::{Admin, channel};
-use starling_chaos::caller::Caller;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::caller::RetryingClient;
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::rollouts::{apply, happened};
 use starling_chaos::scenarios::SETTLE_LIMIT;
@@ -54,12 +54,17 @@ async fn units(admin: &Admin, numbers: std::ops::Range<usize>) -> Result<Vec<Uni
 
 /// Sends a request of each unit to each of these nodes. If `is_staff` returns true, the request says so, and
 /// a rule sends it to v1.
-async fn ask(cluster: &Cluster, nodes: &[usize], units: &[Unit], is_staff: fn(&Unit) -> bool) -> Result<()> {
+async fn ask(
+    cluster: &TestCluster,
+    nodes: &[usize],
+    units: &[Unit],
+    is_staff: fn(&Unit) -> bool,
+) -> Result<()> {
     let image = digits::read(&cluster.site().models)?.remove(0).request();
     let text =
         |text: &str| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.to_owned())) };
     let asked = nodes.iter().map(|node| async {
-        let mut caller = Caller::new(cluster.targets(), *node);
+        let mut caller = RetryingClient::new(cluster.targets(), *node);
         for unit in units {
             let mut request = image.clone();
             request.parameters.insert("routing_key".to_owned(), text(&unit.key));
@@ -74,7 +79,7 @@ async fn ask(cluster: &Cluster, nodes: &[usize], units: &[Unit], is_staff: fn(&U
     Ok(())
 }
 
-async fn status(cluster: &Cluster) -> Result<wire::Rollout> {
+async fn status(cluster: &TestCluster) -> Result<wire::Rollout> {
     let mut client = RolloutsClient::new(channel(&cluster.nodes()[0].grpc())?);
     let request = wire::GetRolloutRequest { name: "shares".to_owned(), stale: false };
     Ok(client.get_rollout(request).await?.into_inner())
@@ -84,7 +89,7 @@ async fn status(cluster: &Cluster) -> Result<wire::Rollout> {
 async fn an_arm_that_loses_units_holds_the_test_and_before_that_there_is_no_alarm() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;
     let admin = cluster.admin()?;
     admin.push(MODEL, "v2", &site.digits_v2()).await?;

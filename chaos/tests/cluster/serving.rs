@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::join_all;
 use starling_chaos::admin::channel;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::process::run_to_end;
 use starling_chaos::wait;
 use starling_proto::admin as wire;
@@ -46,7 +46,7 @@ pub(crate) fn settings() -> wire::VersionSettings {
 }
 
 pub(crate) async fn serve(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     model: &str,
     file: &str,
     settings: wire::VersionSettings,
@@ -57,7 +57,7 @@ pub(crate) async fn serve(
     cluster.version_ready(model, "v1", nodes, START_LIMIT).await?;
     // Each node uses the state that it has applied itself.
     for node in cluster.nodes() {
-        let client = Client::of(node.grpc())?;
+        let client = InferClient::of(node.grpc())?;
         wait::until("the node to know its route", LIMIT, || async {
             ensure!(client.model_ready(model).await?, "{model} is not ready there");
             Ok(())
@@ -73,7 +73,7 @@ pub(crate) fn loop_request(trips: i64) -> ModelInferRequest {
 }
 
 /// Number of iterations that take about this time on this machine.
-pub(crate) async fn trips_for(client: &Client, time: Duration) -> Result<i64> {
+pub(crate) async fn trips_for(client: &InferClient, time: Duration) -> Result<i64> {
     let mut trips = 4_000;
     loop {
         // All three runs must take that long, since a single one may have been delayed.
@@ -111,9 +111,9 @@ fn request(model: &str, input: &str, datatype: &str, shape: Vec<i64>, raw: Vec<u
 }
 
 #[derive(Clone)]
-pub(crate) struct Client(GrpcInferenceServiceClient<Channel>);
+pub(crate) struct InferClient(GrpcInferenceServiceClient<Channel>);
 
-impl Client {
+impl InferClient {
     pub(crate) fn of(node: SocketAddr) -> Result<Self> {
         Ok(Self(GrpcInferenceServiceClient::new(channel(&node)?)))
     }
@@ -155,10 +155,10 @@ pub(crate) fn get(address: SocketAddr, path: &str) -> Result<u16> {
 #[tokio::test]
 async fn a_run_that_hangs_is_ended_and_neither_its_model_nor_another_one_stops_answering() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
-    let client = Client::of(cluster.node(0).grpc())?;
+    let client = InferClient::of(cluster.node(0).grpc())?;
 
     let hanging = tokio::spawn({
         let client = client.clone();
@@ -187,12 +187,12 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
     const PROMPT: Duration = Duration::from_secs(3);
     let _turn = my_turn().await;
     let config = ClusterConfig::patient().arg("--max-run-time", "8s").arg("--data-plane-threads", 2);
-    let mut cluster = Cluster::start(&site()?, config, 1).await?;
+    let mut cluster = TestCluster::start(&site()?, config, 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", wire::VersionSettings::default()).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     let (grpc, rest) = (cluster.node(0).grpc(), cluster.node(0).rest());
     // Connections are assigned to the cores in turn.
-    let clients: Vec<Client> = (0..4).map(|_| Client::of(grpc)).collect::<Result<_>>()?;
+    let clients: Vec<InferClient> = (0..4).map(|_| InferClient::of(grpc)).collect::<Result<_>>()?;
     for client in &clients {
         client.infer(healthy_request()).await?;
     }
@@ -226,7 +226,7 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
 async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_knows_better() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let (server, file) = (cluster.node(0).grpc().to_string(), test_model("offset_lookup"));
     let push = ["--server", &server, "model", "push", "lookup", &file.to_string_lossy()].map(str::to_owned);
     for (further, said) in [
@@ -248,10 +248,10 @@ async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_
 async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_again() -> Result<()> {
     let _turn = my_turn().await;
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
-    let mut cluster = Cluster::start(&site()?, config, 2).await?;
+    let mut cluster = TestCluster::start(&site()?, config, 2).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
     let (first, second) = (cluster.node(0).grpc(), cluster.node(1).grpc());
-    let (client, other) = (Client::of(first)?, Client::of(second)?);
+    let (client, other) = (InferClient::of(first)?, InferClient::of(second)?);
     let node_of = |response: &ModelInferResponse| match &response.parameters["starling_node"].parameter_choice
     {
         Some(ParameterChoice::StringParam(node)) => node.clone(),
@@ -289,10 +289,10 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
 async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() -> Result<()> {
     let _turn = my_turn().await;
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
-    let mut cluster = Cluster::start(&site()?, config, 1).await?;
+    let mut cluster = TestCluster::start(&site()?, config, 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
     let (grpc, rest, metrics) = (cluster.node(0).grpc(), cluster.node(0).rest(), cluster.node(0).metrics());
-    let client = Client::of(grpc)?;
+    let client = InferClient::of(grpc)?;
     assert_eq!((get(rest, "/v2/models/hanging/ready")?, get(metrics, "/readyz")?), (200, 200));
 
     let hanging = tokio::spawn({
@@ -324,10 +324,10 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
 async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_answered_in_time() -> Result<()>
 {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", wire::VersionSettings { max_run_time_ms: 0, ..settings() })
         .await?;
-    let client = Client::of(cluster.node(0).grpc())?;
+    let client = InferClient::of(cluster.node(0).grpc())?;
 
     let trips = trips_for(&client, Duration::from_millis(20)).await?;
     for _ in 0..5 {

@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use serde_json::Value;
 use starling_chaos::admin::Admin;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Ledger, Load, LoadConfig};
+use starling_chaos::load::{Draw, Load, LoadConfig, LoadStats};
 use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
 use starling_chaos::wait;
@@ -66,7 +66,7 @@ async fn counted(admin: &Admin, version: &str) -> Result<wire::ShadowTraffic> {
 
 /// Waits until the counts are as expected.
 async fn counts(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     version: &str,
     what: &str,
     hold: impl Fn(&wire::ShadowTraffic) -> bool,
@@ -84,7 +84,7 @@ async fn counts(
 async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     for (label, file) in [("same", site.digits_v1()), ("wrong", site.digits("wrong"))] {
@@ -142,7 +142,6 @@ async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Resu
     Ok(())
 }
 
-/// Metrics of a node as text.
 async fn metrics_of(address: &str) -> Result<String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut stream = tokio::net::TcpStream::connect(address).await?;
@@ -176,7 +175,7 @@ async fn a_shadow_that_fails_and_one_that_hangs_trouble_nobody_and_their_copies_
         .arg("--shadow-concurrency", 4)
         .arg("--shadow-deadline", format!("{}ms", COPY_DEADLINE.as_millis()))
         .arg("--health-probe-interval", "1h");
-    let mut cluster = Cluster::start(&site, config, 1).await?;
+    let mut cluster = TestCluster::start(&site, config, 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     admin.push(MODEL, "broken", &site.digits("broken")).await?;
@@ -227,8 +226,10 @@ async fn a_shadow_that_fails_and_one_that_hangs_trouble_nobody_and_their_copies_
 }
 
 /// Latency of the only node's clients, including retries.
-fn p99(ledger: &Ledger, phase: &str) -> Result<Duration> {
-    let felt =
-        ledger.felt.get(&(phase.to_owned(), 0)).with_context(|| format!("nobody was there {phase}"))?;
-    Ok(Duration::from_micros(felt.latency_us.value_at_quantile(0.99)))
+fn p99(ledger: &LoadStats, phase: &str) -> Result<Duration> {
+    let client_latency = ledger
+        .client_latency
+        .get(&(phase.to_owned(), 0))
+        .with_context(|| format!("nobody was there {phase}"))?;
+    Ok(Duration::from_micros(client_latency.latency_us.value_at_quantile(0.99)))
 }

@@ -1,7 +1,7 @@
 //! Tests the overview of current problems, which every node can show.
 
 use anyhow::{Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::rollouts::starling;
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
@@ -11,14 +11,14 @@ use starling_proto::admin::{Finding, OverviewRequest};
 use crate::{my_turn, site};
 
 /// Problems as the node with this index reports them.
-async fn findings(cluster: &Cluster, index: usize) -> Result<Vec<Finding>> {
+async fn findings(cluster: &TestCluster, index: usize) -> Result<Vec<Finding>> {
     let node = &cluster.nodes()[index];
     let address = std::net::SocketAddr::from((node.spec().host, node.ports().grpc));
     let mut client = AdminClient::new(starling_chaos::admin::channel(&address)?);
     Ok(client.overview(OverviewRequest {}).await?.into_inner().findings)
 }
 
-async fn found(cluster: &Cluster, index: usize, expected: &[(&str, &str)]) -> Result<()> {
+async fn found(cluster: &TestCluster, index: usize, expected: &[(&str, &str)]) -> Result<()> {
     wait::until("what is wrong to be named", SETTLE_LIMIT, || async {
         let found = findings(cluster, index).await?;
         let named: Vec<(&str, &str)> =
@@ -33,7 +33,7 @@ async fn found(cluster: &Cluster, index: usize, expected: &[(&str, &str)]) -> Re
 async fn every_node_names_what_is_wrong_and_one_without_a_quorum_shows_what_it_knows() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     found(&cluster, 0, &[]).await?;
     let said = starling(&mut cluster, &["status"]).await?;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{Cluster, START_LIMIT};
+use starling_chaos::cluster::{START_LIMIT, TestCluster};
 use starling_chaos::{rollouts, wait};
 use starling_proto::feedback::FeedbackVerdict;
 
@@ -12,14 +12,14 @@ use crate::feedback::{COUNT_LIMIT, counted, counts, decide, experiment, in_the_l
 use crate::my_turn;
 
 /// Kills a node, and removes it from the cluster.
-async fn lose(cluster: &mut Cluster, node: usize) -> Result<()> {
+async fn lose(cluster: &mut TestCluster, node: usize) -> Result<()> {
     let id = cluster.node(node).node_id().context("a node without an id")?.to_string();
     cluster.node(node).kill().await?;
     rollouts::starling(cluster, &["node", "remove", &id]).await.map(drop)
 }
 
 /// Sends all rewards to each of these nodes twice, until all of them are counted.
-async fn tell_all(cluster: &Cluster, nodes: &[usize], decisions: &[String]) -> Result<()> {
+async fn tell_all(cluster: &TestCluster, nodes: &[usize], decisions: &[String]) -> Result<()> {
     for node in [nodes, nodes].concat() {
         tell(cluster.nodes()[node].grpc(), successes(decisions), false).await?;
     }

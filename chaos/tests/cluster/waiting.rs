@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
-use starling_chaos::cluster::{Cluster, ClusterConfig};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::wait;
 use starling_proto::admin as wire;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -18,7 +18,7 @@ use starling_proto::inference::{InferParameter, ModelInferResponse};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::serving::{Client, HANGING, LIMIT, http, loop_request, serve, settings, trips_for};
+use crate::serving::{HANGING, InferClient, LIMIT, http, loop_request, serve, settings, trips_for};
 use crate::{my_turn, site};
 
 /// Duration of one run, which gives other requests time to enter the queue.
@@ -58,10 +58,10 @@ fn node_of(response: &ModelInferResponse) -> Result<i64> {
 #[tokio::test]
 async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", with_queue(100)).await?;
     let (rest, metrics) = (cluster.node(0).rest(), cluster.node(0).metrics());
-    let client = Client::of(cluster.node(0).grpc())?;
+    let client = InferClient::of(cluster.node(0).grpc())?;
 
     // The request runs for longer than this test.
     let ask = |trips| {
@@ -99,7 +99,7 @@ async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> 
 #[tokio::test]
 async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 2).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     let settings = wire::VersionSettings { priority_levels: 2, ..with_queue(100) };
     serve(&mut cluster, HANGING, "slow_loop", settings).await?;
     let admin = cluster.admin()?;
@@ -116,7 +116,7 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
     let metrics = nodes[holder].metrics();
 
     for asked in [holder, 1 - holder] {
-        let client = Client::of(cluster.nodes()[asked].grpc())?;
+        let client = InferClient::of(cluster.nodes()[asked].grpc())?;
         let trips = trips_for(&client, RUN).await?;
         let answered = Arc::new(AtomicUsize::new(0));
         let mut patient = JoinSet::new();
@@ -148,9 +148,9 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
 #[tokio::test]
 async fn what_one_node_has_no_room_for_is_answered_by_those_that_are_idle() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::start(&site()?, ClusterConfig::patient(), 3).await?;
+    let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HANGING, "slow_loop", with_queue(5)).await?;
-    let client = Client::of(cluster.node(0).grpc())?;
+    let client = InferClient::of(cluster.node(0).grpc())?;
     let trips = trips_for(&client, RUN).await?;
     let ask_at_once = async |requests: usize| -> Result<(BTreeMap<i64, usize>, usize)> {
         let (mut answered, mut refused) = (BTreeMap::new(), 0);

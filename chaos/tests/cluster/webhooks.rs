@@ -8,9 +8,9 @@ use anyhow::{Context, Result, ensure};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::MODEL;
-use starling_chaos::receiver::Receiver;
+use starling_chaos::receiver::WebhookReceiver;
 use starling_chaos::rollouts::{apply, happened, starling};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leader};
 use starling_chaos::wait;
@@ -22,10 +22,10 @@ const ROLLOUT_LIMIT: Duration = Duration::from_secs(60);
 
 /// Waits for `count` notifications. Returns the rollout, event and id of each, in the order in which they
 /// first arrived.
-async fn told(receiver: &Receiver, count: usize) -> Result<Vec<(String, String, u64)>> {
+async fn told(receiver: &WebhookReceiver, count: usize) -> Result<Vec<(String, String, u64)>> {
     wait::until("all notifications to arrive", SETTLE_LIMIT, || async {
         let mut told: Vec<(String, String, u64)> = Vec::new();
-        for said in &receiver.told() {
+        for said in &receiver.received() {
             let word = |name: &str| said[name].as_str().unwrap_or_default().to_owned();
             let one = (word("rollout"), word("event"), said["id"].as_u64().context("an id")?);
             if !told.contains(&one) {
@@ -51,7 +51,7 @@ fn certified() -> Result<(TlsAcceptor, String)> {
 }
 
 /// Starts a rollout that gets no requests.
-async fn start(cluster: &mut Cluster, name: &str, spec: &str, notify: &str) -> Result<()> {
+async fn start(cluster: &mut TestCluster, name: &str, spec: &str, notify: &str) -> Result<()> {
     let manifest = cluster.folder().join(format!("{name}.yaml"));
     let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
     let spec = format!("spec: {{ model: {MODEL}, {spec}, interval: 200ms, {notify} }}\n");
@@ -61,7 +61,7 @@ async fn start(cluster: &mut Cluster, name: &str, spec: &str, notify: &str) -> R
 }
 
 /// Waits until a rollout has this event, and returns its log index.
-async fn place_of(cluster: &mut Cluster, name: &str, event: &str) -> Result<u64> {
+async fn place_of(cluster: &mut TestCluster, name: &str, event: &str) -> Result<u64> {
     let happenings = happened(cluster, name, event, 1, ROLLOUT_LIMIT).await?;
     Ok(happenings.last().context("it has happened")?.log_index)
 }
@@ -74,17 +74,17 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
     let trusted = tempfile::NamedTempFile::new()?;
     std::fs::write(trusted.path(), certificate)?;
     let config = ClusterConfig::patient().env("SSL_CERT_FILE", trusted.path());
-    let mut cluster = Cluster::start(&site, config, 3).await?;
+    let mut cluster = TestCluster::start(&site, config, 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     cluster.admin()?.push(MODEL, "v3", &site.digits_v1()).await?;
     cluster.version_ready(MODEL, "v3", 3, START_LIMIT).await?;
-    let (plain, plain_port) = Receiver::start(None).await?;
-    let (encrypted, encrypted_port) = Receiver::start(Some(tls)).await?;
+    let (plain, plain_port) = WebhookReceiver::start(None).await?;
+    let (encrypted, encrypted_port) = WebhookReceiver::start(Some(tls)).await?;
     let notify = format!(
         "notify: [{{ webhook: 'http://127.0.0.1:{plain_port}/' }}, {{ webhook: 'https://localhost:{encrypted_port}/' }}]"
     );
 
-    plain.is_unwell(true);
+    plain.set_refusing(true);
     start(&mut cluster, "first", "to: v3, strategy: { canary: { steps: [{ weight: 100% }] } }", &notify)
         .await?;
     starling(&mut cluster, &["rollout", "promote", "first", "--full"]).await?;
@@ -95,7 +95,7 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
     cluster.node(leader).kill().await?;
     let others = cluster.running();
     time_without_leader(&cluster, &others, gone, std::time::Instant::now()).await?;
-    plain.is_unwell(false);
+    plain.set_refusing(false);
     told(&plain, 1).await?;
 
     // Without requests, a gate is inconclusive.
@@ -119,14 +119,14 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
 async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> Result<()> {
     let _turn = my_turn().await;
     let site = site()?;
-    let mut cluster = Cluster::start(&site, ClusterConfig::patient(), 1).await?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 1, START_LIMIT).await?;
-    let (receiver, port) = Receiver::start(None).await?;
+    let (receiver, port) = WebhookReceiver::start(None).await?;
     let notify = format!("notify: [{{ webhook: 'http://127.0.0.1:{port}/' }}]");
 
-    receiver.is_unwell(true);
+    receiver.set_refusing(true);
     start(&mut cluster, "again", "to: v2, strategy: { canary: { steps: [{ weight: 100% }] } }", &notify)
         .await?;
     starling(&mut cluster, &["rollout", "abort", "again"]).await?;
@@ -135,7 +135,7 @@ async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> 
     starling(&mut cluster, &["rollout", "start", "again", "--again"]).await?;
     starling(&mut cluster, &["rollout", "abort", "again"]).await?;
     starling(&mut cluster, &["rollout", "start", "again", "--again"]).await?;
-    receiver.is_unwell(false);
+    receiver.set_refusing(false);
 
     let endings = happened(&mut cluster, "again", "RolloutFinished", 2, ROLLOUT_LIMIT).await?;
     let endings = endings.iter().filter(|happening| happening.kind == "RolloutFinished");

@@ -2,12 +2,12 @@
 //! models, `0x04xx` for routes, `0x07xx` for rollouts, `0x08xx` for resources. Numbers and versions are only
 //! ever added.
 
-use super::numbers::{Grown, numbered};
+use super::numbers::{Extended, numbered};
 use super::rewards::{restore_rewards, store_rewards};
 use super::settings::{restore_settings, store_settings};
 use super::stored;
 use crate::resources::ResourceCommand;
-use crate::rollouts::commands::Step;
+use crate::rollouts::commands::StepHeader;
 use crate::rollouts::{FeedbackDelta, RolloutCommand, RolloutSpec};
 use crate::routes::fence::FenceCommand;
 use crate::{ClusterCommand, Command, MemberCommand, ModelCommand, RouteCommand};
@@ -100,11 +100,11 @@ numbered! {
         0x0706 Undo { name },
         0x0707 SetArms { name, arms },
         0x0708 DropLearning { name, from, to },
-        0x0709 Advance { step, stage } adds step: Step,
-        0x070a RollBack { step } adds step: Step,
-        0x070b Hold { step } adds step: Step,
-        0x070c Publish { step, weights } adds step: Step,
-        0x070d Conclude { step, winner } adds step: Step,
+        0x0709 Advance { step, stage } adds step: StepHeader,
+        0x070a RollBack { step } adds step: StepHeader,
+        0x070b Hold { step } adds step: StepHeader,
+        0x070c Publish { step, weights } adds step: StepHeader,
+        0x070d Conclude { step, winner } adds step: StepHeader,
         0x0710 Steer { name, expected_revision, act },
     }
     others [(0x070e, 1), (0x070e, 2), (0x070e, 3), (0x070f, 1)]
@@ -123,7 +123,7 @@ numbered! {
             Some(Self::RecordFeedback(FeedbackDelta { node, sequence, sums, credits }))
         }
         (0x070f, 1) => {
-            let (step, more, arms): (Step, _, _) = found.next()?;
+            let (step, more, arms): (StepHeader, _, _) = found.next()?;
             Some(Self::Quarantine { step: step.grown(Some(more)), arms })
         }
     }

@@ -86,7 +86,7 @@ impl<'a> Frame<'a> {
     pub fn read(bytes: &'a [u8]) -> Result<(Self, usize), EnvelopeError> {
         let cut_off = |needed| EnvelopeError::CutOff { needed, found: bytes.len() };
         let (header, rest) = bytes.split_first_chunk().ok_or_else(|| cut_off(HEADER_BYTES))?;
-        let header = Header::read(header)?;
+        let header = FrameHeader::read(header)?;
         let payload =
             rest.get(..header.payload_bytes).ok_or_else(|| cut_off(HEADER_BYTES + header.payload_bytes))?;
         header.check(payload)?;
@@ -120,7 +120,7 @@ impl<'a> Frame<'a> {
 
 /// The header of a frame whose payload has not been checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct FrameHeader {
     number: u16,
     version: u16,
     class: EventClass,
@@ -129,7 +129,7 @@ pub struct Header {
     checksum_so_far: u32,
 }
 
-impl Header {
+impl FrameHeader {
     /// Checks all fields except the checksum.
     pub fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, EnvelopeError> {
         let [m0, m1, envelope, n0, n1, v0, v1, class, l0, l1, l2, l3, c0, c1, c2, c3] = *bytes;

@@ -2,7 +2,7 @@
 //! members, `0x83xx` for models, `0x84xx` for routes, `0x87xx` for rollouts, `0x88xx` for resources. Numbers
 //! and versions are only ever added.
 
-use super::numbers::{Grown, numbered};
+use super::numbers::{Extended, numbered};
 use super::rewards::{restore_rewards, store_rewards};
 use super::settings::{restore_settings, store_settings};
 use super::stored;

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{CodecError, Decode, Encode, invalid, stored_as, stored_without};
 use crate::bucket::BUCKETS;
 use crate::models::{Phase, Version};
-use crate::ownership::{Interval, OwnershipTable};
+use crate::ownership::{BucketRange, OwnershipTable};
 use crate::resources::{Detail, Resource, ResourceKey};
 use crate::rollouts::learning::PRIMARY;
 use crate::rollouts::spec::{Experiment, GATE_WINDOW, Gate, Millis, OnFailure, Pause, Reward, StopRule};
@@ -139,7 +139,7 @@ stored_as!(
             if end <= start {
                 return Err(damaged("intervals are out of order"));
             }
-            intervals.push(Interval { start, end, owner });
+            intervals.push(BucketRange { start, end, owner });
             start = end;
         }
         if start != BUCKETS {
@@ -155,10 +155,10 @@ stored_as!(
     Resource as ResourceForm,
     |live| {
         let details: Vec<_> = live.details.iter().collect();
-        (&live.key, live.uid, live.revision, &live.document, &live.status, live.is_going, details)
+        (&live.key, live.uid, live.revision, &live.document, &live.status, live.is_terminating, details)
     },
-    |(key, uid, revision, document, status, is_going, details)| {
+    |(key, uid, revision, document, status, is_terminating, details)| {
         let details = details.into_iter().collect();
-        Ok(Self { key, uid, revision, document, status, is_going, details })
+        Ok(Self { key, uid, revision, document, status, is_terminating, details })
     }
 );

@@ -12,11 +12,11 @@ pub(super) trait Numbered: Sized {
     fn store(&self) -> Stored;
 
     /// Reads all versions. `None` if the number and version belong to another type.
-    fn restore(found: &mut Found<'_>) -> Result<Option<Self>, CodecError>;
+    fn restore(found: &mut PartReader<'_>) -> Result<Option<Self>, CodecError>;
 }
 
 /// A stored value that is read part by part.
-pub(super) struct Found<'a> {
+pub(super) struct PartReader<'a> {
     /// Command, event, answer or state.
     pub(super) what: &'static str,
     pub(super) number: u16,
@@ -25,14 +25,14 @@ pub(super) struct Found<'a> {
     pub(super) payload: &'a [u8],
 }
 
-impl Found<'_> {
+impl PartReader<'_> {
     pub(super) fn next<T: Decode<()>>(&mut self) -> Result<T, CodecError> {
         let (part, used) = thaw_prefix(self.what, self.payload)?;
         self.payload = self.payload.get(used..).unwrap_or_default();
         Ok(part)
     }
 
-    /// Like [`Found::next`], for a part of any size.
+    /// Like [`PartReader::next`], for a part of any size.
     pub(super) fn next_of_state<T: Decode<()>>(&mut self) -> Result<T, CodecError> {
         let (part, used) = thaw_part_of_state(self.payload)?;
         self.payload = self.payload.get(used..).unwrap_or_default();
@@ -61,7 +61,7 @@ impl Found<'_> {
 
 /// A type that got more fields after it was first stored. Its own bytes lack them. Each later version of what
 /// contains it adds a part after all parts of the version before.
-pub(super) trait Grown: Sized {
+pub(super) trait Extended: Sized {
     /// The part that version 2 adds.
     type More: Encode + Decode<()>;
 
@@ -80,7 +80,7 @@ pub(super) trait Grown: Sized {
     }
 
     /// Reads the parts of version 2 and later.
-    fn with_parts(self, found: &mut Found<'_>) -> Result<Self, CodecError> {
+    fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
         Ok(self.grown(found.part_since(2)?))
     }
 }
@@ -89,7 +89,7 @@ pub(super) trait Grown: Sized {
 ///
 /// - `Model(ModelCommand)` has the numbers of what it contains.
 /// - `0x0302 MarkReady { model, ordinal }` has a number, and is stored as these fields, in this order. With
-///   `adds step: Step` it has later versions, because `step` has [`Grown`].
+///   `adds step: StepHeader` it has later versions, because `step` has [`Extended`].
 /// - The others have arms of their own in `store` and `restore`.
 macro_rules! numbered {
     (
@@ -103,7 +103,7 @@ macro_rules! numbered {
             fn known() -> Vec<(u16, u16)> {
                 let own = [$( ($number, 1), )* $( $($other),* )?];
                 let newest: [(u16, u16); _] =
-                    [$( $( ($number, <$type as $crate::codec::numbers::Grown>::NEWEST), )? )*];
+                    [$( $( ($number, <$type as $crate::codec::numbers::Extended>::NEWEST), )? )*];
                 let later = newest
                     .into_iter()
                     .flat_map(|(number, newest)| (2..=newest).map(move |version| (number, version)));
@@ -116,14 +116,14 @@ macro_rules! numbered {
                     $( Self::$outer(inner) => inner.store(), )*
                     $( Self::$variant { $($field),* } => {
                         $crate::codec::stored($number, 1, &($($field,)*))
-                            $( .followed_by($crate::codec::numbers::Grown::parts($grown)) )?
+                            $( .followed_by($crate::codec::numbers::Extended::parts($grown)) )?
                     } )*
                     $( $($store)* )?
                 }
             }
 
             fn restore(
-                found: &mut $crate::codec::numbers::Found<'_>,
+                found: &mut $crate::codec::numbers::PartReader<'_>,
             ) -> Result<Option<Self>, $crate::codec::CodecError> {
                 $( if let Some(inner) = $inner::restore(found)? {
                     return Ok(Some(Self::$outer(inner)));
@@ -131,9 +131,9 @@ macro_rules! numbered {
                 let number_and_version = (found.number, found.version);
                 $( let $found = &mut *found; )?
                 Ok(match number_and_version {
-                    $( ($number, 1 $( ..=<$type as $crate::codec::numbers::Grown>::NEWEST )?) => {
+                    $( ($number, 1 $( ..=<$type as $crate::codec::numbers::Extended>::NEWEST )?) => {
                         let ($($field,)*) = found.next()?;
-                        $( let $grown = $crate::codec::numbers::Grown::with_parts($grown, found)?; )?
+                        $( let $grown = $crate::codec::numbers::Extended::with_parts($grown, found)?; )?
                         Some(Self::$variant { $($field),* })
                     } )*
                     $( $($restore)* )?

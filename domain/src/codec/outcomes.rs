@@ -1,7 +1,7 @@
 //! The stored form of answers to commands. The state keeps them for retries, and they travel back to the
 //! sender of the command.
 
-use super::numbers::{Found, Numbered};
+use super::numbers::{Numbered, PartReader};
 use super::{CodecError, Stored, stored};
 use crate::Outcome;
 
@@ -16,7 +16,7 @@ impl Numbered for Outcome {
         stored(OUTCOME, 1, self)
     }
 
-    fn restore(found: &mut Found<'_>) -> Result<Option<Self>, CodecError> {
+    fn restore(found: &mut PartReader<'_>) -> Result<Option<Self>, CodecError> {
         if (found.number, found.version) == (OUTCOME, 1) { found.next().map(Some) } else { Ok(None) }
     }
 }

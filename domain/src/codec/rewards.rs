@@ -1,10 +1,10 @@
 //! The stored form of the rewards that a node reports. Version 2 adds the metric of each sum, version 3 the
 //! decisions that the rewards belong to.
 
-use super::numbers::Found;
+use super::numbers::PartReader;
 use super::{CodecError, Decode, Encode, Stored, stored, stored_as};
 use crate::decision::take_varint;
-use crate::rollouts::credits::{Credits, Runs};
+use crate::rollouts::credits::{Credits, RangeSet};
 use crate::rollouts::learning::{PRIMARY, RewardSum};
 
 /// `more` are fields that only version 3 has.
@@ -27,7 +27,7 @@ pub(super) fn store_rewards(
 
 /// Reads what follows the fields `before`.
 pub(super) fn restore_rewards<More: Decode<()> + Default>(
-    found: &mut Found<'_>,
+    found: &mut PartReader<'_>,
 ) -> Result<(Vec<RewardSum>, Vec<Credits>, More), CodecError> {
     let mut sums: Vec<RewardSum> = found.next()?;
     if found.version > 1 {
@@ -40,9 +40,9 @@ pub(super) fn restore_rewards<More: Decode<()> + Default>(
 
 // Two LEB128 varints for each run: the size of the gap before it, and how many numbers follow its first one.
 // There are thousands of runs, and most are single numbers with small gaps.
-stored_as!(Runs as Vec<u8>, |live| varints(live), |bytes| runs(&bytes));
+stored_as!(RangeSet as Vec<u8>, |live| varints(live), |bytes| runs(&bytes));
 
-fn varints(live: &Runs) -> Vec<u8> {
+fn varints(live: &RangeSet) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut next = 0;
     for (first, last) in live.iter() {
@@ -53,9 +53,9 @@ fn varints(live: &Runs) -> Vec<u8> {
     bytes
 }
 
-fn runs(mut rest: &[u8]) -> Result<Runs, CodecError> {
+fn runs(mut rest: &[u8]) -> Result<RangeSet, CodecError> {
     let damaged = || CodecError::Damaged { what: "runs", reason: "no run begins here".to_owned() };
-    let (mut runs, mut next) = (Runs::default(), 0_u64);
+    let (mut runs, mut next) = (RangeSet::default(), 0_u64);
     while !rest.is_empty() {
         let (gap, more) = (take_varint(&mut rest), take_varint(&mut rest));
         let first = gap.and_then(|gap| next.checked_add(gap)).ok_or_else(damaged)?;

@@ -1,6 +1,6 @@
 //! The stored forms of a version's settings, which are the last field of what contains them.
 
-use super::numbers::Found;
+use super::numbers::PartReader;
 use super::{CodecError, Decode, Encode, Stored, stored, stored_without};
 use crate::models::VersionSettings;
 
@@ -63,7 +63,7 @@ pub(super) fn store_settings(number: u16, before: impl Encode, settings: &Versio
 }
 
 /// Reads what follows the fields `before`.
-pub(super) fn restore_settings(found: &mut Found<'_>) -> Result<VersionSettings, CodecError> {
+pub(super) fn restore_settings(found: &mut PartReader<'_>) -> Result<VersionSettings, CodecError> {
     if found.version == 1 {
         return found.next::<SettingsV1>().map(Into::into);
     }

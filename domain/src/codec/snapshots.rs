@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::additions::{STATE_NEWEST, add_parts, parts_of_state};
-use super::numbers::{Found, Numbered};
+use super::numbers::{Numbered, PartReader};
 use super::settings::SettingsV1;
 use super::{CodecError, Stored, freeze};
 use crate::{
@@ -49,7 +49,7 @@ impl Numbered for State {
         Stored { number: STATE, version, payload }
     }
 
-    fn restore(found: &mut Found<'_>) -> Result<Option<Self>, CodecError> {
+    fn restore(found: &mut PartReader<'_>) -> Result<Option<Self>, CodecError> {
         let (STATE, version @ 1..=STATE_NEWEST) = (found.number, found.version) else { return Ok(None) };
         let mut state = State { cluster: found.next_of_state()?, ..State::default() };
         for member in found.next_of_state::<Vec<Member>>()? {

@@ -117,7 +117,6 @@ pub enum Oversize {
     /// The request runs in parts, and its answer is put together.
     #[default]
     Split,
-    /// The request is refused.
     Refuse,
 }
 

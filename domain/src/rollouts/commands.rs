@@ -6,7 +6,7 @@ use super::super::{FeatureLevel, LogIndex, LogTime, NodeId, Ordinal, RolloutName
 use super::credits::Credits;
 use super::learning::{FeedbackDelta, PRIMARY, RewardSum};
 use super::spec::{Arm, RolloutSpec};
-use super::{Ending, Measure, SECOND_FORM_SINCE, STEERING_SINCE, SUCCESSORS_SINCE, Weights};
+use super::{Measure, RolloutOutcome, SECOND_FORM_SINCE, STEERING_SINCE, SUCCESSORS_SINCE, Weights};
 use crate::codec::{Decode, Encode};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,32 +69,32 @@ pub enum RolloutCommand {
     },
     /// Sent by the controller to enter the next stage.
     Advance {
-        step: Step,
+        step: StepHeader,
         /// Index of the stage to enter, which must follow the current one.
         stage: u32,
     },
     /// Sent by the controller when a gate has failed.
     RollBack {
-        step: Step,
+        step: StepHeader,
     },
     /// Sent by the controller when a person has to decide.
     Hold {
-        step: Step,
+        step: StepHeader,
     },
     /// Sent by the controller with new weights for a bandit.
     Publish {
-        step: Step,
+        step: StepHeader,
         weights: Weights,
     },
     /// Sent by the controller when gates of some arms have failed. These arms get no more traffic.
     Quarantine {
-        step: Step,
+        step: StepHeader,
         /// Arms to take out. The stable one is ignored.
         arms: Vec<Ordinal>,
     },
     /// Sent by the controller when the rollout is over.
     Conclude {
-        step: Step,
+        step: StepHeader,
         /// Arm that gets the whole route; `None` gives it to the stable version.
         winner: Option<Ordinal>,
     },
@@ -126,7 +126,7 @@ impl Steering {
 
 /// The part that all commands of the controller have in common.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Step {
+pub struct StepHeader {
     pub name: RolloutName,
     /// Revision that the controller has seen. The step is refused if the rollout has changed since, so a step
     /// happens once even if the leader changes.
@@ -167,7 +167,6 @@ pub enum RolloutEvent {
         /// Weights of the first stage.
         weights: Weights,
     },
-    /// A person paused the rollout.
     RolloutPaused {
         name: RolloutName,
     },
@@ -180,7 +179,6 @@ pub enum RolloutEvent {
     },
     RolloutAdvanced {
         name: RolloutName,
-        /// Index of the new stage.
         stage: u32,
         weights: Weights,
         /// Reason, for people.
@@ -207,7 +205,7 @@ pub enum RolloutEvent {
     },
     RolloutFinished {
         name: RolloutName,
-        ending: Ending,
+        ending: RolloutOutcome,
         /// New weights of the route.
         weights: Weights,
         /// Reason, for people.
@@ -218,7 +216,6 @@ pub enum RolloutEvent {
     /// The arms of an experiment were replaced.
     RolloutArmsSet {
         name: RolloutName,
-        /// All arms.
         arms: Vec<Arm>,
         weights: Weights,
     },

@@ -37,9 +37,9 @@ pub struct CreditsOfLife {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metric: Option<MetricName>,
     /// Decisions that have their reward.
-    pub rewarded: Runs,
+    pub rewarded: RangeSet,
     /// Decisions whose reward does not count.
-    pub retracted: Runs,
+    pub retracted: RangeSet,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -52,7 +52,7 @@ pub struct CountedUntil {
 
 /// A set of numbers, as ordered runs of a first and a last number. There is a gap between any two runs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Runs(Vec<(u64, u64)>);
+pub struct RangeSet(Vec<(u64, u64)>);
 
 /// Shows a run of one number as that number, because most runs are, and thousands are shown at once.
 #[derive(Serialize)]
@@ -62,7 +62,7 @@ enum ShownRun {
     Run(u64, u64),
 }
 
-impl Serialize for Runs {
+impl Serialize for RangeSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.iter().map(|(first, last)| match first == last {
             true => ShownRun::Number(first),
@@ -71,7 +71,7 @@ impl Serialize for Runs {
     }
 }
 
-impl Runs {
+impl RangeSet {
     /// Adds a run after all others. Returns false, and adds nothing, if the run is invalid or does not follow
     /// them.
     pub fn push(&mut self, first: u64, last: u64) -> bool {
@@ -99,7 +99,7 @@ impl Runs {
     }
 }
 
-impl FromIterator<u64> for Runs {
+impl FromIterator<u64> for RangeSet {
     /// Takes numbers in ascending order. Others are left out.
     fn from_iter<T: IntoIterator<Item = u64>>(numbers: T) -> Self {
         let mut runs = Self::default();

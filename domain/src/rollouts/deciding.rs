@@ -7,20 +7,24 @@ use super::super::{
     Rejection, RolloutName, Route, State, Version, VersionRef,
 };
 use super::check::{SpecProblem, checked, checked_arms, ready_version};
-use super::commands::{RolloutCommand, RolloutEvent, Step};
+use super::commands::{RolloutCommand, RolloutEvent, StepHeader};
 use super::credits::{CREDITS_PER_DELTA_MAX, are_few_enough};
 use super::learning::{DROPPED_MAX, FeedbackDelta, SUMS_PER_DELTA_MAX};
 use super::quarantine::quarantine;
 use super::spec::{Arm, Bandit, Millis, RolloutSpec, Strategy};
 use super::stages::weights_of;
 use super::{
-    ACTIVE_MAX, BY_DECISION_SINCE, EVIDENCE_MAX, Ending, Measure, Rollout, RolloutPhase, SECOND_FORM_SINCE,
-    STRATA_MAX, WHY_CHARACTERS_MAX, Weights,
+    ACTIVE_MAX, BY_DECISION_SINCE, EVIDENCE_MAX, Measure, Rollout, RolloutOutcome, RolloutPhase,
+    SECOND_FORM_SINCE, STRATA_MAX, WHY_CHARACTERS_MAX, Weights,
 };
 
-pub(super) type Decided = Result<Vec<Event>, Rejection>;
+pub(super) type DecideResult = Result<Vec<Event>, Rejection>;
 
-pub(in super::super) fn decide(state: &State, context: &EntryContext, command: &RolloutCommand) -> Decided {
+pub(in super::super) fn decide(
+    state: &State,
+    context: &EntryContext,
+    command: &RolloutCommand,
+) -> DecideResult {
     match command {
         RolloutCommand::Start { name, spec, again } => start(state, name, spec, *again),
         RolloutCommand::Pause { name } => pause(state, name),
@@ -44,7 +48,7 @@ pub(in super::super) fn decide(state: &State, context: &EntryContext, command: &
     }
 }
 
-fn start(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>, again: bool) -> Decided {
+fn start(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>, again: bool) -> DecideResult {
     let model =
         state.models.get(spec.model.as_str()).ok_or_else(|| Rejection::UnknownModel(spec.model.clone()))?;
     if let Some(known) = state.rollouts.get(name.as_str())
@@ -67,7 +71,7 @@ fn start(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>, agai
     Ok(event(RolloutEvent::RolloutStarted { name: name.clone(), spec: Box::new(spec), weights }))
 }
 
-fn pause(state: &State, name: &RolloutName) -> Decided {
+fn pause(state: &State, name: &RolloutName) -> DecideResult {
     let rollout = unfinished(state, name)?;
     match rollout.phase {
         RolloutPhase::Running => Ok(event(RolloutEvent::RolloutPaused { name: name.clone() })),
@@ -75,7 +79,7 @@ fn pause(state: &State, name: &RolloutName) -> Decided {
     }
 }
 
-fn resume(state: &State, name: &RolloutName) -> Decided {
+fn resume(state: &State, name: &RolloutName) -> DecideResult {
     let rollout = unfinished(state, name)?;
     match rollout.phase {
         RolloutPhase::Running => Ok(vec![]),
@@ -83,7 +87,7 @@ fn resume(state: &State, name: &RolloutName) -> Decided {
     }
 }
 
-fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&VersionRef>) -> Decided {
+fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&VersionRef>) -> DecideResult {
     const BY_A_PERSON: &str = "promoted by a person";
     let rollout = unfinished(state, name)?;
     if !rollout.spec.arms().is_empty() {
@@ -129,19 +133,19 @@ fn approve(rollout: &Rollout) -> Option<Vec<Event>> {
     Some(events)
 }
 
-fn abort(state: &State, name: &RolloutName, why: &str) -> Decided {
+fn abort(state: &State, name: &RolloutName, why: &str) -> DecideResult {
     let rollout = unfinished(state, name)?;
     let why = if why.is_empty() { "aborted by a person" } else { why };
-    Ok(finished(name, Ending::Aborted, whole(rollout.stable()), why, &[]))
+    Ok(finished(name, RolloutOutcome::Aborted, whole(rollout.stable()), why, &[]))
 }
 
-fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> Decided {
+fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> DecideResult {
     let rollout = find(state, name)?;
     let ending = match &rollout.phase {
         RolloutPhase::Finished { ending, .. } => *ending,
         _ => return abort(state, name, "undone by a person"),
     };
-    if ending != Ending::Promoted {
+    if ending != RolloutOutcome::Promoted {
         return Ok(vec![]);
     }
     let model = &rollout.spec.model;
@@ -155,7 +159,7 @@ fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> Decided {
         require_ready(found, *ordinal)?;
     }
     let why = format!("undone by {}", context.principal.as_str());
-    Ok(finished(name, Ending::Undone, rollout.before.clone(), &why, &[]))
+    Ok(finished(name, RolloutOutcome::Undone, rollout.before.clone(), &why, &[]))
 }
 
 /// Whether the route still has the weights that the rollout left.
@@ -163,7 +167,7 @@ fn left_as_it_is(rollout: &Rollout, route: &Route) -> bool {
     route.weights == rollout.after
 }
 
-fn set_arms(state: &State, name: &RolloutName, arms: &[Arm<VersionRef>]) -> Decided {
+fn set_arms(state: &State, name: &RolloutName, arms: &[Arm<VersionRef>]) -> DecideResult {
     let rollout = unfinished(state, name)?;
     if rollout.spec.arms().is_empty() {
         return Err(Rejection::NotAnExperiment(name.clone()));
@@ -180,7 +184,7 @@ fn set_arms(state: &State, name: &RolloutName, arms: &[Arm<VersionRef>]) -> Deci
     Ok(event(RolloutEvent::RolloutArmsSet { name: name.clone(), arms, weights }))
 }
 
-fn drop_learning(state: &State, name: &RolloutName, from: LogTime, to: LogTime) -> Decided {
+fn drop_learning(state: &State, name: &RolloutName, from: LogTime, to: LogTime) -> DecideResult {
     let by_decision = state.cluster.feature_level >= BY_DECISION_SINCE;
     // A finished rollout has merged its slices, so its rewards can no longer be dropped by time.
     let rollout = if by_decision { unfinished(state, name)? } else { find(state, name)? };
@@ -209,7 +213,7 @@ fn slices_to_drop(rollout: &Rollout, from: LogTime, to: LogTime, now: LogTime) -
     (from <= now).then(|| rollout.learning.still_to_drop(slices.0, slices.1)).flatten()
 }
 
-fn advance(state: &State, step: &Step, stage: u32) -> Decided {
+fn advance(state: &State, step: &StepHeader, stage: u32) -> DecideResult {
     let rollout = looked_at(state, step)?;
     let stages = rollout.spec.stages();
     let next = rollout.stage + 1;
@@ -221,12 +225,12 @@ fn advance(state: &State, step: &Step, stage: u32) -> Decided {
     Ok(advanced(&step.name, next, weights, &step.why, &step.evidence))
 }
 
-pub(super) fn roll_back(state: &State, step: &Step) -> Decided {
+pub(super) fn roll_back(state: &State, step: &StepHeader) -> DecideResult {
     let rollout = looked_at(state, step)?;
-    Ok(finished(&step.name, Ending::RolledBack, whole(rollout.stable()), &step.why, &step.evidence))
+    Ok(finished(&step.name, RolloutOutcome::RolledBack, whole(rollout.stable()), &step.why, &step.evidence))
 }
 
-fn hold(state: &State, step: &Step) -> Decided {
+fn hold(state: &State, step: &StepHeader) -> DecideResult {
     let rollout = looked_at(state, step)?;
     require_running(rollout)?;
     Ok(event(RolloutEvent::RolloutHeld {
@@ -236,7 +240,7 @@ fn hold(state: &State, step: &Step) -> Decided {
     }))
 }
 
-fn publish(state: &State, step: &Step, weights: &Weights) -> Decided {
+fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult {
     let rollout = looked_at(state, step)?;
     require_running(rollout)?;
     let Strategy::Bandit(bandit) = &rollout.spec.strategy else {
@@ -259,7 +263,7 @@ fn publish(state: &State, step: &Step, weights: &Weights) -> Decided {
     Ok(event(RolloutEvent::RolloutPublished { name, weights, why, evidence }))
 }
 
-fn conclude(state: &State, step: &Step, winner: Option<Ordinal>) -> Decided {
+fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> DecideResult {
     let rollout = looked_at(state, step)?;
     if rollout.spec.arms().is_empty() {
         require_stage_over(state, rollout)?;
@@ -274,7 +278,7 @@ fn conclude(state: &State, step: &Step, winner: Option<Ordinal>) -> Decided {
     Ok(won(rollout, winner, &step.why, &step.evidence))
 }
 
-fn record_feedback(state: &State, delta: &FeedbackDelta) -> Decided {
+fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
     if state.members.get(delta.node).is_none() {
         return Err(Rejection::UnknownNode(delta.node));
     }
@@ -342,7 +346,7 @@ fn unfinished<'a>(state: &'a State, name: &RolloutName) -> Result<&'a Rollout, R
     Ok(rollout)
 }
 
-pub(super) fn looked_at<'a>(state: &'a State, step: &Step) -> Result<&'a Rollout, Rejection> {
+pub(super) fn looked_at<'a>(state: &'a State, step: &StepHeader) -> Result<&'a Rollout, Rejection> {
     let rollout = unfinished(state, &step.name)?;
     let (expected, found) = (step.expected_revision, rollout.revision);
     if expected != found {
@@ -438,7 +442,7 @@ fn model_of<'a>(state: &'a State, rollout: &Rollout) -> Result<&'a Model, Reject
 
 /// Ends the rollout after its last stage. The candidate gets the whole route, unless it was only compared.
 fn last_stage_over(state: &State, rollout: &Rollout, why: &str, evidence: &[Measure]) -> Vec<Event> {
-    let promoted = |to| finished(&rollout.name, Ending::Promoted, whole(to), why, evidence);
+    let promoted = |to| finished(&rollout.name, RolloutOutcome::Promoted, whole(to), why, evidence);
     match &rollout.spec.strategy {
         Strategy::BlueGreen { to, .. } => {
             let mut events = promoted(*to);
@@ -446,7 +450,7 @@ fn last_stage_over(state: &State, rollout: &Rollout, why: &str, evidence: &[Meas
             events
         }
         Strategy::Canary { to, .. } => promoted(*to),
-        _ => finished(&rollout.name, Ending::Completed, whole(rollout.stable()), why, evidence),
+        _ => finished(&rollout.name, RolloutOutcome::Completed, whole(rollout.stable()), why, evidence),
     }
 }
 
@@ -462,7 +466,8 @@ fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
 
 /// Ends an experiment. The winning arm gets the whole route.
 fn won(rollout: &Rollout, winner: Ordinal, why: &str, evidence: &[Measure]) -> Vec<Event> {
-    let ending = if winner == rollout.stable() { Ending::Completed } else { Ending::Promoted };
+    let ending =
+        if winner == rollout.stable() { RolloutOutcome::Completed } else { RolloutOutcome::Promoted };
     finished(&rollout.name, ending, whole(winner), why, evidence)
 }
 
@@ -477,7 +482,7 @@ fn advanced(name: &RolloutName, stage: u32, weights: Weights, why: &str, evidenc
 
 fn finished(
     name: &RolloutName,
-    ending: Ending,
+    ending: RolloutOutcome,
     weights: Weights,
     why: &str,
     evidence: &[Measure],

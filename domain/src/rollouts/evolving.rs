@@ -9,8 +9,8 @@ use super::commands::RolloutEvent;
 use super::learning::{Learning, RewardCell, RewardSum, SLICES_AFTER_END};
 use super::spec::{RolloutSpec, Strategy};
 use super::{
-    BY_DECISION_SINCE, EPOCHS_KEPT_MAX, EpochOfRollout, INTERVALS_KEPT_MAX, Rollout, RolloutPhase,
-    STRATA_MAX, Weights,
+    BY_DECISION_SINCE, EPOCHS_KEPT_MAX, INTERVALS_KEPT_MAX, Rollout, RolloutEpoch, RolloutPhase, STRATA_MAX,
+    Weights,
 };
 
 pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event: &RolloutEvent) {
@@ -60,7 +60,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             let (now, by_decision) = (state.cluster.log_time, is_by_decision(state));
             touch(state, context, name, |rollout| {
                 if by_decision {
-                    let apart = if rollout.tells_clusters_apart() { 0 } else { SLICES_AFTER_END };
+                    let apart = if rollout.is_clustered() { 0 } else { SLICES_AFTER_END };
                     let present = rollout.slice_of(now);
                     rollout.learning.merge_until(present.saturating_sub(apart));
                 }
@@ -129,16 +129,16 @@ pub(in super::super) fn epoch_began(state: &mut State, model: &ModelName) {
     state.rollouts.update(&name, |rollout| {
         let stratum = stratum_of(rollout, weights);
         let epochs = Arc::make_mut(&mut rollout.epochs);
-        epochs.push(EpochOfRollout { epoch, since, stratum, table });
+        epochs.push(RolloutEpoch { epoch, since, stratum, table });
         let surplus = surplus_of(epochs);
         epochs.drain(..surplus);
     });
 }
 
 /// Number of the oldest epochs that must be dropped to respect the limits.
-fn surplus_of(epochs: &[EpochOfRollout]) -> usize {
+fn surplus_of(epochs: &[RolloutEpoch]) -> usize {
     let mut intervals = 0;
-    let fits = |known: &&EpochOfRollout| {
+    let fits = |known: &&RolloutEpoch| {
         intervals += known.table.intervals().len();
         intervals <= INTERVALS_KEPT_MAX
     };
@@ -266,7 +266,7 @@ fn credit(state: &mut State, sums: &[RewardSum]) {
                     false => rollout.epoch(sum.epoch).map(|known| known.stratum),
                 };
                 let Some(stratum) = stratum else { continue };
-                let cluster = if rollout.tells_clusters_apart() { sum.cluster } else { 0 };
+                let cluster = if rollout.is_clustered() { sum.cluster } else { 0 };
                 let slice = sum.slice.clamp(1, newest);
                 let cell = RewardCell { slice, arm: sum.arm, stratum, cluster, metric: sum.metric };
                 rollout.learning.add(cell, sum.totals);

@@ -131,7 +131,6 @@ pub struct Learning {
 }
 
 impl Learning {
-    /// All cells in order.
     pub fn cells(&self) -> impl Iterator<Item = (&RewardCell, &RewardTotals)> {
         self.cells.iter()
     }

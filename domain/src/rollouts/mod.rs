@@ -104,7 +104,7 @@ pub struct Rollout {
     pub quarantined: BTreeSet<Ordinal>,
     pub evidence: Vec<Measure>,
     /// The rollout's epochs, oldest first, at most [`EPOCHS_KEPT_MAX`].
-    pub epochs: Arc<Vec<EpochOfRollout>>,
+    pub epochs: Arc<Vec<RolloutEpoch>>,
     /// Weights that the rollout has had, by stratum. A bandit keeps only the first.
     pub strata: Arc<Vec<Weights>>,
     pub learning: Learning,
@@ -126,7 +126,7 @@ pub enum RolloutPhase {
     },
     /// The rollout is over, and no longer owns the route.
     Finished {
-        ending: Ending,
+        ending: RolloutOutcome,
         /// Reason, as given by the person or controller that ended the rollout.
         why: String,
         /// End by the leader's wall clock.
@@ -136,7 +136,7 @@ pub enum RolloutPhase {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Ending {
+pub enum RolloutOutcome {
     /// A candidate has the whole route.
     Promoted,
     /// Gates gave the whole route back to the stable version.
@@ -179,7 +179,7 @@ impl Measure {
 
 /// An epoch of a rollout, with the owner of each bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct EpochOfRollout {
+pub struct RolloutEpoch {
     pub epoch: Epoch,
     /// Start in log time.
     pub since: LogTime,
@@ -262,7 +262,7 @@ impl Rollout {
     }
 
     /// `None` if the epoch is not kept.
-    pub fn epoch(&self, epoch: Epoch) -> Option<&EpochOfRollout> {
+    pub fn epoch(&self, epoch: Epoch) -> Option<&RolloutEpoch> {
         let place = self.epochs.binary_search_by_key(&epoch, |known| known.epoch).ok()?;
         self.epochs.get(place)
     }
@@ -327,12 +327,12 @@ impl Rollout {
             Strategy::AbTest(experiment) => experiment.guardrails.len() as u32,
             _ => 0,
         };
-        if self.tells_clusters_apart() { CLUSTERED_SLICES_MAX / (1 + guardrails) } else { SLICES_MAX }
+        if self.is_clustered() { CLUSTERED_SLICES_MAX / (1 + guardrails) } else { SLICES_MAX }
     }
 
     /// Whether rewards are summed by cluster of units, which the estimate of the variance needs. Bandits do
     /// without.
-    pub fn tells_clusters_apart(&self) -> bool {
+    pub fn is_clustered(&self) -> bool {
         !matches!(self.spec.strategy, Strategy::Bandit(_))
     }
 

@@ -21,7 +21,6 @@ pub const WEBHOOKS_MAX: usize = 8;
 /// Most bytes in the URL of a webhook.
 pub const WEBHOOK_BYTES_MAX: usize = 1_024;
 pub const GUARDRAILS_MAX: usize = 16;
-/// Default window of a gate.
 pub const GATE_WINDOW: Millis = Millis::from_secs(300);
 /// Most characters in the description of a rollout.
 pub const DESCRIPTION_CHARACTERS_MAX: usize = 1_000;
@@ -262,7 +261,6 @@ pub struct Arm<V = Ordinal> {
     pub weight: PartsPerMillion,
 }
 
-/// Definition of a reward.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reward {
@@ -524,7 +522,6 @@ impl<V> RolloutSpec<V> {
         !beside && !missing && self.gates().all(|gate| gate.window == GATE_WINDOW)
     }
 
-    /// Name of the strategy in a manifest.
     pub fn strategy_name(&self) -> &'static str {
         match &self.strategy {
             Strategy::BlueGreen { .. } => "blueGreen",

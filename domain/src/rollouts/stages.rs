@@ -6,7 +6,6 @@ use super::super::routes::shadows::Shadow;
 use super::super::{Ordinal, PartsPerMillion};
 use super::spec::{Arm, CanaryStep, Gate, Millis, Pause, RolloutSpec, Strategy, Validation};
 
-/// Purpose of a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum StageKind {

@@ -16,7 +16,6 @@ use crate::codec::{Decode, Encode};
 
 /// Most awaited nodes that one entry names. There may be more of them.
 pub const AWAITED_MAX: usize = 16;
-/// Most characters of a reason.
 pub const WHY_CHARACTERS_MAX: usize = 300;
 
 /// Behaviour of a node for requests to a fenced model once its lease has run out.
@@ -28,13 +27,11 @@ pub enum WhenCutOff {
     Freeze,
     /// The stable version answers all requests.
     StableOnly,
-    /// The node refuses requests.
     Refuse,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Fence {
-    /// Behaviour of a node that is cut off.
     pub when_cut_off: WhenCutOff,
     /// Log index of the last change of the fence itself.
     pub since: LogIndex,
@@ -46,7 +43,7 @@ pub struct Fence {
     /// The next weights, not yet in force on any node.
     pub prepared: Option<PreparedWeights>,
     /// Nodes that delay the next step, if they have done so for a while.
-    pub waits_for: Vec<Awaited>,
+    pub waits_for: Vec<PendingNode>,
 }
 
 /// Weights that wait until every node can apply them.
@@ -58,9 +55,8 @@ pub struct PreparedWeights {
     pub weights: Weights,
 }
 
-/// A node that delays the next step.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
-pub struct Awaited {
+pub struct PendingNode {
     pub node: NodeId,
     pub why: String,
 }
@@ -101,7 +97,7 @@ pub enum FenceCommand {
     Delay {
         model: ModelName,
         /// Nodes that delay the step.
-        waits_for: Vec<Awaited>,
+        waits_for: Vec<PendingNode>,
     },
 }
 
@@ -136,7 +132,7 @@ pub enum FenceEvent {
     },
     RouteDelayed {
         model: ModelName,
-        waits_for: Vec<Awaited>,
+        waits_for: Vec<PendingNode>,
     },
 }
 
@@ -202,8 +198,8 @@ pub(super) fn decide(state: &State, command: &FenceCommand) -> Result<Vec<Event>
             })
         }
         FenceCommand::Delay { model, waits_for } => {
-            let waits_for: Vec<Awaited> =
-                waits_for.iter().take(AWAITED_MAX).map(Awaited::shortened).collect();
+            let waits_for: Vec<PendingNode> =
+                waits_for.iter().take(AWAITED_MAX).map(PendingNode::shortened).collect();
             let route = state.routes.get(model.as_str()).filter(|route| !route.is_settled());
             let known = route.and_then(|route| route.fence.as_ref()).map(|fence| &fence.waits_for);
             known
@@ -329,7 +325,7 @@ fn heaviest(weights: &[(Ordinal, PartsPerMillion)]) -> Ordinal {
     weights.iter().max_by_key(rank).map_or(Ordinal::new(0), |(ordinal, _)| *ordinal)
 }
 
-impl Awaited {
+impl PendingNode {
     fn shortened(&self) -> Self {
         Self { node: self.node, why: self.why.chars().take(WHY_CHARACTERS_MAX).collect() }
     }

@@ -22,7 +22,6 @@ use fence::{Fence, FenceCommand, FenceEvent};
 use rules::{Condition, RULES_MAX, Rule};
 use shadows::{COMPARED_OUTPUTS_MAX, SHADOWS_MAX, Shadow};
 
-/// The route of one model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// Log index of the last change.

@@ -1,7 +1,7 @@
 //! Tests fences: new weights are prepared, activated and settled, but a rollback waits for none of that.
 
 use starling_domain::routes::fence::{
-    Awaited, Fence, FenceCommand, FenceEvent, PreparedWeights, WhenCutOff, Witnesses,
+    Fence, FenceCommand, FenceEvent, PendingNode, PreparedWeights, WhenCutOff, Witnesses,
 };
 use starling_domain::{
     Command, Event, FeatureLevel, LogIndex, NodeId, Ordinal, Rejection, RouteCommand, RouteEvent,
@@ -32,7 +32,7 @@ pub fn settle(name: &str, at: u64) -> Command {
 }
 
 pub fn delay(name: &str, node: u64) -> Command {
-    let waits_for = vec![Awaited { node: NodeId::new(node), why: "it is slow".to_owned() }];
+    let waits_for = vec![PendingNode { node: NodeId::new(node), why: "it is slow".to_owned() }];
     command(FenceCommand::Delay { model: model(name), waits_for })
 }
 

@@ -89,7 +89,7 @@ fn any_rollout_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         6 => any_start.prop_map(|(name, of, plan, again)| {
             let plans = [plans::canary, plans::blue_green, plans::shadowing, plans::ab_test, plans::bandit];
-            let plan = plans::Plan { model: model(of), ..plans[plan]() };
+            let plan = plans::TestPlan { model: model(of), ..plans[plan]() };
             if again { plans::start_again(name, plan) } else { plans::start(name, plan) }
         }),
         1 => name().prop_map(plans::pause),

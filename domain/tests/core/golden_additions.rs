@@ -1,12 +1,12 @@
 //! Golden values for feature level 5: second versions of plans, steps and rewards, arms in quarantine and
 //! retired versions. `golden.rs` reads and compares them.
 
-use starling_domain::rollouts::commands::Step;
+use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::spec::{
     GateTest, Guardrail, MaxDrop, Micro, Millis, MissingReward, Reward, RewardKind, StopRule, Strategy,
     WAIT_MAX,
 };
-use starling_domain::rollouts::{Ending, FeedbackDelta, Measure, RewardSum, Weights};
+use starling_domain::rollouts::{FeedbackDelta, Measure, RewardSum, RolloutOutcome, Weights};
 use starling_domain::{
     Command, Event, LogIndex, ModelCommand, ModelEvent, NodeId, Ordinal, RolloutCommand, RolloutEvent,
     RolloutName, State,
@@ -15,7 +15,7 @@ use starling_domain::{
 use crate::golden_rollouts::{resolved, sums};
 use crate::log::{Log, join, model, ppm, raise};
 use crate::plans::{
-    self, Plan, advance, arm, feedback, gate, promote_fully, quarantine, reward, start, step, version,
+    self, TestPlan, advance, arm, feedback, gate, promote_fully, quarantine, reward, start, step, version,
 };
 
 fn name() -> RolloutName {
@@ -23,7 +23,7 @@ fn name() -> RolloutName {
 }
 
 /// Plans in which each field that version 1 lacks differs from its default.
-fn plans() -> Vec<(&'static str, Plan)> {
+fn plans() -> Vec<(&'static str, TestPlan)> {
     let mut windows = plans::canary();
     windows.gates = vec![gate(GateTest::ErrorRate { max: ppm(10_000) })];
     let Strategy::Canary { steps, .. } = &mut windows.strategy else { unreachable!() };
@@ -34,7 +34,7 @@ fn plans() -> Vec<(&'static str, Plan)> {
     vec![("", windows), ("-ab-test", guarded_test()), ("-bandit", cautious_bandit())]
 }
 
-fn guarded_test() -> Plan {
+fn guarded_test() -> TestPlan {
     let mut plan = plans::ab_test();
     let Strategy::AbTest(experiment) = &mut plan.strategy else { unreachable!() };
     let bounded = RewardKind::Bounded { floor: Micro(0), ceiling: Micro(60_000_000) };
@@ -55,7 +55,7 @@ fn guarded_test() -> Plan {
     plan
 }
 
-fn cautious_bandit() -> Plan {
+fn cautious_bandit() -> TestPlan {
     let mut plan = plans::bandit();
     let Strategy::Bandit(bandit) = &mut plan.strategy else { unreachable!() };
     bandit.arms = vec![arm("old", "v1", 40), arm("new", "v2", 30), arm("newest", "v3", 30)];
@@ -78,8 +78,8 @@ fn evidence() -> Vec<Measure> {
     ]
 }
 
-fn full_step() -> Step {
-    Step {
+fn full_step() -> StepHeader {
+    StepHeader {
         name: name(),
         expected_revision: LogIndex::new(41),
         why: "numbers".to_owned(),
@@ -139,7 +139,7 @@ pub fn events() -> Vec<(String, Event)> {
         RolloutEvent::RolloutPublished { name: name(), weights: weights(), why: why(), evidence: evidence() };
     let finished = RolloutEvent::RolloutFinished {
         name: name(),
-        ending: Ending::RolledBack,
+        ending: RolloutOutcome::RolledBack,
         weights: weights(),
         why: why(),
         evidence: evidence(),
@@ -179,10 +179,10 @@ pub fn full_state(before: State) -> State {
         log.accept(join(uuid, 5));
     }
     log.accept(raise(5));
-    let of = |name: &str, plan: Plan| Plan { model: model(name), ..plan };
+    let of = |name: &str, plan: TestPlan| TestPlan { model: model(name), ..plan };
     let look = |log: &Log, name: &str| {
         let revision = log.state.rollouts.get(name).unwrap().revision.get();
-        Step { evidence: evidence(), ..step(name, revision) }
+        StepHeader { evidence: evidence(), ..step(name, revision) }
     };
     for (name, plan) in
         [("windows", plans().remove(0).1), ("guarded", guarded_test()), ("quarantined", cautious_bandit())]

@@ -1,7 +1,7 @@
 //! Golden values for feature level 6: fences of routes. `golden.rs` reads and compares them.
 
 use starling_domain::rollouts::Weights;
-use starling_domain::routes::fence::{Awaited, FenceCommand, FenceEvent, WhenCutOff, Witnesses};
+use starling_domain::routes::fence::{FenceCommand, FenceEvent, PendingNode, WhenCutOff, Witnesses};
 use starling_domain::{Command, Event, LogIndex, NodeId, Ordinal, RouteCommand, RouteEvent, State};
 
 use crate::fences::{delay, set, settle};
@@ -14,8 +14,8 @@ fn witnesses() -> Witnesses {
     }
 }
 
-fn waits_for() -> Vec<Awaited> {
-    vec![Awaited { node: NodeId::new(1_003), why: "it knows no node that has v2 loaded".to_owned() }]
+fn waits_for() -> Vec<PendingNode> {
+    vec![PendingNode { node: NodeId::new(1_003), why: "it knows no node that has v2 loaded".to_owned() }]
 }
 
 fn weights() -> Weights {

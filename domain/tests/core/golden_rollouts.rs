@@ -1,14 +1,14 @@
 //! Golden values for rollouts, with every variant and every optional field once. `golden.rs` reads and
 //! compares them.
 
-use starling_domain::rollouts::commands::Step;
+use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, CanaryStep, Correction, Experiment, GateTest, Micro, Millis, OnFailure,
     OnInconclusive, Pause, Reward, RewardKind, RolloutSpec, StopRule, Strategy, Validation,
 };
 use starling_domain::rollouts::{
-    Ending, FeedbackDelta, Measure, RewardSum, RewardTotals, SpecProblem, Weights,
+    FeedbackDelta, Measure, RewardSum, RewardTotals, RolloutOutcome, SpecProblem, Weights,
 };
 use starling_domain::routes::rules::{Attribute, Condition, Test};
 use starling_domain::routes::shadows::{Agreement, Comparison};
@@ -19,7 +19,7 @@ use starling_domain::{
 
 use crate::log::{Log, delete_version, join, model, ppm, raise, remove};
 use crate::plans::{
-    self, Plan, abort, advance, arm, conclude, drop_learning, feedback, gate, hold, pause, promote,
+    self, TestPlan, abort, advance, arm, conclude, drop_learning, feedback, gate, hold, pause, promote,
     promote_winner, publish, reward, roll_back, set_arms, start, step, undo, validation, version,
 };
 
@@ -32,7 +32,7 @@ fn digits() -> ModelName {
 }
 
 /// Plans with every strategy, gate, pause, policy, correction and kind of reward.
-fn plans() -> Vec<(&'static str, Plan)> {
+fn plans() -> Vec<(&'static str, TestPlan)> {
     let blue_green = RolloutSpec {
         from: version("1"),
         gates: vec![
@@ -162,7 +162,7 @@ fn full_bandit() -> Strategy<starling_domain::VersionRef> {
 }
 
 /// The plan with its versions looked up.
-pub fn resolved(plan: &Plan) -> Box<RolloutSpec> {
+pub fn resolved(plan: &TestPlan) -> Box<RolloutSpec> {
     let ordinal = |version: &starling_domain::VersionRef| {
         version.to_string().trim_start_matches('v').parse().map(Ordinal::new)
     };
@@ -184,8 +184,8 @@ fn measures() -> Vec<Measure> {
     vec![plans::evidence(), rollout]
 }
 
-fn full_step() -> Step {
-    Step {
+fn full_step() -> StepHeader {
+    StepHeader {
         name: name(),
         expected_revision: LogIndex::new(41),
         why: "numbers".to_owned(),
@@ -266,11 +266,11 @@ pub fn events() -> Vec<(String, Event)> {
         (format!("event-8701-v1{suffix}"), started)
     });
     let endings = [
-        ("", Ending::Promoted),
-        ("-rolled-back", Ending::RolledBack),
-        ("-aborted", Ending::Aborted),
-        ("-undone", Ending::Undone),
-        ("-completed", Ending::Completed),
+        ("", RolloutOutcome::Promoted),
+        ("-rolled-back", RolloutOutcome::RolledBack),
+        ("-aborted", RolloutOutcome::Aborted),
+        ("-undone", RolloutOutcome::Undone),
+        ("-completed", RolloutOutcome::Completed),
     ];
     let endings = endings.map(|(suffix, ending)| {
         let (why, evidence) = ("numbers".to_owned(), measures());
@@ -388,7 +388,7 @@ pub fn full_state(before: State) -> State {
         log.accept(join(uuid, level));
     }
     log.accept(raise(4));
-    let of = |name: &str, plan: Plan| RolloutSpec { model: model(name), ..plan };
+    let of = |name: &str, plan: TestPlan| RolloutSpec { model: model(name), ..plan };
     let models = ["running", "paused", "held", "tested", "promoted", "rolled-back", "aborted", "undone"];
     for name in models {
         for (label, digest) in [("v1", 1), ("v2", 2), ("v3", 3)] {

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use starling_domain::bucket::{BUCKETS, Bucket};
-use starling_domain::ownership::{INTERVALS_MAX, Interval, OwnershipTable};
+use starling_domain::ownership::{BucketRange, INTERVALS_MAX, OwnershipTable};
 use starling_domain::{Ordinal, PartsPerMillion};
 
 use crate::log::ppm;
@@ -149,8 +149,8 @@ fn a_thousand_random_changes_of_four_arms_stay_below_200_intervals() {
 #[test]
 fn a_table_cut_too_finely_is_laid_out_anew() {
     let ends = (1..=INTERVALS_MAX as u32 + 2).map(|end| end * 200);
-    let mut cut: Vec<Interval> = ends
-        .map(|end| Interval { start: end - 200, end, owner: Ordinal::new(1 + u64::from(end / 200) % 2) })
+    let mut cut: Vec<BucketRange> = ends
+        .map(|end| BucketRange { start: end - 200, end, owner: Ordinal::new(1 + u64::from(end / 200) % 2) })
         .collect();
     let last = cut.last_mut().unwrap();
     last.end = BUCKETS;
@@ -189,7 +189,7 @@ proptest! {
     #[test]
     fn every_bucket_has_the_owner_of_its_interval(weights in any_weights(), bucket in 0..BUCKETS) {
         let table = OwnershipTable::new(&weights);
-        let inside = |interval: &&Interval| interval.start <= bucket && bucket < interval.end;
+        let inside = |interval: &&BucketRange| interval.start <= bucket && bucket < interval.end;
         let expected = table.intervals().iter().find(inside).map(|interval| interval.owner);
         prop_assert!(expected.is_some());
         prop_assert_eq!(table.owner(Bucket::new(bucket).unwrap()), expected);

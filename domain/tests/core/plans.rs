@@ -1,6 +1,6 @@
 //! Plans of rollouts, commands about them, and a log in which rollouts can begin.
 
-use starling_domain::rollouts::commands::Step;
+use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, CanaryStep, Correction, Experiment, Gate, GateTest, Micro, Millis, Pause,
@@ -15,7 +15,7 @@ use starling_domain::{
 
 use crate::log::{Log, SECOND_MICROS, join, model, ppm, raise};
 
-pub type Plan = RolloutSpec<VersionRef>;
+pub type TestPlan = RolloutSpec<VersionRef>;
 
 pub const PERCENT: u32 = 10_000;
 /// The whole traffic.
@@ -36,7 +36,7 @@ impl Log {
     }
 
     /// [`Log::for_rollouts`] with this plan running under the name `trial`.
-    pub fn running(plan: Plan) -> Self {
+    pub fn running(plan: TestPlan) -> Self {
         let mut log = Self::for_rollouts();
         log.accept(start("trial", plan));
         log
@@ -61,7 +61,7 @@ impl Log {
     }
 
     /// The step of a controller that has just read `trial`.
-    pub fn step(&self) -> Step {
+    pub fn step(&self) -> StepHeader {
         step("trial", self.trial().revision.get())
     }
 
@@ -100,7 +100,7 @@ pub fn version(text: &str) -> VersionRef {
     text.parse().unwrap()
 }
 
-fn plan(strategy: Strategy<VersionRef>) -> Plan {
+fn plan(strategy: Strategy<VersionRef>) -> TestPlan {
     RolloutSpec {
         inconclusive_after: Millis::from_secs(600),
         interval: Millis::from_secs(1),
@@ -109,7 +109,7 @@ fn plan(strategy: Strategy<VersionRef>) -> Plan {
 }
 
 /// A canary with 5 % for ten seconds, 25 % until approved, and 100 % for ten seconds.
-pub fn canary() -> Plan {
+pub fn canary() -> TestPlan {
     let step = |percent: u32, pause| CanaryStep { weight: ppm(percent * PERCENT), pause, gates: vec![] };
     let ten_seconds = Pause::For(Millis::from_secs(10));
     let steps = vec![step(5, ten_seconds), step(25, Pause::UntilApproved), step(100, ten_seconds)];
@@ -118,7 +118,7 @@ pub fn canary() -> Plan {
 
 /// Ten seconds of copies, then 10 %, 50 % and 100 %. Each step but the last takes ten seconds. Afterwards
 /// blue is kept warm for an hour.
-pub fn blue_green() -> Plan {
+pub fn blue_green() -> TestPlan {
     plan(Strategy::BlueGreen {
         to: version("v2"),
         validate: Some(validation()),
@@ -139,7 +139,7 @@ pub fn validation() -> Validation {
     }
 }
 
-pub fn shadowing() -> Plan {
+pub fn shadowing() -> TestPlan {
     plan(Strategy::Shadow { to: version("v2"), validation: validation() })
 }
 
@@ -156,7 +156,7 @@ pub fn reward(kind: RewardKind) -> Reward {
 }
 
 /// Two equal arms for 64 minutes at most. Slices are minutes.
-pub fn ab_test() -> Plan {
+pub fn ab_test() -> TestPlan {
     plan(Strategy::AbTest(Experiment {
         arms: vec![arm("control", "v1", 50), arm("treatment", "v2", 50)],
         metric: conversion(),
@@ -171,7 +171,7 @@ pub fn ab_test() -> Plan {
 }
 
 /// Two equal arms at the beginning, and new weights every ten seconds. Slices are seconds.
-pub fn bandit() -> Plan {
+pub fn bandit() -> TestPlan {
     plan(Strategy::Bandit(Bandit {
         arms: vec![arm("old", "v1", 50), arm("new", "v2", 50)],
         policy: BanditPolicy::Thompson,
@@ -188,15 +188,15 @@ pub fn gate(test: GateTest) -> Gate {
     Gate { test, min_samples: 100, alpha: ppm(5 * PERCENT), window: Millis(300_000) }
 }
 
-pub fn start(name: &str, plan: Plan) -> Command {
+pub fn start(name: &str, plan: TestPlan) -> Command {
     started(name, plan, false)
 }
 
-pub fn start_again(name: &str, plan: Plan) -> Command {
+pub fn start_again(name: &str, plan: TestPlan) -> Command {
     started(name, plan, true)
 }
 
-fn started(name: &str, plan: Plan, again: bool) -> Command {
+fn started(name: &str, plan: TestPlan, again: bool) -> Command {
     rollout(RolloutCommand::Start { name: name.parse().unwrap(), spec: Box::new(plan), again })
 }
 
@@ -240,8 +240,8 @@ pub fn drop_learning(name: &str, from: u64, to: u64) -> Command {
 }
 
 /// The step of a controller that has read `name` at this revision.
-pub fn step(name: &str, revision: u64) -> Step {
-    Step {
+pub fn step(name: &str, revision: u64) -> StepHeader {
+    StepHeader {
         name: name.parse().unwrap(),
         expected_revision: LogIndex::new(revision),
         why: "the numbers say so".to_owned(),
@@ -262,20 +262,20 @@ pub fn evidence() -> Measure {
     }
 }
 
-pub fn advance(step: Step, stage: u32) -> Command {
+pub fn advance(step: StepHeader, stage: u32) -> Command {
     rollout(RolloutCommand::Advance { step, stage })
 }
 
-pub fn roll_back(step: Step) -> Command {
+pub fn roll_back(step: StepHeader) -> Command {
     rollout(RolloutCommand::RollBack { step })
 }
 
-pub fn hold(step: Step) -> Command {
+pub fn hold(step: StepHeader) -> Command {
     rollout(RolloutCommand::Hold { step })
 }
 
 /// `weights` are pairs of ordinal and percentage.
-pub fn publish(step: Step, weights: &[(u64, u32)]) -> Command {
+pub fn publish(step: StepHeader, weights: &[(u64, u32)]) -> Command {
     let weights = weights.iter().map(|(version, percent)| (Ordinal::new(*version), ppm(percent * PERCENT)));
     rollout(RolloutCommand::Publish { step, weights: weights.collect() })
 }
@@ -284,12 +284,12 @@ pub fn recall(name: &str, version_name: &str) -> Command {
     Command::Model(ModelCommand::Recall { model: model(name), version: version(version_name) })
 }
 
-pub fn quarantine(step: Step, arms: &[u64]) -> Command {
+pub fn quarantine(step: StepHeader, arms: &[u64]) -> Command {
     let arms = arms.iter().map(|arm| Ordinal::new(*arm)).collect();
     rollout(RolloutCommand::Quarantine { step, arms })
 }
 
-pub fn conclude(step: Step, winner: Option<u64>) -> Command {
+pub fn conclude(step: StepHeader, winner: Option<u64>) -> Command {
     rollout(RolloutCommand::Conclude { step, winner: winner.map(Ordinal::new) })
 }
 

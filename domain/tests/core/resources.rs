@@ -189,7 +189,7 @@ fn what_has_work_to_end_goes_once_that_is_done_and_takes_no_successor_along() {
     let first = get(&log, "ops").uid;
     log.accept(delete("ops", None, false));
     log.find_unchanged(delete("ops", None, false));
-    assert!(get(&log, "ops").is_going);
+    assert!(get(&log, "ops").is_terminating);
     assert_eq!(log.refuse(put("ops", "two")), Rejection::ResourceGoing(contact("ops")));
     log.accept(delete("ops", Some(first), true));
     assert_eq!(log.state.resources.get(&contact("ops")), None);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use starling_domain::codec::{decode_command, encode_command};
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{CREDITS_PER_DELTA_MAX, Credits, CreditsOfLife, Runs};
+use starling_domain::rollouts::credits::{CREDITS_PER_DELTA_MAX, Credits, CreditsOfLife, RangeSet};
 use starling_domain::{ClusterCommand, Command, Event, LogIndex, NodeId, Rejection, RolloutEvent};
 
 use crate::log::{Log, cluster_id, join, raise, remove};
@@ -31,7 +31,7 @@ fn of(home: u64, rewarded: &[u64]) -> Credits {
         home: NodeId::new(home),
         before: DecisionNumber::NONE,
         newest: NEWEST,
-        lives: vec![CreditsOfLife { boot: 1, metric: None, rewarded, retracted: Runs::default() }],
+        lives: vec![CreditsOfLife { boot: 1, metric: None, rewarded, retracted: RangeSet::default() }],
         times: vec![],
     }
 }
@@ -115,7 +115,7 @@ fn a_delta_names_no_more_decisions_than_an_entry_may_hold() {
 
 #[test]
 fn the_history_shows_decisions_as_numbers_and_runs() {
-    let runs: Runs = [1, 3, 4, 5, 9].into_iter().collect();
+    let runs: RangeSet = [1, 3, 4, 5, 9].into_iter().collect();
     assert_eq!(serde_json::to_value(&runs).unwrap(), serde_json::json!([1, [3, 5], 9]));
 }
 

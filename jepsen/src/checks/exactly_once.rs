@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Verdict, Violation};
-use crate::history::History;
+use super::{CheckResult, Violation};
+use crate::history::RunHistory;
 
 const TITLE: &str = "(f) Rewards, rows and messages count once";
 
-pub(super) fn check(history: &History) -> Verdict {
+pub(super) fn check(history: &RunHistory) -> CheckResult {
     let (mut credited, mut violations) = (BTreeSet::new(), Vec::new());
     for reward in history.rewards.iter().filter(|reward| reward.is_credited) {
         if !credited.insert(&reward.decision) {
@@ -20,28 +20,29 @@ pub(super) fn check(history: &History) -> Verdict {
     let rewards = format!("{} rewards were sent twice and credited", credited.len());
     let outputs = history.outputs.iter().map(|output| output.what.clone());
     let summary = std::iter::once(rewards).chain(outputs).collect::<Vec<_>>().join("; ");
-    Verdict::new(TITLE, !credited.is_empty() || !history.outputs.is_empty(), summary, violations)
+    CheckResult::new(TITLE, !credited.is_empty() || !history.outputs.is_empty(), summary, violations)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Outcome;
-    use crate::event::{Output, Reward};
+    use crate::checks::CheckOutcome;
+    use crate::event::{OutputCheck, RewardEvent};
 
     #[test]
     fn a_reward_that_is_credited_twice_is_caught() {
-        let reward = |is_credited| Reward { decision: "d".to_owned(), is_credited, ..Reward::default() };
-        let outcome = |rewards| check(&History { rewards, ..History::default() }).outcome;
-        assert_eq!(outcome(vec![reward(true), reward(false)]), Outcome::Passed);
-        assert_eq!(outcome(vec![reward(true), reward(true)]), Outcome::Failed);
-        assert_eq!(outcome(vec![reward(false)]), Outcome::NotJudged);
+        let reward =
+            |is_credited| RewardEvent { decision: "d".to_owned(), is_credited, ..RewardEvent::default() };
+        let outcome = |rewards| check(&RunHistory { rewards, ..RunHistory::default() }).outcome;
+        assert_eq!(outcome(vec![reward(true), reward(false)]), CheckOutcome::Passed);
+        assert_eq!(outcome(vec![reward(true), reward(true)]), CheckOutcome::Failed);
+        assert_eq!(outcome(vec![reward(false)]), CheckOutcome::NotJudged);
     }
 
     #[test]
     fn a_wrong_output_is_caught() {
         let outputs =
-            vec![Output { at_ns: 0, what: "rows that are missing: 3".to_owned(), is_correct: false }];
-        assert_eq!(check(&History { outputs, ..History::default() }).outcome, Outcome::Failed);
+            vec![OutputCheck { at_ns: 0, what: "rows that are missing: 3".to_owned(), is_correct: false }];
+        assert_eq!(check(&RunHistory { outputs, ..RunHistory::default() }).outcome, CheckOutcome::Failed);
     }
 }

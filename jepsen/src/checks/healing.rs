@@ -1,16 +1,16 @@
 //! Check (e): after each fault the cluster heals within a bound, and the state digests of all nodes agree.
 
-use super::{UNKNOWN_FAULTS, Verdict, Violation};
+use super::{CheckResult, UNKNOWN_FAULTS, Violation};
 use crate::duration::{SECOND_NS, seconds};
-use crate::event::{Status, Verification};
-use crate::fault::{Fault, node_name};
-use crate::history::History;
+use crate::event::{StatusEvent, Verification};
+use crate::fault::{FaultEvent, node_name};
+use crate::history::RunHistory;
 
 const TITLE: &str = "(e) The cluster heals, and all state digests agree";
 /// Time from the end of a fault until the cluster is whole. It includes the start of stopped nodes.
 pub const HEAL_BOUND_NS: u64 = 45 * SECOND_NS;
 
-pub(super) fn check(history: &History) -> Verdict {
+pub(super) fn check(history: &RunHistory) -> CheckResult {
     let diverged = history.verifications.iter().filter(|verification| verification.has_diverged());
     let diverged = diverged.map(|Verification { called_ns, digests, .. }| Violation {
         at_ns: *called_ns,
@@ -25,7 +25,7 @@ pub(super) fn check(history: &History) -> Verdict {
             Some(last) if last.has_diverged() => "the digests differed at the end",
             _ => "the digests of all nodes could not be compared",
         };
-        return Verdict::new(TITLE, false, format!("{digests}; {UNKNOWN_FAULTS}"), violations);
+        return CheckResult::new(TITLE, false, format!("{digests}; {UNKNOWN_FAULTS}"), violations);
     }
     let mut times_ns = Vec::new();
     for fault in &history.faults {
@@ -48,12 +48,17 @@ pub(super) fn check(history: &History) -> Verdict {
         history.faults.len(),
         slowest.unwrap_or_default()
     );
-    Verdict::new(TITLE, !times_ns.is_empty() && times_ns.len() == history.faults.len(), summary, violations)
+    CheckResult::new(
+        TITLE,
+        !times_ns.is_empty() && times_ns.len() == history.faults.len(),
+        summary,
+        violations,
+    )
 }
 
 /// The time by which each node had reported no problem, and a write had shown that exactly these nodes are
 /// members with the same state.
-pub fn healed_ns(history: &History, fault: &Fault) -> Option<u64> {
+pub fn healed_ns(history: &RunHistory, fault: &FaultEvent) -> Option<u64> {
     let (ended_ns, members) = (fault.ended_ns?, fault.members_afterwards());
     let mut verifications = history.verifications.iter().filter(|one| one.called_ns >= ended_ns);
     let verified = verifications.find(|one| one.all_agree() && one.digests.len() == members.len())?;
@@ -61,25 +66,25 @@ pub fn healed_ns(history: &History, fault: &Fault) -> Option<u64> {
 }
 
 /// The time by which each of these nodes had reported no problem, in a call made after `from_ns`.
-pub fn clean_ns(history: &History, nodes: &[usize], from_ns: u64) -> Option<u64> {
+pub fn clean_ns(history: &RunHistory, nodes: &[usize], from_ns: u64) -> Option<u64> {
     nodes.iter().try_fold(from_ns, |latest_ns, node| {
         let clean = statuses(history, *node, from_ns).find(|status| status.is_clean())?;
         Some(latest_ns.max(clean.returned_ns))
     })
 }
 
-fn statuses(history: &History, node: usize, from_ns: u64) -> impl Iterator<Item = &Status> {
+fn statuses(history: &RunHistory, node: usize, from_ns: u64) -> impl Iterator<Item = &StatusEvent> {
     history.statuses.iter().filter(move |status| status.called_ns >= from_ns && status.node == node)
 }
 
 /// Says what kept the cluster from counting as healed.
-fn obstacle(history: &History, fault: &Fault) -> String {
+fn obstacle(history: &RunHistory, fault: &FaultEvent) -> String {
     let (ended_ns, members) = (fault.ended_ns.unwrap_or_default(), fault.members_afterwards());
     let in_time = |called_ns: u64| (ended_ns..ended_ns.saturating_add(HEAL_BOUND_NS)).contains(&called_ns);
     for node in &members {
         let said = || statuses(history, *node, ended_ns).filter(|status| in_time(status.called_ns));
-        if !said().any(Status::is_clean) {
-            let last = said().last().map_or_else(|| "nothing".to_owned(), Status::summary);
+        if !said().any(StatusEvent::is_clean) {
+            let last = said().last().map_or_else(|| "nothing".to_owned(), StatusEvent::summary);
             return format!("{} said: {last}", node_name(*node));
         }
     }
@@ -100,48 +105,48 @@ fn obstacle(history: &History, fault: &Fault) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Outcome;
+    use crate::checks::CheckOutcome;
     use crate::checks::examples::{at, finding, good};
     use crate::event::Incident;
 
-    fn outcome(change: impl FnOnce(&mut History)) -> Outcome {
-        let mut history = History { ended_ns: Some(at(100)), ..good() };
+    fn outcome(change: impl FnOnce(&mut RunHistory)) -> CheckOutcome {
+        let mut history = RunHistory { ended_ns: Some(at(100)), ..good() };
         change(&mut history);
         check(&history).outcome
     }
 
     #[test]
     fn a_cluster_that_heals_in_time_passes() {
-        assert_eq!(outcome(|_| ()), Outcome::Passed);
-        assert_eq!(outcome(|history| history.verifications[0].returned_ns = at(99)), Outcome::Failed);
+        assert_eq!(outcome(|_| ()), CheckOutcome::Passed);
+        assert_eq!(outcome(|history| history.verifications[0].returned_ns = at(99)), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_problem_that_stays_is_caught() {
-        let stays = |history: &mut History| {
+        let stays = |history: &mut RunHistory| {
             let statuses = history.statuses.iter_mut().filter(|status| status.node == 2);
             statuses.for_each(|status| status.findings = vec![finding("nodeDown")]);
         };
-        assert_eq!(outcome(stays), Outcome::Failed);
+        assert_eq!(outcome(stays), CheckOutcome::Failed);
     }
 
     #[test]
     fn every_member_must_have_the_same_digest() {
         assert_eq!(
             outcome(|history| history.verifications[0].digests[1].1 = "other".into()),
-            Outcome::Failed
+            CheckOutcome::Failed
         );
-        assert_eq!(outcome(|history| history.verifications[0].digests[1].1.clear()), Outcome::Failed);
+        assert_eq!(outcome(|history| history.verifications[0].digests[1].1.clear()), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_node_that_should_have_left_is_caught() {
-        assert_eq!(outcome(|history| history.faults[0].removed = vec![0]), Outcome::Failed);
+        assert_eq!(outcome(|history| history.faults[0].removed = vec![0]), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_node_that_exits_by_itself_is_caught() {
         let incident = Incident { at_ns: at(30), what: "node 2 exited".to_owned() };
-        assert_eq!(outcome(|history| history.incidents.push(incident)), Outcome::Failed);
+        assert_eq!(outcome(|history| history.incidents.push(incident)), CheckOutcome::Failed);
     }
 }

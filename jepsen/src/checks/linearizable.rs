@@ -14,14 +14,14 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use super::{Verdict, Violation};
-use crate::history::History;
-use crate::operation::{Answer, Call, Operation};
+use super::{CheckResult, Violation};
+use crate::history::RunHistory;
+use crate::operation::{Call, CallResult, Operation};
 
 const TITLE: &str = "(a) Writes and reads are linearizable";
 
 /// Each route is checked separately, which is enough (Herlihy and Wing, 1990).
-pub(super) fn check(history: &History) -> Verdict {
+pub(super) fn check(history: &RunHistory) -> CheckResult {
     let mut by_model: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in &history.operations {
         by_model.entry(&operation.model).or_default().push(operation);
@@ -45,11 +45,11 @@ pub(super) fn check(history: &History) -> Verdict {
         history.operations.len(),
         by_model.len(),
         if by_model.len() == 1 { "" } else { "s" },
-        count(Answer::Unknown),
-        count(Answer::Refused),
-        count(Answer::OtherEpoch),
+        count(CallResult::Unknown),
+        count(CallResult::Refused),
+        count(CallResult::OtherEpoch),
     );
-    Verdict::new(TITLE, is_judged, summary, violations)
+    CheckResult::new(TITLE, is_judged, summary, violations)
 }
 
 /// A state of the route whose epoch some result names.
@@ -72,7 +72,7 @@ struct State<'a> {
 fn check_route(operations: &[&Operation]) -> Result<(), Violation> {
     let mut states = sorted_states(operations)?;
     let mut unanswered: Vec<&Operation> = operations.to_vec();
-    unanswered.retain(|operation| operation.answer == Answer::Unknown && operation.call != Call::Read);
+    unanswered.retain(|operation| operation.answer == CallResult::Unknown && operation.call != Call::Read);
     unanswered.sort_by_key(|write| write.called_ns);
     let unused = find_writes(&mut states, &unanswered)?;
     order_in_time(&mut states)?;
@@ -83,23 +83,24 @@ fn check_route(operations: &[&Operation]) -> Result<(), Violation> {
 
 fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Violation> {
     let first = operations.iter().min_by_key(|operation| operation.called_ns);
-    let Some(Answer::Value { epoch: initial_epoch, .. }) = first.map(|first| first.answer) else {
+    let Some(CallResult::Value { epoch: initial_epoch, .. }) = first.map(|first| first.answer) else {
         return violation(0, "it does not begin with a read, so it cannot be checked".to_owned());
     };
     let mut states: BTreeMap<u64, State<'a>> = BTreeMap::new();
     for &operation in operations {
         let at_ns = operation.called_ns;
         let (found, written) = match (operation.call, operation.answer, operation.found_epoch) {
-            (Call::Read, Answer::Value { epoch, value }, _) => (Some((epoch, Some(value))), None),
-            (Call::Write { value }, Answer::Written { epoch }, _) => (None, Some((epoch, value))),
-            (Call::WriteAt { epoch: expected, value }, Answer::Written { epoch }, _) => {
+            (Call::Read, CallResult::Value { epoch, value }, _) => (Some((epoch, Some(value))), None),
+            (Call::Write { value }, CallResult::Written { epoch }, _) => (None, Some((epoch, value))),
+            (Call::WriteAt { epoch: expected, value }, CallResult::Written { epoch }, _) => {
                 (Some((expected, None)), Some((epoch, value)))
             }
-            (Call::WriteAt { epoch, value }, Answer::Unchanged, _) => (Some((epoch, Some(value))), None),
-            (Call::WriteAt { epoch, .. }, Answer::OtherEpoch, found) if found != Some(epoch) => {
+            (Call::WriteAt { epoch, value }, CallResult::Unchanged, _) => (Some((epoch, Some(value))), None),
+            (Call::WriteAt { epoch, .. }, CallResult::OtherEpoch, found) if found != Some(epoch) => {
                 (found.map(|found| (found, None)), None)
             }
-            (Call::Write { .. }, Answer::Unchanged, _) | (_, Answer::Unknown | Answer::Refused, _) => {
+            (Call::Write { .. }, CallResult::Unchanged, _)
+            | (_, CallResult::Unknown | CallResult::Refused, _) => {
                 continue;
             }
             (call, answer, _) => {
@@ -228,7 +229,8 @@ fn check_refusals_without_epoch(
     unused: &[&Operation],
 ) -> Result<(), Violation> {
     let mut refusals: Vec<&Operation> = operations.to_vec();
-    refusals.retain(|operation| operation.answer == Answer::OtherEpoch && operation.found_epoch.is_none());
+    refusals
+        .retain(|operation| operation.answer == CallResult::OtherEpoch && operation.found_epoch.is_none());
     refusals.sort_by_key(|refusal| std::cmp::Reverse((expected_epoch(refusal), refusal.returned_ns)));
     for refusal in refusals {
         let Some(expected) = expected_epoch(refusal) else { continue };
@@ -255,7 +257,9 @@ fn check_unchanged(
     unanswered: &[&Operation],
 ) -> Result<(), Violation> {
     for operation in operations {
-        let (Call::Write { value }, Answer::Unchanged) = (operation.call, operation.answer) else { continue };
+        let (Call::Write { value }, CallResult::Unchanged) = (operation.call, operation.answer) else {
+            continue;
+        };
         let end_ns = returned_ns(operation);
         let was_in_force = states.iter().enumerate().any(|(index, state)| {
             let may_last = states.get(index + 1).is_none_or(|next| next.latest_ns >= operation.called_ns);

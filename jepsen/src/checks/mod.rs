@@ -13,21 +13,21 @@ use std::fmt;
 use std::process::ExitCode;
 
 use crate::duration::seconds;
-use crate::history::History;
+use crate::history::RunHistory;
 
 /// Most violations of one check that are printed. The history has all of them.
 pub const SHOWN_MAX: usize = 5;
 const UNKNOWN_FAULTS: &str = "the history does not list the faults";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CheckOutcome {
     Passed,
     Failed,
     /// The history has nothing on which the check could have failed.
     NotJudged,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for CheckOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Passed => "passed",
@@ -49,26 +49,25 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct CheckResult {
     /// The guarantee, with its letter.
     pub title: &'static str,
-    pub outcome: Outcome,
+    pub outcome: CheckOutcome,
     /// A summary of the check's coverage, or the reason why it was not judged.
     pub summary: String,
     /// In order of time.
     pub violations: Vec<Violation>,
 }
 
-impl Verdict {
+impl CheckResult {
     /// A violation fails the check, even if the check was not complete enough to pass.
     fn new(title: &'static str, is_judged: bool, summary: String, mut violations: Vec<Violation>) -> Self {
         violations.sort_by_key(|violation| violation.at_ns);
         let outcome = match (violations.is_empty(), is_judged) {
-            (false, _) => Outcome::Failed,
-            (true, true) => Outcome::Passed,
-            (true, false) => Outcome::NotJudged,
+            (false, _) => CheckOutcome::Failed,
+            (true, true) => CheckOutcome::Passed,
+            (true, false) => CheckOutcome::NotJudged,
         };
         Self { title, outcome, summary, violations }
     }
@@ -96,41 +95,41 @@ impl Conclusion {
 }
 
 #[derive(Debug, Clone)]
-pub struct Judgement {
+pub struct CheckReport {
     /// The checks (a) to (e).
-    required: [Verdict; 5],
+    required: [CheckResult; 5],
     /// The check (f), if the history has something for it.
-    optional: Option<Verdict>,
+    optional: Option<CheckResult>,
     has_schedule: bool,
     is_cut_short: bool,
 }
 
-/// Runs all checks.
-pub fn judge(history: &History) -> Judgement {
-    let checks: [fn(&History) -> Verdict; 5] =
+pub fn judge(history: &RunHistory) -> CheckReport {
+    let checks: [fn(&RunHistory) -> CheckResult; 5] =
         [linearizable::check, predictions::check, progress::check, status::check, healing::check];
-    Judgement {
+    CheckReport {
         required: checks.map(|check| check(history)),
-        optional: Some(exactly_once::check(history)).filter(|verdict| verdict.outcome != Outcome::NotJudged),
+        optional: Some(exactly_once::check(history))
+            .filter(|verdict| verdict.outcome != CheckOutcome::NotJudged),
         has_schedule: history.has_schedule(),
         is_cut_short: history.run.is_some() && history.ended_ns.is_none(),
     }
 }
 
-impl Judgement {
-    pub fn verdicts(&self) -> impl Iterator<Item = &Verdict> {
+impl CheckReport {
+    pub fn verdicts(&self) -> impl Iterator<Item = &CheckResult> {
         self.required.iter().chain(&self.optional)
     }
 
     pub fn conclusion(&self) -> Conclusion {
         let has = |outcome| self.verdicts().any(|verdict| verdict.outcome == outcome);
-        if has(Outcome::Failed) {
+        if has(CheckOutcome::Failed) {
             Conclusion::Failed
-        } else if self.is_cut_short || (self.has_schedule && has(Outcome::NotJudged)) {
+        } else if self.is_cut_short || (self.has_schedule && has(CheckOutcome::NotJudged)) {
             Conclusion::Inconclusive
         } else if self.has_schedule {
             Conclusion::Passed
-        } else if self.required[0].outcome == Outcome::Passed {
+        } else if self.required[0].outcome == CheckOutcome::Passed {
             Conclusion::PassedInPart
         } else {
             Conclusion::Inconclusive
@@ -143,7 +142,7 @@ impl Judgement {
             let verdicts = self.verdicts().filter(|verdict| verdict.outcome == outcome);
             verdicts.filter_map(|verdict| verdict.title.split(' ').next()).collect::<Vec<_>>().join(", ")
         };
-        let unjudged = letters(Outcome::NotJudged);
+        let unjudged = letters(CheckOutcome::NotJudged);
         match (self.conclusion(), self.is_cut_short) {
             (Conclusion::Passed, _) => "passed: every check was judged, and none failed".to_owned(),
             (Conclusion::PassedInPart, _) => format!("no check failed; not judged: {unjudged}"),
@@ -153,18 +152,18 @@ impl Judgement {
             (Conclusion::Inconclusive, true) => {
                 "inconclusive: the history ends before the run did".to_owned()
             }
-            (Conclusion::Failed, false) => format!("FAILED: {}", letters(Outcome::Failed)),
+            (Conclusion::Failed, false) => format!("FAILED: {}", letters(CheckOutcome::Failed)),
             (Conclusion::Failed, true) => format!(
                 "FAILED: {}; the history ends before the run did, so calls in progress are missing",
-                letters(Outcome::Failed)
+                letters(CheckOutcome::Failed)
             ),
         }
     }
 }
 
-impl fmt::Display for Judgement {
+impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Verdict { title, outcome, summary, violations } in self.verdicts() {
+        for CheckResult { title, outcome, summary, violations } in self.verdicts() {
             writeln!(f, "{outcome:<11}{title}\n{:<15}{summary}", "")?;
             for violation in violations.iter().take(SHOWN_MAX) {
                 writeln!(f, "{:<15}{violation}", "")?;
@@ -197,13 +196,13 @@ mod tests {
 
     #[test]
     fn checks_that_need_the_faults_do_not_pass_without_them() {
-        let history = History { run: None, faults: Vec::new(), ..good() };
+        let history = RunHistory { run: None, faults: Vec::new(), ..good() };
         assert_eq!(judge(&history).headline(), "no check failed; not judged: (b), (c), (d), (e)");
     }
 
     #[test]
     fn an_empty_or_unfinished_history_is_no_proof() {
-        assert_eq!(judge(&History::default()).conclusion(), Conclusion::Inconclusive);
-        assert_eq!(judge(&History { ended_ns: None, ..good() }).conclusion(), Conclusion::Inconclusive);
+        assert_eq!(judge(&RunHistory::default()).conclusion(), Conclusion::Inconclusive);
+        assert_eq!(judge(&RunHistory { ended_ns: None, ..good() }).conclusion(), Conclusion::Inconclusive);
     }
 }

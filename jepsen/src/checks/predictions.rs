@@ -2,11 +2,11 @@
 //! from a version that no route named.
 
 use super::healing::healed_ns;
-use super::{UNKNOWN_FAULTS, Verdict, Violation};
+use super::{CheckResult, UNKNOWN_FAULTS, Violation};
 use crate::duration::SECOND_NS;
-use crate::event::{ModelRole, Prediction};
-use crate::fault::{Fault, node_name};
-use crate::history::History;
+use crate::event::{ModelRole, PredictionEvent};
+use crate::fault::{FaultEvent, node_name};
+use crate::history::RunHistory;
 
 const TITLE: &str = "(b) Predictions succeed, and come from routed versions";
 /// Time within which another node must serve a model whose only holder was lost without warning.
@@ -14,7 +14,7 @@ const RELOAD_BOUND_NS: u64 = 20 * SECOND_NS;
 /// A node that served a model this long before a fault counts as its holder.
 const HOLDER_MEMORY_NS: u64 = 3 * SECOND_NS;
 
-pub(super) fn check(history: &History) -> Verdict {
+pub(super) fn check(history: &RunHistory) -> CheckResult {
     let mut violations: Vec<Violation> =
         history.predictions.iter().filter_map(|prediction| wrong_version(history, prediction)).collect();
     let total = history.predictions.len();
@@ -24,7 +24,7 @@ pub(super) fn check(history: &History) -> Verdict {
             "{} of {total} predictions came from a wrong version; {failed} failed, but {UNKNOWN_FAULTS}",
             violations.len()
         );
-        return Verdict::new(TITLE, false, summary, violations);
+        return CheckResult::new(TITLE, false, summary, violations);
     }
     let exemptions: Vec<Exemption<'_>> =
         history.faults.iter().map(|fault| Exemption::of(history, fault)).collect();
@@ -35,16 +35,16 @@ pub(super) fn check(history: &History) -> Verdict {
         }
         judged += 1;
         if prediction.served.is_none() {
-            let Prediction { node, model, error, .. } = prediction;
+            let PredictionEvent { node, model, error, .. } = prediction;
             let what = format!("a prediction of '{model}' failed on {}: {error}", node_name(*node));
             violations.push(Violation { at_ns: prediction.called_ns, what });
         }
     }
     let summary = format!("{judged} of {total} predictions had to succeed; {failed} failed in all");
-    Verdict::new(TITLE, judged > 0, summary, violations)
+    CheckResult::new(TITLE, judged > 0, summary, violations)
 }
 
-fn wrong_version(history: &History, prediction: &Prediction) -> Option<Violation> {
+fn wrong_version(history: &RunHistory, prediction: &PredictionEvent) -> Option<Violation> {
     let served = prediction.served.as_ref()?;
     let routes = history.routes.iter();
     let routes = routes.filter(|route| route.from_epoch <= served.epoch && route.model == prediction.model);
@@ -64,14 +64,14 @@ fn wrong_version(history: &History, prediction: &Prediction) -> Option<Violation
 
 /// The predictions that one fault excuses.
 struct Exemption<'a> {
-    fault: &'a Fault,
+    fault: &'a FaultEvent,
     healed_ns: u64,
     /// The fault hit the holder of the model with one replica, without time to hand the model over.
     has_lost_holder: bool,
 }
 
 impl<'a> Exemption<'a> {
-    fn of(history: &History, fault: &'a Fault) -> Self {
+    fn of(history: &RunHistory, fault: &'a FaultEvent) -> Self {
         let span =
             fault.began_ns.saturating_sub(HOLDER_MEMORY_NS)..fault.began_ns.saturating_add(HOLDER_MEMORY_NS);
         // A node that is cut off may load the model for itself, which does not make it the holder.
@@ -86,7 +86,7 @@ impl<'a> Exemption<'a> {
         Self { fault, healed_ns: healed_ns(history, fault).unwrap_or(u64::MAX), has_lost_holder }
     }
 
-    fn covers(&self, prediction: &Prediction) -> bool {
+    fn covers(&self, prediction: &PredictionEvent) -> bool {
         let Self { fault, healed_ns, has_lost_holder } = *self;
         if prediction.returned_ns < fault.began_ns || prediction.called_ns > healed_ns {
             return false;
@@ -107,18 +107,18 @@ impl<'a> Exemption<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Outcome;
+    use crate::checks::CheckOutcome;
     use crate::checks::examples::{good, prediction};
-    use crate::event::{RoutedVersions, Served};
+    use crate::event::{RoutedVersions, ServedBy};
 
     /// The outcome if one request fails, and the model with one replica was on the node with this id.
     fn with_failure(
-        mut history: History,
+        mut history: RunHistory,
         holder_id: u64,
         node: usize,
         second: u64,
         role: ModelRole,
-    ) -> Outcome {
+    ) -> CheckOutcome {
         history.predictions.push(prediction(1, 9, ModelRole::OneReplica, Some(holder_id)));
         history.predictions.push(prediction(node, second, role, None));
         check(&history).outcome
@@ -126,39 +126,39 @@ mod tests {
 
     #[test]
     fn only_a_touched_node_may_fail_and_only_until_the_cluster_has_healed() {
-        assert_eq!(with_failure(good(), 101, 0, 20, ModelRole::Deployed), Outcome::Passed);
-        assert_eq!(with_failure(good(), 101, 1, 20, ModelRole::Deployed), Outcome::Failed);
-        assert_eq!(with_failure(good(), 101, 0, 58, ModelRole::Deployed), Outcome::Failed);
+        assert_eq!(with_failure(good(), 101, 0, 20, ModelRole::Deployed), CheckOutcome::Passed);
+        assert_eq!(with_failure(good(), 101, 1, 20, ModelRole::Deployed), CheckOutcome::Failed);
+        assert_eq!(with_failure(good(), 101, 0, 58, ModelRole::Deployed), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_node_that_is_cut_off_must_serve_the_models_that_it_has() {
-        assert_eq!(with_failure(good(), 101, 0, 20, ModelRole::Everywhere), Outcome::Failed);
+        assert_eq!(with_failure(good(), 101, 0, 20, ModelRole::Everywhere), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_model_whose_holder_is_lost_may_fail_until_it_is_loaded_elsewhere() {
-        assert_eq!(with_failure(good(), 100, 1, 12, ModelRole::OneReplica), Outcome::Passed);
-        assert_eq!(with_failure(good(), 100, 1, 40, ModelRole::OneReplica), Outcome::Failed);
-        assert_eq!(with_failure(good(), 102, 1, 12, ModelRole::OneReplica), Outcome::Failed);
+        assert_eq!(with_failure(good(), 100, 1, 12, ModelRole::OneReplica), CheckOutcome::Passed);
+        assert_eq!(with_failure(good(), 100, 1, 40, ModelRole::OneReplica), CheckOutcome::Failed);
+        assert_eq!(with_failure(good(), 102, 1, 12, ModelRole::OneReplica), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_holder_that_gets_sigterm_must_hand_its_model_over() {
         let mut history = good();
         let stopped =
-            Fault { cut: Vec::new(), down: vec![0], is_graceful: true, ..history.faults[0].clone() };
+            FaultEvent { cut: Vec::new(), down: vec![0], is_graceful: true, ..history.faults[0].clone() };
         history.faults = vec![stopped];
-        assert_eq!(with_failure(history, 100, 1, 12, ModelRole::OneReplica), Outcome::Failed);
+        assert_eq!(with_failure(history, 100, 1, 12, ModelRole::OneReplica), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_version_that_the_route_no_longer_names_is_caught() {
         let mut history = good();
         history.routes.push(RoutedVersions { model: "m".into(), from_epoch: 9, versions: vec!["b".into()] });
-        assert_eq!(check(&history).outcome, Outcome::Passed);
-        history.predictions[0].served = Some(Served { version: "a".into(), epoch: 9, node_id: 100 });
-        assert_eq!(check(&history).outcome, Outcome::Failed);
-        assert_eq!(check(&History { run: None, ..history }).outcome, Outcome::Failed);
+        assert_eq!(check(&history).outcome, CheckOutcome::Passed);
+        history.predictions[0].served = Some(ServedBy { version: "a".into(), epoch: 9, node_id: 100 });
+        assert_eq!(check(&history).outcome, CheckOutcome::Failed);
+        assert_eq!(check(&RunHistory { run: None, ..history }).outcome, CheckOutcome::Failed);
     }
 }

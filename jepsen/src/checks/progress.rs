@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{UNKNOWN_FAULTS, Verdict, Violation};
+use super::{CheckResult, UNKNOWN_FAULTS, Violation};
 use crate::duration::{SECOND_NS, seconds};
-use crate::fault::{Fault, node_names};
-use crate::history::History;
+use crate::fault::{FaultEvent, node_names};
+use crate::history::RunHistory;
 
 const TITLE: &str = "(c) A connected majority makes progress during a fault";
 /// In every period of this length, a majority of the voters must each accept a write.
@@ -18,9 +18,9 @@ const TERMS_UNDER_DELAY_MAX: u64 = 2;
 /// No cluster has more voters, even while they change.
 const VOTERS_MAX: usize = 14;
 
-pub(super) fn check(history: &History) -> Verdict {
+pub(super) fn check(history: &RunHistory) -> CheckResult {
     if !history.has_schedule() {
-        return Verdict::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
+        return CheckResult::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
     }
     let (mut judged, mut violations) = (0, Vec::new());
     for fault in &history.faults {
@@ -53,11 +53,11 @@ pub(super) fn check(history: &History) -> Verdict {
         "{judged} of {} faults left a connected majority and lasted long enough to judge",
         history.faults.len()
     );
-    Verdict::new(TITLE, judged > 0, summary, violations)
+    CheckResult::new(TITLE, judged > 0, summary, violations)
 }
 
 /// Whether the cluster must go on working during this fault.
-pub fn leaves_a_majority(history: &History, fault: &Fault) -> bool {
+pub fn leaves_a_majority(history: &RunHistory, fault: &FaultEvent) -> bool {
     let voting =
         fault.members.iter().filter(|node| fault.is_working(**node) && !fault.non_voting.contains(node));
     // Nodes that get SIGTERM must pass their votes on to those that stay.
@@ -70,14 +70,14 @@ pub fn leaves_a_majority(history: &History, fault: &Fault) -> bool {
 }
 
 /// Whether a deploy began and finished during the fault.
-pub fn has_deployed(history: &History, fault: &Fault) -> bool {
+pub fn has_deployed(history: &RunHistory, fault: &FaultEvent) -> bool {
     let (from_ns, until_ns) = (fault.applied_ns.unwrap_or(u64::MAX), fault.ended_ns.unwrap_or(u64::MAX));
     let mut deploys = history.deploys.iter().filter(|deploy| deploy.began_ns >= from_ns);
     deploys.any(|deploy| deploy.promoted_ns.is_some_and(|promoted_ns| promoted_ns <= until_ns))
 }
 
 /// The sets of voters that the nodes reported from the beginning of the fault until a time.
-fn voter_sets<'a>(history: &'a History, fault: &Fault, until_ns: u64) -> BTreeSet<&'a [u64]> {
+fn voter_sets<'a>(history: &'a RunHistory, fault: &FaultEvent, until_ns: u64) -> BTreeSet<&'a [u64]> {
     let later = history.views.iter().filter(|view| (fault.began_ns..until_ns).contains(&view.at_ns));
     let views = history.views_at(&fault.members, fault.began_ns).into_iter().chain(later);
     views.map(|view| view.voter_ids.as_slice()).filter(|ids| (1..=VOTERS_MAX).contains(&ids.len())).collect()
@@ -85,8 +85,8 @@ fn voter_sets<'a>(history: &'a History, fault: &Fault, until_ns: u64) -> BTreeSe
 
 /// Whether the leader still reaches a majority, or the voters of some majority all reach each other.
 fn has_connected_majority(
-    history: &History,
-    fault: &Fault,
+    history: &RunHistory,
+    fault: &FaultEvent,
     voter_ids: &[u64],
     leader: Option<usize>,
 ) -> bool {
@@ -106,7 +106,12 @@ fn has_connected_majority(
 }
 
 /// Finds the first period in which the nodes that accepted writes were no majority of the voters.
-fn stalled_writes(history: &History, fault: &Fault, from_ns: u64, until_ns: u64) -> Option<(u64, String)> {
+fn stalled_writes(
+    history: &RunHistory,
+    fault: &FaultEvent,
+    from_ns: u64,
+    until_ns: u64,
+) -> Option<(u64, String)> {
     let writes = history.operations.iter().filter(|operation| operation.is_decided_write());
     let writes = writes.filter(|write| (from_ns..until_ns).contains(&write.called_ns));
     let writes: Vec<(usize, u64)> = writes.filter_map(|write| write.node.zip(write.returned_ns)).collect();
@@ -127,7 +132,7 @@ fn stalled_writes(history: &History, fault: &Fault, from_ns: u64, until_ns: u64)
     })
 }
 
-fn elections(history: &History, fault: &Fault, from_ns: u64, until_ns: u64) -> Option<(u64, String)> {
+fn elections(history: &RunHistory, fault: &FaultEvent, from_ns: u64, until_ns: u64) -> Option<(u64, String)> {
     let term_at = |at_ns| history.views_at(&fault.members, at_ns).iter().map(|view| view.term).max();
     let terms = term_at(until_ns)?.saturating_sub(term_at(from_ns)?);
     (fault.round_trip_ms > 0 && terms > TERMS_UNDER_DELAY_MAX)
@@ -137,40 +142,40 @@ fn elections(history: &History, fault: &Fault, from_ns: u64, until_ns: u64) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Outcome;
+    use crate::checks::CheckOutcome;
     use crate::checks::examples::{at, good, view};
-    use crate::event::View;
+    use crate::event::LeaderView;
 
-    fn without_writes(mut history: History, node: usize, from: u64) -> History {
+    fn without_writes(mut history: RunHistory, node: usize, from: u64) -> RunHistory {
         history.operations.retain(|write| write.node != Some(node) || write.called_ns < at(from));
         history
     }
 
     #[test]
     fn writes_at_the_leader_alone_are_not_enough() {
-        assert_eq!(check(&good()).outcome, Outcome::Passed);
-        assert_eq!(check(&without_writes(good(), 1, 10)).outcome, Outcome::Failed);
+        assert_eq!(check(&good()).outcome, CheckOutcome::Passed);
+        assert_eq!(check(&without_writes(good(), 1, 10)).outcome, CheckOutcome::Failed);
     }
 
     #[test]
     fn writes_that_stop_late_in_a_fault_are_caught() {
-        assert_eq!(check(&without_writes(good(), 1, 25)).outcome, Outcome::Failed);
+        assert_eq!(check(&without_writes(good(), 1, 25)).outcome, CheckOutcome::Failed);
     }
 
     #[test]
     fn a_deploy_must_finish_if_the_fault_lasts_long_enough() {
         let mut history = good();
         history.deploys[0].promoted_ns = Some(at(59));
-        assert_eq!(check(&history).outcome, Outcome::NotJudged);
+        assert_eq!(check(&history).outcome, CheckOutcome::NotJudged);
         history.faults[0].ended_ns = Some(at(56));
-        assert_eq!(check(&history).outcome, Outcome::Failed);
+        assert_eq!(check(&history).outcome, CheckOutcome::Failed);
     }
 
     #[test]
     fn nothing_is_expected_without_a_connected_majority() {
         let mut history = without_writes(good(), 1, 10);
         history.faults[0].cut.push((1, 2));
-        assert_eq!(check(&history).outcome, Outcome::NotJudged);
+        assert_eq!(check(&history).outcome, CheckOutcome::NotJudged);
     }
 
     #[test]
@@ -180,20 +185,20 @@ mod tests {
         let stopped = &mut history.faults[0];
         (stopped.members, stopped.down, stopped.cut) = ((0..6).collect(), vec![0, 1], Vec::new());
         history.operations.iter_mut().for_each(|write| write.node = write.node.map(|node| node + 2));
-        assert_eq!(check(&history).outcome, Outcome::NotJudged, "two of three voters were killed");
+        assert_eq!(check(&history).outcome, CheckOutcome::NotJudged, "two of three voters were killed");
         history.faults[0].is_graceful = true;
         history.operations.retain(|write| write.node != Some(2));
-        assert_eq!(check(&history).outcome, Outcome::Failed, "they did not hand over their votes");
-        history.views.push(View { voter_ids: vec![102, 103, 104], ..view(3, 12, 2) });
-        assert_eq!(check(&history).outcome, Outcome::Passed);
+        assert_eq!(check(&history).outcome, CheckOutcome::Failed, "they did not hand over their votes");
+        history.views.push(LeaderView { voter_ids: vec![102, 103, 104], ..view(3, 12, 2) });
+        assert_eq!(check(&history).outcome, CheckOutcome::Passed);
     }
 
     #[test]
     fn a_delay_must_not_cause_elections() {
         let mut history = good();
         history.views.push(view(1, 30, 14));
-        assert_eq!(check(&history).outcome, Outcome::Passed);
+        assert_eq!(check(&history).outcome, CheckOutcome::Passed);
         (history.faults[0].round_trip_ms, history.faults[0].cut) = (100, Vec::new());
-        assert_eq!(check(&history).outcome, Outcome::Failed);
+        assert_eq!(check(&history).outcome, CheckOutcome::Failed);
     }
 }

@@ -1,32 +1,32 @@
 //! Check (d): `starling status` says "nothing is wrong" only if that is true, and it answers on every node
 //! that runs.
 
-use super::{UNKNOWN_FAULTS, Verdict, Violation};
+use super::{CheckResult, UNKNOWN_FAULTS, Violation};
 use crate::duration::{SECOND_NS, seconds};
-use crate::event::Status;
+use crate::event::StatusEvent;
 use crate::fault::node_name;
-use crate::history::History;
+use crate::history::RunHistory;
 
 const TITLE: &str = "(d) The status reports every lasting fault";
 /// Time that the cluster has to notice a fault.
 const NOTICE_BOUND_NS: u64 = 15 * SECOND_NS;
 
-pub(super) fn check(history: &History) -> Verdict {
+pub(super) fn check(history: &RunHistory) -> CheckResult {
     if !history.has_schedule() {
-        return Verdict::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
+        return CheckResult::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
     }
     let (mut faults, mut answers, mut violations) = (0, 0, Vec::new());
     for fault in history.faults.iter().filter(|fault| fault.must_be_reported()) {
         let Some((from_ns, until_ns)) = fault.span_ns() else { continue };
         let during =
             history.statuses.iter().filter(|one| one.called_ns >= from_ns && one.returned_ns <= until_ns);
-        let during: Vec<&Status> = during.collect();
+        let during: Vec<&StatusEvent> = during.collect();
         let answers_before = answers;
         for &node in fault.members.iter().filter(|node| fault.is_running(**node)) {
             let calls = || during.iter().filter(|status| status.node == node);
             let late = || calls().filter(|status| status.called_ns - from_ns >= NOTICE_BOUND_NS);
             answers += late().filter(|status| status.error.is_empty()).count();
-            let mut report = |status: &Status, what: String| {
+            let mut report = |status: &StatusEvent, what: String| {
                 let what = format!("{}: {} {what}", fault.description, node_name(node));
                 violations.push(Violation { at_ns: status.called_ns, what });
             };
@@ -47,17 +47,17 @@ pub(super) fn check(history: &History) -> Verdict {
         seconds(NOTICE_BOUND_NS),
         history.faults.len()
     );
-    Verdict::new(TITLE, answers > 0, summary, violations)
+    CheckResult::new(TITLE, answers > 0, summary, violations)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::Outcome;
+    use crate::checks::CheckOutcome;
     use crate::checks::examples::{at, finding, good};
 
     /// The outcome after changing what the second node said in these seconds.
-    fn outcome(from: u64, until: u64, change: impl Fn(&mut Status)) -> Outcome {
+    fn outcome(from: u64, until: u64, change: impl Fn(&mut StatusEvent)) -> CheckOutcome {
         let mut history = good();
         let statuses = history.statuses.iter_mut().filter(|status| status.node == 1);
         statuses.filter(|status| (at(from)..at(until)).contains(&status.called_ns)).for_each(change);
@@ -66,25 +66,28 @@ mod tests {
 
     #[test]
     fn the_cluster_has_some_time_to_notice_a_fault_and_no_more() {
-        assert_eq!(outcome(10, 20, |status| status.findings.clear()), Outcome::Passed);
-        assert_eq!(outcome(30, 31, |status| status.findings.clear()), Outcome::Failed);
+        assert_eq!(outcome(10, 20, |status| status.findings.clear()), CheckOutcome::Passed);
+        assert_eq!(outcome(30, 31, |status| status.findings.clear()), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_finding_about_something_else_does_not_hide_the_silence() {
-        assert_eq!(outcome(30, 31, |status| status.findings = vec![finding("errorRatio")]), Outcome::Failed);
+        assert_eq!(
+            outcome(30, 31, |status| status.findings = vec![finding("errorRatio")]),
+            CheckOutcome::Failed
+        );
     }
 
     #[test]
     fn a_running_node_must_answer() {
-        assert_eq!(outcome(30, 31, |status| status.error = "timeout".to_owned()), Outcome::Passed);
-        assert_eq!(outcome(10, 51, |status| status.error = "timeout".to_owned()), Outcome::Failed);
+        assert_eq!(outcome(30, 31, |status| status.error = "timeout".to_owned()), CheckOutcome::Passed);
+        assert_eq!(outcome(10, 51, |status| status.error = "timeout".to_owned()), CheckOutcome::Failed);
     }
 
     #[test]
     fn a_fault_that_comes_and_goes_is_not_judged() {
         let mut history = good();
         history.faults[0].is_intermittent = true;
-        assert_eq!(check(&history).outcome, Outcome::NotJudged);
+        assert_eq!(check(&history).outcome, CheckOutcome::NotJudged);
     }
 }

@@ -5,12 +5,12 @@ mod timeline;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::checks::healing::healed_ns;
-use crate::checks::{Conclusion, Judgement, Outcome, SHOWN_MAX, Verdict};
+use crate::checks::{CheckOutcome, CheckReport, CheckResult, Conclusion, SHOWN_MAX};
 use crate::duration::seconds;
-use crate::fault::Fault;
-use crate::history::History;
+use crate::fault::FaultEvent;
+use crate::history::RunHistory;
 
-pub fn render(history: &History, judgement: &Judgement) -> String {
+pub fn render(history: &RunHistory, judgement: &CheckReport) -> String {
     let colour = match judgement.conclusion() {
         Conclusion::Passed => "good",
         Conclusion::PassedInPart | Conclusion::Inconclusive => "warn",
@@ -50,11 +50,11 @@ pub fn render(history: &History, judgement: &Judgement) -> String {
     page.into_string()
 }
 
-fn verdict_row(verdict: &Verdict) -> Markup {
+fn verdict_row(verdict: &CheckResult) -> Markup {
     let colour = match verdict.outcome {
-        Outcome::Passed => "good",
-        Outcome::NotJudged => "warn",
-        Outcome::Failed => "bad",
+        CheckOutcome::Passed => "good",
+        CheckOutcome::NotJudged => "warn",
+        CheckOutcome::Failed => "bad",
     };
     let more = verdict.violations.len().saturating_sub(SHOWN_MAX);
     html! {
@@ -70,7 +70,7 @@ fn verdict_row(verdict: &Verdict) -> Markup {
     }
 }
 
-fn fault_row(history: &History, fault: &Fault) -> Markup {
+fn fault_row(history: &RunHistory, fault: &FaultEvent) -> Markup {
     let between = |from_ns: Option<u64>, until_ns: Option<u64>| match from_ns.zip(until_ns) {
         Some((from_ns, until_ns)) => format!("{:.1} s", seconds(until_ns.saturating_sub(from_ns))),
         None => "–".to_owned(),
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn an_empty_history_has_a_page() {
-        let history = History::default();
+        let history = RunHistory::default();
         assert!(!render(&history, &judge(&history)).contains("NaN"));
     }
 }

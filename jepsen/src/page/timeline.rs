@@ -5,13 +5,13 @@ use std::fmt::Write;
 
 use maud::{Markup, html};
 
-use crate::checks::Judgement;
+use crate::checks::CheckReport;
 use crate::checks::healing::healed_ns;
 use crate::duration::{SECOND_NS, seconds};
-use crate::event::{Status, View};
+use crate::event::{LeaderView, StatusEvent};
 use crate::fault::node_name;
-use crate::history::History;
-use crate::operation::{Answer, Call};
+use crate::history::RunHistory;
+use crate::operation::{Call, CallResult};
 
 const WIDTH: f64 = 1_120.0;
 /// The labels of the rows stand left of this.
@@ -34,12 +34,12 @@ struct Series {
 }
 
 struct Timeline<'a> {
-    history: &'a History,
+    history: &'a RunHistory,
     end_ns: u64,
     bucket_ns: u64,
 }
 
-pub(super) fn render(history: &History, judgement: &Judgement) -> Markup {
+pub(super) fn render(history: &RunHistory, judgement: &CheckReport) -> Markup {
     let calls = history.operations.iter().map(|operation| operation.called_ns);
     let calls = calls.chain(history.predictions.iter().map(|prediction| prediction.returned_ns));
     let end_ns = calls.max().unwrap_or(0).max(SECOND_NS);
@@ -121,7 +121,7 @@ impl Timeline<'_> {
         }
     }
 
-    fn violations(&self, judgement: &Judgement) -> Markup {
+    fn violations(&self, judgement: &CheckReport) -> Markup {
         html! {
             @for verdict in judgement.verdicts() {
                 @for violation in verdict.violations.iter().take(MARKS_MAX) {
@@ -145,16 +145,18 @@ impl Timeline<'_> {
 
     fn node(&self, node: usize) -> Markup {
         let history = self.history;
-        let views: Vec<&View> = history.views.iter().filter(|view| view.node == node).collect();
-        let statuses: Vec<&Status> = history.statuses.iter().filter(|status| status.node == node).collect();
+        let views: Vec<&LeaderView> = history.views.iter().filter(|view| view.node == node).collect();
+        let statuses: Vec<&StatusEvent> =
+            history.statuses.iter().filter(|status| status.node == node).collect();
         let removal = history.faults.iter().find(|fault| fault.removed.contains(&node));
         let gone_ns = removal.map_or(self.end_ns, |fault| fault.applied_ns.unwrap_or(fault.began_ns));
-        let colour = |status: &Status| match (status.is_clean(), status.error.is_empty()) {
+        let colour = |status: &StatusEvent| match (status.is_clean(), status.error.is_empty()) {
             (true, _) => "good",
             (false, true) => "warn",
             (false, false) => "muted",
         };
-        let runs: Vec<&[&Status]> = statuses.chunk_by(|one, other| colour(one) == colour(other)).collect();
+        let runs: Vec<&[&StatusEvent]> =
+            statuses.chunk_by(|one, other| colour(one) == colour(other)).collect();
         html! {
             @for (index, view) in views.iter().enumerate() {
                 @let span_ns = (view.at_ns, views.get(index + 1).map_or(gone_ns, |next| next.at_ns));
@@ -199,11 +201,12 @@ impl Timeline<'_> {
     }
 
     fn traffic(&self) -> [(&'static str, [Series; 2]); 3] {
-        let History { predictions, operations, .. } = self.history;
+        let RunHistory { predictions, operations, .. } = self.history;
         let predicted = |is_served| predictions.iter().filter(move |one| one.served.is_some() == is_served);
         let writes = || operations.iter().filter(|operation| operation.call != Call::Read);
         let decided = writes().filter(|write| write.is_decided_write());
-        let failed = writes().filter(|write| matches!(write.answer, Answer::Unknown | Answer::Refused));
+        let failed =
+            writes().filter(|write| matches!(write.answer, CallResult::Unknown | CallResult::Refused));
         let milliseconds = |from_ns: u64, until_ns: u64| seconds(until_ns.saturating_sub(from_ns)) * 1e3;
         let mut latencies = self.buckets(
             predicted(true).map(|one| (one.called_ns, milliseconds(one.called_ns, one.returned_ns))),

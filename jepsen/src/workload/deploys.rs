@@ -12,8 +12,8 @@ use super::models::{self, POLL_INTERVAL};
 use super::nodes::{CALL_LIMIT, request_id};
 use super::{Shared, rollouts};
 use crate::checks::progress::has_deployed;
-use crate::event::{Deploy, Event, ModelRole};
-use crate::history::History;
+use crate::event::{DeployEvent, HistoryEvent, ModelRole};
+use crate::history::RunHistory;
 
 const PAUSE: Duration = Duration::from_secs(4);
 /// Older versions are deleted.
@@ -23,7 +23,7 @@ const VERSIONS_KEPT: usize = 2;
 pub(super) async fn run(shared: Arc<Shared>) {
     for number in 1_u64.. {
         let began_ns = shared.recorder.now_ns();
-        let mut deploy = Deploy { version: format!("d{number}"), began_ns, ..Deploy::default() };
+        let mut deploy = DeployEvent { version: format!("d{number}"), began_ns, ..DeployEvent::default() };
         if let Err(error) = Box::pin(deploy_version(&shared, &mut deploy)).await {
             record(&shared, &mut deploy, format!("failed: {error:#}"));
         }
@@ -32,11 +32,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Whether a fault lasts during which no deploy has finished yet. A pause would count against the cluster.
-fn awaits_deploy(history: &History) -> bool {
+fn awaits_deploy(history: &RunHistory) -> bool {
     history.faults.last().is_some_and(|fault| fault.ended_ns.is_none() && !has_deployed(history, fault))
 }
 
-async fn deploy_version(shared: &Shared, deploy: &mut Deploy) -> Result<()> {
+async fn deploy_version(shared: &Shared, deploy: &mut DeployEvent) -> Result<()> {
     let (model, label) = (shared.model_name(ModelRole::Deployed), deploy.version.clone());
     record(shared, deploy, "waiting for the push".to_owned());
     models::push(shared, &model, &label).await?;
@@ -51,7 +51,7 @@ async fn deploy_version(shared: &Shared, deploy: &mut Deploy) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
         let request = GetRolloutRequest { name: model.clone(), ..GetRolloutRequest::default() };
         let get = |service, request| async move { RolloutsClient::new(service).get_rollout(request).await };
-        let rollout = shared.nodes.ask(CALL_LIMIT, request, get).await?;
+        let rollout = shared.nodes.call_any(CALL_LIMIT, request, get).await?;
         match rollout.ending() {
             RolloutEnding::None => {
                 let waits_for = rollout.next.unwrap_or_default().waits_for.join("; ");
@@ -67,10 +67,10 @@ async fn deploy_version(shared: &Shared, deploy: &mut Deploy) -> Result<()> {
     delete_old_versions(shared, &model, &stable).await
 }
 
-fn record(shared: &Shared, deploy: &mut Deploy, state: String) {
+fn record(shared: &Shared, deploy: &mut DeployEvent, state: String) {
     if deploy.state != state {
         deploy.state = state;
-        shared.recorder.record(Event::Deploy(deploy.clone()));
+        shared.recorder.record(HistoryEvent::Deploy(deploy.clone()));
     }
 }
 
@@ -98,7 +98,7 @@ async fn delete_old_versions(shared: &Shared, model: &str, previous: &str) -> Re
         };
         let delete =
             |service, request| async move { AdminClient::new(service).delete_version(request).await };
-        shared.nodes.ask(CALL_LIMIT, request, delete).await?;
+        shared.nodes.call_any(CALL_LIMIT, request, delete).await?;
     }
     Ok(())
 }

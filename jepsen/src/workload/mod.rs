@@ -21,11 +21,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use self::models::TestModel;
-use self::nodes::{CALL_LIMIT, Node, Nodes};
+use self::nodes::{CALL_LIMIT, TargetNode, TargetNodes};
 use self::routes::Register;
-use crate::client::{Client, describe};
+use crate::client::{NodeClient, describe};
 use crate::event::ModelRole;
-use crate::recorder::Recorder;
+use crate::recorder::RunRecorder;
 
 const ROLES: [ModelRole; 4] =
     [ModelRole::Everywhere, ModelRole::Deployed, ModelRole::OneReplica, ModelRole::Bandit];
@@ -34,7 +34,7 @@ const CLEAN_UP_LIMIT: Duration = Duration::from_secs(30);
 /// Rewards that wait to be sent. Further predictions get none.
 const REWARDS_WAITING_MAX: usize = 4;
 
-pub struct Settings {
+pub struct WorkloadConfig {
     /// The names of the workload's own models begin with this.
     pub prefix: String,
     pub model: TestModel,
@@ -49,9 +49,9 @@ pub struct Settings {
 
 /// State that all clients share.
 struct Shared {
-    settings: Settings,
-    recorder: Recorder,
-    nodes: Nodes,
+    settings: WorkloadConfig,
+    recorder: RunRecorder,
+    nodes: TargetNodes,
 }
 
 impl Shared {
@@ -81,7 +81,11 @@ pub struct Workload {
 
 impl Workload {
     /// Fails if none of the nodes answers.
-    pub async fn connect(settings: Settings, recorder: Recorder, clients: Vec<Client>) -> Result<Self> {
+    pub async fn connect(
+        settings: WorkloadConfig,
+        recorder: RunRecorder,
+        clients: Vec<NodeClient>,
+    ) -> Result<Self> {
         let answers = join_all(clients.iter().map(|client| {
             client.call(CALL_LIMIT, |service| async move {
                 AdminClient::new(service).cluster_status(ClusterStatusRequest::default()).await
@@ -95,7 +99,7 @@ impl Workload {
                 errors.join("; ")
             );
         }
-        let nodes = Nodes::default();
+        let nodes = TargetNodes::default();
         for (index, client) in clients.into_iter().enumerate() {
             nodes.add(index, client);
         }
@@ -131,7 +135,6 @@ impl Workload {
         Ok(())
     }
 
-    /// Name of one of the workload's own models.
     pub fn model_name(&self, role: ModelRole) -> String {
         self.shared.model_name(role)
     }
@@ -157,7 +160,7 @@ impl Workload {
     }
 
     /// Starts clients for a node that has joined.
-    pub fn add_node(&mut self, index: usize, client: Client) {
+    pub fn add_node(&mut self, index: usize, client: NodeClient) {
         let node = self.shared.nodes.add(index, client);
         self.start_readers(&node);
         self.start_writer(&node);
@@ -168,7 +171,7 @@ impl Workload {
         self.shared.nodes.remove(index);
     }
 
-    fn start_readers(&mut self, node: &Arc<Node>) {
+    fn start_readers(&mut self, node: &Arc<TargetNode>) {
         let Some((request, rewards)) = &self.traffic else { return };
         let shared = || Arc::clone(&self.shared);
         for role in ROLES {
@@ -184,7 +187,7 @@ impl Workload {
         self.others.spawn(observers::watch_view(shared(), Arc::clone(node)));
     }
 
-    fn start_writer(&mut self, node: &Arc<Node>) {
+    fn start_writer(&mut self, node: &Arc<TargetNode>) {
         let (shared, registers) = (Arc::clone(&self.shared), self.registers.clone());
         self.writers.spawn(routes::run(shared, Arc::clone(node), registers, self.writers_started));
         self.writers_started += 1;

@@ -17,7 +17,7 @@ use tonic::Code;
 
 use super::nodes::{CALL_LIMIT, request_id};
 use super::{Shared, rollouts};
-use crate::event::{Event, ModelRole, RoutedVersions};
+use crate::event::{HistoryEvent, ModelRole, RoutedVersions};
 
 pub(super) const WHOLE_PPM: u32 = 1_000_000;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -40,7 +40,6 @@ impl TestModel {
         Self { bytes: Bytes::from_static(include_bytes!("../../../models/tiny/tiny.onnx")), is_onnx: true }
     }
 
-    /// A request that the built-in model accepts.
     pub fn built_in_request() -> ModelInferRequest {
         let (name, datatype) = ("x".to_owned(), "FP32".to_owned());
         ModelInferRequest {
@@ -103,7 +102,7 @@ pub(super) async fn create(shared: &Shared) -> Result<String> {
             ..SetPlacementRequest::default()
         };
         let set = |service, request| async move { AdminClient::new(service).set_placement(request).await };
-        shared.nodes.ask(CALL_LIMIT, request, set).await?;
+        shared.nodes.call_any(CALL_LIMIT, request, set).await?;
         let digest = push(shared, &model, "placed").await?;
         wait_until_ready(shared, &model, "placed").await?;
         let weights = vec![WeightedVersion { version: "placed".to_owned(), weight_ppm: WHOLE_PPM }];
@@ -126,7 +125,7 @@ async fn push_all(shared: &Shared, model: &str, labels: &[&str]) -> Result<()> {
 pub(super) async fn delete(shared: &Shared, role: ModelRole) -> Result<()> {
     let request = DeleteModelRequest { model: shared.model_name(role), request_id: request_id() };
     let delete = |service, request| async move { AdminClient::new(service).delete_model(request).await };
-    match shared.nodes.ask(CALL_LIMIT, request, delete).await {
+    match shared.nodes.call_any(CALL_LIMIT, request, delete).await {
         Err(status) if status.code() != Code::NotFound => Err(status.into()),
         _ => Ok(()),
     }
@@ -150,7 +149,7 @@ pub(super) async fn push(shared: &Shared, model: &str, label: &str) -> Result<St
     let push = |service, messages: Vec<PushVersionRequest>| async move {
         AdminClient::new(service).push_version(futures::stream::iter(messages)).await
     };
-    let pushed = shared.nodes.ask(limit, messages, push).await;
+    let pushed = shared.nodes.call_any(limit, messages, push).await;
     Ok(pushed.with_context(|| format!("cannot push model '{model}'"))?.sha256)
 }
 
@@ -172,13 +171,13 @@ pub(super) fn list_request(model: &str) -> ListRequest {
 
 pub(super) async fn versions(shared: &Shared, model: &str) -> Result<Vec<Version>> {
     let list = |service, request| async move { AdminClient::new(service).list_versions(request).await };
-    let listed = shared.nodes.ask(CALL_LIMIT, list_request(model), list).await;
+    let listed = shared.nodes.call_any(CALL_LIMIT, list_request(model), list).await;
     Ok(listed.with_context(|| format!("cannot list the versions of model '{model}'"))?.versions)
 }
 
 pub(super) async fn route(shared: &Shared, model: &str) -> Result<Route> {
     let list = |service, request| async move { AdminClient::new(service).list_routes(request).await };
-    let mut listed = shared.nodes.ask(CALL_LIMIT, list_request(model), list).await?;
+    let mut listed = shared.nodes.call_any(CALL_LIMIT, list_request(model), list).await?;
     listed.routes.pop().with_context(|| format!("model '{model}' has no route"))
 }
 
@@ -191,11 +190,15 @@ pub(super) async fn set_route(shared: &Shared, model: &str, weights: Vec<Weighte
         ..SetRouteRequest::default()
     };
     let set = |service, request| async move { AdminClient::new(service).set_route(request).await };
-    let written = shared.nodes.ask(CALL_LIMIT, request, set).await;
+    let written = shared.nodes.call_any(CALL_LIMIT, request, set).await;
     Ok(written.with_context(|| format!("cannot set the route of model '{model}'"))?.log_index)
 }
 
 pub(super) fn record_route(shared: &Shared, model: &str, from_epoch: u64, versions: &[&str]) {
     let versions = versions.iter().map(|version| (*version).to_owned()).collect();
-    shared.recorder.record(Event::Route(RoutedVersions { model: model.to_owned(), from_epoch, versions }));
+    shared.recorder.record(HistoryEvent::Route(RoutedVersions {
+        model: model.to_owned(),
+        from_epoch,
+        versions,
+    }));
 }

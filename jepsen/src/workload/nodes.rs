@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tonic::{Code, Response, Status};
 
-use crate::client::{Client, Service, describe};
+use crate::client::{NodeClient, Service, describe};
 
 /// Time limit of an administrative call.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(4);
@@ -17,15 +17,15 @@ pub(super) const CALL_LIMIT: Duration = Duration::from_secs(4);
 const LIMIT_FACTOR_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-pub(super) struct Node {
+pub(super) struct TargetNode {
     pub(super) index: usize,
-    pub(super) client: Client,
+    pub(super) client: NodeClient,
     is_retired: AtomicBool,
     /// Time of the last write that this node has answered, or 0 after a failed call.
     last_write_ns: AtomicU64,
 }
 
-impl Node {
+impl TargetNode {
     /// Whether the clients of this node should go on.
     pub(super) fn is_active(&self) -> bool {
         !self.is_retired.load(Ordering::Relaxed)
@@ -35,22 +35,26 @@ impl Node {
         self.is_retired.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn note_write(&self, at_ns: u64) {
+    pub(super) fn record_write(&self, at_ns: u64) {
         self.last_write_ns.store(at_ns, Ordering::Relaxed);
     }
 }
 
 #[derive(Default)]
-pub(super) struct Nodes {
-    by_index: Mutex<BTreeMap<usize, Arc<Node>>>,
+pub(super) struct TargetNodes {
+    by_index: Mutex<BTreeMap<usize, Arc<TargetNode>>>,
     /// The last error after which a call was repeated.
     last_error: Mutex<String>,
 }
 
-impl Nodes {
-    pub(super) fn add(&self, index: usize, client: Client) -> Arc<Node> {
-        let node =
-            Node { index, client, is_retired: AtomicBool::new(false), last_write_ns: AtomicU64::new(0) };
+impl TargetNodes {
+    pub(super) fn add(&self, index: usize, client: NodeClient) -> Arc<TargetNode> {
+        let node = TargetNode {
+            index,
+            client,
+            is_retired: AtomicBool::new(false),
+            last_write_ns: AtomicU64::new(0),
+        };
         let node = Arc::new(node);
         lock(&self.by_index).insert(index, Arc::clone(&node));
         node
@@ -62,19 +66,19 @@ impl Nodes {
         }
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Node>> {
+    pub(super) fn all(&self) -> Vec<Arc<TargetNode>> {
         lock(&self.by_index).values().cloned().collect()
     }
 
     /// The node that has most recently shown that it reaches a quorum, or else a random one.
-    pub(super) fn best(&self) -> Option<Arc<Node>> {
+    pub(super) fn best(&self) -> Option<Arc<TargetNode>> {
         let nodes = self.all().into_iter();
         nodes.max_by_key(|node| (node.last_write_ns.load(Ordering::Relaxed), rand::random::<u32>()))
     }
 
     /// Sends a request to one node after the other, until one of them accepts or rejects it. The caller must
     /// limit the time.
-    pub(super) async fn ask<R: Clone, T, F>(
+    pub(super) async fn call_any<R: Clone, T, F>(
         &self,
         limit: Duration,
         request: R,
@@ -90,13 +94,13 @@ impl Nodes {
                 Err(status) if is_temporary(&status) => *lock(&self.last_error) = describe(&status),
                 answer => return answer,
             }
-            node.note_write(0);
+            node.record_write(0);
             attempt_limit = (attempt_limit + limit / 2).min(limit * LIMIT_FACTOR_MAX);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// Limits the time of work that uses [`Self::ask`].
+    /// Limits the time of work that uses [`Self::call_any`].
     pub(super) async fn within<T>(
         &self,
         limit: Duration,

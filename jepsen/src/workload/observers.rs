@@ -7,9 +7,9 @@ use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{self as wire, ClusterStatusRequest, ClusterVerifyRequest, OverviewRequest};
 
 use super::Shared;
-use super::nodes::{CALL_LIMIT, Node};
+use super::nodes::{CALL_LIMIT, TargetNode};
 use crate::client::describe;
-use crate::event::{Event, Finding, Status, Verification, View};
+use crate::event::{HistoryEvent, LeaderView, StatusEvent, StatusFinding, Verification};
 
 const STATUS_PAUSE: Duration = Duration::from_millis(1_500);
 const VIEW_PAUSE: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const VIEW_PAUSE: Duration = Duration::from_secs(1);
 const STATUS_LIMIT: Duration = Duration::from_secs(6);
 
 /// Makes the call of `starling status`, again and again.
-pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<Node>) {
+pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<TargetNode>) {
     while node.is_active() {
         let called_ns = shared.recorder.now_ns();
         let ask =
@@ -27,25 +27,25 @@ pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<Node>) {
             Err(status) => (Vec::new(), describe(&status)),
         };
         let returned_ns = shared.recorder.now_ns();
-        let status = Status { node: node.index, called_ns, returned_ns, findings, error };
-        shared.recorder.record(Event::Status(status));
+        let status = StatusEvent { node: node.index, called_ns, returned_ns, findings, error };
+        shared.recorder.record(HistoryEvent::Status(status));
         tokio::time::sleep(STATUS_PAUSE).await;
     }
 }
 
-fn finding(wire::Finding { signal, about, why, .. }: wire::Finding) -> Finding {
-    Finding { signal, about, why }
+fn finding(wire::Finding { signal, about, why, .. }: wire::Finding) -> StatusFinding {
+    StatusFinding { signal, about, why }
 }
 
 /// Records each change of the leader or the voters that the node reports.
-pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<Node>) {
+pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<TargetNode>) {
     let mut last = None;
     while node.is_active() {
         let ask = |service| async move {
             AdminClient::new(service).cluster_status(ClusterStatusRequest::default()).await
         };
         if let Ok(status) = node.client.call(CALL_LIMIT, ask).await {
-            let view = View {
+            let view = LeaderView {
                 node: node.index,
                 at_ns: 0,
                 node_id: status.node_id,
@@ -55,7 +55,10 @@ pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<Node>) {
                 has_quorum: status.quorum,
             };
             if last.as_ref() != Some(&view) {
-                shared.recorder.record(Event::View(View { at_ns: shared.recorder.now_ns(), ..view.clone() }));
+                shared.recorder.record(HistoryEvent::View(LeaderView {
+                    at_ns: shared.recorder.now_ns(),
+                    ..view.clone()
+                }));
                 last = Some(view);
             }
         }
@@ -75,10 +78,10 @@ pub(super) async fn verify(shared: &Shared) {
             (answer.digests.into_iter().map(|one| (one.node_id, one.digest)).collect(), String::new())
         }
         Err(status) => {
-            node.note_write(0);
+            node.record_write(0);
             (Vec::new(), describe(&status))
         }
     };
     let returned_ns = shared.recorder.now_ns();
-    shared.recorder.record(Event::Verify(Verification { called_ns, returned_ns, digests, error }));
+    shared.recorder.record(HistoryEvent::Verify(Verification { called_ns, returned_ns, digests, error }));
 }

@@ -12,9 +12,9 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use tokio::sync::mpsc;
 
 use super::Shared;
-use super::nodes::{CALL_LIMIT, Node};
+use super::nodes::{CALL_LIMIT, TargetNode};
 use crate::client::describe;
-use crate::event::{Event, ModelRole, Prediction, Reward, Served};
+use crate::event::{HistoryEvent, ModelRole, PredictionEvent, RewardEvent, ServedBy};
 
 /// Longer than a node waits for another one to load a model, so that the history has the node's own error.
 const PREDICTION_LIMIT: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ const REWARD_PAUSE: Duration = Duration::from_secs(2);
 /// Requests predictions of one model from one node. A failed request is not repeated.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    node: Arc<Node>,
+    node: Arc<TargetNode>,
     role: ModelRole,
     mut request: ModelInferRequest,
     rewards: mpsc::Sender<String>,
@@ -58,16 +58,17 @@ pub(super) async fn run(
             Err(status) => (None, describe(status)),
         };
         let model = request.model_name.clone();
-        let prediction = Prediction { node: node.index, model, role, called_ns, returned_ns, served, error };
-        shared.recorder.record(Event::Predict(prediction));
+        let prediction =
+            PredictionEvent { node: node.index, model, role, called_ns, returned_ns, served, error };
+        shared.recorder.record(HistoryEvent::Predict(prediction));
         tokio::time::sleep(rand::random_range(Duration::ZERO..pause_max)).await;
     }
 }
 
-fn served(response: &ModelInferResponse) -> Option<Served> {
+fn served(response: &ModelInferResponse) -> Option<ServedBy> {
     let number = |name| text(response, name)?.parse().ok();
     let version = text(response, "starling_version")?;
-    Some(Served { version, epoch: number("starling_epoch")?, node_id: number("starling_node")? })
+    Some(ServedBy { version, epoch: number("starling_epoch")?, node_id: number("starling_node")? })
 }
 
 fn text(response: &ModelInferResponse, parameter: &str) -> Option<String> {
@@ -95,7 +96,7 @@ pub(super) async fn send_rewards(shared: Arc<Shared>, mut decisions: mpsc::Recei
     }
 }
 
-async fn send_reward(shared: &Shared, node: &Node, decision: &str) {
+async fn send_reward(shared: &Shared, node: &TargetNode, decision: &str) {
     let item =
         FeedbackItem { decision: decision.to_owned(), said: Some(Said::Flag(true)), ..Default::default() };
     let request = RecordRequest { items: vec![item], wait_counted: true };
@@ -109,6 +110,7 @@ async fn send_reward(shared: &Shared, node: &Node, decision: &str) {
         }
         Err(status) => (describe(&status), false),
     };
-    let reward = Reward { node: node.index, called_ns, decision: decision.to_owned(), answer, is_credited };
-    shared.recorder.record(Event::Reward(reward));
+    let reward =
+        RewardEvent { node: node.index, called_ns, decision: decision.to_owned(), answer, is_credited };
+    shared.recorder.record(HistoryEvent::Reward(reward));
 }

@@ -58,7 +58,7 @@ async fn start(shared: &Shared, model: &str, strategy: Strategy, interval_ms: u6
         request_id: request_id(),
     };
     let start = |service, request| async move { RolloutsClient::new(service).start_rollout(request).await };
-    let started = shared.nodes.ask(CALL_LIMIT, request, start).await;
+    let started = shared.nodes.call_any(CALL_LIMIT, request, start).await;
     started.map(drop).with_context(|| format!("cannot start a rollout of model '{model}'"))
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn abort(shared: &Shared, model: &str) -> Result<()> {
     let request =
         AbortRolloutRequest { name: model.to_owned(), request_id: request_id(), ..Default::default() };
     let abort = |service, request| async move { RolloutsClient::new(service).abort_rollout(request).await };
-    match shared.nodes.ask(CALL_LIMIT, request, abort).await {
+    match shared.nodes.call_any(CALL_LIMIT, request, abort).await {
         Err(status) if !matches!(status.code(), Code::NotFound | Code::FailedPrecondition) => {
             Err(status.into())
         }

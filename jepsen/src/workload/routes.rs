@@ -13,9 +13,9 @@ use tonic::{Code, Status};
 
 use super::Shared;
 use super::models::{self, WHOLE_PPM};
-use super::nodes::{CALL_LIMIT, Node, request_id};
+use super::nodes::{CALL_LIMIT, TargetNode, request_id};
 use crate::client::was_never_sent;
-use crate::operation::{Answer, Call, Operation};
+use crate::operation::{Call, CallResult, Operation};
 
 /// Distance between two written values. It has no common factor with `WHOLE_PPM - 1`, so no value repeats
 /// before all others were used, and each state of a route identifies the write that made it.
@@ -63,22 +63,22 @@ impl Register {
         1 + (count * VALUE_STEP % u64::from(WHOLE_PPM - 1)) as u32
     }
 
-    fn value_of(&self, route: &Route) -> Answer {
+    fn value_of(&self, route: &Route) -> CallResult {
         let first = route.weights.iter().find(|weighted| weighted.version == self.versions[0]);
-        Answer::Value { epoch: route.epoch, value: first.map_or(0, |weighted| weighted.weight_ppm) }
+        CallResult::Value { epoch: route.epoch, value: first.map_or(0, |weighted| weighted.weight_ppm) }
     }
 
-    async fn read(&self, node: &Node) -> Answer {
+    async fn read(&self, node: &TargetNode) -> CallResult {
         let request = models::list_request(&self.model);
         let list = |service| async move { AdminClient::new(service).list_routes(request).await };
         match node.client.call(CALL_LIMIT, list).await {
-            Ok(listed) => listed.routes.first().map_or(Answer::Unknown, |route| self.value_of(route)),
+            Ok(listed) => listed.routes.first().map_or(CallResult::Unknown, |route| self.value_of(route)),
             Err(status) => failure(&status).0,
         }
     }
 
     /// Also returns the epoch that a refusal names. An `expected_epoch` of 0 is no condition.
-    async fn write(&self, node: &Node, value: u32, expected_epoch: u64) -> (Answer, Option<u64>) {
+    async fn write(&self, node: &TargetNode, value: u32, expected_epoch: u64) -> (CallResult, Option<u64>) {
         let weighted =
             |version: &String, weight_ppm| WeightedVersion { version: version.clone(), weight_ppm };
         let request = SetRouteRequest {
@@ -90,28 +90,28 @@ impl Register {
         };
         let set = |service| async move { AdminClient::new(service).set_route(request).await };
         match node.client.call(CALL_LIMIT, set).await {
-            Ok(written) if written.changed => (Answer::Written { epoch: written.log_index }, None),
-            Ok(_) => (Answer::Unchanged, None),
+            Ok(written) if written.changed => (CallResult::Written { epoch: written.log_index }, None),
+            Ok(_) => (CallResult::Unchanged, None),
             Err(status) => failure(&status),
         }
     }
 }
 
 /// Tells a lost race from a call that had no effect, and from one that may have had one.
-fn failure(status: &Status) -> (Answer, Option<u64>) {
+fn failure(status: &Status) -> (CallResult, Option<u64>) {
     match status.code() {
         // A write to a fenced route is also aborted if another one replaces it. That message names no epoch.
         Code::Aborted => match found_epoch(status.message()) {
-            Some(epoch) => (Answer::OtherEpoch, Some(epoch)),
-            None => (Answer::Unknown, None),
+            Some(epoch) => (CallResult::OtherEpoch, Some(epoch)),
+            None => (CallResult::Unknown, None),
         },
         Code::FailedPrecondition
         | Code::InvalidArgument
         | Code::NotFound
         | Code::PermissionDenied
-        | Code::Unauthenticated => (Answer::Refused, None),
-        _ if was_never_sent(status) => (Answer::Refused, None),
-        _ => (Answer::Unknown, None),
+        | Code::Unauthenticated => (CallResult::Refused, None),
+        _ if was_never_sent(status) => (CallResult::Refused, None),
+        _ => (CallResult::Unknown, None),
     }
 }
 
@@ -122,7 +122,12 @@ fn found_epoch(message: &str) -> Option<u64> {
 
 /// One client. In each round it makes two calls, of which one is a write. All clients begin a round at the
 /// same time, so that even a light load has races, and the cluster is idle in between.
-pub(super) async fn run(shared: Arc<Shared>, node: Arc<Node>, registers: Vec<Arc<Register>>, client: usize) {
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    node: Arc<TargetNode>,
+    registers: Vec<Arc<Register>>,
+    client: usize,
+) {
     let seed = shared.settings.seed.wrapping_mul(1_000_003).wrapping_add(client as u64);
     let mut random = StdRng::seed_from_u64(seed);
     let mut epochs: Vec<u64> = registers.iter().map(|register| register.initial.epoch).collect();
@@ -148,21 +153,21 @@ pub(super) async fn run(shared: Arc<Shared>, node: Arc<Node>, registers: Vec<Arc
                 Call::WriteAt { epoch, value } => register.write(&node, value, epoch).await,
             };
             let now_ns = shared.recorder.now_ns();
-            if let Answer::Value { epoch, .. } | Answer::Written { epoch } = answer {
+            if let CallResult::Value { epoch, .. } | CallResult::Written { epoch } = answer {
                 epochs[chosen] = epoch;
             }
             let operation = Operation {
                 client,
                 model: register.model.clone(),
                 called_ns,
-                returned_ns: (answer != Answer::Unknown).then_some(now_ns),
+                returned_ns: (answer != CallResult::Unknown).then_some(now_ns),
                 call,
                 answer,
                 node: Some(node.index),
                 found_epoch,
             };
             if operation.is_decided_write() {
-                node.note_write(now_ns);
+                node.record_write(now_ns);
             }
             shared.recorder.record_operation(operation);
         }
@@ -176,9 +181,9 @@ mod tests {
     #[test]
     fn a_lost_race_is_a_refusal_with_an_epoch() {
         let lost = Status::aborted("the route of model 'm' is at epoch 31, not 17: somebody changed it");
-        assert_eq!(failure(&lost), (Answer::OtherEpoch, Some(31)));
-        assert_eq!(failure(&Status::aborted("another change took its place")), (Answer::Unknown, None));
-        assert_eq!(failure(&Status::unavailable("no quorum")), (Answer::Unknown, None));
-        assert_eq!(failure(&Status::failed_precondition("not ready")), (Answer::Refused, None));
+        assert_eq!(failure(&lost), (CallResult::OtherEpoch, Some(31)));
+        assert_eq!(failure(&Status::aborted("another change took its place")), (CallResult::Unknown, None));
+        assert_eq!(failure(&Status::unavailable("no quorum")), (CallResult::Unknown, None));
+        assert_eq!(failure(&Status::failed_precondition("not ready")), (CallResult::Refused, None));
     }
 }

@@ -1,7 +1,7 @@
 //! `starling automation`: starts runs of automations, pauses them, and shows what they did.
 
 use clap::Subcommand;
-use starling_control::automations::run::Run;
+use starling_control::automations::run::AutomationRun;
 use starling_proto::admin::steer_automation_request::Action;
 use starling_proto::admin::{GetResourceRequest, SteerAutomationRequest, SteerAutomationResponse};
 
@@ -73,14 +73,14 @@ async fn history(server: &str, name: String) -> Result<(), CliError> {
     let automation = resources(server).await?.get_resource(request).await?.into_inner();
     let runs = automation.details.iter().filter(|detail| detail.about.starts_with("run "));
     let rows: Vec<Vec<String>> =
-        runs.filter_map(|detail| serde_json::from_str::<Run>(&detail.json).ok()).map(row).collect();
+        runs.filter_map(|detail| serde_json::from_str::<AutomationRun>(&detail.json).ok()).map(row).collect();
     if rows.is_empty() {
         return output::print_done("nothing has happened");
     }
     output::print_table(COLUMNS, rows)
 }
 
-fn row(run: Run) -> Vec<String> {
+fn row(run: AutomationRun) -> Vec<String> {
     let state = run.state.name().to_owned();
     let version = if run.version.is_empty() { "-".to_owned() } else { run.version };
     vec![run.began, run.cause, version, state, run.why]

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use starling_control::nearest::did_you_mean;
 use starling_control::record::names;
+use starling_control::suggestions::did_you_mean;
 use starling_proto::admin::Model;
 
 /// Returns a line for each unknown name; none if the model has no versions yet. `capture` is the document as
@@ -21,7 +21,7 @@ pub fn unknown(capture: &str, model: &Model) -> Vec<String> {
     for field in ["drop", "hash"] {
         let declared = capture["spec"][field].as_array().into_iter().flatten().filter_map(Value::as_str);
         for name in declared {
-            if names::meant(&[name.to_owned()], known.iter().copied()).is_empty() {
+            if names::matching(&[name.to_owned()], known.iter().copied()).is_empty() {
                 let meant = did_you_mean(name, known.iter().copied());
                 lines.push(format!(
                     "`{field}: [{name}]` fits no input or output of model {}, only parameters of that name and what later versions have{meant}",

@@ -17,7 +17,7 @@ use super::output::{self, OutputFormat};
 use super::{CliError, get};
 
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub enum ClusterSubcommand {
     /// Show the leader, the voters and the position of the Raft log. Works without a quorum
     Status(OutputArgs),
     /// Check that all nodes have the same state. Exits with 1 if they differ
@@ -49,13 +49,13 @@ pub struct OutputArgs {
     output: OutputFormat,
 }
 
-pub async fn run(server: &str, command: ClusterCommand) -> Result<(), CliError> {
+pub async fn run(server: &str, command: ClusterSubcommand) -> Result<(), CliError> {
     match command {
-        ClusterCommand::Status(args) => status(server, args.output).await,
-        ClusterCommand::Backup { file } => {
+        ClusterSubcommand::Status(args) => status(server, args.output).await,
+        ClusterSubcommand::Backup { file } => {
             unless_interrupted("nothing was written", backup(server, &file)).await
         }
-        ClusterCommand::Verify(args) => verify(server, args.deep, args.output.output).await,
+        ClusterSubcommand::Verify(args) => verify(server, args.deep, args.output.output).await,
     }
 }
 

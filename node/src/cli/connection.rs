@@ -19,7 +19,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Uri};
 
-use super::credentials::{Credentials, Login};
+use super::credentials::{Login, UserAuth};
 use super::failure::{CliError, innermost};
 use super::server_address::{GRPC_PORT, host_and_port};
 use super::{any_node, known_nodes};
@@ -67,7 +67,7 @@ pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), CliError
         Ok(channel)
     };
     let (server, channel) = any_node::reach(servers, connect).await?;
-    known_nodes::keep_fresh(&server, &channel).await;
+    known_nodes::refresh_if_stale(&server, &channel).await;
     Ok((server, channel))
 }
 
@@ -84,9 +84,9 @@ async fn require_answer(server: String, channel: Channel) -> Result<(), CliError
 }
 
 async fn connect_to(server: String) -> Result<Channel, CliError> {
-    let mut credentials = Credentials::of(&server)?;
+    let mut credentials = UserAuth::of(&server)?;
     if credentials.token.is_none() && server.starts_with(HTTPS) && has_joined_since(&server).await {
-        credentials = Credentials::of(&server)?;
+        credentials = UserAuth::of(&server)?;
     }
     connect_with(&server, &credentials).await
 }
@@ -107,8 +107,7 @@ async fn has_joined_since(server: &str) -> bool {
     tokio::time::timeout(CONNECT_TIMEOUT, asked).await.ok().flatten().unwrap_or(false)
 }
 
-/// Connects to one server with these credentials.
-pub async fn connect_with(server: &str, credentials: &Credentials) -> Result<Channel, CliError> {
+pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channel, CliError> {
     let wrong = || CliError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
     let private = server.strip_prefix(HTTPS);
     let dialled = match private {
@@ -122,8 +121,8 @@ pub async fn connect_with(server: &str, credentials: &Credentials) -> Result<Cha
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .tcp_nodelay(true);
     let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let token = credentials.token.as_ref().filter(|_| private.is_some() || is_here(&host));
-    if token.is_none() && credentials.is_said {
+    let token = credentials.token.as_ref().filter(|_| private.is_some() || is_loopback(&host));
+    if token.is_none() && credentials.is_explicit {
         return Err(CliError::Local(format!(
             "a token is sent only over TLS: give the server as {HTTPS}{dialled}"
         )));
@@ -159,13 +158,13 @@ pub async fn connect_with(server: &str, credentials: &Credentials) -> Result<Cha
 }
 
 /// Whether the host is this machine, so that nobody can read unencrypted requests on the way.
-pub fn is_here(host: &str) -> bool {
+pub fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|host| host.to_canonical().is_loopback())
 }
 
 /// Makes connections under TLS that speak this protocol, such as `h2`.
-pub fn tls(credentials: &Credentials, protocol: &[u8]) -> Result<TlsConnector, CliError> {
-    let config = client_config(!credentials.trusts_flock_only, &credentials.authorities);
+pub fn tls(credentials: &UserAuth, protocol: &[u8]) -> Result<TlsConnector, CliError> {
+    let config = client_config(!credentials.trusts_cluster_only, &credentials.authorities);
     let mut config = config.map_err(|error| CliError::Local(error.to_string()))?;
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(config).into())
@@ -187,9 +186,9 @@ pub async fn admin(server: &str) -> Result<AdminClient<Channel>, CliError> {
 }
 
 /// Returns a client for another node, with the scheme and credentials that are used for `server`.
-pub async fn admin_beside(server: &str, address: &str) -> Result<AdminClient<Channel>, CliError> {
+pub async fn admin_at(server: &str, address: &str) -> Result<AdminClient<Channel>, CliError> {
     let scheme = if server.starts_with(HTTPS) { HTTPS } else { "" };
-    let credentials = Credentials::of(any_node::servers(server).first().unwrap_or(&server))?;
+    let credentials = UserAuth::of(any_node::servers(server).first().unwrap_or(&server))?;
     let channel = connect_with(&format!("{scheme}{address}"), &credentials).await?;
     Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }

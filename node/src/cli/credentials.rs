@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use starling_control::tokens;
-use starling_raft::peers::secret::{Authority, FlockSecret};
+use starling_raft::peers::secret::{Authority, ClusterSecret};
 
 use super::known_nodes::KnownNodes;
 use super::{CliError, private_file};
@@ -27,17 +27,16 @@ pub fn default_server() -> String {
     login.map_or_else(|| DEFAULT_SERVER.to_owned(), |login| KnownNodes::of(&login).servers(&login).join(","))
 }
 
-/// Credentials for one server.
 #[derive(Debug, Clone, Default)]
-pub struct Credentials {
+pub struct UserAuth {
     pub token: Option<String>,
     /// The user chose this token. If it cannot be sent safely, the command fails instead of leaving it out.
-    pub is_said: bool,
+    pub is_explicit: bool,
     /// Servers with a certificate from these authorities are trusted.
     pub authorities: Vec<CertificateDer<'static>>,
     /// Only `authorities` are trusted, not those of the system. Needed if the token comes from a cluster's
     /// secret that the user did not name.
-    pub trusts_flock_only: bool,
+    pub trusts_cluster_only: bool,
     /// The token comes from a cluster's secret that the user can read. Nobody has said that the server
     /// belongs to that cluster.
     pub is_for_any_server: bool,
@@ -59,7 +58,7 @@ pub struct Login {
     pub secret_file: Option<PathBuf>,
 }
 
-impl Credentials {
+impl UserAuth {
     /// Finds the user's credentials for a server.
     pub fn of(server: &str) -> Result<Self, CliError> {
         let login = Login::read()?.filter(|login| login.holds_for(server));
@@ -68,27 +67,27 @@ impl Credentials {
             (Some(token), of_login, _) => {
                 // The login still says which authorities to trust.
                 let authorities = of_login.unwrap_or_default().authorities;
-                Self { token: Some(token), is_said: true, authorities, ..Self::default() }
+                Self { token: Some(token), is_explicit: true, authorities, ..Self::default() }
             }
             (_, Some(of_login), _) => of_login,
-            (_, _, Some(known)) => Self::of_secrets(&known.secrets, known.is_said)?,
+            (_, _, Some(known)) => Self::of_secrets(&known.secrets, known.is_explicit)?,
             _ => Self::default(),
         };
         if let Some(file) = variable("STARLING_CA") {
             credentials.authorities.extend(read_authorities(Path::new(&file))?);
-            credentials.trusts_flock_only = false;
+            credentials.trusts_cluster_only = false;
         }
         Ok(credentials)
     }
 
     /// Derives the credentials of an administrator from the cluster's secrets.
-    pub fn of_secrets(secrets: &[FlockSecret], is_said: bool) -> Result<Self, CliError> {
+    pub fn of_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, CliError> {
         let authorities = authorities(secrets)?.into_iter().map(|authority| authority.certificate);
         Ok(Self {
             token: secrets.first().map(tokens::of_secret),
-            is_said: false,
+            is_explicit: false,
             authorities: authorities.collect(),
-            trusts_flock_only: !is_said,
+            trusts_cluster_only: !is_explicit,
             is_for_any_server: true,
         })
     }
@@ -117,13 +116,13 @@ impl Login {
     }
 
     /// If the file with the cluster's secret can be read, derives the token from it again.
-    pub fn credentials(self) -> Result<Credentials, CliError> {
+    pub fn credentials(self) -> Result<UserAuth, CliError> {
         let secrets = self.secret_file.as_ref().and_then(|file| fs::read_to_string(file).ok());
-        let (mut credentials, named) = match secrets.and_then(|text| FlockSecret::read_all(&text).ok()) {
+        let (mut credentials, named) = match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
             // The stored authority may belong to an older secret.
-            Some(secrets) => (Credentials::of_secrets(&secrets, true)?, self.ca),
+            Some(secrets) => (UserAuth::of_secrets(&secrets, true)?, self.ca),
             None => {
-                let credentials = Credentials { token: Some(self.token), ..Credentials::default() };
+                let credentials = UserAuth { token: Some(self.token), ..UserAuth::default() };
                 (credentials, self.authority + &self.ca)
             }
         };
@@ -137,12 +136,11 @@ impl Login {
 
 /// Returns the authorities of all secrets in the file. While the secret is changed, nodes may have
 /// certificates from either.
-pub fn authorities(secrets: &[FlockSecret]) -> Result<Vec<Authority>, CliError> {
+pub fn authorities(secrets: &[ClusterSecret]) -> Result<Vec<Authority>, CliError> {
     let made = secrets.iter().map(authority).collect::<Result<_, _>>();
     made.map_err(|error| CliError::Local(error.to_string()))
 }
 
-/// Reads certificates from a PEM file.
 pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, CliError> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
@@ -154,28 +152,28 @@ pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, Cli
 
 /// The cluster's secrets that this user can read.
 pub struct KnownSecrets {
-    pub secrets: Vec<FlockSecret>,
+    pub secrets: Vec<ClusterSecret>,
     pub file: PathBuf,
     /// The user named the file.
-    pub is_said: bool,
+    pub is_explicit: bool,
 }
 
 /// Returns `None` if the file has no secret, or if the default file cannot be read.
 pub fn secrets() -> Result<Option<KnownSecrets>, CliError> {
     let named = variable("STARLING_SECRET_FILE").map(PathBuf::from);
     let data_dir = variable("STARLING_DATA_DIR").unwrap_or_else(|| DATA_DIR.to_owned());
-    let (file, is_said) = match named {
+    let (file, is_explicit) = match named {
         Some(file) => (file, true),
         None => (Path::new(&data_dir).join(SECRET_FILE), false),
     };
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
-        Err(_) if !is_said => return Ok(None),
+        Err(_) if !is_explicit => return Ok(None),
         Err(error) => return Err(CliError::Local(format!("{}: {error}", file.display()))),
     };
-    let secrets = FlockSecret::read_all(&text);
+    let secrets = ClusterSecret::read_all(&text);
     let secrets = secrets.map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
-    Ok((!secrets.is_empty()).then_some(KnownSecrets { secrets, file, is_said }))
+    Ok((!secrets.is_empty()).then_some(KnownSecrets { secrets, file, is_explicit }))
 }
 
 /// Returns a variable that is set and not empty.

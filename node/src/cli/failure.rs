@@ -83,7 +83,7 @@ impl CliError {
 
     /// Whether the same command may succeed in a moment: a node restarts, a leader is elected, a queue is
     /// full.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Lost(_) => true,
             Self::Refused(status) if is_final(status) => false,
@@ -153,9 +153,9 @@ mod tests {
         let lost = broken(std::io::Error::from(std::io::ErrorKind::ConnectionReset));
         assert_eq!(lost.code(), 3);
         assert!(lost.to_string().contains("was lost before it had answered: connection reset"), "{lost}");
-        assert!(lost.may_pass());
+        assert!(lost.is_transient());
         assert_eq!(broken(tonic::TimeoutExpired(())).code(), 6);
-        assert!(!CliError::from(tonic::Status::failed_precondition("x")).may_pass());
+        assert!(!CliError::from(tonic::Status::failed_precondition("x")).is_transient());
     }
 
     #[test]

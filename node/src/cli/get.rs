@@ -1,7 +1,7 @@
 //! `starling get`: lists models, nodes, routes and everything else in the cluster.
 
 use clap::{Args, ValueEnum};
-use starling_node::rollout_words;
+use starling_node::rollout_text;
 use starling_proto::admin::{ListRequest, ListRolloutsRequest, Model, Node, Route, Version, VersionTraffic};
 
 use super::CliError;
@@ -10,11 +10,11 @@ use super::decisions;
 use super::listing::{self, Listing};
 use super::output::{self, OutputFormat};
 use super::resource;
-use super::route_words;
+use super::route_text;
 use super::version_settings;
 
 pub(super) use super::percent::percent;
-pub(super) use super::route_words::weights;
+pub(super) use super::route_text::weights;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -367,7 +367,7 @@ fn print_beside_weights(routes: &[Route]) -> Result<(), CliError> {
         if !route.owner.is_empty() {
             output::print_line(&format!("{}: rollout {} owns the weights", route.model, route.owner))?;
         }
-        for line in route_words::lines(route) {
+        for line in route_text::lines(route) {
             output::print_line(&format!("{}: {line}", route.model))?;
         }
         for line in agreement_lines(route) {
@@ -394,7 +394,7 @@ fn agreement_lines(route: &Route) -> Vec<String> {
         if compared == 0 {
             return format!("shadow {version} has no compared responses yet{failed}");
         }
-        let share = rollout_words::rate(agreed as f64 / compared as f64);
+        let share = rollout_text::rate(agreed as f64 / compared as f64);
         format!("shadow {version} agrees with the live version on {share} of {compared} requests{failed}")
     };
     route.shadows.iter().map(|shadow| line(&shadow.version)).collect()

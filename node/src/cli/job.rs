@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use starling_control::jobs::run::Stage;
-use starling_node::job_runs::Seen;
+use starling_control::jobs::run::RunStage;
+use starling_node::job_runs::RunView;
 use starling_proto::admin::steer_job_request::Action;
 use starling_proto::admin::{GetResourceRequest, SteerJobRequest};
 
@@ -78,7 +78,7 @@ pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> 
             }
             Err(status) => return Err(status.into()),
         };
-        let runs = Seen::all(&job);
+        let runs = RunView::all(&job);
         let Some(seen) = runs.into_iter().find(|seen| seen.id == id) else {
             return Err(CliError::No(format!(
                 "run {id} of job {name} is forgotten; later runs took its place"
@@ -100,7 +100,7 @@ pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> 
     bar.finish_and_clear();
     let said = summary(&ended, jiff::Timestamp::now());
     match ended.run.state {
-        Stage::Done => output::print_done(&format!("job {name}: {said}")),
+        RunStage::Done => output::print_done(&format!("job {name}: {said}")),
         _ => Err(CliError::No(format!("job {name}: {said}"))),
     }
 }

@@ -99,7 +99,7 @@ pub async fn learn(login: &Login, channel: Channel) -> KnownNodes {
 }
 
 /// Refreshes the nodes over the connection that a command has anyway, if the last time was long ago.
-pub async fn keep_fresh(server: &str, channel: &Channel) {
+pub async fn refresh_if_stale(server: &str, channel: &Channel) {
     let Some(login) = Login::read().ok().flatten().filter(|login| login.holds_for(server)) else { return };
     let is_fresh =
         private_file::path(FILE).is_some_and(|path| age(&path).is_some_and(|age| age < LEARN_EVERY));

@@ -8,7 +8,7 @@ use starling_proto::admin::ClusterStatusRequest;
 use starling_proto::admin::admin_client::AdminClient;
 
 use super::connection::connect_with;
-use super::credentials::{Credentials, KnownSecrets, Login, authorities, read_authorities, secrets};
+use super::credentials::{KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets};
 use super::known_nodes;
 use super::{CliError, output};
 
@@ -42,23 +42,23 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
     };
     let mut login = Login { server: server.clone(), ..Login::default() };
     let mut credentials = match (&token, secrets) {
-        (None, Some(KnownSecrets { secrets, file, is_said })) => {
+        (None, Some(KnownSecrets { secrets, file, is_explicit })) => {
             login.authority = authorities(&secrets)?.into_iter().map(|authority| authority.pem).collect();
             login.secret_file = std::path::absolute(file).ok();
-            Credentials::of_secrets(&secrets, is_said)?
+            UserAuth::of_secrets(&secrets, is_explicit)?
         }
         (None, None) => {
             let problem = "no token: give it on standard input (`starling login URL < token`) or in STARLING_TOKEN; `starling token create` makes one";
             return Err(CliError::Local(problem.to_owned()));
         }
-        (Some(_), _) => Credentials { token, ..Credentials::default() },
+        (Some(_), _) => UserAuth { token, ..UserAuth::default() },
     };
     if let Some(file) = &ca {
         credentials.authorities.extend(read_authorities(file)?);
         let text = std::fs::read_to_string(file);
         login.ca = text.map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
     }
-    credentials.is_said = true;
+    credentials.is_explicit = true;
     let channel = connect_with(&server, &credentials).await?;
     AdminClient::new(channel.clone()).cluster_status(ClusterStatusRequest::default()).await?;
     login.token = credentials.token.unwrap_or_default();

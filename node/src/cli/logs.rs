@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use starling_proto::admin::{ListRequest, LogsRequest, LogsResponse};
 
-use super::connection::{admin, admin_beside};
+use super::connection::{admin, admin_at};
 use super::{CliError, duration, output};
 
 /// Whose, and which.
@@ -44,7 +44,7 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
             let text = format!("node {id} is not a member; `starling get nodes` lists who is");
             CliError::from(tonic::Status::not_found(text))
         })?;
-        client = admin_beside(server, &node.grpc_address).await?;
+        client = admin_at(server, &node.grpc_address).await?;
     }
     let since = args.since.and_then(|since| SystemTime::now().checked_sub(since));
     let since = since.and_then(|since| since.duration_since(SystemTime::UNIX_EPOCH).ok());

@@ -113,7 +113,7 @@ const ROWS: &[Row] = &[
 ];
 
 /// Adds the right command to the error, if the table has one for the typed words.
-pub fn with_ours(mut error: Error, known: &Command, typed: impl Iterator<Item = String>) -> Error {
+pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<Item = String>) -> Error {
     if !matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
         return error;
     }
@@ -157,7 +157,7 @@ mod tests {
     fn refusal(typed: &str) -> String {
         let words = || typed.split_whitespace().map(str::to_owned);
         let error = Cli::try_parse_from(["starling".to_owned()].into_iter().chain(words())).unwrap_err();
-        with_ours(error, &Cli::command(), words()).to_string()
+        with_suggestion(error, &Cli::command(), words()).to_string()
     }
 
     #[test]

@@ -10,7 +10,7 @@ use starling_proto::admin::query_response::Part;
 use starling_proto::admin::{AnswerFormat, ForgetRequest, QueryRequest};
 
 use super::connection::admin;
-use super::word::word;
+use super::enum_arg::enum_parser;
 use super::{CliError, output};
 
 const EXAMPLES: &str = "\
@@ -29,7 +29,7 @@ pub struct QueryArgs {
     /// One SELECT statement
     sql: String,
     /// Output format. A table shows the first 1000 rows
-    #[arg(short, long, default_value = "table", value_parser = word::<AnswerFormat>([
+    #[arg(short, long, default_value = "table", value_parser = enum_parser::<AnswerFormat>([
         PossibleValue::new("table").help("A table of the first 1000 rows"),
         PossibleValue::new("json").help("An array of objects"),
         PossibleValue::new("csv").help("CSV with a header line"),
@@ -47,7 +47,7 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
             "Parquet is no text: write it to a file with > answer.parquet".to_owned(),
         ));
     }
-    ask(server, args.sql, args.output, args.timeout, |chunk| {
+    execute(server, args.sql, args.output, args.timeout, |chunk| {
         let mut stdout = std::io::stdout().lock();
         match stdout.write_all(chunk).and_then(|()| stdout.flush()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(CliError::NobodyReads),
@@ -58,7 +58,7 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
 }
 
 /// Passes the answer to `take` in pieces. Notes about what the answer may lack go to stderr.
-pub(super) async fn ask(
+pub(super) async fn execute(
     server: &str,
     sql: String,
     format: AnswerFormat,

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_serving::python_json;
 
-use starling_control::nearest::did_you_mean;
+use starling_control::suggestions::did_you_mean;
 
 /// Returns the values of each column, in the order of the rows. All rows must have the same columns.
 pub fn columns(records: Vec<Map<String, Value>>) -> Result<BTreeMap<String, Vec<Value>>, String> {

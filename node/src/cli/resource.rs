@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::{Value, json};
-use starling_control::resources::KnownKind;
+use starling_control::resources::KindInfo;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{
     DeleteResourceRequest, GetResourceRequest, ListResourcesRequest, Resource, ResourceDetail,
@@ -43,7 +43,7 @@ pub async fn resources(server: &str) -> Result<ResourcesClient<Channel>, CliErro
 
 pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
     let DeleteArgs { kind, name, dry_run } = args;
-    let Listing::Resources(kind) = kind else { return model::delete_whole(server, name, dry_run).await };
+    let Listing::Resources(kind) = kind else { return model::delete_model(server, name, dry_run).await };
     let what = format!("{} {name}", kind.name.to_lowercase());
     let request = DeleteResourceRequest {
         kind: kind.name.to_owned(),
@@ -62,7 +62,7 @@ pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
 /// Lists one resource, or all of a kind.
 pub async fn list(
     server: &str,
-    kind: &KnownKind,
+    kind: &KindInfo,
     name: Option<String>,
     format: OutputFormat,
     stale: bool,
@@ -95,7 +95,7 @@ pub async fn list(
 /// Reads the resource of this name, or all of the kind if there is no name.
 pub async fn one_or_all(
     server: &str,
-    kind: &KnownKind,
+    kind: &KindInfo,
     name: Option<String>,
     stale: bool,
 ) -> Result<Vec<Resource>, CliError> {
@@ -127,7 +127,7 @@ pub async fn all(
 }
 
 /// Prints changes from now on, without end.
-pub async fn watch(server: &str, kind: &KnownKind, name: Option<String>) -> Result<(), CliError> {
+pub async fn watch(server: &str, kind: &KindInfo, name: Option<String>) -> Result<(), CliError> {
     let mut client = resources(server).await?;
     let kind = kind.name.to_owned();
     let request = ListResourcesRequest { kind: kind.clone(), limit: 1, ..ListResourcesRequest::default() };

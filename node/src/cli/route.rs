@@ -8,18 +8,18 @@ use starling_proto::admin::{
     ListRequest, SetFenceRequest, SetRouteRequest, WeightedVersion, WhenCutOff, WriteResponse,
 };
 
-use super::behind_fence;
 use super::connection::{admin, new_request_id};
 use super::duration;
+use super::fenced_write;
 use super::get::weights as weights_shown;
 use super::output::OutputFormat;
 use super::percent::Percent;
-use super::route_words;
+use super::route_text;
 use super::{CliError, output};
 use crate::cli::connection::Channel;
 
 #[derive(Debug, Subcommand)]
-pub enum RouteCommand {
+pub enum RouteSubcommand {
     /// Split the traffic of a model between its versions
     Set(SetArgs),
     /// Show the traffic split, routing rules and shadows of a model
@@ -94,11 +94,11 @@ pub fn parse_weight(text: &str) -> Result<(String, Percent), String> {
     Ok((version.to_owned(), percent.parse()?))
 }
 
-pub async fn run(server: &str, command: RouteCommand) -> Result<(), CliError> {
+pub async fn run(server: &str, command: RouteSubcommand) -> Result<(), CliError> {
     match command {
-        RouteCommand::Set(args) => set(server, args).await,
-        RouteCommand::Show(args) => show(server, args).await,
-        RouteCommand::Fence(args) => fence(server, args).await,
+        RouteSubcommand::Set(args) => set(server, args).await,
+        RouteSubcommand::Show(args) => show(server, args).await,
+        RouteSubcommand::Fence(args) => fence(server, args).await,
     }
 }
 
@@ -115,7 +115,7 @@ async fn show(server: &str, args: ShowArgs) -> Result<(), CliError> {
         return output::print_document(args.output, &route);
     }
     let mut lines = vec![format!("route of {} (revision {}):", args.model, route.epoch)];
-    lines.extend(route_words::lines(&route).into_iter().map(|line| format!("  {line}")));
+    lines.extend(route_text::lines(&route).into_iter().map(|line| format!("  {line}")));
     lines.push(format!("  weights {}", weights_shown(&route.weights)));
     if !route.owner.is_empty() {
         lines.push(format!("  the weights belong to rollout {}", route.owner));
@@ -135,12 +135,12 @@ async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
         force,
     };
     let client = admin(server).await?;
-    let answer = behind_fence::write(&client, &model, timeout, |mut client| {
+    let answer = fenced_write::write(&client, &model, timeout, |mut client| {
         let request = request.clone();
         async move { client.set_route(request).await }
     });
     let answer = answer.await?;
-    say_notice(&model, &answer);
+    print_notice(&model, &answer);
     let shown = shown.join(" ");
     if answer.changed {
         return output::print_done(&format!("route of {model} is {shown} (revision {})", answer.log_index));
@@ -159,7 +159,7 @@ async fn fence(server: &str, args: FenceArgs) -> Result<(), CliError> {
     let client = admin(server).await?;
     let changed = set_fence(&client, &model, when_cut_off, timeout).await?;
     let already = if changed { "" } else { " already" };
-    output::print_done(&format!("route of {model}{already} has {}", route_words::fence(when_cut_off)))
+    output::print_done(&format!("route of {model}{already} has {}", route_text::fence(when_cut_off)))
 }
 
 /// Adds or removes the fence of a route. Returns whether that changed anything.
@@ -174,7 +174,7 @@ pub async fn set_fence(
         when_cut_off: when_cut_off.into(),
         request_id: new_request_id(),
     };
-    let answer = behind_fence::write(client, model, timeout, |mut client| {
+    let answer = fenced_write::write(client, model, timeout, |mut client| {
         let request = request.clone();
         async move { client.set_fence(request).await }
     });
@@ -182,7 +182,7 @@ pub async fn set_fence(
 }
 
 /// Warns on standard error about effects of new weights that clients will notice.
-pub fn say_notice(model: &str, answer: &WriteResponse) {
+pub fn print_notice(model: &str, answer: &WriteResponse) {
     if !answer.notice.is_empty() {
         output::remark(&format!("warning: route of {model}: {}", answer.notice));
     }

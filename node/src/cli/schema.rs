@@ -3,8 +3,8 @@
 use clap::Args;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
-use starling_control::nearest::did_you_mean;
-use starling_control::resources::KINDS;
+use starling_control::catalog::KINDS;
+use starling_control::suggestions::did_you_mean;
 
 use super::{CliError, apply, output};
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use starling_raft::peers::secret::FlockSecret;
+use starling_raft::peers::secret::ClusterSecret;
 
 use super::credentials::{authorities, secrets};
 use super::{CliError, output};
@@ -27,7 +27,7 @@ pub enum SecretCommand {
 
 pub fn run(command: SecretCommand) -> Result<(), CliError> {
     match command {
-        SecretCommand::New { file: None } => output::print_line(&FlockSecret::generate().to_string()),
+        SecretCommand::New { file: None } => output::print_line(&ClusterSecret::generate().to_string()),
         SecretCommand::New { file: Some(file) } => make(&file),
         SecretCommand::Show => known()?.iter().try_for_each(|secret| output::print_line(&secret.to_string())),
         SecretCommand::Certificate => {
@@ -37,12 +37,12 @@ pub fn run(command: SecretCommand) -> Result<(), CliError> {
 }
 
 fn make(file: &Path) -> Result<(), CliError> {
-    write_secret(file, &FlockSecret::generate())
+    write_secret(file, &ClusterSecret::generate())
         .map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
     output::print_done(&format!("{}: written; give it to each node as --secret-file", file.display()))
 }
 
-fn known() -> Result<Vec<FlockSecret>, CliError> {
+fn known() -> Result<Vec<ClusterSecret>, CliError> {
     let missing = "there is no secret in ./starling-data: say where it is with STARLING_SECRET_FILE, or STARLING_DATA_DIR";
     secrets()?.map(|known| known.secrets).ok_or_else(|| CliError::Local(missing.to_owned()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use starling_control::alerts::Signal;
-use starling_control::alerts::ends::in_words;
+use starling_control::duration::rounded;
 use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse};
 
 use super::connection::admin;
@@ -113,10 +113,10 @@ fn beginning(finding: &Finding, now: i64) -> String {
     let seconds = |micros: u64| i64::try_from(micros / 1_000_000).unwrap_or(i64::MAX);
     let Some(since) = finding.since_unix_us.map(seconds) else { return String::new() };
     let change = finding.change.as_ref().map(|change| {
-        let passed = in_words((since - seconds(change.unix_us)).max(0));
+        let passed = rounded((since - seconds(change.unix_us)).max(0));
         format!(", {passed} after a change: {}", change.words)
     });
-    format!(" (for {}{})", in_words((now - since).max(0)), change.unwrap_or_default())
+    format!(" (for {}{})", rounded((now - since).max(0)), change.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `starling ui`: opens the pages of a node in a browser, signed in.
 
-mod door;
+mod loopback_proxy;
 
 use std::process::Stdio;
 
@@ -10,10 +10,10 @@ use starling_proto::admin::{OpenPageRequest, OpenPageResponse};
 use tokio::process::Command;
 
 use super::connection::{HTTPS, connect_to_any};
-use super::credentials::{Credentials, variable};
+use super::credentials::{UserAuth, variable};
 use super::server_address::{GRPC_PORT, host_and_port};
 use super::{CliError, output};
-use door::Door;
+use loopback_proxy::LoopbackProxy;
 
 #[derive(Debug, Args)]
 pub struct UiArgs {
@@ -34,7 +34,7 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    let door = Door::open(at, &Credentials::of(&server)?).await?;
+    let door = LoopbackProxy::open(at, &UserAuth::of(&server)?).await?;
     show(&door.first_address(), args)?;
     output::remark(
         "browsers do not trust the certificate of this cluster, so this command proxies the web UI until Ctrl-C; the address signs one browser in",

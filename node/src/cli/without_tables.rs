@@ -54,6 +54,7 @@ pub mod worker {
 
     pub use jobs as explain;
     pub use jobs as record;
+    pub use jobs as schema_check;
 }
 
 pub mod table_request {

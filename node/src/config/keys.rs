@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::field::Field;
 
-/// A configuration key.
-pub(crate) struct Key {
+pub(crate) struct ConfigKey {
     pub(crate) name: &'static str,
     /// Heading under which `--help` and the configuration reference list the key.
     pub(crate) section: &'static str,
@@ -19,13 +18,12 @@ pub(crate) struct Key {
     pub(crate) hidden: bool,
 }
 
-impl Key {
+impl ConfigKey {
     /// The flag without its dashes.
     pub(crate) fn flag(&self) -> String {
         self.name.replace('_', "-")
     }
 
-    /// The environment variable.
     pub(crate) fn variable(&self) -> String {
         format!("STARLING_{}", self.name.to_ascii_uppercase())
     }
@@ -37,12 +35,12 @@ const fn key(
     field: Field,
     default: &'static str,
     help: &'static str,
-) -> Key {
-    Key { name, section, field, default, help, hidden: false }
+) -> ConfigKey {
+    ConfigKey { name, section, field, default, help, hidden: false }
 }
 
-const fn hidden(name: &'static str, field: Field, default: &'static str, help: &'static str) -> Key {
-    Key { name, section: "Tests", field, default, help, hidden: true }
+const fn hidden(name: &'static str, field: Field, default: &'static str, help: &'static str) -> ConfigKey {
+    ConfigKey { name, section: "Tests", field, default, help, hidden: true }
 }
 
 const NODE: &str = "Node";
@@ -65,7 +63,7 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 /// All keys, in the order in which they are listed.
 #[rustfmt::skip]
-pub(crate) const KEYS: &[Key] = &[
+pub(crate) const KEYS: &[ConfigKey] = &[
     key(NODE, "data_dir", Field::Path(|s| &mut s.data_dir), "./starling-data",
         "Directory for all data of the node: its identity, the Raft log, the event history and model files. Only one process can use a directory."),
     key(NODE, "host", Field::Text(|s| &mut s.host), "127.0.0.1",

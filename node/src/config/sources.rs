@@ -7,10 +7,10 @@ use rustls::pki_types::ServerName;
 use starling_raft::membership::NON_VOTING_LABEL;
 use starling_serving::{machine, text_file};
 
-use super::keys::{KEYS, Key};
+use super::keys::{ConfigKey, KEYS};
 use super::settings::Settings;
 use crate::servers::jwt::role_called;
-use starling_control::nearest::did_you_mean;
+use starling_control::suggestions::did_you_mean;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const VARIABLE_PREFIX: &str = "STARLING_";
@@ -30,12 +30,11 @@ const REQUESTS_BYTES_GIVEN_MIN: u64 = 1024;
 
 /// Settings as they were given, before any check.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Given {
+pub(crate) struct RawSettings {
     /// File named by `--config`.
     pub(crate) file: Option<PathBuf>,
     /// Values of flags by key name.
     pub(crate) flags: BTreeMap<&'static str, String>,
-    /// All environment variables.
     pub(crate) environment: BTreeMap<String, String>,
 }
 
@@ -53,7 +52,7 @@ pub(crate) enum ConfigError {
 }
 
 /// Merges and checks all sources.
-pub(crate) fn resolve(given: &Given) -> Result<Settings, ConfigError> {
+pub(crate) fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
     for key in KEYS {
         set_text(&mut settings, key, key.default, || "defaults".into())?;
@@ -82,7 +81,7 @@ fn room_for_requests(memory_bytes: Option<u64>) -> u64 {
 
 fn set_text(
     settings: &mut Settings,
-    key: &Key,
+    key: &ConfigKey,
     text: &str,
     origin: impl Fn() -> String,
 ) -> Result<(), ConfigError> {
@@ -256,17 +255,17 @@ mod tests {
 
     use super::*;
 
-    fn with_file(text: &str) -> (tempfile::TempDir, Given) {
+    fn with_file(text: &str) -> (tempfile::TempDir, RawSettings) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("starling.toml");
         std::fs::write(&path, text).unwrap();
-        (directory, Given { file: Some(path), ..Given::default() })
+        (directory, RawSettings { file: Some(path), ..RawSettings::default() })
     }
 
-    fn environment(pairs: &[(&str, &str)]) -> Given {
+    fn environment(pairs: &[(&str, &str)]) -> RawSettings {
         let environment =
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Given { environment, ..Given::default() }
+        RawSettings { environment, ..RawSettings::default() }
     }
 
     fn refusal_of_file(text: &str) -> String {
@@ -292,7 +291,7 @@ mod tests {
 
     #[test]
     fn every_default_is_a_value_of_its_type() {
-        let settings = resolve(&Given::default()).unwrap();
+        let settings = resolve(&RawSettings::default()).unwrap();
         assert_eq!(settings.rest_port, 8000);
         assert_eq!(settings.data_dir, PathBuf::from("./starling-data"));
         assert_eq!(settings.max_request_bytes, 64 * 1024 * 1024);
@@ -309,7 +308,7 @@ mod tests {
         }
         let given = resolve(&environment(&[("STARLING_MAX_REQUEST_BYTES_IN_FLIGHT", "1GiB")])).unwrap();
         assert_eq!(given.max_request_bytes_in_flight, 1 << 30);
-        assert!(resolve(&Given::default()).unwrap().max_request_bytes_in_flight >= 64 * MEBIBYTE);
+        assert!(resolve(&RawSettings::default()).unwrap().max_request_bytes_in_flight >= 64 * MEBIBYTE);
     }
 
     #[test]
@@ -417,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_file_that_is_not_there_is_named() {
-        let given = Given { file: Some("/does/not/exist.toml".into()), ..Given::default() };
+        let given = RawSettings { file: Some("/does/not/exist.toml".into()), ..RawSettings::default() };
         assert!(resolve(&given).unwrap_err().to_string().contains("/does/not/exist.toml cannot be read"));
     }
 }

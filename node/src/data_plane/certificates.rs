@@ -9,7 +9,7 @@ use rcgen::CertificateParams;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use starling_raft::peers::secret::{Authority, Certified, FlockSecret};
+use starling_raft::peers::secret::{Authority, Certified, ClusterSecret};
 
 /// Name of the authority that signs the client ports of all nodes with the same secret.
 const AUTHORITY: &str = "Starling";
@@ -66,7 +66,7 @@ pub(crate) fn read(certificate: &Path, key: &Path) -> Result<Certified, BadCerti
 }
 
 /// Makes a certificate for these names and addresses, signed with the secret.
-pub(crate) fn make(secret: &FlockSecret, names: Vec<String>) -> Result<Certified, BadCertificate> {
+pub(crate) fn make(secret: &ClusterSecret, names: Vec<String>) -> Result<Certified, BadCertificate> {
     let bad = |error: rcgen::Error| BadCertificate(format!("no certificate can be made: {error}"));
     authority(secret)?.certify(CertificateParams::new(names).map_err(bad)?).map_err(bad)
 }
@@ -89,7 +89,7 @@ pub fn client_config(
 }
 
 /// The authority that signs the certificates. Clients need its certificate.
-pub fn authority(secret: &FlockSecret) -> Result<Authority, BadCertificate> {
+pub fn authority(secret: &ClusterSecret) -> Result<Authority, BadCertificate> {
     Authority::of(secret, AUTHORITY)
         .map_err(|error| BadCertificate(format!("no authority can be made: {error}")))
 }
@@ -108,7 +108,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             path
         };
-        let secret = FlockSecret::generate();
+        let secret = ClusterSecret::generate();
         let (certificate, nothing) =
             (file("tls.crt", &authority(&secret).unwrap().pem), file("nothing", "x"));
         let error = read(&nothing, &nothing).err().unwrap().to_string();

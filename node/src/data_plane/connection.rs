@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::certificates::Certificates;
 use super::client_stream;
-use super::heads::{Heads, Noted};
-use super::watch::Patience;
+use super::header_tracker::{HeaderTracker, TrackedStream};
+use super::idle_reaper::ClientTimeouts;
 use crate::config::Settings;
-use crate::servers::{AnswerRoom, Entry, Peer, SentBody, UnsentAnswers};
+use crate::servers::{Peer, PortEntry, ResponseBudget, SentBody, UnsentResponses};
 use crate::telemetry::Metrics;
 
 /// Largest head of a request, with room for cookies and tokens.
@@ -30,9 +30,8 @@ const HEADER_BYTES_MAX: u32 = 64 * 1024;
 const WINDOW_BYTES: u32 = 1024 * 1024;
 /// Largest number of frames for closed streams on one connection. Each of them leaves some bytes to be sent.
 const STRAY_FRAMES_MAX: usize = 16 * 1024;
-/// HTTP versions that a port accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wire {
+pub(crate) enum HttpVersions {
     /// Used for gRPC.
     Http2,
     /// Chosen by the first bytes of the client.
@@ -43,33 +42,32 @@ pub(crate) enum Wire {
 pub(crate) struct Port {
     /// Name of the port in metrics and logs.
     pub(crate) name: &'static str,
-    entry: Entry,
+    entry: PortEntry,
     builder: Builder<TokioExecutor>,
     seats: Arc<Semaphore>,
     connections: IntGauge,
     refused: IntCounter,
     given_up: IntCounterVec,
-    answer_room: AnswerRoom,
-    pub(super) patience: Patience,
+    answer_room: ResponseBudget,
+    pub(super) patience: ClientTimeouts,
     /// `None` if this node does not use TLS.
     certificates: Option<Arc<Certificates>>,
 }
 
-/// An accepted connection that is handed to a core.
-pub(super) struct Dealt {
+pub(super) struct AcceptedConnection {
     pub(super) stream: TcpStream,
     pub(super) peer: SocketAddr,
     pub(super) port: Arc<Port>,
-    pub(super) seat: Seat,
+    pub(super) permit: ConnectionPermit,
 }
 
 /// One of the connections that a port may have. Dropping it makes room for another.
-pub(super) struct Seat {
+pub(super) struct ConnectionPermit {
     connections: IntGauge,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.connections.dec();
     }
@@ -79,8 +77,8 @@ impl Port {
     /// Creates a port that passes its requests to `entry`, with the limits of `settings`.
     pub(crate) fn new(
         name: &'static str,
-        wire: Wire,
-        entry: Entry,
+        wire: HttpVersions,
+        entry: PortEntry,
         settings: &Settings,
         metrics: &Metrics,
         certificates: Option<Arc<Certificates>>,
@@ -93,43 +91,42 @@ impl Port {
             seats: Arc::new(Semaphore::new(seats.min(Semaphore::MAX_PERMITS))),
             connections: metrics.connections.with_label_values(&[name]),
             refused: metrics.connections_refused.with_label_values(&[name]),
-            given_up: metrics.connections_given_up.clone(),
-            answer_room: AnswerRoom::new(settings, metrics),
-            patience: Patience {
-                nothing_taken: settings.client_timeout,
+            given_up: metrics.connections_closed.clone(),
+            answer_room: ResponseBudget::new(settings, metrics),
+            patience: ClientTimeouts {
+                write_stall: settings.client_timeout,
                 slow_head: settings.header_read_timeout,
             },
             certificates,
         })
     }
 
-    /// Counts a connection that was closed for this reason.
-    pub(super) fn count_given_up(&self, reason: &str) {
+    pub(super) fn count_closed(&self, reason: &str) {
         self.given_up.with_label_values(&[self.name, reason]).inc();
     }
 
     /// Reserves a connection. Returns `None`, and counts the refusal, if there are too many.
-    pub(super) fn take_seat(&self) -> Option<Seat> {
+    pub(super) fn try_acquire(&self) -> Option<ConnectionPermit> {
         let Ok(permit) = self.seats.clone().try_acquire_owned() else {
             self.refused.inc();
             return None;
         };
         self.connections.inc();
-        Some(Seat { connections: self.connections.clone(), _permit: permit })
+        Some(ConnectionPermit { connections: self.connections.clone(), _permit: permit })
     }
 }
 
-fn builder(wire: Wire, settings: &Settings) -> Builder<TokioExecutor> {
+fn builder(wire: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
     let streams = u32::try_from(settings.max_concurrent_streams).unwrap_or(u32::MAX);
     let mut builder = Builder::new(TokioExecutor::new());
-    // [`super::watch`] closes connections with slow heads.
+    // [`super::idle_reaper`] closes connections with slow heads.
     builder.http1().header_read_timeout(None);
     // Pings of clients are answered at any rate, without ENHANCE_YOUR_CALM.
     builder
         .http2()
         // gRPC does not use the `date` header. It would also enter HPACK's table with a new value each
         // second, so that searching the table takes longer and longer.
-        .auto_date_header(wire != Wire::Http2)
+        .auto_date_header(wire != HttpVersions::Http2)
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams)
         // A client may cancel all calls of a connection together, for example when their deadlines pass. By
@@ -145,25 +142,24 @@ fn builder(wire: Wire, settings: &Settings) -> Builder<TokioExecutor> {
         .keep_alive_interval(settings.client_timeout * 2 / 3)
         .keep_alive_timeout(settings.client_timeout / 3);
     match wire {
-        Wire::Http2 => builder.http2_only(),
-        Wire::Http1OrHttp2 => builder,
+        HttpVersions::Http2 => builder.http2_only(),
+        HttpVersions::Http1OrHttp2 => builder,
     }
 }
 
-/// The data of a connection that its requests use.
-pub(super) struct Link {
+pub(super) struct ConnectionState {
     pub(super) port: Arc<Port>,
     pub(super) peer: Peer,
-    pub(super) heads: Heads,
+    pub(super) heads: HeaderTracker,
 }
 
-impl Link {
+impl ConnectionState {
     /// `address` is the client's address, and `dialled` is the address of this node that the client used.
     pub(super) fn new(port: Arc<Port>, address: SocketAddr, dialled: IpAddr) -> Self {
-        let unsent = Arc::new(UnsentAnswers::new(port.answer_room.clone()));
+        let unsent = Arc::new(UnsentResponses::new(port.answer_room.clone()));
         let (is_private, owner) = (Arc::default(), Arc::default());
         let peer = Peer { address, dialled, is_private, unsent, owner };
-        Self { port, peer, heads: Heads::default() }
+        Self { port, peer, heads: HeaderTracker::default() }
     }
 
     async fn answer(&self, request: Box<Request<Incoming>>) -> Response<SentBody> {
@@ -173,15 +169,15 @@ impl Link {
     }
 }
 
-impl AsRef<Heads> for Link {
-    fn as_ref(&self) -> &Heads {
+impl AsRef<HeaderTracker> for ConnectionState {
+    fn as_ref(&self) -> &HeaderTracker {
         &self.heads
     }
 }
 
 /// Waits for the first bytes of the client. A connection that stays silent for longer than the head of a
 /// request may take is closed, since it uses up one of the port's connections.
-async fn begins(stream: &tokio::net::TcpStream, link: &Link, end: &CancellationToken) -> bool {
+async fn begins(stream: &tokio::net::TcpStream, link: &ConnectionState, end: &CancellationToken) -> bool {
     let patience = link.port.patience.slow_head;
     let said = tokio::select! {
         biased;
@@ -189,13 +185,18 @@ async fn begins(stream: &tokio::net::TcpStream, link: &Link, end: &CancellationT
         () = end.cancelled() => return false,
     };
     if said.is_err() {
-        link.port.count_given_up("nothing_said");
+        link.port.count_closed("nothing_said");
     }
     matches!(said, Ok(Ok(())))
 }
 
 /// Serves until the client leaves. Once `end` is cancelled, answers the open requests and closes.
-pub(super) async fn serve_connection(link: Arc<Link>, stream: TcpStream, seat: Seat, end: CancellationToken) {
+pub(super) async fn serve_connection(
+    link: Arc<ConnectionState>,
+    stream: TcpStream,
+    permit: ConnectionPermit,
+    end: CancellationToken,
+) {
     let (port, peer) = (link.port.name, link.peer.address);
     let stream = match tokio::net::TcpStream::from_std(stream) {
         Ok(stream) => stream,
@@ -210,10 +211,10 @@ pub(super) async fn serve_connection(link: Arc<Link>, stream: TcpStream, seat: S
     let stream = match tokio::time::timeout(link.port.patience.slow_head, opened).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(port, %peer, %error, "a client and this node found no TLS"),
-        Err(_) => return link.port.count_given_up("slow_head"),
+        Err(_) => return link.port.count_closed("slow_head"),
     };
     link.peer.is_private.store(matches!(stream, Either::Right(_)), Ordering::Relaxed);
-    let stream = Noted::new(stream, Arc::clone(&link));
+    let stream = TrackedStream::new(stream, Arc::clone(&link));
     let served = Arc::clone(&link);
     let service = service_fn(move |request: Request<Incoming>| {
         // The request counts from the moment it is read, not from the first poll of its future.
@@ -239,5 +240,5 @@ pub(super) async fn serve_connection(link: Arc<Link>, stream: TcpStream, seat: S
         // Clients often disconnect, so this is logged at debug level only.
         tracing::debug!(port, %peer, %error, "a connection ended badly");
     }
-    drop(seat);
+    drop(permit);
 }

@@ -9,10 +9,10 @@ use starling_proto::admin as wire;
 
 use crate::servers::route_in;
 
-pub(super) type Wanted = Option<VersionRef>;
-pub(super) type Read<T> = Result<T, String>;
+pub(super) type WireVersion = Option<VersionRef>;
+pub(super) type WireResult<T> = Result<T, String>;
 
-pub(super) fn strategy(spec: &wire::RolloutSpec) -> Read<Strategy<Wanted>> {
+pub(super) fn strategy(spec: &wire::RolloutSpec) -> WireResult<Strategy<WireVersion>> {
     use wire::rollout_spec::Strategy as Wire;
     Ok(match spec.strategy.as_ref().ok_or("spec.strategy is missing")? {
         Wire::BlueGreen(plan) => Strategy::BlueGreen {
@@ -26,13 +26,13 @@ pub(super) fn strategy(spec: &wire::RolloutSpec) -> Read<Strategy<Wanted>> {
                 .steps_ppm
                 .iter()
                 .map(|step| ppm("spec.strategy.blueGreen.steps", *step))
-                .collect::<Read<_>>()?,
+                .collect::<WireResult<_>>()?,
             every: Millis(plan.every_ms),
             keep_warm: Millis(plan.keep_warm_ms),
         },
         Wire::Canary(plan) => Strategy::Canary {
             to: version("spec.to", &plan.to)?,
-            steps: plan.steps.iter().enumerate().map(canary_step).collect::<Read<_>>()?,
+            steps: plan.steps.iter().enumerate().map(canary_step).collect::<WireResult<_>>()?,
         },
         Wire::Shadow(plan) => Strategy::Shadow {
             to: version("spec.to", &plan.to)?,
@@ -44,7 +44,7 @@ pub(super) fn strategy(spec: &wire::RolloutSpec) -> Read<Strategy<Wanted>> {
 }
 
 /// Reads the arms of `SetRolloutArms` and of plans.
-pub(crate) fn arms_from_wire(path: &str, arms: &[wire::RolloutArm]) -> Read<Vec<Arm<Wanted>>> {
+pub(crate) fn arms_from_wire(path: &str, arms: &[wire::RolloutArm]) -> WireResult<Vec<Arm<WireVersion>>> {
     let arm = |(index, arm): (usize, &wire::RolloutArm)| {
         let path = format!("{path}[{index}]");
         let name = if arm.name.is_empty() { &arm.version } else { &arm.name };
@@ -57,22 +57,22 @@ pub(crate) fn arms_from_wire(path: &str, arms: &[wire::RolloutArm]) -> Read<Vec<
     arms.iter().enumerate().map(arm).collect()
 }
 
-pub(super) fn version(path: &str, text: &str) -> Read<Wanted> {
+pub(super) fn version(path: &str, text: &str) -> WireResult<WireVersion> {
     if text.is_empty() {
         return Ok(None);
     }
     text.parse().map(Some).map_err(|error| format!("{path}: {error}"))
 }
 
-fn ppm(path: &str, ppm: u32) -> Read<PartsPerMillion> {
+fn ppm(path: &str, ppm: u32) -> WireResult<PartsPerMillion> {
     PartsPerMillion::new(ppm).map_err(|error| format!("{path}: {error}"))
 }
 
-pub(super) fn gates(path: &str, gates: &[wire::RolloutGate]) -> Read<Vec<Gate>> {
+pub(super) fn gates(path: &str, gates: &[wire::RolloutGate]) -> WireResult<Vec<Gate>> {
     gates.iter().enumerate().map(|(index, one)| gate(&format!("{path}[{index}]"), one)).collect()
 }
 
-fn gate(path: &str, gate: &wire::RolloutGate) -> Read<Gate> {
+fn gate(path: &str, gate: &wire::RolloutGate) -> WireResult<Gate> {
     use wire::rollout_gate::Test as Wire;
     let test = match gate.test.as_ref().ok_or_else(|| format!("{path} tests nothing"))? {
         Wire::ErrorRate(test) => {
@@ -96,7 +96,7 @@ fn gate(path: &str, gate: &wire::RolloutGate) -> Read<Gate> {
     Ok(Gate { test, min_samples: gate.min_samples, alpha, window })
 }
 
-fn canary_step((index, step): (usize, &wire::CanaryStep)) -> Read<CanaryStep> {
+fn canary_step((index, step): (usize, &wire::CanaryStep)) -> WireResult<CanaryStep> {
     let path = format!("spec.strategy.canary.steps[{index}]");
     Ok(CanaryStep {
         weight: ppm(&format!("{path}.weight"), step.weight_ppm)?,
@@ -105,7 +105,7 @@ fn canary_step((index, step): (usize, &wire::CanaryStep)) -> Read<CanaryStep> {
     })
 }
 
-fn validation(path: &str, validation: &wire::RolloutValidation) -> Read<Validation> {
+fn validation(path: &str, validation: &wire::RolloutValidation) -> WireResult<Validation> {
     let said = |status: tonic::Status| status.message().to_owned();
     let comparison = validation.comparison.as_ref();
     Ok(Validation {
@@ -117,7 +117,7 @@ fn validation(path: &str, validation: &wire::RolloutValidation) -> Read<Validati
     })
 }
 
-fn ab_test(plan: &wire::AbTestStrategy) -> Read<Experiment<Wanted>> {
+fn ab_test(plan: &wire::AbTestStrategy) -> WireResult<Experiment<WireVersion>> {
     const PATH: &str = "spec.strategy.abTest";
     Ok(Experiment {
         arms: arms_from_wire(&format!("{PATH}.arms"), &plan.arms)?,
@@ -133,11 +133,11 @@ fn ab_test(plan: &wire::AbTestStrategy) -> Read<Experiment<Wanted>> {
         enrolment: ppm(&format!("{PATH}.enrolment"), plan.enrolment_ppm)?,
         min_rewards: plan.min_rewards,
         max_duration: Millis(plan.max_duration_ms),
-        guardrails: plan.guardrails.iter().enumerate().map(guardrail).collect::<Read<_>>()?,
+        guardrails: plan.guardrails.iter().enumerate().map(guardrail).collect::<WireResult<_>>()?,
     })
 }
 
-fn guardrail((index, guardrail): (usize, &wire::RolloutGuardrail)) -> Read<Guardrail> {
+fn guardrail((index, guardrail): (usize, &wire::RolloutGuardrail)) -> WireResult<Guardrail> {
     use wire::rollout_guardrail::MaxDrop as Wire;
     let path = format!("spec.strategy.abTest.guardrails[{index}]");
     Ok(Guardrail {
@@ -151,7 +151,7 @@ fn guardrail((index, guardrail): (usize, &wire::RolloutGuardrail)) -> Read<Guard
     })
 }
 
-fn bandit(plan: &wire::BanditStrategy) -> Read<Bandit<Wanted>> {
+fn bandit(plan: &wire::BanditStrategy) -> WireResult<Bandit<WireVersion>> {
     const PATH: &str = "spec.strategy.bandit";
     use wire::bandit_strategy::Policy;
     let policy = match &plan.policy {

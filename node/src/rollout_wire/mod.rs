@@ -37,7 +37,9 @@ pub fn spec_to_wire<V>(spec: &RolloutSpec<V>, name: impl Fn(&V) -> String) -> wi
 }
 
 /// Converts a message to a plan. A version is `None` if the message does not name it.
-pub(crate) fn spec_from_wire(spec: &wire::RolloutSpec) -> from_wire::Read<RolloutSpec<from_wire::Wanted>> {
+pub(crate) fn spec_from_wire(
+    spec: &wire::RolloutSpec,
+) -> from_wire::WireResult<RolloutSpec<from_wire::WireVersion>> {
     let strategy = from_wire::strategy(spec)?;
     Ok(RolloutSpec {
         model: spec.model.parse().map_err(|error| format!("spec.model: {error}"))?,

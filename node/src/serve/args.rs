@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::builder::PathBufValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::config::{Field, Given, KEYS};
+use crate::config::{Field, KEYS, RawSettings};
 
 const CONFIG: &str = "config";
 
@@ -20,12 +20,12 @@ pub struct ServeArgs {
 
 impl ServeArgs {
     /// Combines the flags with the environment of this process.
-    pub(crate) fn given(self) -> Given {
+    pub(crate) fn given(self) -> RawSettings {
         let text = |part: std::ffi::OsString| part.into_string().ok();
         let environment: BTreeMap<String, String> =
             std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect();
         let file = self.config.or_else(|| environment.get("STARLING_CONFIG").map(PathBuf::from));
-        Given { file, flags: self.flags, environment }
+        RawSettings { file, flags: self.flags, environment }
     }
 }
 

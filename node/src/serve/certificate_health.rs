@@ -19,10 +19,10 @@ const SAY_EVERY: Duration = Duration::from_hours(24);
 
 /// State shared by the task that reads the certificate and the tasks that report it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CertificateHealth(Arc<Mutex<Known>>);
+pub(super) struct CertificateHealth(Arc<Mutex<CertificateState>>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct CertificateState {
     /// `None` if the node makes its certificate itself at each start.
     validity: Option<Validity>,
     /// Reason why the current files cannot be used.
@@ -32,7 +32,7 @@ struct Known {
 impl CertificateHealth {
     /// Records that a certificate with this validity is in use from now on.
     pub(super) fn is_valid(&self, validity: Option<Validity>) {
-        *self.lock() = Known { validity, refused: None };
+        *self.lock() = CertificateState { validity, refused: None };
     }
 
     /// Records that the changed files cannot be used, so that the old certificate stays. Returns whether the
@@ -57,7 +57,7 @@ impl CertificateHealth {
         Certificate { seconds_left, problem }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Known> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, CertificateState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -67,7 +67,7 @@ impl CertificateHealth {
 pub(super) struct DailyWarning(Option<Instant>);
 
 impl DailyWarning {
-    pub(super) fn say(&mut self, health: &CertificateHealth) {
+    pub(super) fn warn(&mut self, health: &CertificateHealth) {
         let Certificate { problem, .. } = health.report();
         if problem.is_empty() {
             self.0 = None;

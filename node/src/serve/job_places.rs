@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 /// Blocks for as long as a file system does not respond.
-pub(super) fn look(places: &[String]) {
+pub(super) fn check(places: &[String]) {
     for (place, error) in not_writable(places) {
         tracing::info!(
             place,

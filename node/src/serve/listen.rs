@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSock
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use starling_domain::Addresses;
 
-use super::CannotStart;
+use super::StartupError;
 use crate::config::Settings;
 
 /// Number of connections that the kernel holds until they are accepted.
@@ -27,13 +27,13 @@ pub(super) struct Listeners {
 
 impl Listeners {
     /// Checks that the nodes to join can reach this one, and binds the ports.
-    pub(super) fn bind(settings: &Settings) -> Result<Self, CannotStart> {
+    pub(super) fn bind(settings: &Settings) -> Result<Self, StartupError> {
         let host = resolve(&settings.host)?;
         if host.is_loopback()
             && settings.advertise.is_none()
             && let Some(remote) = settings.join.iter().find(|address| is_elsewhere(address))
         {
-            return Err(CannotStart::AsItIsSet(format!(
+            return Err(StartupError::AsItIsSet(format!(
                 "{remote} is another machine, and cannot reach this node on {}: say where it can with --host ADDRESS, and name the cluster's secret with --secret-file, or give --insecure if everyone who can reach it may do everything",
                 settings.host
             )));
@@ -47,7 +47,7 @@ impl Listeners {
                     Ipv4Addr::LOCALHOST.to_string()
                 }
                 None => {
-                    return Err(CannotStart::AsItIsSet(format!(
+                    return Err(StartupError::AsItIsSet(format!(
                         "host {} is no address that others could dial: say which with --advertise HOST",
                         settings.host
                     )));
@@ -59,9 +59,9 @@ impl Listeners {
         let grpc = bind(host, settings.grpc_port, "grpc")?;
         let metrics = bind(host, settings.metrics_port, "metrics")?.open()?;
         let peer = bind(host, settings.peer_port, "peer")?.open()?;
-        let dialled = |listener: &TcpListener| -> Result<String, CannotStart> {
+        let dialled = |listener: &TcpListener| -> Result<String, StartupError> {
             let port =
-                listener.local_addr().map_err(|error| CannotStart::AsThingsAre(error.to_string()))?.port();
+                listener.local_addr().map_err(|error| StartupError::AsThingsAre(error.to_string()))?.port();
             Ok(host_and_port(&advertised, port))
         };
         let addresses = Addresses {
@@ -92,9 +92,9 @@ fn address_of_this_machine(host: IpAddr) -> Option<IpAddr> {
     })
 }
 
-fn resolve(host: &str) -> Result<IpAddr, CannotStart> {
+fn resolve(host: &str) -> Result<IpAddr, StartupError> {
     let unknown = |reason: String| {
-        CannotStart::AsThingsAre(format!("host '{host}' is not known: {reason}; give --host an address"))
+        StartupError::AsThingsAre(format!("host '{host}' is not known: {reason}; give --host an address"))
     };
     let mut found = (host, 0).to_socket_addrs().map_err(|error| unknown(error.to_string()))?;
     found.next().map(|address| address.ip()).ok_or_else(|| unknown("it has no address".into()))
@@ -110,7 +110,7 @@ pub(super) struct BoundPort {
 
 impl BoundPort {
     /// Starts to listen, without blocking.
-    pub(super) fn open(self) -> Result<TcpListener, CannotStart> {
+    pub(super) fn open(self) -> Result<TcpListener, StartupError> {
         let opened = sockopt::set_socket_reuseaddr(&self.socket, true)
             .and_then(|()| rustix::net::listen(&self.socket, BACKLOG))
             .map_err(io::Error::from);
@@ -119,7 +119,7 @@ impl BoundPort {
     }
 }
 
-fn bind(host: IpAddr, port: u16, which: &'static str) -> Result<BoundPort, CannotStart> {
+fn bind(host: IpAddr, port: u16, which: &'static str) -> Result<BoundPort, StartupError> {
     let address = SocketAddr::new(host, port);
     let socket = bound_socket(address).map_err(|error| cannot_listen(which, address, &error.into()))?;
     Ok(BoundPort { socket, address, which })
@@ -137,19 +137,19 @@ fn bound_socket(address: SocketAddr) -> rustix::io::Result<TcpListener> {
     Ok(TcpListener::from(socket))
 }
 
-fn cannot_listen(which: &str, address: SocketAddr, error: &io::Error) -> CannotStart {
+fn cannot_listen(which: &str, address: SocketAddr, error: &io::Error) -> StartupError {
     let advice = format!("give --{which}-port another one, or 0 to let the system choose");
     match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            CannotStart::AsThingsAre(format!("{which} port {address} is in use by another process; {advice}"))
-        }
-        io::ErrorKind::AddrNotAvailable => CannotStart::AsThingsAre(format!(
+        io::ErrorKind::AddrInUse => StartupError::AsThingsAre(format!(
+            "{which} port {address} is in use by another process; {advice}"
+        )),
+        io::ErrorKind::AddrNotAvailable => StartupError::AsThingsAre(format!(
             "this machine has no address {}: give --host one that it has, or 0.0.0.0 for all of them; --advertise is for an address that only others know",
             address.ip()
         )),
-        _ => {
-            CannotStart::AsItIsSet(format!("{which} port {address} cannot be listened on: {error}; {advice}"))
-        }
+        _ => StartupError::AsItIsSet(format!(
+            "{which} port {address} cannot be listened on: {error}; {advice}"
+        )),
     }
 }
 
@@ -167,13 +167,13 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::config::{Given, resolve as resolve_settings};
+    use crate::config::{RawSettings, resolve as resolve_settings};
 
     fn settings(flags: &[(&'static str, &str)]) -> Settings {
         let ports = [("rest_port", "0"), ("grpc_port", "0"), ("metrics_port", "0"), ("peer_port", "0")];
         let flags: BTreeMap<&'static str, String> =
             ports.iter().chain(flags).map(|(name, value)| (*name, (*value).to_owned())).collect();
-        resolve_settings(&Given { flags, ..Given::default() }).unwrap()
+        resolve_settings(&RawSettings { flags, ..RawSettings::default() }).unwrap()
     }
 
     fn refusal(flags: &[(&'static str, &str)]) -> String {

@@ -10,11 +10,11 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_domain::NodeUuid;
-use starling_raft::flock::lock_data_dir;
+use starling_raft::atomic_file;
+use starling_raft::cluster_node::lock_data_dir;
 use starling_raft::membership::identity::{IDENTITY_FILE, Identity};
-use starling_raft::whole_file;
 
-use super::CannotStart;
+use super::StartupError;
 
 const MARK_FILE: &str = "non-voting.json";
 const LOG_FOLDER: &str = "log";
@@ -33,17 +33,17 @@ struct Mark {
 
 /// Checks that the directory fits `non_voting`, and marks a new one. Returns true if it has deleted the data of
 /// a non-voting node that is no longer a member. Blocks.
-pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, CannotStart> {
+pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, StartupError> {
     let mark_file = data_dir.join(MARK_FILE);
     if !non_voting && !mark_file.exists() {
         return Ok(false);
     }
     let shown = data_dir.display();
     let unusable = |error: io::Error| {
-        CannotStart::AsThingsAre(format!("data directory {shown} cannot be used: {error}"))
+        StartupError::AsThingsAre(format!("data directory {shown} cannot be used: {error}"))
     };
-    let refuse = |problem: &str| Err(CannotStart::AsItIsSet(format!("data directory {shown} {problem}")));
-    let _lock = lock_data_dir(data_dir).map_err(|error| CannotStart::AsThingsAre(error.to_string()))?;
+    let refuse = |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {shown} {problem}")));
+    let _lock = lock_data_dir(data_dir).map_err(|error| StartupError::AsThingsAre(error.to_string()))?;
     let (mark, identity) =
         (read::<Mark>(&mark_file).map_err(unusable)?, node_uuid(data_dir).map_err(unusable)?);
     let was_member = mark.as_ref().is_some_and(|mark| mark.is_removed);
@@ -80,13 +80,13 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, CannotS
 }
 
 /// Ties the mark to the identity with which the node has joined.
-pub(super) fn note_joined(data_dir: &Path) {
+pub(super) fn mark_joined(data_dir: &Path) {
     note(data_dir, false);
 }
 
 /// Notes that the cluster has removed the node, so that the next start deletes its data. Returns false if the
 /// mark cannot be written.
-pub(super) fn note_removed(data_dir: &Path) -> bool {
+pub(super) fn mark_removed(data_dir: &Path) -> bool {
     note(data_dir, true)
 }
 
@@ -133,7 +133,7 @@ fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
 }
 
 fn write(data_dir: &Path, mark: &Mark) -> io::Result<()> {
-    whole_file::replace(&data_dir.join(MARK_FILE), |mut file| file.write_all(&serde_json::to_vec(mark)?))
+    atomic_file::replace(&data_dir.join(MARK_FILE), |mut file| file.write_all(&serde_json::to_vec(mark)?))
 }
 
 #[cfg(test)]
@@ -163,10 +163,10 @@ mod tests {
         let data_dir = folder.path();
         assert_eq!(prepare(data_dir, true), Ok(false));
         run_node(data_dir);
-        note_joined(data_dir);
+        mark_joined(data_dir);
         assert_eq!(prepare(data_dir, true), Ok(false));
         assert!(refusal(data_dir, false).contains("start it with --non-voting"));
-        assert!(note_removed(data_dir));
+        assert!(mark_removed(data_dir));
         assert_eq!(prepare(data_dir, true), Ok(true));
         assert!(!data_dir.join(IDENTITY_FILE).exists() && !data_dir.join(LOG_FOLDER).exists());
         assert!(data_dir.join("notes.txt").exists());
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(prepare(ordinary.path(), false), Ok(false));
 
         run_node(removed.path());
-        assert!(note_removed(removed.path()));
+        assert!(mark_removed(removed.path()));
         fs::copy(removed.path().join(MARK_FILE), ordinary.path().join(MARK_FILE)).unwrap();
         for non_voting in [true, false] {
             assert!(refusal(ordinary.path(), non_voting).contains("holds another node"));

@@ -5,7 +5,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::Settings;
 
-/// Number of ports that clients connect to.
 const CLIENT_PORTS: u64 = 3;
 /// Room for logs, history, artefacts and peers.
 const OTHER_FILES: u64 = 1_024;

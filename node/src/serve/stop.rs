@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::{CannotStart, grace, non_voting};
+use super::{StartupError, grace, non_voting};
 use crate::data_plane::DataPlane;
 use crate::servers::{HealthReporter, Node};
 
@@ -14,16 +14,15 @@ const METRICS_GRACE: Duration = Duration::from_millis(200);
 /// Time that a step of the stop gets even if earlier steps have used up the grace period.
 const STEP_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// The signal that was received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Told {
+pub(super) enum StopSignal {
     /// SIGTERM from a service manager. Other programs may still send requests.
     Terminate,
     /// SIGINT from a person at a terminal who waits for the process to end.
     Interrupt,
 }
 
-impl Told {
+impl StopSignal {
     /// Time for which the ports stay open. `shutdown_delay` is the configured time.
     pub(super) fn delay(self, shutdown_delay: Duration) -> Duration {
         match self {
@@ -34,26 +33,26 @@ impl Told {
 }
 
 /// Listens for SIGTERM and SIGINT.
-pub(super) struct Stopping {
+pub(super) struct SignalListener {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Stopping {
+impl SignalListener {
     /// Installs the handlers. From now on the signals do not kill the process.
-    pub(super) fn listen() -> Result<Self, CannotStart> {
+    pub(super) fn listen() -> Result<Self, StartupError> {
         let listen = |kind| {
-            signal(kind)
-                .map_err(|error| CannotStart::AsThingsAre(format!("signals cannot be listened for: {error}")))
+            signal(kind).map_err(|error| {
+                StartupError::AsThingsAre(format!("signals cannot be listened for: {error}"))
+            })
         };
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
 
-    /// Waits for the next signal.
-    pub(super) async fn told(&mut self) -> Told {
+    pub(super) async fn recv(&mut self) -> StopSignal {
         tokio::select! {
-            _ = self.terminate.recv() => Told::Terminate,
-            _ = self.interrupt.recv() => Told::Interrupt,
+            _ = self.terminate.recv() => StopSignal::Terminate,
+            _ = self.interrupt.recv() => StopSignal::Interrupt,
         }
     }
 }
@@ -70,8 +69,8 @@ pub(super) async fn hand_over(node: &Node, delay: Duration) {
     let limit = hand_over_limit(delay, grace(&node.settings));
     let Ok(running) = node.running() else { return };
     let vote = async {
-        if let Some(flock) = running.flock.read().await.as_ref() {
-            flock.hand_over(limit).await;
+        if let Some(cluster) = running.cluster.read().await.as_ref() {
+            cluster.hand_over(limit).await;
         }
     };
     let models = running.inference.hand_over_models(limit);
@@ -96,7 +95,7 @@ pub(super) async fn stop(
     };
     node.leave();
     node.stopping.cancel();
-    crate::servers::say_not_serving(&health).await;
+    crate::servers::set_not_serving(&health).await;
     plane.stop(time_left(for_leaving)).await;
     let Ok(running) = node.running() else { return };
     running.rollouts.stop();
@@ -108,9 +107,9 @@ pub(super) async fn stop(
     running.feedback.shutdown().await;
     running.record.stop();
     // Streams of the event history hold this lock for short moments only.
-    let flock = running.flock.write().await.take();
-    if let Some(flock) = flock {
-        flock.shutdown(time_left(Duration::ZERO)).await;
+    let cluster = running.cluster.write().await.take();
+    if let Some(cluster) = cluster {
+        cluster.shutdown(time_left(Duration::ZERO)).await;
     }
     beside.stop(METRICS_GRACE).await;
     tracing::info!("stopped");
@@ -123,7 +122,7 @@ mod tests {
     #[test]
     fn ports_stay_open_after_sigterm_and_close_at_once_after_ctrl_c() {
         let configured = Duration::from_secs(3);
-        assert_eq!(Told::Terminate.delay(configured), Duration::from_secs(3));
-        assert_eq!(Told::Interrupt.delay(configured), Duration::ZERO);
+        assert_eq!(StopSignal::Terminate.delay(configured), Duration::from_secs(3));
+        assert_eq!(StopSignal::Interrupt.delay(configured), Duration::ZERO);
     }
 }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use starling_domain::Addresses;
-use starling_raft::flock::make_data_dir;
+use starling_raft::cluster_node::make_data_dir;
 use starling_raft::membership::identity::IDENTITY_FILE;
-use starling_raft::peers::secret::{Certified, FlockSecret};
+use starling_raft::peers::secret::{Certified, ClusterSecret};
 use starling_raft::peers::tls::PeerTls;
 
-use super::CannotStart;
+use super::StartupError;
 use super::certificate_health::{CertificateHealth, DailyWarning};
 use crate::config::Settings;
 use crate::data_plane::certificates::{self, Certificates};
@@ -28,15 +28,13 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Secret and certificates of this node.
 pub(super) struct NodeTls {
-    /// TLS between nodes.
     pub(super) peers: PeerTls,
     /// Certificates for clients; `None` if this node does not use TLS.
     pub(super) certificates: Option<Arc<Certificates>>,
     /// `None` if the cluster has no secret.
     pub(super) secret_file: Option<PathBuf>,
-    /// Health of the certificate for clients.
     pub(super) health: CertificateHealth,
-    secrets: Vec<FlockSecret>,
+    secrets: Vec<ClusterSecret>,
     certificate: CertificateFrom,
 }
 
@@ -58,7 +56,7 @@ impl NodeTls {
         settings: &Settings,
         host: IpAddr,
         addresses: &Addresses,
-    ) -> Result<Self, CannotStart> {
+    ) -> Result<Self, StartupError> {
         let secret_file = secret_file(settings, host)?;
         let secrets = secret_file.as_deref().map(read_secrets).transpose()?.unwrap_or_default();
         let certificate = match (&settings.tls_cert, &settings.tls_key) {
@@ -68,10 +66,10 @@ impl NodeTls {
             (None, None) => CertificateFrom::Secret { names: names(settings, addresses) },
             _ => {
                 let problem = "keys 'tls_cert' and 'tls_key' belong together: one of them is missing";
-                return Err(CannotStart::AsItIsSet(problem.to_owned()));
+                return Err(StartupError::AsItIsSet(problem.to_owned()));
             }
         };
-        let as_set = |error: &dyn std::fmt::Display| CannotStart::AsItIsSet(error.to_string());
+        let as_set = |error: &dyn std::fmt::Display| StartupError::AsItIsSet(error.to_string());
         let peers = match secrets.is_empty() {
             true => PeerTls::default(),
             false => {
@@ -99,7 +97,7 @@ impl NodeTls {
     pub(super) async fn follow(mut self, security: Security) {
         let (mut seen, mut warning) = (self.changed_at(), DailyWarning::default());
         loop {
-            warning.say(&self.health);
+            warning.warn(&self.health);
             tokio::time::sleep(LOOK_EVERY).await;
             let now = self.changed_at();
             if now == seen && !self.health.has_refused() {
@@ -143,7 +141,7 @@ impl NodeTls {
 
 impl CertificateFrom {
     /// `None` if the user gave no certificate and there is no secret to sign one with.
-    fn read(&self, secrets: &[FlockSecret]) -> Result<Option<Certified>, certificates::BadCertificate> {
+    fn read(&self, secrets: &[ClusterSecret]) -> Result<Option<Certified>, certificates::BadCertificate> {
         match self {
             Self::Files { certificate, key } => certificates::read(certificate, key).map(Some),
             Self::Secret { names } => {
@@ -162,7 +160,7 @@ impl CertificateFrom {
 }
 
 /// `None` if this node needs no secret.
-fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, CannotStart> {
+fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, StartupError> {
     if let Some(given) = &settings.secret_file {
         return Ok(Some(given.clone()));
     }
@@ -179,15 +177,15 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Can
             true => "is not trusted (`trust_loopback`)",
             false => "can be reached by others",
         };
-        return Err(CannotStart::AsItIsSet(format!(
+        return Err(StartupError::AsItIsSet(format!(
             "host {} {reached}, and this node lacks the secret of its cluster: copy the file that `starling secret show` prints on another node, or that `starling secret new` has made for all, and name it with --secret-file; or give --insecure if everyone who can reach it may do everything",
             settings.host
         )));
     }
     let written =
-        make_data_dir(&settings.data_dir).and_then(|()| write_secret(&kept, &FlockSecret::generate()));
+        make_data_dir(&settings.data_dir).and_then(|()| write_secret(&kept, &ClusterSecret::generate()));
     written.map_err(|error| {
-        CannotStart::AsThingsAre(format!(
+        StartupError::AsThingsAre(format!(
             "the cluster's secret cannot be written to {}: {error}",
             kept.display()
         ))
@@ -196,23 +194,23 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Can
 }
 
 /// Writes a file that only its owner can read. Fails if the file exists.
-pub fn write_secret(path: &Path, secret: &FlockSecret) -> std::io::Result<()> {
+pub fn write_secret(path: &Path, secret: &ClusterSecret) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     writeln!(file, "{secret}")?;
     file.sync_all()
 }
 
-fn read_secrets(path: &Path) -> Result<Vec<FlockSecret>, CannotStart> {
+fn read_secrets(path: &Path) -> Result<Vec<ClusterSecret>, StartupError> {
     let text = fs::read_to_string(path).map_err(|error| {
         let advice = match error.kind() {
             ErrorKind::PermissionDenied => "; it has to be readable for the user that runs this node",
             _ => "",
         };
         let path = path.display();
-        CannotStart::AsItIsSet(format!("the cluster's secret {path} cannot be read: {error}{advice}"))
+        StartupError::AsItIsSet(format!("the cluster's secret {path} cannot be read: {error}{advice}"))
     })?;
-    FlockSecret::read_all(&text)
-        .map_err(|error| CannotStart::AsItIsSet(format!("the cluster's secret {}: {error}", path.display())))
+    ClusterSecret::read_all(&text)
+        .map_err(|error| StartupError::AsItIsSet(format!("the cluster's secret {}: {error}", path.display())))
 }
 
 /// Names by which clients may reach this node.
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn who_founds_a_flock_that_others_reach_makes_its_secret_once() {
+    fn who_founds_a_cluster_that_others_reach_makes_its_secret_once() {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(&folder.path().join("data"));
         let made = NodeTls::find(&settings, ELSEWHERE, &Addresses::default()).unwrap();

@@ -14,7 +14,7 @@ use prometheus::{IntCounter, IntGauge};
 use starling_serving::InferError;
 use starling_serving::error::Overload;
 
-use super::AnswerBody;
+use super::ResponseBody;
 use crate::config::Settings;
 use crate::telemetry::Metrics;
 
@@ -28,15 +28,14 @@ const PART_OF_ONE_CLIENT: u64 = 4;
 /// Time after which refused clients should try again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The memory for the answers of all clients.
 #[derive(Debug, Clone)]
-pub(crate) struct AnswerRoom {
+pub(crate) struct ResponseBudget {
     max_bytes: u64,
     bytes: IntGauge,
     refused: IntCounter,
 }
 
-impl AnswerRoom {
+impl ResponseBudget {
     /// Rooms that are created with the same `metrics` share their count.
     pub(crate) fn new(settings: &Settings, metrics: &Metrics) -> Self {
         Self {
@@ -58,8 +57,8 @@ impl AnswerRoom {
 
 /// Answers that the client of one connection has not read yet.
 #[derive(Debug)]
-pub(crate) struct UnsentAnswers {
-    room: AnswerRoom,
+pub(crate) struct UnsentResponses {
+    room: ResponseBudget,
     bytes: AtomicU64,
     /// Bytes of finished answers in streams that still wait for their turn.
     unread_bytes: AtomicU64,
@@ -68,9 +67,9 @@ pub(crate) struct UnsentAnswers {
     taken: AtomicU64,
 }
 
-impl UnsentAnswers {
+impl UnsentResponses {
     /// Creates the counters of a new connection.
-    pub(crate) fn new(room: AnswerRoom) -> Self {
+    pub(crate) fn new(room: ResponseBudget) -> Self {
         Self {
             room,
             bytes: AtomicU64::new(0),
@@ -81,7 +80,7 @@ impl UnsentAnswers {
     }
 
     /// Checks whether an answer of this size may wait for its client. A single answer is always allowed.
-    pub(super) fn check_room(&self, answer_bytes: usize) -> Result<(), InferError> {
+    pub(super) fn check_budget(&self, answer_bytes: usize) -> Result<(), InferError> {
         if answer_bytes < COUNTED_BYTES_MIN {
             return Ok(());
         }
@@ -105,27 +104,30 @@ impl UnsentAnswers {
     }
 
     /// Counts a request in a stream as running until the returned value is dropped.
-    pub(super) fn run(&self) -> Running<'_> {
+    pub(super) fn run(&self) -> RunningRequest<'_> {
         self.running.fetch_add(1, Relaxed);
-        Running(self)
+        RunningRequest(self)
     }
 
     /// Counts a finished answer in a stream until the client has read the answers before it. Returns an error
     /// if there is no room, and `None` if the answer is too small to count.
-    pub(super) fn leave_unread(self: &Arc<Self>, answer_bytes: usize) -> Result<Option<Unread>, InferError> {
-        self.check_room(answer_bytes)?;
+    pub(super) fn leave_unread(
+        self: &Arc<Self>,
+        answer_bytes: usize,
+    ) -> Result<Option<UnreadResponse>, InferError> {
+        self.check_budget(answer_bytes)?;
         Ok(self.count_unread(answer_bytes))
     }
 
     /// Counts an error message in the same way, but without a limit, since it has to be sent in any case.
-    pub(super) fn count_unread(self: &Arc<Self>, answer_bytes: usize) -> Option<Unread> {
+    pub(super) fn count_unread(self: &Arc<Self>, answer_bytes: usize) -> Option<UnreadResponse> {
         if answer_bytes < COUNTED_BYTES_MIN {
             return None;
         }
         let bytes = answer_bytes as u64;
         self.unread_bytes.fetch_add(bytes, Relaxed);
         self.room.bytes.add(bytes as i64);
-        Some(Unread { of: Arc::clone(self), bytes })
+        Some(UnreadResponse { of: Arc::clone(self), bytes })
     }
 
     /// Most bytes that the client may leave unread.
@@ -145,8 +147,7 @@ impl UnsentAnswers {
         self.taken.load(Relaxed)
     }
 
-    /// The memory that all clients share.
-    pub(crate) fn room(&self) -> &AnswerRoom {
+    pub(crate) fn budget(&self) -> &ResponseBudget {
         &self.room
     }
 
@@ -157,11 +158,11 @@ impl UnsentAnswers {
     }
 }
 
-/// See [`UnsentAnswers::run`].
+/// See [`UnsentResponses::run`].
 #[derive(Debug)]
-pub(super) struct Running<'a>(&'a UnsentAnswers);
+pub(super) struct RunningRequest<'a>(&'a UnsentResponses);
 
-impl Drop for Running<'_> {
+impl Drop for RunningRequest<'_> {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Relaxed);
     }
@@ -170,12 +171,12 @@ impl Drop for Running<'_> {
 /// A finished answer in a stream. It counts until this is dropped, when the answer is passed to the
 /// connection.
 #[derive(Debug)]
-pub(super) struct Unread {
-    of: Arc<UnsentAnswers>,
+pub(super) struct UnreadResponse {
+    of: Arc<UnsentResponses>,
     bytes: u64,
 }
 
-impl Drop for Unread {
+impl Drop for UnreadResponse {
     fn drop(&mut self) {
         self.of.unread_bytes.fetch_sub(self.bytes, Relaxed);
         self.of.taken.fetch_add(1, Relaxed);
@@ -186,7 +187,7 @@ impl Drop for Unread {
 /// Bytes that count until this is dropped.
 #[derive(Debug)]
 struct Held {
-    by: Arc<UnsentAnswers>,
+    by: Arc<UnsentResponses>,
     bytes: u64,
 }
 
@@ -233,14 +234,14 @@ impl AsRef<[u8]> for Piece {
 /// The body of an answer, with its bytes counted until they are sent.
 #[derive(Debug)]
 pub(crate) struct SentBody {
-    body: AnswerBody,
+    body: ResponseBody,
     /// `None` if the answer is too small to count.
-    unsent: Option<Arc<UnsentAnswers>>,
+    unsent: Option<Arc<UnsentResponses>>,
     waiting: Option<Waiting>,
 }
 
 impl SentBody {
-    pub(crate) fn new(body: AnswerBody, unsent: &Arc<UnsentAnswers>) -> Self {
+    pub(crate) fn new(body: ResponseBody, unsent: &Arc<UnsentResponses>) -> Self {
         let is_small = body.whole_bytes().is_some_and(|bytes| bytes < COUNTED_BYTES_MIN);
         Self { body, unsent: (!is_small).then(|| Arc::clone(unsent)), waiting: None }
     }
@@ -299,19 +300,19 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::config::{Given, resolve};
+    use crate::config::{RawSettings, resolve};
 
     const KIB: usize = 1024;
 
     /// Allows 64 KiB for all clients and 16 KiB for each.
-    fn room() -> AnswerRoom {
+    fn room() -> ResponseBudget {
         let flags = [("max_request_bytes_in_flight", "64KiB".to_owned())].into();
-        let settings = resolve(&Given { flags, ..Given::default() }).unwrap();
-        AnswerRoom::new(&settings, &Metrics::new().unwrap())
+        let settings = resolve(&RawSettings { flags, ..RawSettings::default() }).unwrap();
+        ResponseBudget::new(&settings, &Metrics::new().unwrap())
     }
 
-    fn client(room: &AnswerRoom) -> Arc<UnsentAnswers> {
-        Arc::new(UnsentAnswers::new(room.clone()))
+    fn client(room: &ResponseBudget) -> Arc<UnsentResponses> {
+        Arc::new(UnsentResponses::new(room.clone()))
     }
 
     async fn next(body: &mut SentBody) -> Bytes {
@@ -322,7 +323,7 @@ mod tests {
     async fn an_answer_counts_until_the_last_who_has_a_part_of_it_lets_go() {
         let client = client(&room());
         let whole = Bytes::from(vec![7; 2 * PIECE_BYTES + 5]);
-        let mut body = SentBody::new(AnswerBody::Whole(whole.clone()), &client);
+        let mut body = SentBody::new(ResponseBody::Whole(whole.clone()), &client);
         assert_eq!(body.size_hint().exact(), Some(whole.len() as u64));
         let first = next(&mut body).await;
         assert_eq!(
@@ -346,7 +347,7 @@ mod tests {
     async fn an_answer_whose_stream_is_gone_counts_no_more() {
         let client = client(&room());
         let mut body =
-            SentBody::new(AnswerBody::Message(Bytes::from(vec![7; 3 * PIECE_BYTES]), None), &client);
+            SentBody::new(ResponseBody::Message(Bytes::from(vec![7; 3 * PIECE_BYTES]), None), &client);
         drop(next(&mut body).await);
         drop(body);
         assert_eq!((client.bytes(), client.room.bytes()), (0, 0));
@@ -356,7 +357,7 @@ mod tests {
     async fn small_answers_pass_as_they_are() {
         let client = client(&room());
         let small = Bytes::from(vec![7; COUNTED_BYTES_MIN - 1]);
-        let mut body = SentBody::new(AnswerBody::Whole(small.clone()), &client);
+        let mut body = SentBody::new(ResponseBody::Whole(small.clone()), &client);
         let sent = next(&mut body).await;
         assert_eq!((sent.as_ptr(), client.bytes()), (small.as_ptr(), 0));
     }
@@ -381,21 +382,21 @@ mod tests {
     fn a_client_that_reads_nothing_is_refused_before_others_are() {
         let room = room();
         let (silent, other) = (client(&room), client(&room));
-        silent.check_room(100 * KIB).expect("one that is alone");
+        silent.check_budget(100 * KIB).expect("one that is alone");
         let _unread = silent.hold(16 * KIB as u64);
-        let refused = silent.check_room(KIB).unwrap_err();
+        let refused = silent.check_budget(KIB).unwrap_err();
         assert!(
             matches!(&refused, InferError::Overloaded { reason: Overload::Memory, text, .. }
                 if text.contains("this client has yet to take 16384 bytes")),
             "{refused}"
         );
-        silent.check_room(KIB - 1).expect("what is small passes");
-        other.check_room(16 * KIB).expect("the others have room");
+        silent.check_budget(KIB - 1).expect("what is small passes");
+        other.check_budget(16 * KIB).expect("the others have room");
         assert!(!room.is_short());
 
         let _more = [client(&room), client(&room), client(&room)].map(|client| client.hold(16 * KIB as u64));
         assert!(room.is_short());
-        let refused = other.check_room(KIB).unwrap_err();
+        let refused = other.check_budget(KIB).unwrap_err();
         assert!(refused.to_string().contains("clients have yet to take 65536 bytes"), "{refused}");
         assert_eq!(room.refused.get(), 2);
     }

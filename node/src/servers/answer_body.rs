@@ -15,15 +15,17 @@ use tonic::Status;
 const OK: HeaderValue = HeaderValue::from_static("0");
 
 #[derive(Debug, Default)]
-pub(crate) enum AnswerBody {
+pub(crate) enum ResponseBody {
     /// A body from the router.
     Routed(Body),
-    /// A complete body.
     Whole(Bytes),
     /// A single message, followed by trailers. Requests for shadows are copied after the message is sent.
     Message(Bytes, Option<Box<Copies>>),
     /// The body of a traced request. Its span ends when the body has been passed to the connection.
-    Traced { body: Box<AnswerBody>, _span: Arc<OpenSpan> },
+    Traced {
+        body: Box<ResponseBody>,
+        _span: Arc<OpenSpan>,
+    },
     /// Trailers that report success.
     Trailers(Option<Box<Copies>>),
     /// The end of the body.
@@ -31,7 +33,7 @@ pub(crate) enum AnswerBody {
     Nothing,
 }
 
-impl AnswerBody {
+impl ResponseBody {
     /// Size of the body, if it is complete.
     pub(super) fn whole_bytes(&self) -> Option<usize> {
         match self {
@@ -43,7 +45,7 @@ impl AnswerBody {
     }
 }
 
-impl HttpBody for AnswerBody {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 

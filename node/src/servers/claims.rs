@@ -2,7 +2,6 @@
 
 use serde_json::{Map, Value};
 
-/// All claims of a token.
 pub(super) type Claims = Map<String, Value>;
 
 /// This claim names a single subject, which may contain spaces.

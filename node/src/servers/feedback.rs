@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures::Stream;
 use http::HeaderMap;
 use starling_control::feedback::FeedbackError;
-use starling_control::feedback::item::{Answer, Feedback, Verdict};
+use starling_control::feedback::item::{Disposition, Feedback, Receipt};
 use starling_control::feedback::wire::{answer_to_wire, from_wire};
 use starling_domain::State;
 use starling_proto::feedback::feedback_server::{Feedback as FeedbackCalls, FeedbackServer};
@@ -20,12 +20,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::asker::ModelPatterns;
+use super::auth_context::ModelPatterns;
 use super::errors::{feedback_status, infer_status};
-use super::grpc::asker;
+use super::grpc::auth;
 use super::grpc_calls::grpc_calls;
-use super::record::{note_rewards, rewards};
-use super::security::Refusal;
+use super::record::{record_rewards, rewards};
+use super::security::AuthError;
 use super::{Node, starling_headers};
 
 /// Ten thousand pieces of feedback take a tenth of this.
@@ -48,10 +48,10 @@ pub(super) struct FeedbackService {
 pub(super) async fn record(
     node: &Arc<Node>,
     models: &ModelPatterns,
-    items: Vec<Result<Feedback, Answer>>,
+    items: Vec<Result<Feedback, Receipt>>,
     wait_counted: bool,
     timeout: Duration,
-) -> Result<Vec<Answer>, FeedbackError> {
+) -> Result<Vec<Receipt>, FeedbackError> {
     let running = node.running().map_err(|starting| FeedbackError::Unavailable(starting.to_string()))?;
     let feedback = running.feedback.clone();
     let items = about(models, &running.consensus.applied().state, items);
@@ -59,7 +59,7 @@ pub(super) async fn record(
     let recorded = rewards(running, &items);
     let answers =
         on_control(node, async move { feedback.record(items, wait_counted, deadline).await }).await?;
-    note_rewards(running, recorded, &answers);
+    record_rewards(running, recorded, &answers);
     Ok(answers)
 }
 
@@ -67,8 +67,8 @@ pub(super) async fn record(
 fn about(
     models: &ModelPatterns,
     state: &State,
-    items: Vec<Result<Feedback, Answer>>,
-) -> Vec<Result<Feedback, Answer>> {
+    items: Vec<Result<Feedback, Receipt>>,
+) -> Vec<Result<Feedback, Receipt>> {
     if models.are_all() {
         return items;
     }
@@ -76,9 +76,10 @@ fn about(
     let theirs: HashSet<u64> = theirs.map(|model| model.id).collect();
     let check = |item: Feedback| match theirs.contains(&item.decision.model_id) {
         true => Ok(item),
-        false => {
-            Err(Answer::because(Verdict::Unknown, "it is no decision about a model that you may ask about"))
-        }
+        false => Err(Receipt::because(
+            Disposition::Unknown,
+            "it is no decision about a model that you may ask about",
+        )),
     };
     items.into_iter().map(|item| item.and_then(check)).collect()
 }
@@ -99,7 +100,7 @@ async fn on_control<T: Send + 'static>(
 impl FeedbackService {
     #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
     fn timeout<T>(&self, request: &Request<T>) -> Result<Duration, Status> {
-        asker(request.extensions())?;
+        auth(request.extensions())?;
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let ours = self.node.settings.admin_timeout;
@@ -108,10 +109,10 @@ impl FeedbackService {
 }
 
 /// Waits until the caller's rate limit admits one more request, so that a fast sender is read more slowly.
-async fn admit_in_time(node: &Node, headers: &HeaderMap) -> Result<(), Refusal> {
+async fn admit_in_time(node: &Node, headers: &HeaderMap) -> Result<(), AuthError> {
     loop {
         match node.security.admit_again(headers) {
-            Err(Refusal::TooFast { retry_after }) => tokio::time::sleep(retry_after).await,
+            Err(AuthError::TooFast { retry_after }) => tokio::time::sleep(retry_after).await,
             admitted => return admitted,
         }
     }
@@ -144,7 +145,7 @@ grpc_calls! {
 impl FeedbackService {
     async fn record(&self, request: Request<RecordRequest>) -> Result<Response<RecordResponse>, Status> {
         let timeout = self.timeout(&request)?;
-        let models = asker(request.extensions())?.models.clone();
+        let models = auth(request.extensions())?.models.clone();
         answer(&self.node, &models, request.into_inner(), timeout).await.map(Response::new)
     }
 
@@ -161,7 +162,7 @@ impl FeedbackService {
         request: Request<Streaming<RecordRequest>>,
     ) -> Result<Response<Answers>, Status> {
         self.timeout(&request)?;
-        let models = asker(request.extensions())?.models.clone();
+        let models = auth(request.extensions())?.models.clone();
         let headers = request.metadata().as_ref().clone();
         let (sender, receiver) = mpsc::channel(ANSWERS_QUEUED_MAX);
         let (node, mut requests) = (self.node.clone(), request.into_inner());

@@ -2,10 +2,10 @@
 //! unchanged.
 
 mod call_body;
-mod in_kind;
 mod in_order;
 pub(super) mod infer;
 mod long_stream;
+mod matching_compression;
 mod messages;
 mod one_task;
 mod stream;
@@ -27,14 +27,14 @@ use starling_proto::inference::grpc_inference_service_server::{
 };
 use starling_proto::inference::*;
 use starling_serving::spans::OpenSpan;
-use starling_serving::{Account, InferError, Inference, RequestContext};
+use starling_serving::{InferError, Inference, RequestContext, RequestTimer};
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admin::AdminService;
-use super::asker::Asker;
+use super::auth_context::AuthContext;
 use super::endpoints::Endpoint;
 use super::entry::RequestId;
 use super::errors::infer_status;
@@ -44,8 +44,8 @@ use super::node::Starting;
 use super::unsupported::Unsupported;
 use super::{Node, Peer, feedback, repository, starling_headers};
 use call_body::{CallBody, PREFIX_BYTES};
-use in_kind::{InKind, is_compressed};
-use infer::{NotTaken, Replayed};
+use infer::{Fallback, Replayed};
+use matching_compression::{MatchCompression, is_compressed};
 use stream::{InferStream, StreamCaller};
 
 /// Time that people have for an answer on a page.
@@ -65,7 +65,7 @@ pub(super) const EXTENSIONS: &[&str] = &[
 /// Prepares a call for its service. Its body is watched, and the bytes that were already read are put back.
 pub(super) fn routed(
     request: http::Request<Incoming>,
-    NotTaken { read }: NotTaken,
+    Fallback { read }: Fallback,
     endpoint: &Endpoint,
     node: &Node,
 ) -> http::Request<Body> {
@@ -99,7 +99,7 @@ fn routes(node: &Arc<Node>, health: HealthService) -> Routes {
         RolloutsServer::new(AdminService::new(node.clone())).accept_compressed(CompressionEncoding::Gzip);
     let resources =
         ResourcesServer::new(AdminService::new(node.clone())).accept_compressed(CompressionEncoding::Gzip);
-    let routes = Routes::new(InKind(inference))
+    let routes = Routes::new(MatchCompression(inference))
         .add_service(admin)
         .add_service(resources)
         .add_service(rollouts)
@@ -193,9 +193,9 @@ impl InferenceService {
         request: Request<ModelInferRequest>,
     ) -> Result<Response<ModelInferResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let asker = asker(&extensions)?;
+        let auth = auth(&extensions)?;
         let headers = metadata.into_headers();
-        let context = starling_headers::request_context(&headers, &request, asker).map_err(refused)?;
+        let context = starling_headers::request_context(&headers, &request, auth).map_err(refused)?;
         let traced = extensions.get::<Arc<OpenSpan>>().map(Arc::as_ref);
         let context = RequestContext { traced, ..context };
         let outcome = self.inference()?.predict(Box::new(request), &context).await;
@@ -204,10 +204,10 @@ impl InferenceService {
             None => infer_status(&error),
         })?;
         let has_room = match extensions.get::<Peer>() {
-            Some(peer) => peer.unsent.check_room(answer.response.encoded_len()),
+            Some(peer) => peer.unsent.check_budget(answer.response.encoded_len()),
             None => Ok(()),
         };
-        Account::close(answer.account.take(), has_room).map_err(refused)?;
+        RequestTimer::close(answer.account.take(), has_room).map_err(refused)?;
         let answer = answer.into_response();
         let mut said = HeaderMap::new();
         if starling_headers::metadata_is_wanted(&headers) {
@@ -244,7 +244,7 @@ impl InferenceService {
         &self,
         request: Request<ModelReadyRequest>,
     ) -> Result<Response<ModelReadyResponse>, Status> {
-        let may_ask = asker(request.extensions())?.models.have(&request.get_ref().name);
+        let may_ask = auth(request.extensions())?.models.have(&request.get_ref().name);
         let ModelReadyRequest { name, version } = request.into_inner();
         // Clients ask about models that may not exist yet, so an unknown model is not an error here.
         let ready = match self.inference()?.model_ready(&name, &version) {
@@ -266,7 +266,7 @@ impl InferenceService {
         &self,
         request: Request<ModelMetadataRequest>,
     ) -> Result<Response<ModelMetadataResponse>, Status> {
-        asker(request.extensions())?.models.check(&request.get_ref().name)?;
+        auth(request.extensions())?.models.check(&request.get_ref().name)?;
         let ModelMetadataRequest { name, version } = request.into_inner();
         self.inference()?.model_metadata(&name, &version).map(Response::new).map_err(refused)
     }
@@ -275,7 +275,7 @@ impl InferenceService {
         &self,
         request: Request<ModelConfigRequest>,
     ) -> Result<Response<ModelConfigResponse>, Status> {
-        asker(request.extensions())?.models.check(&request.get_ref().name)?;
+        auth(request.extensions())?.models.check(&request.get_ref().name)?;
         let ModelConfigRequest { name, version } = request.into_inner();
         self.inference()?.model_config(&name, &version).map(Response::new).map_err(refused)
     }
@@ -284,7 +284,7 @@ impl InferenceService {
         &self,
         request: Request<ModelStatisticsRequest>,
     ) -> Result<Response<ModelStatisticsResponse>, Status> {
-        let models = asker(request.extensions())?.models.clone();
+        let models = auth(request.extensions())?.models.clone();
         let ModelStatisticsRequest { name, version } = request.into_inner();
         if !name.is_empty() {
             models.check(&name)?;
@@ -299,7 +299,7 @@ impl InferenceService {
         request: Request<RepositoryIndexRequest>,
     ) -> Result<Response<RepositoryIndexResponse>, Status> {
         let mut index = self.inference()?.repository_index(request.get_ref().ready);
-        let models = &asker(request.extensions())?.models;
+        let models = &auth(request.extensions())?.models;
         index.models.retain(|model| models.have(&model.name));
         Ok(Response::new(index))
     }
@@ -309,7 +309,7 @@ impl InferenceService {
         request: Request<RepositoryModelLoadRequest>,
     ) -> Result<Response<RepositoryModelLoadResponse>, Status> {
         let patience = starling_headers::grpc_timeout(request.metadata().as_ref()).map_err(refused)?;
-        let models = asker(request.extensions())?.models.clone();
+        let models = auth(request.extensions())?.models.clone();
         let RepositoryModelLoadRequest { repository_name, model_name, parameters } = request.into_inner();
         let named = NamedModel::of(model_name, repository_name);
         models.check(&named.model)?;
@@ -325,7 +325,7 @@ impl InferenceService {
         &self,
         request: Request<RepositoryModelUnloadRequest>,
     ) -> Result<Response<RepositoryModelUnloadResponse>, Status> {
-        let models = asker(request.extensions())?.models.clone();
+        let models = auth(request.extensions())?.models.clone();
         let RepositoryModelUnloadRequest { repository_name, model_name, .. } = request.into_inner();
         let named = NamedModel::of(model_name, repository_name);
         models.check(&named.model)?;
@@ -415,7 +415,7 @@ impl NamedModel {
 
 /// Returns the caller. The entry has identified it for every request.
 #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
-pub(super) fn asker(extensions: &http::Extensions) -> Result<&Asker, Status> {
+pub(super) fn auth(extensions: &http::Extensions) -> Result<&AuthContext, Status> {
     extensions.get().ok_or_else(|| Status::unauthenticated("nobody knows who asks"))
 }
 

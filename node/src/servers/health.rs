@@ -52,7 +52,7 @@ async fn report(reporter: &HealthReporter, ready: bool) {
 
 /// Reports for good that the node is not serving. Watching clients are disconnected, so that their
 /// connections can close.
-pub(crate) async fn say_not_serving(reporter: &HealthReporter) {
+pub(crate) async fn set_not_serving(reporter: &HealthReporter) {
     report(reporter, false).await;
     let mut reporter = reporter.clone();
     for service in ["", INFERENCE_SERVICE] {
@@ -68,7 +68,7 @@ pub(super) async fn livez() -> &'static str {
 /// Returns 200 if this node can answer what any node can, and 503 otherwise. The body also names versions
 /// that no node can answer for.
 pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Response {
-    let shortcoming = shortcoming(&node);
+    let shortcoming = not_ready_reason(&node);
     if node.ready() {
         let missing = shortcoming.map(|missing| format!("{missing}\n")).unwrap_or_default();
         return format!("ok\n{missing}").into_response();
@@ -80,7 +80,7 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Response {
 
 /// Returns in one line why this node is not ready, or which versions it cannot answer for although it is
 /// ready.
-pub(super) fn shortcoming(node: &Node) -> Option<String> {
+pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
     if node.is_leaving() {
         return Some("this node is stopping".to_owned());
     }
@@ -95,11 +95,11 @@ pub(super) fn shortcoming(node: &Node) -> Option<String> {
     if !node.ready() && !node.settings.non_voting && running.awaits_vote() {
         return Some("this node is about to get the vote of one that is silent".to_owned());
     }
-    in_words(&inference.missing_versions(None))
+    describe_missing(&inference.missing_versions(None))
 }
 
 /// Names the versions that no node answers for, in one line. `None` if there are none.
-pub(super) fn in_words(missing: &[impl ToString]) -> Option<String> {
+pub(super) fn describe_missing(missing: &[impl ToString]) -> Option<String> {
     let named: Vec<String> = missing.iter().take(MISSING_NAMED_MAX).map(ToString::to_string).collect();
     let further = match missing.len() - named.len() {
         0 => String::new(),
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_named_up_to_a_limit() {
-        assert_eq!(in_words(&[""; 0]), None);
-        assert_eq!(in_words(&["a", "b"]), Some("a; b".to_owned()));
-        assert_eq!(in_words(&["a"; 12]), Some("a; a; a; a; a; a; a; a; a; a; and 2 more".to_owned()));
+        assert_eq!(describe_missing(&[""; 0]), None);
+        assert_eq!(describe_missing(&["a", "b"]), Some("a; b".to_owned()));
+        assert_eq!(describe_missing(&["a"; 12]), Some("a; a; a; a; a; a; a; a; a; a; and 2 more".to_owned()));
     }
 }

@@ -8,19 +8,18 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use hyper::body::Body as HttpBody;
 
-use super::arriving::{GivenUp, Terms, Waiting};
-use super::pieces::Pieces;
+use super::body_buffer::BodyBuffer;
+use super::read_timeouts::{ReadAbort, ReadLimits, ReadTimer};
 
-/// Largest size of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Limit {
+pub(super) enum BodyLimit {
     /// The configured limit for predictions.
     MaxRequestBytes(usize),
     /// A constant limit for requests that are always short.
     Fixed(usize),
 }
 
-impl Limit {
+impl BodyLimit {
     pub(super) fn bytes(self) -> usize {
         match self {
             Self::MaxRequestBytes(bytes) | Self::Fixed(bytes) => bytes,
@@ -28,7 +27,7 @@ impl Limit {
     }
 }
 
-impl Display for Limit {
+impl Display for BodyLimit {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::MaxRequestBytes(bytes) => write!(f, "{bytes} bytes (config key `max_request_bytes`)"),
@@ -41,13 +40,13 @@ impl Display for Limit {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
     #[error("the request is larger than {0}")]
-    TooLarge(Limit),
+    TooLarge(BodyLimit),
     /// The encoding is not supported.
     #[error("Content-Encoding {0} is not understood; send gzip, deflate or none")]
     Encoding(String),
     /// The client stopped sending.
     #[error(transparent)]
-    GivenUp(#[from] GivenUp),
+    GivenUp(#[from] ReadAbort),
     /// The body broke off, or does not match its encoding.
     #[error("the request body could not be read: {0}")]
     Broken(String),
@@ -55,7 +54,7 @@ pub(super) enum BodyError {
 
 /// Checks the announced length and the encoding. An encoding that is still present after decompression is not
 /// supported.
-pub(super) fn check_head(headers: &HeaderMap, limit: Limit) -> Result<(), BodyError> {
+pub(super) fn check_head(headers: &HeaderMap, limit: BodyLimit) -> Result<(), BodyError> {
     let encoding = headers.get(header::CONTENT_ENCODING).filter(|encoding| *encoding != "identity");
     if let Some(encoding) = encoding {
         return Err(BodyError::Encoding(format!("{encoding:?}")));
@@ -70,15 +69,15 @@ pub(super) fn check_head(headers: &HeaderMap, limit: Limit) -> Result<(), BodyEr
 /// Reads a body up to the limit, after decompression. `terms` are the conditions for waiting for its sender.
 pub(super) async fn read<'a, B>(
     mut body: B,
-    limit: Limit,
-    terms: impl Into<Terms<'a>>,
+    limit: BodyLimit,
+    terms: impl Into<ReadLimits<'a>>,
 ) -> Result<Bytes, BodyError>
 where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Display,
 {
     let terms = terms.into();
-    let (mut pieces, mut waiting) = (Pieces::default(), Waiting::default());
+    let (mut pieces, mut waiting) = (BodyBuffer::default(), ReadTimer::default());
     while let Some(frame) = waiting.next_frame(&mut body, pieces.len(), terms).await? {
         let frame = frame.map_err(|error| BodyError::Broken(error.to_string()))?;
         if let Ok(data) = frame.into_data() {
@@ -110,13 +109,13 @@ mod tests {
     }
 
     const PATIENCE: Duration = Duration::from_secs(20);
-    const FIVE: Limit = Limit::Fixed(5);
+    const FIVE: BodyLimit = BodyLimit::Fixed(5);
 
     #[tokio::test]
     async fn a_body_that_stops_coming_is_given_up() {
         let stalled = Body::from_stream(tokio_stream::pending::<Result<Bytes, Infallible>>());
         let outcome = read(stalled, FIVE, Duration::from_millis(1)).await;
-        assert!(matches!(outcome, Err(BodyError::GivenUp(GivenUp::Stalled { .. }))), "{outcome:?}");
+        assert!(matches!(outcome, Err(BodyError::GivenUp(ReadAbort::Stalled { .. }))), "{outcome:?}");
     }
 
     #[tokio::test]
@@ -138,7 +137,7 @@ mod tests {
     fn a_body_that_says_its_length_is_refused_unread() {
         let headers = HeaderMap::from_iter([(header::CONTENT_LENGTH, "6".parse().unwrap())]);
         assert!(check_head(&headers, FIVE).is_err());
-        assert!(check_head(&headers, Limit::Fixed(6)).is_ok());
+        assert!(check_head(&headers, BodyLimit::Fixed(6)).is_ok());
     }
 
     #[test]

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use starling_control::feedback::FeedbackDesk;
-use starling_control::record::RecordKeeper;
-use starling_control::resources::ResourceDesk;
-use starling_control::rollout::RolloutDesk;
+use starling_control::catalog::ResourceControllers;
+use starling_control::feedback::FeedbackHandle;
+use starling_control::record::InferenceLog;
+use starling_control::rollout::RolloutTasks;
 use starling_raft::artefacts::ArtefactStore;
+use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
-use starling_raft::flock::Flock;
 use starling_raft::health::ClusterHealth;
 use starling_raft::membership::join::is_awaited_as_voter;
 use starling_raft::peers::Peers;
@@ -20,13 +20,13 @@ use tokio::sync::{RwLock, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::admin::KnownChanges;
+use super::admin::ChangeCache;
 use super::large_messages::LargeMessageThreads;
 use super::refusals::Refusals;
 use super::security::Security;
+use super::sign_in_codes::SignInCodes;
 use crate::config::Settings;
 use crate::telemetry::{Metrics, Tracer};
-use crate::ui::codes::Codes;
 
 /// Time after which a new node is ready even if it has not become a voter.
 const VOTE_AWAITED_MAX: Duration = Duration::from_secs(30);
@@ -42,9 +42,9 @@ pub(crate) struct Node {
     /// Logs refused callers, and slows down those that may be guessing tokens.
     pub(super) refusals: Refusals,
     /// Changes that came shortly before problems, kept for the next look.
-    pub(super) known_changes: KnownChanges,
+    pub(super) change_cache: ChangeCache,
     /// Codes with which `starling ui` signs in browsers.
-    pub(crate) page_codes: Codes,
+    pub(crate) sign_in_codes: SignInCodes,
     /// The runtime for everything except predictions.
     pub(crate) control: Handle,
     /// The threads on which large messages are read and written.
@@ -54,29 +54,29 @@ pub(crate) struct Node {
     /// Cancelled once this node accepts no new work. Endless streams end then.
     pub(crate) stopping: CancellationToken,
     leaving: AtomicBool,
-    running: OnceLock<Running>,
+    running: OnceLock<RunningNode>,
     ready: watch::Sender<bool>,
 }
 
 /// The parts of a node that has joined a cluster.
-pub(crate) struct Running {
+pub(crate) struct RunningNode {
     pub(crate) consensus: Consensus,
     pub(crate) artefacts: ArtefactStore,
     pub(crate) peers: Peers,
     pub(crate) inference: Inference,
     /// Decides the next steps of rollouts while this node leads.
-    pub(crate) rollouts: RolloutDesk,
+    pub(crate) rollouts: RolloutTasks,
     /// Runs the controllers of declared documents, and notifies contacts.
-    pub(crate) resources: ResourceDesk,
-    pub(crate) feedback: FeedbackDesk,
+    pub(crate) resources: ResourceControllers,
+    pub(crate) feedback: FeedbackHandle,
     /// Records requests and answers.
-    pub(crate) record: RecordKeeper,
+    pub(crate) record: InferenceLog,
     pub(crate) joined_at: Instant,
     /// `None` once the node is shutting down.
-    pub(crate) flock: RwLock<Option<Flock>>,
+    pub(crate) cluster: RwLock<Option<ClusterNode>>,
 }
 
-impl Running {
+impl RunningNode {
     /// Whether a starting node still waits for the leader to call it healthy. Until then the other nodes leave it
     /// out, for example of queries.
     fn awaits_health(&self) -> bool {
@@ -116,8 +116,8 @@ impl Node {
             onnx,
             security,
             refusals: Refusals::default(),
-            known_changes: KnownChanges::default(),
-            page_codes: Codes::default(),
+            change_cache: ChangeCache::default(),
+            sign_in_codes: SignInCodes::default(),
             control,
             large_messages: LargeMessageThreads(large_messages),
             tracer,
@@ -131,29 +131,29 @@ impl Node {
     /// Makes the running node available to the handlers, and returns it.
     pub(crate) fn set_running(
         &self,
-        flock: Flock,
+        cluster: ClusterNode,
         inference: Inference,
-        resources: ResourceDesk,
-        rollouts: RolloutDesk,
-        feedback: FeedbackDesk,
-        record: RecordKeeper,
-    ) -> &Running {
-        self.running.get_or_init(|| Running {
-            consensus: flock.consensus.clone(),
-            artefacts: flock.artefacts.clone(),
-            peers: flock.peers.clone(),
+        resources: ResourceControllers,
+        rollouts: RolloutTasks,
+        feedback: FeedbackHandle,
+        record: InferenceLog,
+    ) -> &RunningNode {
+        self.running.get_or_init(|| RunningNode {
+            consensus: cluster.consensus.clone(),
+            artefacts: cluster.artefacts.clone(),
+            peers: cluster.peers.clone(),
             inference,
             resources,
             rollouts,
             feedback,
             record,
             joined_at: Instant::now(),
-            flock: RwLock::new(Some(flock)),
+            cluster: RwLock::new(Some(cluster)),
         })
     }
 
     /// Returns the running node without blocking, or an error if the node has not joined yet.
-    pub(crate) fn running(&self) -> Result<&Running, Starting> {
+    pub(crate) fn running(&self) -> Result<&RunningNode, Starting> {
         self.running.get().ok_or(Starting)
     }
 
@@ -174,7 +174,7 @@ impl Node {
 
     /// Updates whether this node can answer.
     pub(crate) fn update_readiness(&self) {
-        let can_answer = |running: &Running| {
+        let can_answer = |running: &RunningNode| {
             // A ready node stays ready if another voter stops responding.
             let is_awaited =
                 || running.awaits_health() || (!self.settings.non_voting && running.awaits_vote());

@@ -7,18 +7,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use starling_control::feedback::item::{Answer, Feedback};
-use starling_control::record::keeper::{QueryAnswer, Question, RecordError};
+use starling_control::feedback::item::{Feedback, Receipt};
+use starling_control::record::inference_log::{QueryInfo, RecordError, RecordQuery};
 use starling_control::record::reward;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Reward;
-use starling_serving::capturing::Noted;
+use starling_serving::capturing::CaptureEntry;
 use tempfile::TempDir;
 use tokio::fs::File;
 
-use super::admin::{Of, page};
-use super::asker::ModelPatterns;
-use super::node::Running;
+use super::admin::{EventFilter, page};
+use super::auth_context::ModelPatterns;
+use super::node::RunningNode;
 
 /// Time limit of a query if the caller sets none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_mins(1);
@@ -27,7 +27,7 @@ const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 const EVENTS_AT_ONCE: usize = 1_024;
 
 /// The result of a query in a file, with notes about what it may lack.
-pub(super) struct Answered {
+pub(super) struct QueryFile {
     pub(super) file: File,
     pub(super) rows: u64,
     /// Name and type of each column.
@@ -37,13 +37,13 @@ pub(super) struct Answered {
 }
 
 /// Runs a query. The result includes all predictions that this node has answered until now.
-pub(super) async fn ask(
-    running: &Running,
+pub(super) async fn query(
+    running: &RunningNode,
     models: &ModelPatterns,
     sql: String,
     format: AnswerFormat,
     timeout: Option<Duration>,
-) -> Result<Answered, RecordError> {
+) -> Result<QueryFile, RecordError> {
     let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
     let answer = async {
         // Other users of this machine must not read the predictions.
@@ -57,10 +57,10 @@ pub(super) async fn ask(
             write_events(running, &path).await?;
             events = Some(path);
         }
-        let question = Question { sql, format, out: out.clone(), sees_all, events };
+        let question = RecordQuery { sql, format, out: out.clone(), sees_all, events };
         let may_see = |model: &str| models.have(model);
-        let QueryAnswer { rows, columns, notes } = running.record.query(question, may_see).await?;
-        Ok(Answered { file: File::open(out).await?, rows, columns, notes, _folder: folder })
+        let QueryInfo { rows, columns, notes } = running.record.query(question, may_see).await?;
+        Ok(QueryFile { file: File::open(out).await?, rows, columns, notes, _folder: folder })
     };
     let ended = tokio::time::timeout(timeout, answer).await;
     ended.unwrap_or_else(|_| {
@@ -71,10 +71,10 @@ pub(super) async fn ask(
 }
 
 /// Writes the event history with one JSON object on each line.
-async fn write_events(running: &Running, path: &Path) -> Result<(), RecordError> {
+async fn write_events(running: &RunningNode, path: &Path) -> Result<(), RecordError> {
     let (mut file, mut from) = (BufWriter::new(std::fs::File::create(path)?), 0);
     loop {
-        let page = page(running, Of::Audit, from, EVENTS_AT_ONCE).await;
+        let page = page(running, EventFilter::Audit, from, EVENTS_AT_ONCE).await;
         let page = page.map_err(|status| RecordError::Failed(status.message().to_owned()))?;
         let Some(last) = page.last() else { break };
         from = last.log_index.get() + 1;
@@ -94,7 +94,10 @@ async fn write_events(running: &Running, path: &Path) -> Result<(), RecordError>
 }
 
 /// Returns the records to write for this feedback, each with the index of its piece.
-pub(super) fn rewards(running: &Running, items: &[Result<Feedback, Answer>]) -> Vec<(usize, Box<Reward>)> {
+pub(super) fn rewards(
+    running: &RunningNode,
+    items: &[Result<Feedback, Receipt>],
+) -> Vec<(usize, Box<Reward>)> {
     let state = running.consensus.applied().state;
     let recorded = items.iter().enumerate().filter_map(|(place, item)| {
         let feedback = item.as_ref().ok()?;
@@ -105,11 +108,10 @@ pub(super) fn rewards(running: &Running, items: &[Result<Feedback, Answer>]) -> 
     recorded.collect()
 }
 
-/// Records the feedback together with its answers.
-pub(super) fn note_rewards(running: &Running, rewards: Vec<(usize, Box<Reward>)>, answers: &[Answer]) {
+pub(super) fn record_rewards(running: &RunningNode, rewards: Vec<(usize, Box<Reward>)>, answers: &[Receipt]) {
     for (place, mut reward) in rewards {
         let Some(answer) = answers.get(place) else { continue };
         reward.verdict = answer.verdict.name().to_owned();
-        running.inference.capturing().note(Noted::Reward(reward));
+        running.inference.capturing().record(CaptureEntry::Reward(reward));
     }
 }

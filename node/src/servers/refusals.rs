@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 use super::Peer;
-use super::security::Refusal;
+use super::security::AuthError;
 
 /// Delay of the answer to a wrong token.
 const GUESS_TIME: Duration = Duration::from_secs(1);
@@ -30,12 +30,12 @@ impl Default for Refusals {
 
 impl Refusals {
     /// Logs at most one refusal each second. The metrics count all of them.
-    pub(super) async fn note(&self, peer: &Peer, endpoint: &str, refusal: Refusal) {
+    pub(super) async fn record(&self, peer: &Peer, endpoint: &str, refusal: AuthError) {
         let second = self.began.elapsed().as_secs() + 1;
         if self.said.swap(second, Relaxed) != second {
             tracing::info!(client = %peer.address.ip(), endpoint, %refusal, "a request is refused");
         }
-        if refusal == Refusal::UnknownToken
+        if refusal == AuthError::UnknownToken
             && let Ok(_seat) = self.guessing.try_acquire()
         {
             tokio::time::sleep(GUESS_TIME).await;

@@ -40,6 +40,6 @@ pub(super) fn unload(node: &Node, model: &str) -> InferError {
     }
 }
 
-fn running(node: &Node) -> Result<&super::node::Running, InferError> {
+fn running(node: &Node) -> Result<&super::node::RunningNode, InferError> {
     node.running().map_err(|starting| InferError::Unavailable(starting.to_string()))
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::{InferError, Parameters, RequestContext, RoutingKey};
+use starling_serving::{InferError, ParameterMap, RequestContext, RoutingKey};
 
-use super::asker::Asker;
+use super::auth_context::AuthContext;
 use super::parameters;
 
 // Constant names need not be parsed for every request.
@@ -29,10 +29,10 @@ const ROUTING_KEY_BYTES_MAX: usize = 1024;
 pub(super) fn request_context<'a>(
     headers: &'a HeaderMap,
     request: &ModelInferRequest,
-    asker: &Asker,
+    auth: &AuthContext,
 ) -> Result<RequestContext<'a>, InferError> {
     let now = Instant::now();
-    asker.models.check(&request.model_name)?;
+    auth.models.check(&request.model_name)?;
     let parameters = parameters::read(request)?;
     let call_deadline = grpc_timeout(headers)?.and_then(|timeout| now.checked_add(timeout));
     let in_header = text(headers, &KEY)?.map(|key| RoutingKey::Header(key.to_owned()));
@@ -45,7 +45,7 @@ pub(super) fn request_context<'a>(
         )));
     }
     Ok(RequestContext {
-        principal: asker.principal.clone(),
+        principal: auth.principal.clone(),
         deadline: call_deadline,
         routing_key,
         min_epoch: min_epoch(headers)?,
@@ -113,7 +113,7 @@ pub(super) fn response_headers<'a>(
 }
 
 /// Parameters in the form that a message has.
-pub(super) fn choices(parameters: &Parameters) -> impl Iterator<Item = (&str, &ParameterChoice)> {
+pub(super) fn choices(parameters: &ParameterMap) -> impl Iterator<Item = (&str, &ParameterChoice)> {
     parameters
         .iter()
         .filter_map(|(key, parameter)| Some((key.as_str(), parameter.parameter_choice.as_ref()?)))
@@ -158,8 +158,8 @@ mod tests {
 
     use super::*;
 
-    fn local() -> Asker {
-        Asker::everywhere(Principal::local())
+    fn local() -> AuthContext {
+        AuthContext::everywhere(Principal::local())
     }
 
     fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_routing_key_in_the_header_wins_over_the_parameter_unless_it_is_empty() {
         let parameter = InferParameter { parameter_choice: Some(ParameterChoice::Int64Param(7)) };
-        let parameters = Parameters::from([("routing_key".to_owned(), parameter)]);
+        let parameters = ParameterMap::from([("routing_key".to_owned(), parameter)]);
         let request = ModelInferRequest { parameters, ..ModelInferRequest::default() };
         let key = |headers: &HeaderMap| request_context(headers, &request, &local()).unwrap().routing_key;
         assert_eq!(key(&headers(&[(KEY, "ada")])), Some(RoutingKey::Header("ada".into())));
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn an_answer_repeats_its_starling_parameters_as_headers() {
         let parameter = |choice| InferParameter { parameter_choice: Some(choice) };
-        let parameters = Parameters::from([
+        let parameters = ParameterMap::from([
             ("starling_epoch".to_owned(), parameter(ParameterChoice::Int64Param(9))),
             ("starling_sticky".to_owned(), parameter(ParameterChoice::BoolParam(false))),
             ("starling_some_thing".to_owned(), parameter(ParameterChoice::StringParam("a".into()))),

@@ -12,18 +12,17 @@ use starling_control::resources::document::spec_of;
 use starling_control::tokens::{self, Role, Token};
 use starling_domain::{Principal, Resource};
 use starling_raft::consensus::Consensus;
-use starling_raft::peers::secret::FlockSecret;
+use starling_raft::peers::secret::ClusterSecret;
 
-use super::asker::{Asker, ModelPatterns};
-use super::code_right::by_token;
-use super::security::Refusal;
+use super::auth_context::{AuthContext, ModelPatterns};
+use super::code_permission::by_token;
+use super::security::AuthError;
 
-/// Tokens by their hashes.
 type ByHash = HashMap<[u8; 32], Arc<KnownToken>>;
 
 /// Can be queried from every core at little cost.
 #[derive(Default)]
-pub(super) struct KnownTokens {
+pub(super) struct TokenCache {
     declared: ArcSwap<ByHash>,
     /// Hashes of the tokens that are derived from the cluster's secrets.
     of_secrets: ArcSwap<Vec<[u8; 32]>>,
@@ -32,39 +31,40 @@ pub(super) struct KnownTokens {
 struct KnownToken {
     /// Revision of the token's document. If it has not changed, the token keeps its rate limiter.
     revision: (u64, u64),
-    asker: Asker,
+    auth: AuthContext,
     role: Role,
     expires: Option<Timestamp>,
-    pace: Option<Pace>,
+    pace: Option<RateLimiter>,
 }
 
-impl KnownTokens {
+impl TokenCache {
     /// Returns the caller and role of a token.
-    pub(super) fn identify(&self, token: &str) -> Result<(Asker, Role), Refusal> {
-        if !tokens::is_whole(token) {
-            return Err(Refusal::UnknownToken);
+    pub(super) fn identify(&self, token: &str) -> Result<(AuthContext, Role), AuthError> {
+        if !tokens::has_valid_checksum(token) {
+            return Err(AuthError::UnknownToken);
         }
         self.identify_hash(&tokens::hash(token))
     }
 
     /// Does the same for the hash of a token, which the session of a page contains.
-    pub(super) fn identify_hash(&self, hash: &[u8; 32]) -> Result<(Asker, Role), Refusal> {
+    pub(super) fn identify_hash(&self, hash: &[u8; 32]) -> Result<(AuthContext, Role), AuthError> {
         let Some(known) = self.declared.load().get(hash).cloned() else {
             let has_secret = self.of_secrets.load().contains(hash);
-            let admin = Asker { code: by_token(true), ..Asker::everywhere(Principal::named("secret")) };
-            return if has_secret { Ok((admin, Role::Admin)) } else { Err(Refusal::UnknownToken) };
+            let admin =
+                AuthContext { code: by_token(true), ..AuthContext::everywhere(Principal::named("secret")) };
+            return if has_secret { Ok((admin, Role::Admin)) } else { Err(AuthError::UnknownToken) };
         };
         if known.expires.is_some_and(|expires| expires <= Timestamp::now()) {
-            return Err(Refusal::ExpiredToken);
+            return Err(AuthError::ExpiredToken);
         }
         if let Some(pace) = &known.pace {
-            pace.step().map_err(|retry_after| Refusal::TooFast { retry_after })?;
+            pace.step().map_err(|retry_after| AuthError::TooFast { retry_after })?;
         }
-        Ok((known.asker.clone(), known.role))
+        Ok((known.auth.clone(), known.role))
     }
 
     /// Gives all rights to callers with one of these secrets.
-    pub(super) fn trust(&self, secrets: &[FlockSecret]) {
+    pub(super) fn trust(&self, secrets: &[ClusterSecret]) {
         let hashes = secrets.iter().map(|secret| tokens::hash(&tokens::of_secret(secret))).collect();
         self.of_secrets.store(Arc::new(hashes));
     }
@@ -108,7 +108,7 @@ fn revision(resource: &Resource) -> (u64, u64) {
 /// `None` if the document is being deleted, or if a newer version of Starling has written it and this one
 /// cannot read it. Such a token is not valid.
 fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
-    if resource.is_going {
+    if resource.is_terminating {
         return None;
     }
     let spec: Token = spec_of(resource)?;
@@ -117,26 +117,30 @@ fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
     let code = by_token(spec.brings_code());
     let known = KnownToken {
         revision: revision(resource),
-        asker: Asker { models: ModelPatterns::of(spec.models), code, ..Asker::everywhere(principal) },
+        auth: AuthContext {
+            models: ModelPatterns::of(spec.models),
+            code,
+            ..AuthContext::everywhere(principal)
+        },
         role: spec.role,
         expires: match spec.expires {
             Some(expires) => Some(expires.parse().ok()?),
             None => None,
         },
-        pace: spec.requests_per_second.map(Pace::new),
+        pace: spec.requests_per_second.map(RateLimiter::new),
     };
     Some((hash, known))
 }
 
 /// Limits requests to a number per second, at any times within it.
-struct Pace {
+struct RateLimiter {
     began: Instant,
     every: Duration,
     /// Nanoseconds since `began` up to which the limit is used up.
     used_until: AtomicU64,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(per_second: u32) -> Self {
         let every = Duration::from_secs(1) / per_second.max(1);
         Self { began: Instant::now(), every, used_until: AtomicU64::new(0) }
@@ -164,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_token_asks_so_often_in_a_second_and_is_told_when_it_may_again() {
-        let pace = Pace::new(4);
+        let pace = RateLimiter::new(4);
         let at = |millis: u64| pace.step_at(Duration::from_millis(millis));
         assert_eq!([at(0), at(0), at(10), at(20)], [Ok(()); 4]);
         assert_eq!(at(20), Err(Duration::from_millis(230)));
@@ -176,13 +180,13 @@ mod tests {
 
     #[test]
     fn whoever_has_the_secret_may_do_everything_until_it_changes() {
-        let (known, secret) = (KnownTokens::default(), FlockSecret::generate());
+        let (known, secret) = (TokenCache::default(), ClusterSecret::generate());
         known.trust(std::slice::from_ref(&secret));
         let token = tokens::of_secret(&secret);
-        let (asker, role) = known.identify(&token).unwrap();
-        assert_eq!((asker.principal.as_str(), role), ("secret", Role::Admin));
-        known.trust(&[FlockSecret::generate()]);
-        assert_eq!(known.identify(&token).unwrap_err(), Refusal::UnknownToken);
-        assert_eq!(known.identify(&tokens::generate()).unwrap_err(), Refusal::UnknownToken);
+        let (auth, role) = known.identify(&token).unwrap();
+        assert_eq!((auth.principal.as_str(), role), ("secret", Role::Admin));
+        known.trust(&[ClusterSecret::generate()]);
+        assert_eq!(known.identify(&token).unwrap_err(), AuthError::UnknownToken);
+        assert_eq!(known.identify(&tokens::generate()).unwrap_err(), AuthError::UnknownToken);
     }
 }

@@ -24,7 +24,6 @@ pub(crate) struct Gpus {
     metrics: GpuMetrics,
 }
 
-/// Reason why a node finds no GPUs.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoGpus {
     /// The library is missing, or the driver does not run.

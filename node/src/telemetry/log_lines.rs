@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::kept_lines::newest_lines;
+use super::log_buffer::newest_lines;
 use prometheus::IntCounter;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -26,7 +26,7 @@ pub(crate) static LINES_DROPPED: LazyLock<IntCounter> = LazyLock::new(|| {
 });
 
 /// Writes a line to stderr. `eprintln!` would panic without a reader, or wait for it.
-pub(crate) fn say(line: &str) {
+pub(crate) fn write_stderr(line: &str) {
     let _ = LogLine.write_all(format!("{line}\n").as_bytes());
 }
 

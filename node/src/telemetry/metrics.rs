@@ -20,7 +20,7 @@ pub(crate) struct Metrics {
     /// Connections closed at once because there were too many, by port.
     pub(crate) connections_refused: IntCounterVec,
     /// Connections closed because their clients were idle or too slow, by port and reason.
-    pub(crate) connections_given_up: IntCounterVec,
+    pub(crate) connections_closed: IntCounterVec,
     /// Bytes of answers that clients have not read yet.
     pub(crate) unsent_answer_bytes: IntGauge,
     /// Answers refused because the unsent ones left no room.
@@ -71,7 +71,7 @@ impl Metrics {
             "Client connections closed at once because max_connections was reached, by port.",
             &["port"],
         )?;
-        let connections_given_up = counters(
+        let connections_closed = counters(
             &registry,
             "starling_connections_given_up_total",
             "Client connections closed by port and reason: nothing_taken of its answers, slow_head of a request.",
@@ -98,7 +98,7 @@ impl Metrics {
             requests,
             connections,
             connections_refused,
-            connections_given_up,
+            connections_closed,
             unsent_answer_bytes,
             unsent_answers_refused,
             ready,

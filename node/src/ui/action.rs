@@ -6,16 +6,15 @@ use serde::Deserialize;
 use starling_control::tokens::Role;
 use uuid::Uuid;
 
-use super::frame::{Problem, Visit};
+use super::frame::{PageError, PageRequest};
 use super::parts::{class, command};
-use super::view::View;
+use super::view::PageContext;
 use crate::servers::least_role;
 
 /// Answer to the form of an action: leads back to a page, or says why nothing was done.
-pub(crate) type Done = Result<Redirect, Problem>;
+pub(crate) type ActionResult = Result<Redirect, PageError>;
 
-/// A change that a page offers to those who may make it.
-pub(crate) struct Action<'a> {
+pub(crate) struct PageAction<'a> {
     /// Id on its page, such as `drain-1001`.
     pub(crate) id: String,
     /// The call of the admin API that makes the change. It decides who gets a button.
@@ -36,19 +35,19 @@ pub(crate) struct Action<'a> {
 
 /// Fields that the form of every action sends. Forms with more fields have a type of their own.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Confirmed {
+pub(crate) struct ActionForm {
     /// Id of the request, so that a second click does nothing.
     pub(crate) request: String,
 }
 
-impl Action<'_> {
+impl PageAction<'_> {
     /// The button with its question. Others see who may, and the command.
-    pub(crate) fn offer(&self, view: &View) -> Markup {
+    pub(crate) fn offer(&self, view: &PageContext) -> Markup {
         self.offer_with(&html! {}, view)
     }
 
-    /// Like [`Action::offer`], with fields for what else there is to say.
-    pub(crate) fn offer_with(&self, fields: &Markup, view: &View) -> Markup {
+    /// Like [`PageAction::offer`], with fields for what else there is to say.
+    pub(crate) fn offer_with(&self, fields: &Markup, view: &PageContext) -> Markup {
         if !view.may(self.call) {
             let least = least_role(self.call).unwrap_or(Role::Admin);
             return html! {
@@ -63,7 +62,7 @@ impl Action<'_> {
         let class = class(self.class);
         html! {
             button type="button" class=[class] popovertarget=(id) { (self.button) }
-            div.ask id=(id) popover {
+            div.api id=(id) popover {
                 h2 { (self.question) }
                 p { (self.follows) }
                 (command(&self.command))
@@ -81,10 +80,10 @@ impl Action<'_> {
     }
 }
 
-impl Visit {
+impl PageRequest {
     /// Leads back to a page after an action, once this node knows of the change.
-    pub(crate) async fn done(&self, page: &[&str]) -> Done {
-        self.ask.catch_up().await;
+    pub(crate) async fn done(&self, page: &[&str]) -> ActionResult {
+        self.api.catch_up().await;
         Ok(Redirect::to(&self.view.link(page)))
     }
 }
@@ -94,7 +93,7 @@ mod tests {
     use super::*;
 
     fn offered(role: Role) -> String {
-        let action = Action {
+        let action = PageAction {
             id: "back".to_owned(),
             call: "SetRoute",
             to: "eta/route".to_owned(),
@@ -105,7 +104,7 @@ mod tests {
             command: "starling route set eta v4=100".to_owned(),
             seen: Some(("epoch", 1842)),
         };
-        action.offer(&View::of_test("/ui/models/eta", role)).into_string()
+        action.offer(&PageContext::of_test("/ui/models/eta", role)).into_string()
     }
 
     #[test]

@@ -12,17 +12,17 @@ use starling_proto::admin::test_alert_response::Reading;
 use starling_proto::admin::{GetResourceRequest, ResourceDetail};
 use tonic::Status;
 
-use super::alert_history::{self, History};
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::parts::{Look, heading, state};
-use super::resources::{self, ALERTS, Resource};
-use super::section::or_why;
-use super::silences::{self, Held};
-use super::table::{Column, Key, Table};
-use super::view::View;
+use super::admin_client::AdminApi;
+use super::alert_history::{self, AlertHistory};
+use super::frame::{Page, PageRequest};
+use super::parts::{Tone, heading, state};
+use super::resources::{self, ALERTS, ResourceRow};
+use super::section::or_error;
+use super::silences::{self, ActiveSilence};
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 use super::{declared, documents, subject};
-use crate::told::state_in_words;
+use crate::deliveries::state_name;
 
 /// Most subjects that are listed.
 const SHOWN_MAX: usize = 50;
@@ -31,14 +31,14 @@ const CURRENT_VALUES_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
 struct Alert {
-    resource: Resource,
+    resource: ResourceRow,
     document: String,
     /// `None` if a newer release has written the document.
     spec: Option<Spec>,
     episodes: Vec<Episode>,
-    silences: Result<Vec<Held>, Status>,
+    silences: Result<Vec<ActiveSilence>, Status>,
     readings: Result<Vec<Reading>, Status>,
-    history: Result<History, Status>,
+    history: Result<AlertHistory, Status>,
 }
 
 /// The alert for one subject, until it is over.
@@ -55,64 +55,64 @@ struct Episode {
     why: String,
 }
 
-const EPISODES: Table<'static, Episode> =
-    Table { kind: "fires", columns: &OF_EPISODES, name: |episode| &episode.about };
-const READINGS: Table<'static, Reading> =
-    Table { kind: "sees", columns: &OF_READINGS, name: |reading| &reading.about };
+const EPISODES: HtmlTable<'static, Episode> =
+    HtmlTable { kind: "fires", columns: &OF_EPISODES, name: |episode| &episode.about };
+const READINGS: HtmlTable<'static, Reading> =
+    HtmlTable { kind: "sees", columns: &OF_READINGS, name: |reading| &reading.about };
 
-const OF_EPISODES: [Column<Episode>; 4] = [
-    Column {
+const OF_EPISODES: [ColumnDef<Episode>; 4] = [
+    ColumnDef {
         title: "Subject",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |episode, view| Some(subject::link(&episode.about, view)),
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |episode, _| {
-            let look = if episode.state == "firing" { Look::Wrong } else { Look::Waits };
-            Some(state(look, state_in_words(&episode.state)))
+            let look = if episode.state == "firing" { Tone::Wrong } else { Tone::Waits };
+            Some(state(look, state_name(&episode.state)))
         },
     },
-    Column {
+    ColumnDef {
         title: "Current value",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |episode, _| Some(html! { span.long { (episode.why) } }),
     },
-    Column {
+    ColumnDef {
         title: "Since",
         class: "num",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |episode, view| episode.since.parse().ok().map(|since: Timestamp| view.time(since)),
     },
 ];
 
-const OF_READINGS: [Column<Reading>; 3] = [
-    Column {
+const OF_READINGS: [ColumnDef<Reading>; 3] = [
+    ColumnDef {
         title: "Subject",
         class: "",
-        key: |reading| Key::Text(reading.about.clone()),
+        key: |reading| SortKey::Text(reading.about.clone()),
         cell: |reading, view| Some(subject::link(&reading.about, view)),
     },
-    Column {
+    ColumnDef {
         title: "Condition",
         class: "",
-        key: |reading| Key::Text(holds(reading).to_owned()),
+        key: |reading| SortKey::Text(holds(reading).to_owned()),
         cell: |reading, _| {
             let word = holds(reading);
             Some(match reading.holds {
-                Some(true) => state(Look::Wrong, word),
+                Some(true) => state(Tone::Wrong, word),
                 _ => html! { span.soft { (word) } },
             })
         },
     },
-    Column {
+    ColumnDef {
         title: "Current value",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |reading, _| Some(html! { span.long { (reading.says) } }),
     },
 ];
@@ -131,20 +131,20 @@ impl Episode {
     }
 }
 
-async fn gather(ask: &Ask, name: String, now: Timestamp) -> Result<Alert, Status> {
+async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, Status> {
     let question = GetResourceRequest { kind: ALERTS.plural.to_owned(), name, stale: true };
-    let alert = ask.get_resource(question.clone()).await?;
+    let alert = api.get_resource(question.clone()).await?;
     // Only a read through the leader has the current values.
     let current = async {
-        let is_needed = !alert.details.is_empty() && !ask.is_cut_off;
-        let asked = is_needed.then(|| ask.get_resource(GetResourceRequest { stale: false, ..question }))?;
+        let is_needed = !alert.details.is_empty() && !api.is_cut_off;
+        let asked = is_needed.then(|| api.get_resource(GetResourceRequest { stale: false, ..question }))?;
         tokio::time::timeout(CURRENT_VALUES_TIMEOUT, asked).await.ok()?.ok()
     };
     let (current, silences, readings, history) = tokio::join!(
         current,
-        silences::gather(ask, &alert.name, now),
-        ask.test_alert(alert.document.clone()),
-        alert_history::gather(ask, &alert),
+        silences::gather(api, &alert.name, now),
+        api.test_alert(alert.document.clone()),
+        alert_history::gather(api, &alert),
     );
     let recorded =
         |episode: Episode| Episode { why: format!("unknown (earlier: {})", episode.why), ..episode };
@@ -156,15 +156,15 @@ async fn gather(ask: &Ask, name: String, now: Timestamp) -> Result<Alert, Status
         document: alert.document.clone(),
         spec: declared::spec(&alert.document),
         episodes,
-        resource: Resource::of(alert, ALERTS.plural),
+        resource: ResourceRow::of(alert, ALERTS.plural),
         silences,
         readings: readings.map(|answer| answer.readings),
         history,
     })
 }
 
-fn show(alert: &Alert, view: &View) -> Markup {
-    let Resource { name, summary, is_going, .. } = &alert.resource;
+fn show(alert: &Alert, view: &PageContext) -> Markup {
+    let ResourceRow { name, summary, is_terminating, .. } = &alert.resource;
     let subjects = alert.episodes.iter().map(|episode| episode.about.as_str());
     html! {
         div.lead {
@@ -175,7 +175,7 @@ fn show(alert: &Alert, view: &View) -> Markup {
                 p.long { "Condition: " (summary) }
                 @if let Some(spec) = &alert.spec { (tells(spec, view)) }
             }
-            @if !is_going { div.actions { (silences::offer(name, subjects, view)) } }
+            @if !is_terminating { div.actions { (silences::offer(name, subjects, view)) } }
         }
         @if !alert.episodes.is_empty() {
             section {
@@ -186,10 +186,10 @@ fn show(alert: &Alert, view: &View) -> Markup {
                 }
             }
         }
-        (or_why(&alert.silences, |held| silences::list(name, held, view)))
+        (or_error(&alert.silences, |held| silences::list(name, held, view)))
         section {
             (heading("Current evaluation", &format!("starling alert test {name}")))
-            (or_why(&alert.readings, |readings| sees(readings, view)))
+            (or_error(&alert.readings, |readings| sees(readings, view)))
         }
         (alert_history::section(name, &alert.history, view))
         (declared::section(ALERTS.plural, name, &alert.document, view))
@@ -197,7 +197,7 @@ fn show(alert: &Alert, view: &View) -> Markup {
 }
 
 /// Shows the contacts, the severity and the runbook.
-fn tells(spec: &Spec, view: &View) -> Markup {
+fn tells(spec: &Spec, view: &PageContext) -> Markup {
     html! {
         p {
             "Severity " (spec.severity.name()) ", notifies "
@@ -220,7 +220,7 @@ fn page_of(text: &str) -> Markup {
     }
 }
 
-fn sees(readings: &[Reading], view: &View) -> Markup {
+fn sees(readings: &[Reading], view: &PageContext) -> Markup {
     html! {
         @if readings.is_empty() {
             p.soft { "The condition is not met for anything now." }
@@ -230,8 +230,8 @@ fn sees(readings: &[Reading], view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, Path(name): Path<String>) -> Page {
-    let alert = gather(&visit.ask, name, visit.view.now).await?;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+    let alert = gather(&visit.api, name, visit.view.now).await?;
     visit.page(&alert.resource.name, &show(&alert, &visit.view))
 }
 
@@ -253,19 +253,19 @@ mod tests {
         });
         let detail = ResourceDetail { about: "model <b>&\"".to_owned(), json: episode.to_string() };
         let alert = Alert {
-            resource: Resource {
+            resource: ResourceRow {
                 name: "errors".to_owned(),
                 summary: "errorRatio above 1% over 1m".to_owned(),
-                ..Resource::default()
+                ..ResourceRow::default()
             },
             spec: declared::spec(&document),
             document,
             episodes: Episode::of(&detail).into_iter().collect(),
             silences: Ok(Vec::new()),
             readings,
-            history: Ok(History::default()),
+            history: Ok(AlertHistory::default()),
         };
-        show(&alert, &View::of_test("/ui/alerts/errors", Role::Deployer)).into_string()
+        show(&alert, &PageContext::of_test("/ui/alerts/errors", Role::Deployer)).into_string()
     }
 
     #[test]

@@ -12,13 +12,13 @@ use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::{Resource, ResourceChange, WatchResourcesRequest};
 use tonic::{Code, Status};
 
-use super::ask::{Ask, asked_by};
+use super::admin_client::{AdminApi, with_caller};
 use super::parts::heading;
-use super::section::or_why;
+use super::section::or_error;
 use super::subject;
-use super::table::{Column, Key, Table};
-use super::view::View;
-use crate::told::{Answers, state_in_words};
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
+use crate::deliveries::{Deliveries, state_name};
 
 /// Most changes of the alert that are read.
 const CHANGES_MAX: u32 = 50;
@@ -32,9 +32,8 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 /// Alerts whose histories are remembered.
 const KNOWN_MAX: usize = 1_000;
 
-/// One change, for one thing that the alert is about.
 #[derive(Debug, PartialEq)]
-pub(super) struct Happened {
+pub(super) struct AlertChange {
     /// Log index and subject, such as `1842-model eta`.
     id: String,
     at: Timestamp,
@@ -48,55 +47,54 @@ pub(super) struct Happened {
 }
 
 /// The newest changes first.
-pub(super) type History = Arc<Vec<Happened>>;
+pub(super) type AlertHistory = Arc<Vec<AlertChange>>;
 
-/// A history with its age, and the alert as it was then.
-type Known = (Instant, Resource, History);
+type CachedHistory = (Instant, Resource, AlertHistory);
 
 /// The histories that were read last, by alert, so that the log is not searched for every look.
 #[derive(Default)]
-pub(crate) struct KnownHistories(Mutex<HashMap<String, Known>>);
+pub(crate) struct AlertHistoryCache(Mutex<HashMap<String, CachedHistory>>);
 
-const TABLE: Table<'static, Happened> =
-    Table { kind: "happened", columns: &COLUMNS, name: |happened| &happened.id };
+const TABLE: HtmlTable<'static, AlertChange> =
+    HtmlTable { kind: "happened", columns: &COLUMNS, name: |happened| &happened.id };
 
-const COLUMNS: [Column<Happened>; 6] = [
-    Column {
+const COLUMNS: [ColumnDef<AlertChange>; 6] = [
+    ColumnDef {
         title: "Time",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |happened, view| Some(view.time(happened.at)),
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |happened, _| Some(html! { (happened.state) }),
     },
-    Column {
+    ColumnDef {
         title: "Subject",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |happened, view| Some(subject::link(&happened.about, view)),
     },
-    Column {
+    ColumnDef {
         title: "Value at the time",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |happened, _| Some(html! { span.long { (happened.why) } }),
     },
-    Column {
+    ColumnDef {
         title: "Notified",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |happened, _| {
             (!happened.told.is_empty()).then(|| html! { span.long { (happened.told.join(", ")) } })
         },
     },
-    Column {
+    ColumnDef {
         title: "Not notified",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |happened, _| {
             (!happened.not_told.is_empty())
                 .then(|| html! { span.wrong.long { (happened.not_told.join("; ")) } })
@@ -104,14 +102,14 @@ const COLUMNS: [Column<Happened>; 6] = [
     },
 ];
 
-impl KnownHistories {
-    fn find(&self, alert: &Resource) -> Option<History> {
+impl AlertHistoryCache {
+    fn find(&self, alert: &Resource) -> Option<AlertHistory> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (read, of, history) = known.get(&alert.name)?;
         (of == alert && read.elapsed() < REMEMBERED_FOR).then(|| Arc::clone(history))
     }
 
-    fn remember(&self, alert: &Resource, history: &History) {
+    fn remember(&self, alert: &Resource, history: &AlertHistory) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_MAX {
             known.clear();
@@ -120,7 +118,7 @@ impl KnownHistories {
     }
 }
 
-impl Happened {
+impl AlertChange {
     fn of(change: &ResourceChange, (told, not_told): (Vec<String>, Vec<String>)) -> Self {
         let episode: Value = serde_json::from_str(&change.json).unwrap_or_default();
         let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
@@ -128,7 +126,7 @@ impl Happened {
             id: format!("{}-{}", change.log_index, change.about),
             at: at(change),
             about: change.about.clone(),
-            state: state_in_words(&text("state")).to_owned(),
+            state: state_name(&text("state")).to_owned(),
             why: text("why"),
             told,
             not_told,
@@ -140,55 +138,59 @@ fn at(change: &ResourceChange) -> Timestamp {
     Timestamp::from_microsecond(change.wall_time_us as i64).unwrap_or_default()
 }
 
-pub(super) async fn gather(ask: &Ask, alert: &Resource) -> Result<History, Status> {
-    if let Some(known) = ask.leader.histories.find(alert) {
+pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHistory, Status> {
+    if let Some(known) = api.leader.histories.find(alert) {
         return Ok(known);
     }
     // The log index that made the alert is its uid.
     let (kind, name) = ("Alert".to_owned(), alert.name.clone());
-    let (changes, _) = newest_details(ask, kind, name, alert.uid, CHANGES_MAX).await?;
-    let history: History = match changes.last() {
-        Some(oldest) => Arc::new(with_answers(ask, &changes, oldest.log_index).await?),
-        None => History::default(),
+    let (changes, _) = newest_details(api, kind, name, alert.uid, CHANGES_MAX).await?;
+    let history: AlertHistory = match changes.last() {
+        Some(oldest) => Arc::new(with_answers(api, &changes, oldest.log_index).await?),
+        None => AlertHistory::default(),
     };
     let is_answered = |newest: &ResourceChange| Timestamp::now().duration_since(at(newest)) > ANSWERED_WITHIN;
     if changes.first().is_none_or(is_answered) {
-        ask.leader.histories.remember(alert, &history);
+        api.leader.histories.remember(alert, &history);
     }
     Ok(history)
 }
 
 /// Adds who was told. Contacts answer after the change that they were told of.
-async fn with_answers(ask: &Ask, changes: &[ResourceChange], after: u64) -> Result<Vec<Happened>, Status> {
+async fn with_answers(
+    api: &AdminApi,
+    changes: &[ResourceChange],
+    after: u64,
+) -> Result<Vec<AlertChange>, Status> {
     let (kind, name) = ("Contact".to_owned(), String::new());
-    let (answers, is_whole) = newest_details(ask, kind, name, after, ANSWERS_MAX).await?;
+    let (answers, is_whole) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
     let known_from = match answers.last() {
         _ if is_whole => 0,
         Some(oldest) => oldest.log_index,
         None => u64::MAX,
     };
-    let contacts = ask.all_resources("Contact").await?.into_iter().map(|contact| contact.name).collect();
-    let answers = Answers::of(answers.iter().rev());
+    let contacts = api.all_resources("Contact").await?.into_iter().map(|contact| contact.name).collect();
+    let answers = Deliveries::of(answers.iter().rev());
     let happened = |change: &ResourceChange| match change.log_index >= known_from {
-        true => Happened::of(change, answers.told(change, &contacts)),
-        false => Happened::of(change, Default::default()),
+        true => AlertChange::of(change, answers.recipients(change, &contacts)),
+        false => AlertChange::of(change, Default::default()),
     };
     Ok(changes.iter().map(happened).collect())
 }
 
 /// Returns the newest details after an index, and whether these are all.
 async fn newest_details(
-    ask: &Ask,
+    api: &AdminApi,
     kind: String,
     name: String,
     after_index: u64,
     newest: u32,
 ) -> Result<(Vec<ResourceChange>, bool), Status> {
-    ask.check("WatchResources")?;
+    api.check("WatchResources")?;
     let question = WatchResourcesRequest { kind, name, after_index, newest, until_now: true };
-    let mut request = asked_by(&ask.asker, question);
+    let mut request = with_caller(&api.auth, question);
     request.set_timeout(SEARCH_MAX);
-    let mut changes = Resources::watch_resources(&ask.service, request).await?.into_inner();
+    let mut changes = Resources::watch_resources(&api.service, request).await?.into_inner();
     let (mut details, mut seen) = (Vec::new(), 0);
     while let Some(change) = changes.next().await {
         match change {
@@ -204,8 +206,8 @@ async fn newest_details(
     Ok((details, seen < newest))
 }
 
-pub(super) fn section(alert: &str, history: &Result<History, Status>, view: &View) -> Markup {
-    let shown = |history: &History| {
+pub(super) fn section(alert: &str, history: &Result<AlertHistory, Status>, view: &PageContext) -> Markup {
+    let shown = |history: &AlertHistory| {
         html! {
             @if history.is_empty() {
                 p.soft { "This alert has not fired yet." }
@@ -217,7 +219,7 @@ pub(super) fn section(alert: &str, history: &Result<History, Status>, view: &Vie
     html! {
         section {
             (heading("History", &format!("starling alert history {alert}")))
-            (or_why(history, shown))
+            (or_error(history, shown))
         }
     }
 }
@@ -249,9 +251,9 @@ mod tests {
             json: heard.to_string(),
             ..ResourceChange::default()
         };
-        let told = Answers::of([&answer]).told(&change, &["ops".to_owned()].into());
-        let happened = Happened::of(&change, told);
-        let view = View::of_test("/ui/alerts/errors", Role::Viewer);
+        let told = Deliveries::of([&answer]).recipients(&change, &["ops".to_owned()].into());
+        let happened = AlertChange::of(&change, told);
+        let view = PageContext::of_test("/ui/alerts/errors", Role::Viewer);
         let shown = section("errors", &Ok(Arc::new(vec![happened])), &view).into_string();
         for part in [
             "errorRatio is 2% &lt;b&gt;&amp;&quot;",
@@ -267,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_history_is_known_until_the_alert_changes() {
-        let (histories, history) = (KnownHistories::default(), History::default());
+        let (histories, history) = (AlertHistoryCache::default(), AlertHistory::default());
         let alert = Resource { name: "errors".to_owned(), revision: 7, ..Resource::default() };
         histories.remember(&alert, &history);
         assert_eq!(histories.find(&alert), Some(history));

@@ -7,10 +7,9 @@ use axum::response::{IntoResponse, Response};
 use http::{StatusCode, header};
 use sha2::{Digest, Sha256};
 
-use super::view::View;
+use super::view::PageContext;
 
 pub(super) const LOGO: &str = include_str!("../../assets/starling.svg");
-/// Characters of the hash in a name.
 const HASH_CHARACTERS: usize = 12;
 
 /// Name, media type and content of each file.
@@ -27,8 +26,7 @@ static HASHED: LazyLock<[String; 3]> = LazyLock::new(|| {
     })
 });
 
-/// Address of a file, as seen from a page.
-pub(super) fn address(view: &View, file: &str) -> String {
+pub(super) fn address(view: &PageContext, file: &str) -> String {
     let hashed = HASHED.iter().find(|hashed| hashed[HASH_CHARACTERS + 1..] == *file);
     view.link(&["assets", hashed.map_or(file, String::as_str)])
 }

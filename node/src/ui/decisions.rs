@@ -13,16 +13,16 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::ask::Ask;
+use super::admin_client::AdminApi;
 use super::factors::{self, are_declared};
-use super::frame::{Page, Visit};
+use super::formatting::{latency, moment};
+use super::frame::{Page, PageRequest};
 use super::layout;
-use super::parts::{self, Look, heading, state};
+use super::parts::{self, Tone, heading, state};
 use super::query;
 use super::recorded::{Row, quoted, rows};
-use super::section::or_why;
-use super::view::View;
-use super::words::{latency, moment};
+use super::section::or_error;
+use super::view::PageContext;
 
 /// Rows of one request that are shown.
 const ROWS_MAX: usize = 20;
@@ -41,10 +41,10 @@ struct Decided {
     factors: Option<Result<DecisionFactorsResponse, Status>>,
 }
 
-async fn gather(ask: &Ask, id: String, wants_record: bool) -> Result<Decided, Status> {
+async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decided, Status> {
     let decision: Decision =
         id.parse().map_err(|error| Status::invalid_argument(format!("{id}: {error}")))?;
-    let why = ask.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
+    let why = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
     let model = why.as_ref().map(|why| why.model.clone()).unwrap_or_default();
     let question = ListDecisionsRequest {
         model: model.clone(),
@@ -53,7 +53,7 @@ async fn gather(ask: &Ask, id: String, wants_record: bool) -> Result<Decided, St
         node_id: decision.node.get(),
         ..ListDecisionsRequest::default()
     };
-    let records = ask.list_decisions(question).await.map(|answer| answer.records);
+    let records = api.list_decisions(question).await.map(|answer| answer.records);
     // The history may not reach back to the decision, and the record does.
     let noted = records.as_ref().ok().and_then(|records| records.first());
     let model =
@@ -63,12 +63,12 @@ async fn gather(ask: &Ask, id: String, wants_record: bool) -> Result<Decided, St
             let question = question_of(model, &decision, noted.map(|noted| noted.arrived_unix_us));
             let factors = async {
                 let request = DecisionFactorsRequest { decision: id.clone(), top: 0 };
-                match are_declared(ask, model).await {
-                    true => Some(ask.decision_factors(request).await),
+                match are_declared(api, model).await {
+                    true => Some(api.decision_factors(request).await),
                     false => None,
                 }
             };
-            let (recorded, factors) = tokio::join!(rows(ask, question), factors);
+            let (recorded, factors) = tokio::join!(rows(api, question), factors);
             (Some(recorded), factors)
         }
         false => (None, None),
@@ -89,7 +89,7 @@ fn question_of(model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -
     )
 }
 
-fn show(decided: &Decided, view: &View) -> Markup {
+fn show(decided: &Decided, view: &PageContext) -> Markup {
     let Decided { id, why, records, recorded, factors } = decided;
     let values = recorded.as_ref().and_then(|rows| rows.as_deref().ok()).unwrap_or_default();
     let model = why.as_ref().map_or("", |why| why.model.as_str());
@@ -103,11 +103,11 @@ fn show(decided: &Decided, view: &View) -> Markup {
         } }
         section {
             (heading("Why this version", &format!("starling explain {id}")))
-            (or_why(why, |why| explained(why, view)))
+            (or_error(why, |why| explained(why, view)))
         }
         section {
             (heading("Request", &format!("starling get decisions --decision {id}")))
-            (or_why(records, |records| html! {
+            (or_error(records, |records| html! {
                 @if records.is_empty() {
                     p.soft { "The node that routed this request keeps only its newest predictions, and no longer has this one." }
                 }
@@ -119,7 +119,7 @@ fn show(decided: &Decided, view: &View) -> Markup {
             @match recorded {
                 None if view.may("Query") => { p { a.button href="?record=yes" { "Look up in the inference log" } } }
                 None => { p.soft { "Reading the inference log requires the role deployer." } }
-                Some(rows) => (or_why(rows, |rows| html! {
+                Some(rows) => (or_error(rows, |rows| html! {
                     @if rows.is_empty() {
                         p.soft { "This prediction is not in the inference log. Only models with capture are logged." }
                     }
@@ -130,7 +130,7 @@ fn show(decided: &Decided, view: &View) -> Markup {
         @if let Some(factors) = factors {
             section {
                 (heading("SHAP values", &format!("starling explain {id} --factors")))
-                (or_why(factors, |answer| html! {
+                (or_error(factors, |answer| html! {
                     @if let Some(factors) = &answer.factors { (factors::show(factors, values)) }
                 }))
             }
@@ -138,7 +138,7 @@ fn show(decided: &Decided, view: &View) -> Markup {
     }
 }
 
-fn explained(why: &Explanation, view: &View) -> Markup {
+fn explained(why: &Explanation, view: &PageContext) -> Markup {
     html! {
         p {
             @if why.version.is_empty() { "The request named its version itself" } @else { b { (why.version) } }
@@ -153,14 +153,14 @@ fn explained(why: &Explanation, view: &View) -> Markup {
     }
 }
 
-fn noted(record: &DecisionRecord, view: &View) -> Markup {
+fn noted(record: &DecisionRecord, view: &PageContext) -> Markup {
     html! {
         table { tbody {
             tr { th scope="row" { "Served by" } td { (parts::name(&record.version)) @if record.answered_by > 0 {
                 " on node " a href=(view.link(&["nodes", &record.answered_by.to_string()])) { (record.answered_by) }
             } } }
             tr { th scope="row" { "Outcome" } td {
-                @if record.outcome == "OK" { "OK" } @else { (state(Look::Wrong, &record.outcome)) }
+                @if record.outcome == "OK" { "OK" } @else { (state(Tone::Wrong, &record.outcome)) }
                 @if !record.retried_on.is_empty() { ", " (parts::name(&record.retried_on)) " served it instead" }
             } }
             @if let Some(arrived) = moment(record.arrived_unix_us) { tr { th scope="row" { "Arrived" } td { (view.exact_time(arrived)) } } }
@@ -215,12 +215,12 @@ fn recorded_row(row: &Row) -> Markup {
 
 /// It stays as it is, since the past does not change.
 pub(super) async fn page(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Page {
     let wants_record = !visit.view.parameter("record").is_empty() && query::is_own(&headers);
-    let decided = gather(&visit.ask, id, wants_record).await?;
+    let decided = gather(&visit.api, id, wants_record).await?;
     Ok(layout::page(&visit.view, "Prediction", false, &show(&decided, &visit.view)))
 }
 
@@ -263,7 +263,7 @@ mod tests {
     }
 
     fn shown(decided: &Decided, role: Role) -> String {
-        show(decided, &View::of_test("/ui/decisions/AQHk3f", role)).into_string()
+        show(decided, &PageContext::of_test("/ui/decisions/AQHk3f", role)).into_string()
     }
 
     #[test]

@@ -5,10 +5,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::parts::command;
-use super::view::View;
+use super::view::PageContext;
 
 /// Shows a document as YAML, or as JSON if the address asks for it. `plural` is the kind in commands.
-pub(super) fn section(plural: &str, name: &str, document: &str, view: &View) -> Markup {
+pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageContext) -> Markup {
     let form = if view.parameter("as") == "json" { "json" } else { "yaml" };
     html! {
         section {
@@ -56,7 +56,8 @@ mod tests {
     #[test]
     fn a_document_is_text_in_the_form_that_the_address_asks_for() {
         let document = r#"{"kind":"Job","metadata":{"labels":{"a":"<b>&\""},"name":"nightly"}}"#;
-        let shown = |address| section("jobs", "nightly", document, &View::of_test(address, Role::Viewer));
+        let shown =
+            |address| section("jobs", "nightly", document, &PageContext::of_test(address, Role::Viewer));
         let yaml = shown("/ui/jobs/nightly").into_string();
         for part in
             ["kind: Job\n", "&lt;b&gt;&amp;", "starling get jobs nightly -o yaml", "href=\"?as=json\""]

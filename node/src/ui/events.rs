@@ -8,10 +8,10 @@ use maud::{Markup, html};
 use starling_proto::admin::{EventRecord, EventsRequest};
 use tonic::Status;
 
-use super::ask::Ask;
-use super::frame::{Page, Visit};
+use super::admin_client::AdminApi;
+use super::frame::{Page, PageRequest};
 use super::parts::command;
-use super::view::View;
+use super::view::PageContext;
 use super::{layout, subject};
 
 /// Number of events on a page. Those of one entry of the log stay together.
@@ -30,7 +30,7 @@ struct Events {
     problem: Option<Status>,
 }
 
-async fn gather(ask: &Ask, view: &View) -> Events {
+async fn gather(api: &AdminApi, view: &PageContext) -> Events {
     let question = EventsRequest {
         newest: EVENTS as u32,
         about: view.parameter("about").to_owned(),
@@ -41,7 +41,7 @@ async fn gather(ask: &Ask, view: &View) -> Events {
         ..EventsRequest::default()
     };
     let mut events = Events::default();
-    match ask.events(question).await {
+    match api.events(question).await {
         Ok(mut records) => {
             while let Some(record) = records.next().await {
                 match record {
@@ -55,7 +55,7 @@ async fn gather(ask: &Ask, view: &View) -> Events {
     events
 }
 
-fn show(events: &Events, view: &View) -> Markup {
+fn show(events: &Events, view: &PageContext) -> Markup {
     let Events { records, problem } = events;
     html! {
         div.lead {
@@ -91,7 +91,7 @@ fn show(events: &Events, view: &View) -> Markup {
     }
 }
 
-fn row(record: &EventRecord, view: &View) -> Markup {
+fn row(record: &EventRecord, view: &PageContext) -> Markup {
     let EventRecord { log_index, wall_time_us, principal, kind, json, words, about, .. } = record;
     let at = Timestamp::from_microsecond(*wall_time_us as i64).unwrap_or_default();
     let cut = json.char_indices().nth(CHARACTERS_MAX).map(|(end, _)| &json[..end]);
@@ -118,9 +118,9 @@ fn row(record: &EventRecord, view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let Visit { view, ask } = &visit;
-    let events = gather(ask, view).await;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+    let PageRequest { view, api } = &visit;
+    let events = gather(api, view).await;
     // A search may read the whole history, so it does not run again by itself.
     let is_live = ["about", "who", "kind", "page"].iter().all(|name| view.parameter(name).is_empty());
     Ok(layout::page(view, "Events", is_live, &show(&events, view)))
@@ -146,7 +146,7 @@ mod tests {
     }
 
     fn shown(events: &Events, address: &str) -> String {
-        show(events, &View::of_test(address, Role::Viewer)).into_string()
+        show(events, &PageContext::of_test(address, Role::Viewer)).into_string()
     }
 
     #[test]

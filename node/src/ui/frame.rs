@@ -16,10 +16,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 use tracing::Instrument;
 
-use super::ask::{Ask, KnownAnswers};
+use super::admin_client::{AdminApi, ResponseCache};
 use super::layout;
-use super::view::{View, encoded};
-use crate::servers::{AdminService, Asker, Node, Refusal};
+use super::view::{PageContext, encoded};
+use crate::servers::{AdminService, AuthContext, AuthError, Node};
 
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
@@ -31,34 +31,32 @@ const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 const FORM_BYTES_MAX: usize = 4 << 20;
 const PROBLEM_BYTES_MAX: usize = 1 << 16;
 
-/// Everything that the handler of a page gets.
 #[derive(Clone)]
-pub(crate) struct Visit {
-    pub(crate) view: View,
-    pub(crate) ask: Ask,
+pub(crate) struct PageRequest {
+    pub(crate) view: PageContext,
+    pub(crate) api: AdminApi,
 }
 
-/// Reason why there is no page, or why an action did nothing.
 #[derive(Debug)]
-pub(crate) struct Problem(Status);
+pub(crate) struct PageError(Status);
 
 /// The answer of a handler that shows a page.
-pub(crate) type Page = Result<Html<String>, Problem>;
+pub(crate) type Page = Result<Html<String>, PageError>;
 
-impl Visit {
+impl PageRequest {
     /// A page that stays up to date.
     pub(crate) fn page(&self, title: &str, content: &Markup) -> Page {
         Ok(layout::page(&self.view, title, true, content))
     }
 }
 
-impl From<Status> for Problem {
+impl From<Status> for PageError {
     fn from(status: Status) -> Self {
         Self(status)
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for PageError {
     fn into_response(self) -> Response {
         let status = match self.0.code() {
             Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
@@ -75,35 +73,34 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Parts that all pages of a node share.
 #[derive(Clone)]
-pub(super) struct Frame {
+pub(super) struct UiState {
     node: Arc<Node>,
-    answers: Arc<KnownAnswers>,
+    answers: Arc<ResponseCache>,
 }
 
-impl Frame {
+impl UiState {
     pub(super) fn new(node: &Arc<Node>) -> Self {
         Self { node: Arc::clone(node), answers: Arc::default() }
     }
 
-    fn visit(&self, request: &Request) -> Visit {
-        let mut view = View::of(request);
+    fn visit(&self, request: &Request) -> PageRequest {
+        let mut view = PageContext::of(request);
         if let Ok(running) = self.node.running() {
             let raft = running.consensus.status();
             view.node_id = Some(running.consensus.node_id().get());
             view.is_cut_off = !raft.has_quorum || raft.leader.is_none();
         }
-        let asker = request.extensions().get::<Asker>().cloned();
-        let asker = asker.unwrap_or_else(|| Asker::everywhere(Principal::anonymous()));
-        let ask = Ask {
+        let auth = request.extensions().get::<AuthContext>().cloned();
+        let auth = auth.unwrap_or_else(|| AuthContext::everywhere(Principal::anonymous()));
+        let api = AdminApi {
             service: AdminService::new(Arc::clone(&self.node)),
-            leader: self.answers.about(&asker.models),
-            asker,
+            leader: self.answers.about(&auth.models),
+            auth,
             role: view.role,
             is_cut_off: view.is_cut_off,
         };
-        Visit { view, ask }
+        PageRequest { view, api }
     }
 }
 
@@ -122,7 +119,7 @@ pub(super) async fn on_control(State(control): State<Handle>, request: Request, 
     })
 }
 
-pub(super) async fn surround(State(frame): State<Frame>, request: Request, next: Next) -> Response {
+pub(super) async fn surround(State(frame): State<UiState>, request: Request, next: Next) -> Response {
     let visit = frame.visit(&request);
     let (view, is_reading) = (visit.view.clone(), request.method().is_safe());
     let answer = match with_form(request, frame.node.settings.header_read_timeout).await {
@@ -146,7 +143,7 @@ async fn with_form(request: Request, patience: Duration) -> Result<Request, Stat
 }
 
 /// Shows the text of an error on a page. `is_live` if asking again may help.
-async fn as_page(answer: Response, view: &View, is_live: bool) -> Response {
+async fn as_page(answer: Response, view: &PageContext, is_live: bool) -> Response {
     let status = answer.status();
     let kind = answer.headers().get(header::CONTENT_TYPE);
     let is_page = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
@@ -166,11 +163,11 @@ fn guarded(mut answer: Response) -> Response {
 }
 
 /// Answers somebody who may not see a page. Unknown people are led to the sign-in page, and back afterwards.
-pub(crate) fn refused<B>(request: &http::Request<B>, refusal: Refusal) -> Response {
-    let view = View::of(request);
+pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Response {
+    let view = PageContext::of(request);
     // Behind a proxy, a node has a public name. Others could make such a name lead here, so it gives no rights
     // of this machine, but people can sign in.
-    let may_be_named = refusal == Refusal::OtherSite && request.method().is_safe();
+    let may_be_named = refusal == AuthError::OtherSite && request.method().is_safe();
     if refusal.is_unknown() || may_be_named {
         // A form is not sent again, so its page is not known here.
         let back = if request.method().is_safe() { encoded(&view.here) } else { String::new() };
@@ -178,7 +175,7 @@ pub(crate) fn refused<B>(request: &http::Request<B>, refusal: Refusal) -> Respon
         return guarded(Redirect::to(&way_in).into_response());
     }
     let status = match refusal {
-        Refusal::TooFast { .. } => StatusCode::TOO_MANY_REQUESTS,
+        AuthError::TooFast { .. } => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::FORBIDDEN,
     };
     guarded((status, layout::problem(&view, status, &refusal.to_string(), false)).into_response())
@@ -191,7 +188,7 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
-    use crate::config::{Given, resolve};
+    use crate::config::{RawSettings, resolve};
 
     #[test]
     fn who_is_unknown_is_led_to_the_way_in_and_back() {
@@ -199,21 +196,21 @@ mod tests {
             http::Request::builder().method(method).uri(address).body(()).unwrap()
         };
         for (method, address, refusal, expected) in [
-            ("GET", "/ui/models/eta?a=1", Refusal::Nobody, "../sign-in?back=models%2Feta%3Fa%3D1"),
-            ("GET", "/ui/", Refusal::OtherSite, "./sign-in?back="),
-            ("POST", "/ui/nodes/1001/drain", Refusal::Nobody, "../../sign-in?back="),
+            ("GET", "/ui/models/eta?a=1", AuthError::Nobody, "../sign-in?back=models%2Feta%3Fa%3D1"),
+            ("GET", "/ui/", AuthError::OtherSite, "./sign-in?back="),
+            ("POST", "/ui/nodes/1001/drain", AuthError::Nobody, "../../sign-in?back="),
         ] {
             let answer = refused(&request(method, address), refusal);
             assert_eq!(answer.status(), StatusCode::SEE_OTHER);
             assert_eq!(answer.headers()[header::LOCATION], expected, "{method} {address}");
         }
-        let answer = refused(&request("POST", "/ui/nodes/1001/drain"), Refusal::OtherSite);
+        let answer = refused(&request("POST", "/ui/nodes/1001/drain"), AuthError::OtherSite);
         assert_eq!(answer.status(), StatusCode::FORBIDDEN);
     }
 
     #[tokio::test]
     async fn an_error_is_a_page_with_the_security_headers() {
-        let node = Node::alone(resolve(&Given::default()).unwrap());
+        let node = Node::alone(resolve(&RawSettings::default()).unwrap());
         for (address, status, text) in [
             ("/ui/models", StatusCode::SERVICE_UNAVAILABLE, "has not joined a cluster yet"),
             ("/ui/%3Cb%3E", StatusCode::NOT_FOUND, "There is no page"),

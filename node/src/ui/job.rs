@@ -5,8 +5,8 @@ use axum::extract::{Form, Path};
 use jiff::SignedDuration;
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_control::jobs::order::StreamReport;
-use starling_control::jobs::run::{Run, Stage};
+use starling_control::jobs::protocol::StreamReport;
+use starling_control::jobs::run::{Run, RunStage};
 use starling_control::jobs::{self, Job as Spec};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
@@ -14,87 +14,92 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::action::{Action, Confirmed, Done};
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::parts::{self, Look, heading, nothing, state};
-use super::resources::{self, JOBS, Resource};
-use super::span::Span;
-use super::table::{Column, Key, Table};
-use super::view::View;
-use super::words::{count, lasting};
+use super::action::{ActionForm, ActionResult, PageAction};
+use super::admin_client::AdminApi;
+use super::formatting::{count, duration};
+use super::frame::{Page, PageRequest};
+use super::parts::{self, Tone, heading, nothing, state};
+use super::resources::{self, JOBS, ResourceRow};
+use super::span::TimeRange;
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 use super::{declared, job_parts, stream_plots};
-use crate::job_runs::Seen;
+use crate::job_runs::RunView;
 
 #[derive(Debug)]
 struct Job {
-    resource: Resource,
+    resource: ResourceRow,
     revision: u64,
     document: String,
     /// `None` if a newer release has written the document.
     spec: Option<Spec>,
     /// The oldest first.
-    runs: Vec<Seen>,
+    runs: Vec<RunView>,
     /// Only streams have plots.
     series: Option<Result<SeriesResponse, Status>>,
 }
 
-/// Actions on the runs of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Steering {
+pub(super) enum JobAction {
     Run,
     Cancel,
     Resume,
 }
 
-const RUNS: Table<'static, Seen> = Table { kind: "runs", columns: &COLUMNS, name: |seen| &seen.id };
+const RUNS: HtmlTable<'static, RunView> =
+    HtmlTable { kind: "runs", columns: &COLUMNS, name: |seen| &seen.id };
 
-const COLUMNS: [Column<Seen>; 7] = [
-    Column {
+const COLUMNS: [ColumnDef<RunView>; 7] = [
+    ColumnDef {
         title: "Started",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |seen, view| {
             let began = [&seen.run.began, &seen.run.at].into_iter().find_map(|time| time.parse().ok())?;
             Some(view.time(began))
         },
     },
-    Column { title: "State", class: "", key: |_| Key::Nothing, cell: |seen, _| Some(stage(&seen.run)) },
-    Column {
+    ColumnDef {
+        title: "State",
+        class: "",
+        key: |_| SortKey::Nothing,
+        cell: |seen, _| Some(stage(&seen.run)),
+    },
+    ColumnDef {
         title: "Version",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |seen, _| (!seen.run.version.is_empty()).then(|| parts::name(&seen.run.version)),
     },
-    Column {
+    ColumnDef {
         title: "Duration",
         class: "num wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |seen, view| {
             let seconds = seen.seconds(view.now)?;
-            Some(html! { (lasting(SignedDuration::from_secs(seconds as i64))) })
+            Some(html! { (duration(SignedDuration::from_secs(seconds as i64))) })
         },
     },
-    Column {
+    ColumnDef {
         title: "Rows",
         class: "num",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |seen, _| Some(html! { (count(seen.rows())) }),
     },
-    Column {
+    ColumnDef {
         title: "Not scored",
         class: "num wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |seen, _| (seen.bad_rows() > 0).then(|| html! { (count(seen.bad_rows())) }),
     },
-    Column {
+    ColumnDef {
         title: "Compute time",
         class: "num wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |seen, _| {
             let seconds = SignedDuration::from_secs(seen.node_seconds() as i64);
-            (!seconds.is_zero()).then(|| html! { (lasting(seconds)) })
+            (!seconds.is_zero()).then(|| html! { (duration(seconds)) })
         },
     },
 ];
@@ -103,10 +108,10 @@ fn stage(run: &Run) -> Markup {
     let word = run.state.name();
     html! {
         @match run.state {
-            Stage::Failed => (state(Look::Wrong, word)),
-            Stage::Waiting => (state(Look::Waits, word)),
-            Stage::Planning | Stage::Scoring | Stage::Committing => (state(Look::Moves, word)),
-            Stage::Done | Stage::Cancelled => span.soft { (word) },
+            RunStage::Failed => (state(Tone::Wrong, word)),
+            RunStage::Waiting => (state(Tone::Waits, word)),
+            RunStage::Planning | RunStage::Scoring | RunStage::Committing => (state(Tone::Moves, word)),
+            RunStage::Done | RunStage::Cancelled => span.soft { (word) },
         }
         @if !run.why.is_empty() { br; span.small.soft.long { (run.why) } }
     }
@@ -118,61 +123,61 @@ impl Job {
     }
 
     /// The run that goes on.
-    fn going(&self) -> Option<&Seen> {
+    fn going(&self) -> Option<&RunView> {
         self.runs.iter().find(|seen| !seen.run.state.is_over())
     }
 
     /// Returns the actions that the job's state allows.
-    fn possible(&self) -> Vec<Steering> {
-        if self.resource.is_going {
+    fn possible(&self) -> Vec<JobAction> {
+        if self.resource.is_terminating {
             return Vec::new();
         }
         if self.going().is_some() {
-            return vec![Steering::Cancel];
+            return vec![JobAction::Cancel];
         }
-        let can_go_on = |seen: &Seen| {
+        let can_go_on = |seen: &RunView| {
             let run = &seen.run;
             let is_same = run.began.is_empty() || run.revision == self.revision;
-            matches!(run.state, Stage::Failed | Stage::Cancelled) && is_same
+            matches!(run.state, RunStage::Failed | RunStage::Cancelled) && is_same
         };
         match self.runs.last().is_some_and(can_go_on) {
-            true => vec![Steering::Resume, Steering::Run],
-            false => vec![Steering::Run],
+            true => vec![JobAction::Resume, JobAction::Run],
+            false => vec![JobAction::Run],
         }
     }
 
-    fn action(&self, steering: Steering, view: &View) -> Action<'static> {
+    fn action(&self, steering: JobAction, view: &PageContext) -> PageAction<'static> {
         let name = &self.resource.name;
         let (verb, button, class, question, follows) = match (steering, self.is_stream()) {
-            (Steering::Run, false) => (
+            (JobAction::Run, false) => (
                 "run",
                 "Run now",
                 "",
                 format!("Start a run of {name} now?"),
                 "It scores the job's whole input. Scheduled runs are not affected.",
             ),
-            (Steering::Run, true) => (
+            (JobAction::Run, true) => (
                 "run",
                 "Start",
                 "",
                 format!("Start the stream {name}?"),
                 "It continues after the last message that it scored.",
             ),
-            (Steering::Cancel, false) => (
+            (JobAction::Cancel, false) => (
                 "cancel",
                 "Cancel",
                 "risky",
                 format!("Cancel the run of {name}?"),
                 "None of its predictions are published. It can be resumed, and keeps the rows that it has scored.",
             ),
-            (Steering::Cancel, true) => (
+            (JobAction::Cancel, true) => (
                 "cancel",
                 "Stop",
                 "risky",
                 format!("Stop the stream {name}?"),
                 "Messages stay in their topic until the stream is started again.",
             ),
-            (Steering::Resume, _) => (
+            (JobAction::Resume, _) => (
                 "resume",
                 "Resume",
                 "main",
@@ -182,7 +187,7 @@ impl Job {
         };
         // A question belongs to one run, so that a page that is open for long does not ask about another.
         let run = self.runs.last().map(|seen| seen.id.as_str()).unwrap_or_default();
-        Action {
+        PageAction {
             id: format!("{verb}-{run}"),
             call: "SteerJob",
             to: view.link(&["jobs", name, verb]),
@@ -196,22 +201,22 @@ impl Job {
     }
 }
 
-async fn gather(ask: &Ask, name: String, span_s: u64) -> Result<Job, Status> {
+async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status> {
     let question = GetResourceRequest { kind: JOBS.plural.to_owned(), name, stale: true };
-    let job = ask.get_resource(question).await?;
+    let job = api.get_resource(question).await?;
     let spec: Option<Spec> = declared::spec(&job.document);
     let series = match spec.as_ref().is_some_and(Spec::is_stream) {
         true => {
             let about = Some(About::Job(job.name.clone()));
-            Some(ask.series(SeriesRequest { about, span_s, ..SeriesRequest::default() }).await)
+            Some(api.series(SeriesRequest { about, span_s, ..SeriesRequest::default() }).await)
         }
         false => None,
     };
-    let (runs, revision, document) = (Seen::all(&job), job.revision, job.document.clone());
-    Ok(Job { resource: Resource::of(job, JOBS.plural), revision, document, spec, runs, series })
+    let (runs, revision, document) = (RunView::all(&job), job.revision, job.document.clone());
+    Ok(Job { resource: ResourceRow::of(job, JOBS.plural), revision, document, spec, runs, series })
 }
 
-fn show(job: &Job, view: &View) -> Markup {
+fn show(job: &Job, view: &PageContext) -> Markup {
     let name = &job.resource.name;
     html! {
         div.lead {
@@ -237,7 +242,7 @@ fn show(job: &Job, view: &View) -> Markup {
 }
 
 /// Describes the job in a line, with a link to its model.
-fn summary(job: &Job, view: &View) -> Markup {
+fn summary(job: &Job, view: &PageContext) -> Markup {
     let (summary, spec) = (&job.resource.summary, job.spec.as_ref());
     let after_model = spec.and_then(|spec| Some((&spec.model, summary.strip_prefix(&spec.model)?)));
     html! {
@@ -249,7 +254,7 @@ fn summary(job: &Job, view: &View) -> Markup {
 }
 
 /// Says how many messages of a stream could not be answered, and where they lie.
-fn dead_letters(spec: &Spec, seen: &Seen) -> Markup {
+fn dead_letters(spec: &Spec, seen: &RunView) -> Markup {
     let sum = |of: fn(&StreamReport) -> u64| job_parts::streams(seen).map(of).sum::<u64>();
     let (messages, dead) = (sum(|stream| stream.messages), sum(|stream| stream.dead));
     html! {
@@ -266,8 +271,8 @@ fn dead_letters(spec: &Spec, seen: &Seen) -> Markup {
     }
 }
 
-fn runs(job: &Job, view: &View) -> Markup {
-    let newest: Vec<Seen> = job.runs.iter().rev().cloned().collect();
+fn runs(job: &Job, view: &PageContext) -> Markup {
+    let newest: Vec<RunView> = job.runs.iter().rev().cloned().collect();
     let has_bad_rows = newest.iter().any(|seen| seen.bad_rows() > 0);
     let fed = newest.first().map(|seen| seen.run.fed.as_str()).filter(|fed| !fed.is_empty());
     html! {
@@ -297,83 +302,83 @@ fn bad_rows(spec: &Spec) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, Path(name): Path<String>) -> Page {
-    let job = gather(&visit.ask, name, Span::of(&visit.view).seconds).await?;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+    let job = gather(&visit.api, name, TimeRange::of(&visit.view).seconds).await?;
     visit.page(&job.resource.name, &show(&job, &visit.view))
 }
 
 pub(super) async fn steer(
-    Extension(visit): Extension<Visit>,
-    Path((name, steering)): Path<(String, Steering)>,
-    Form(Confirmed { request }): Form<Confirmed>,
-) -> Done {
+    Extension(visit): Extension<PageRequest>,
+    Path((name, steering)): Path<(String, JobAction)>,
+    Form(ActionForm { request }): Form<ActionForm>,
+) -> ActionResult {
     let action = match steering {
-        Steering::Run => steer_job_request::Action::Run,
-        Steering::Cancel => steer_job_request::Action::Cancel,
-        Steering::Resume => steer_job_request::Action::Resume,
+        JobAction::Run => steer_job_request::Action::Run,
+        JobAction::Cancel => steer_job_request::Action::Cancel,
+        JobAction::Resume => steer_job_request::Action::Resume,
     };
     let question = SteerJobRequest { name: name.clone(), action: action.into(), request_id: request };
-    visit.ask.steer_job(question).await?;
+    visit.api.steer_job(question).await?;
     visit.done(&["jobs", &name]).await
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use starling_control::jobs::run::Part;
+    use starling_control::jobs::run::Partition;
     use starling_control::tokens::Role;
 
     use super::*;
 
-    fn job(spec: &serde_json::Value, runs: Vec<Seen>) -> Job {
+    fn job(spec: &serde_json::Value, runs: Vec<RunView>) -> Job {
         let document = json!({ "kind": "Job", "spec": spec }).to_string();
-        let resource = Resource {
+        let resource = ResourceRow {
             name: "nightly".to_owned(),
             plural: "jobs",
             summary: "churn from /in/<b>&\" to /out/".to_owned(),
-            ..Resource::default()
+            ..ResourceRow::default()
         };
         Job { resource, revision: 7, spec: declared::spec(&document), document, runs, series: None }
     }
 
-    fn batch(runs: Vec<Seen>) -> Job {
+    fn batch(runs: Vec<RunView>) -> Job {
         job(&json!({ "model": "churn", "from": "/in/", "to": "/out/" }), runs)
     }
 
-    fn run(id: &str, state: Stage) -> Seen {
+    fn run(id: &str, state: RunStage) -> RunView {
         let run = Run { state, began: "2026-12-22T03:00:00Z".to_owned(), revision: 7, ..Run::default() };
-        Seen { id: id.to_owned(), run, parts: Vec::new() }
+        RunView { id: id.to_owned(), run, parts: Vec::new() }
     }
 
     fn shown(job: &Job, role: Role) -> String {
-        show(job, &View::of_test("/ui/jobs/nightly", role)).into_string()
+        show(job, &PageContext::of_test("/ui/jobs/nightly", role)).into_string()
     }
 
     #[test]
     fn what_is_possible_follows_from_the_last_run() {
-        let changed = |mut seen: Seen| {
+        let changed = |mut seen: RunView| {
             seen.run.revision = 6;
             seen
         };
         for (runs, expected) in [
-            (vec![], vec![Steering::Run]),
-            (vec![run("a", Stage::Done)], vec![Steering::Run]),
-            (vec![run("a", Stage::Failed)], vec![Steering::Resume, Steering::Run]),
-            (vec![changed(run("a", Stage::Failed))], vec![Steering::Run]),
-            (vec![run("a", Stage::Failed), run("b", Stage::Scoring)], vec![Steering::Cancel]),
+            (vec![], vec![JobAction::Run]),
+            (vec![run("a", RunStage::Done)], vec![JobAction::Run]),
+            (vec![run("a", RunStage::Failed)], vec![JobAction::Resume, JobAction::Run]),
+            (vec![changed(run("a", RunStage::Failed))], vec![JobAction::Run]),
+            (vec![run("a", RunStage::Failed), run("b", RunStage::Scoring)], vec![JobAction::Cancel]),
         ] {
             assert_eq!(batch(runs.clone()).possible(), expected, "{runs:?}");
         }
         let mut going = batch(Vec::new());
-        going.resource.is_going = true;
+        going.resource.is_terminating = true;
         assert!(going.possible().is_empty());
     }
 
     #[test]
     fn a_job_shows_its_runs_and_where_bad_rows_lie() {
-        let mut failed = run("a", Stage::Failed);
+        let mut failed = run("a", RunStage::Failed);
         failed.run.why = "no file matches <b>&\"".to_owned();
-        let mut done = run("b", Stage::Done);
+        let mut done = run("b", RunStage::Done);
         done.run = Run {
             ended: "2026-12-22T03:06:00Z".to_owned(),
             version: "v7".to_owned(),
@@ -401,8 +406,8 @@ mod tests {
     fn a_stream_says_where_its_dead_letters_lie() {
         let spec = json!({ "model": "fraud", "from": "kafka://b:9092/in", "to": "kafka://b:9092/scores" });
         let stream = StreamReport { messages: 1_284_090, dead: 3, ..StreamReport::default() };
-        let part = Part { stream: Some(stream), ..Part::default() };
-        let mut going = run("a", Stage::Scoring);
+        let part = Partition { stream: Some(stream), ..Partition::default() };
+        let mut going = run("a", RunStage::Scoring);
         going.parts = vec![("1001".to_owned(), part)];
         let stream = Job { series: Some(Err(Status::unavailable("no <b>peer"))), ..job(&spec, vec![going]) };
         let page = shown(&stream, Role::Deployer);

@@ -4,97 +4,104 @@ use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 use maud::{Markup, html};
-use starling_control::jobs::order::StreamReport;
-use starling_control::jobs::run::{Part, Stage};
+use starling_control::jobs::protocol::StreamReport;
+use starling_control::jobs::run::{Partition, RunStage};
 
+use super::formatting::{count, duration, percent};
 use super::parts::{class, heading};
-use super::table::{Column, Key, Table};
-use super::view::View;
-use super::words::{count, lasting, percent};
-use crate::job_runs::Seen;
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
+use crate::job_runs::RunView;
 
 /// Most parts that are listed one by one.
 const SHOWN_MAX: usize = 20;
 
 /// A part with its number. The part of a stream has the id of its node.
-type Numbered = (String, Part);
+type Numbered = (String, Partition);
 
-const PARTS: Table<'static, Numbered> = Table { kind: "part", columns: &OF_PARTS, name: |part| &part.0 };
-const NODES: Table<'static, Numbered> = Table { kind: "node", columns: &OF_NODES, name: |part| &part.0 };
+const PARTS: HtmlTable<'static, Numbered> =
+    HtmlTable { kind: "part", columns: &OF_PARTS, name: |part| &part.0 };
+const NODES: HtmlTable<'static, Numbered> =
+    HtmlTable { kind: "node", columns: &OF_NODES, name: |part| &part.0 };
 
-const OF_PARTS: [Column<Numbered>; 5] = [
-    Column {
+const OF_PARTS: [ColumnDef<Numbered>; 5] = [
+    ColumnDef {
         title: "Part",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(number, _), _| Some(html! { (number) }),
     },
-    Column {
+    ColumnDef {
         title: "Node",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), view| part.on.map(|on| node(&on.node.to_string(), view)),
     },
-    Column {
+    ColumnDef {
         title: "Failed attempts",
         class: "num",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| (part.tries > 0).then(|| html! { (part.tries) }),
     },
-    Column {
+    ColumnDef {
         title: "Reason",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| (!part.why.is_empty()).then(|| html! { span.long { (part.why) } }),
     },
-    Column {
+    ColumnDef {
         title: "Rows so far",
         class: "num",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| Some(html! { (count(part.rows)) }),
     },
 ];
 
-const OF_NODES: [Column<Numbered>; 7] = [
-    Column { title: "Node", class: "", key: |_| Key::Nothing, cell: |(id, _), view| Some(node(id, view)) },
-    Column {
+const OF_NODES: [ColumnDef<Numbered>; 7] = [
+    ColumnDef {
+        title: "Node",
+        class: "",
+        key: |_| SortKey::Nothing,
+        cell: |(id, _), view| Some(node(id, view)),
+    },
+    ColumnDef {
         title: "Partitions",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| {
             let partitions: Vec<String> =
                 part.stream.as_ref()?.partitions.iter().map(i32::to_string).collect();
             Some(html! { span.long { (partitions.join(", ")) } })
         },
     },
-    Column {
+    ColumnDef {
         title: "Messages/s",
         class: "num",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.per_second)) }),
     },
-    Column {
+    ColumnDef {
         title: "Lag",
         class: "num",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.lag)) }),
     },
-    Column {
+    ColumnDef {
         title: "Latency",
         class: "num wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.latency_ms)) " ms" }),
     },
-    Column {
+    ColumnDef {
         title: "Dead letters",
         class: "num wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| part.stream.as_ref().map(|stream| html! { (count(stream.dead)) }),
     },
-    Column {
+    ColumnDef {
         title: "Waiting for",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, part), _| {
             // `part.why` says why the last process ended, and nothing about one that works now.
             let why = match (&part.on, &part.stream) {
@@ -106,16 +113,16 @@ const OF_NODES: [Column<Numbered>; 7] = [
     },
 ];
 
-fn node(id: &str, view: &View) -> Markup {
+fn node(id: &str, view: &PageContext) -> Markup {
     html! { a href=(view.link(&["nodes", id])) { (id) } }
 }
 
 /// The reports of all nodes that work for a stream; empty for other jobs.
-pub(super) fn streams(seen: &Seen) -> impl Iterator<Item = &StreamReport> {
+pub(super) fn streams(seen: &RunView) -> impl Iterator<Item = &StreamReport> {
     seen.parts.iter().filter_map(|(_, part)| part.stream.as_ref())
 }
 
-pub(super) fn section(job: &str, seen: &Seen, view: &View) -> Markup {
+pub(super) fn section(job: &str, seen: &RunView, view: &PageContext) -> Markup {
     let describes = format!("starling describe job {job}");
     if streams(seen).next().is_some() {
         return html! { section { (heading("Nodes", &describes)) (NODES.excerpt(&seen.parts, view)) } };
@@ -125,11 +132,11 @@ pub(super) fn section(job: &str, seen: &Seen, view: &View) -> Markup {
         section {
             (heading("Parts", &describes))
             @match (seen.run.state, seen.run.on) {
-                (Stage::Scoring, _) => (scoring(seen, view)),
-                (Stage::Planning, Some(on)) => {
+                (RunStage::Scoring, _) => (scoring(seen, view)),
+                (RunStage::Planning, Some(on)) => {
                     p { "Node " (node(&on.node.to_string(), view)) " inspects the input and plans the parts." }
                 }
-                (Stage::Committing, Some(on)) => {
+                (RunStage::Committing, Some(on)) => {
                     p {
                         "All parts are scored. Node " (node(&on.node.to_string(), view))
                         " publishes the predictions."
@@ -142,7 +149,7 @@ pub(super) fn section(job: &str, seen: &Seen, view: &View) -> Markup {
 }
 
 /// How far the run is, in large numbers.
-fn progress(seen: &Seen, view: &View) -> Markup {
+fn progress(seen: &RunView, view: &PageContext) -> Markup {
     let (rows, bad) = (seen.rows(), seen.bad_rows());
     let expected = seen.run.expected_rows.filter(|expected| *expected > 0);
     if expected.is_none() && rows + bad == 0 {
@@ -159,7 +166,7 @@ fn progress(seen: &Seen, view: &View) -> Markup {
                 div { dt { "rows" } dd { (count(rows)) } }
             }
             @if let Some(left) = seen.left(view.now) {
-                div { dt { "left" } dd { (lasting(SignedDuration::from_secs(left as i64))) } }
+                div { dt { "left" } dd { (duration(SignedDuration::from_secs(left as i64))) } }
             }
             @if rows > 0 { div { dt { "rows per second" } dd { (count(seen.rate(view.now) as u64)) } } }
             @if bad > 0 { div { dt { "rows could not be scored" } dd { (count(bad)) } } }
@@ -167,7 +174,7 @@ fn progress(seen: &Seen, view: &View) -> Markup {
     }
 }
 
-fn scoring(seen: &Seen, view: &View) -> Markup {
+fn scoring(seen: &RunView, view: &PageContext) -> Markup {
     let open: Vec<Numbered> = seen.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
     let done = seen.parts.len() - open.len();
     let scored = open.iter().filter(|(_, part)| part.on.is_some()).count();
@@ -182,8 +189,8 @@ fn scoring(seen: &Seen, view: &View) -> Markup {
 }
 
 /// A square for each part. Parts that no node has had yet are not among those of the run.
-fn squares(seen: &Seen) -> Markup {
-    let known: BTreeMap<u32, &Part> =
+fn squares(seen: &RunView) -> Markup {
+    let known: BTreeMap<u32, &Partition> =
         seen.parts.iter().filter_map(|(number, part)| Some((number.parse().ok()?, part))).collect();
     html! {
         ul.parts aria-hidden="true" {
@@ -195,7 +202,7 @@ fn squares(seen: &Seen) -> Markup {
     }
 }
 
-fn square(part: &Part) -> (&'static str, &'static str) {
+fn square(part: &Partition) -> (&'static str, &'static str) {
     match (part.is_done(), part.on.is_some(), part.tries) {
         (true, ..) => ("done", "done"),
         (false, true, 0) => ("now", "being scored"),
@@ -207,35 +214,36 @@ fn square(part: &Part) -> (&'static str, &'static str) {
 
 #[cfg(test)]
 mod tests {
-    use starling_control::jobs::run::{Holder, Run};
+    use starling_control::jobs::run::{Assignee, Run};
     use starling_control::tokens::Role;
 
     use super::*;
 
     fn shown(run: Run, parts: &[Numbered]) -> String {
-        let seen = Seen { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
-        section("nightly", &seen, &View::of_test("/ui/jobs/nightly", Role::Viewer)).into_string()
+        let seen = RunView { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
+        section("nightly", &seen, &PageContext::of_test("/ui/jobs/nightly", Role::Viewer)).into_string()
     }
 
-    fn held(node: u64, part: Part) -> Part {
-        Part { on: Some(Holder { node, boot: 1 }), ..part }
+    fn held(node: u64, part: Partition) -> Partition {
+        Partition { on: Some(Assignee { node, boot: 1 }), ..part }
     }
 
     #[test]
     fn each_part_is_a_square_and_those_that_are_not_done_are_listed() {
         let run = Run {
-            state: Stage::Scoring,
+            state: RunStage::Scoring,
             began: "2026-12-22T14:30:07Z".to_owned(),
             parts: 5,
             expected_rows: Some(48_000),
             ..Run::default()
         };
-        let done = Part { pieces: vec!["a".to_owned()], rows: 11_990, bad_rows: 10, ..Part::default() };
-        let again = Part { tries: 1, why: "node 1004 was <b>silent".to_owned(), ..Part::default() };
+        let done =
+            Partition { pieces: vec!["a".to_owned()], rows: 11_990, bad_rows: 10, ..Partition::default() };
+        let again = Partition { tries: 1, why: "node 1004 was <b>silent".to_owned(), ..Partition::default() };
         let parts = [
             ("0000".to_owned(), done),
             ("0001".to_owned(), held(1003, again.clone())),
-            ("0002".to_owned(), held(1001, Part { rows: 12_000, ..Part::default() })),
+            ("0002".to_owned(), held(1001, Partition { rows: 12_000, ..Partition::default() })),
             ("0003".to_owned(), again),
         ];
         let page = shown(run, &parts);
@@ -258,9 +266,9 @@ mod tests {
 
     #[test]
     fn a_run_says_which_node_plans_and_commits_it() {
-        let run = |state| Run { state, on: Some(Holder { node: 1002, boot: 3 }), ..Run::default() };
-        assert!(shown(run(Stage::Planning), &[]).contains(">1002</a> inspects the input"));
-        assert!(shown(run(Stage::Committing), &[]).contains(">1002</a> publishes the predictions"));
+        let run = |state| Run { state, on: Some(Assignee { node: 1002, boot: 3 }), ..Run::default() };
+        assert!(shown(run(RunStage::Planning), &[]).contains(">1002</a> inspects the input"));
+        assert!(shown(run(RunStage::Committing), &[]).contains(">1002</a> publishes the predictions"));
         assert!(shown(Run::default(), &[]).contains("waits for a node"));
     }
 
@@ -274,11 +282,14 @@ mod tests {
             ..StreamReport::default()
         };
         let waits = StreamReport { why: "the brokers <b>refuse".to_owned(), ..StreamReport::default() };
-        let part =
-            |stream| Part { stream: Some(stream), why: "it was restarted".to_owned(), ..Part::default() };
+        let part = |stream| Partition {
+            stream: Some(stream),
+            why: "it was restarted".to_owned(),
+            ..Partition::default()
+        };
         let parts =
             [("1001".to_owned(), held(1001, part(stream))), ("1002".to_owned(), held(1002, part(waits)))];
-        let page = shown(Run { state: Stage::Scoring, ..Run::default() }, &parts);
+        let page = shown(Run { state: RunStage::Scoring, ..Run::default() }, &parts);
         for part in [">0, 5, 10<", ">204<", ">31<", ">75 ms<", "the brokers &lt;b&gt;refuse"] {
             assert!(page.contains(part), "{part}: {page}");
         }

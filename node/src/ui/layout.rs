@@ -6,7 +6,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use starling_control::tokens::Role;
 
 use super::assets::{self, LOGO};
-use super::view::{View, encoded, own_zone, zone_name};
+use super::view::{PageContext, encoded, own_zone, zone_name};
 
 /// Interval at which live pages fetch themselves again.
 const LIVE_SECONDS: u32 = 5;
@@ -24,7 +24,7 @@ const PAGES: [(&str, &str); 8] = [
 ];
 
 /// A whole page. A live one stays up to date.
-pub(crate) fn page(view: &View, title: &str, is_live: bool, content: &Markup) -> Html<String> {
+pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Markup) -> Html<String> {
     let page = html! {
         (DOCTYPE)
         html lang="en" data-zone=(zone_name(&view.zone)) data-theme=[view.colours] {
@@ -53,7 +53,7 @@ pub(crate) fn page(view: &View, title: &str, is_live: bool, content: &Markup) ->
     Html(page.into_string())
 }
 
-fn top(view: &View) -> Markup {
+fn top(view: &PageContext) -> Markup {
     html! {
         header.top {
             a.brand href=(view.link(&[])) {
@@ -77,7 +77,7 @@ fn top(view: &View) -> Markup {
     }
 }
 
-fn bottom(view: &View) -> Markup {
+fn bottom(view: &PageContext) -> Markup {
     let as_of = view.now.to_zoned(view.zone.clone()).strftime("%H:%M:%S").to_string();
     html! {
         footer {
@@ -100,7 +100,7 @@ fn bottom(view: &View) -> Markup {
 }
 
 /// Offers times in UTC, or in the zone of the node.
-fn times(view: &View) -> Markup {
+fn times(view: &PageContext) -> Markup {
     let (shown, own) = (zone_name(&view.zone), own_zone());
     let other = if shown == "UTC" { zone_name(&own) } else { "UTC" };
     html! {
@@ -112,7 +112,7 @@ fn times(view: &View) -> Markup {
     }
 }
 
-fn colours(view: &View) -> Markup {
+fn colours(view: &PageContext) -> Markup {
     let others = [("system", "Your system's"), ("light", "Light"), ("dark", "Dark")];
     let shown = view.colours.unwrap_or("system");
     html! {
@@ -127,7 +127,7 @@ fn colours(view: &View) -> Markup {
 }
 
 /// The page of an error. `text` says more than the status.
-pub(super) fn problem(view: &View, status: StatusCode, text: &str, is_live: bool) -> Html<String> {
+pub(super) fn problem(view: &PageContext, status: StatusCode, text: &str, is_live: bool) -> Html<String> {
     let title = match status {
         StatusCode::FORBIDDEN => "You may not do that",
         StatusCode::NOT_FOUND => "Nothing is here",
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn the_page_at_hand_is_marked_and_its_links_are_relative() {
-        let view = View::of_test("/ui/models/eta", Role::Deployer);
+        let view = PageContext::of_test("/ui/models/eta", Role::Deployer);
         let Html(shown) = page(&view, "<b>&\"", true, &html! { p { "x" } });
         for part in [
             "<!DOCTYPE html><html lang=\"en\" data-zone=\"UTC\"><head>",
@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn who_is_unknown_sees_no_navigation() {
-        let Html(shown) = page(&View::of_test("/ui/sign-in", Role::Anyone), "Sign in", false, &html! {});
+        let Html(shown) =
+            page(&PageContext::of_test("/ui/sign-in", Role::Anyone), "Sign in", false, &html! {});
         assert!(!shown.contains("<nav") && !shown.contains("data-every"), "{shown}");
     }
 }

@@ -10,12 +10,12 @@ use serde_json::{Map, Value};
 use starling_proto::admin::{LogsRequest, LogsResponse};
 use tonic::Status;
 
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::parts::{Look, command, state};
-use super::section::or_why;
-use super::view::View;
-use super::words::several;
+use super::admin_client::AdminApi;
+use super::formatting::several;
+use super::frame::{Page, PageRequest};
+use super::parts::{Tone, command, state};
+use super::section::or_error;
+use super::view::PageContext;
 use crate::telemetry::level_of;
 
 /// Most lines that are shown.
@@ -33,7 +33,7 @@ const LEVELS: [(&str, &str); 6] = [
 ];
 
 #[derive(Debug, Default)]
-pub(super) struct Log {
+pub(super) struct LogData {
     /// The newest first.
     lines: Vec<Line>,
     /// Nodes whose lines are missing, with the reason.
@@ -49,7 +49,7 @@ struct Line {
     text: String,
 }
 
-impl From<Vec<LogsResponse>> for Log {
+impl From<Vec<LogsResponse>> for LogData {
     fn from(answers: Vec<LogsResponse>) -> Self {
         let mut log = Self::default();
         for LogsResponse { unix_us, line, node_id, problem } in answers {
@@ -105,7 +105,7 @@ fn without_colours(text: &str) -> String {
 }
 
 /// Reads a time in the address: with its zone, or as a form sends it.
-fn moment(view: &View, name: &str) -> Result<Option<Timestamp>, Status> {
+fn moment(view: &PageContext, name: &str) -> Result<Option<Timestamp>, Status> {
     let text = view.parameter(name);
     if text.is_empty() {
         return Ok(None);
@@ -118,7 +118,11 @@ fn moment(view: &View, name: &str) -> Result<Option<Timestamp>, Status> {
 }
 
 /// The lines that the address asks for: of one node, or of all.
-pub(super) async fn gather(ask: &Ask, view: &View, node_id: Option<u64>) -> Result<Log, Status> {
+pub(super) async fn gather(
+    api: &AdminApi,
+    view: &PageContext,
+    node_id: Option<u64>,
+) -> Result<LogData, Status> {
     let micros = |at: Option<Timestamp>| at.map_or(0, |at| at.as_microsecond().max(1) as u64);
     let request = LogsRequest {
         lines: LINES_MAX,
@@ -130,19 +134,19 @@ pub(super) async fn gather(ask: &Ask, view: &View, node_id: Option<u64>) -> Resu
         all_nodes: node_id.is_none(),
         follow: false,
     };
-    let answers: Vec<LogsResponse> = ask.logs(request).await?.try_collect().await?;
-    Ok(Log::from(answers))
+    let answers: Vec<LogsResponse> = api.logs(request).await?.try_collect().await?;
+    Ok(LogData::from(answers))
 }
 
 /// The form that chooses lines, and the lines. Those of all nodes say whose they are.
-pub(super) fn show(log: &Result<Log, Status>, is_of_all: bool, view: &View) -> Markup {
+pub(super) fn show(log: &Result<LogData, Status>, is_of_all: bool, view: &PageContext) -> Markup {
     html! {
         (form(view))
-        (or_why(log, |log| lines(log, is_of_all, view)))
+        (or_error(log, |log| lines(log, is_of_all, view)))
     }
 }
 
-fn form(view: &View) -> Markup {
+fn form(view: &PageContext) -> Markup {
     let local = |name: &str| {
         let at = moment(view, name).ok().flatten()?;
         Some(at.to_zoned(view.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S").to_string())
@@ -171,7 +175,7 @@ fn form(view: &View) -> Markup {
     }
 }
 
-fn lines(log: &Log, is_of_all: bool, view: &View) -> Markup {
+fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
     html! {
         @for (node_id, why) in &log.silent { p.wait { "Node " (node_id) " is missing: " (why) } }
         @if log.lines.is_empty() {
@@ -210,15 +214,15 @@ fn lines(log: &Log, is_of_all: bool, view: &View) -> Markup {
 
 fn level(level: &str) -> Markup {
     match level {
-        "ERROR" => state(Look::Wrong, "error"),
-        "WARN" => state(Look::Waits, "warning"),
+        "ERROR" => state(Tone::Wrong, "error"),
+        "WARN" => state(Tone::Waits, "warning"),
         other => html! { span.soft { (other.to_lowercase()) } },
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let Visit { view, ask } = &visit;
-    let log = gather(ask, view, None).await;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+    let PageRequest { view, api } = &visit;
+    let log = gather(api, view, None).await;
     let content = html! {
         div.lead {
             div { h1 { "Logs of all nodes" } }
@@ -240,8 +244,8 @@ mod tests {
         LogsResponse { node_id, unix_us, line: line.to_owned(), problem: String::new() }
     }
 
-    fn view(address: &str) -> View {
-        View::of_test(address, Role::Deployer)
+    fn view(address: &str) -> PageContext {
+        PageContext::of_test(address, Role::Deployer)
     }
 
     #[test]
@@ -271,7 +275,7 @@ mod tests {
             answer(2, 1_797_863_521_000_000, "older"),
             answer(1, 1_797_949_920_000_000, "2026-12-22T14:32:00Z ERROR x: <b>&\""),
         ];
-        let page = show(&Ok(Log::from(lines)), true, &view("/ui/logs")).into_string();
+        let page = show(&Ok(LogData::from(lines)), true, &view("/ui/logs")).into_string();
         for part in [
             "Node 3 is missing: nothing is heard of &lt;it&gt;",
             "<tbody><tr id=\"line-1-1797949920000000\"><th scope=\"row\"><time",
@@ -308,13 +312,13 @@ mod tests {
     fn older_lines_are_a_link_away() {
         let seconds = 1..=u64::from(LINES_MAX);
         let lines: Vec<_> = seconds.map(|second| answer(1, second * 1_000_000, "x")).collect();
-        let page = show(&Ok(Log::from(lines)), false, &view("/ui/nodes/1?level=info")).into_string();
+        let page = show(&Ok(LogData::from(lines)), false, &view("/ui/nodes/1?level=info")).into_string();
         assert!(page.contains("?level=info&amp;until=1970-01-01T00%3A00%3A01Z\">Older lines"), "{page}");
     }
 
     #[test]
     fn a_log_without_such_lines_says_so() {
-        let page = show(&Ok(Log::default()), false, &view("/ui/nodes/1")).into_string();
+        let page = show(&Ok(LogData::default()), false, &view("/ui/nodes/1")).into_string();
         assert!(page.contains("No lines match"), "{page}");
     }
 }

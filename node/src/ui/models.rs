@@ -7,17 +7,17 @@ use maud::{Markup, html};
 use starling_proto::admin::{self, Route, SignalValue, SignalsResponse, VersionTraffic};
 use tonic::Status;
 
-use super::ask::Ask;
-use super::frame::{Page, Visit};
+use super::admin_client::AdminApi;
+use super::formatting::{count, latency, number, percent, weight};
+use super::frame::{Page, PageRequest};
 use super::parts::{self, command, nothing};
 use super::plot::sparkline;
 use super::rates;
-use super::table::{Column, Key, Table};
-use super::view::View;
-use super::words::{count, latency, number, percent, weight};
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Model {
+pub(super) struct ModelRow {
     pub(super) name: String,
     /// Versions that answer, with their weights in millionths. Empty without a route.
     pub(super) weights: Vec<(String, u32)>,
@@ -30,55 +30,55 @@ pub(super) struct Model {
     pub(super) series: Option<Vec<f64>>,
 }
 
-pub(super) const TABLE: Table<'static, Model> =
-    Table { kind: "model", columns: &COLUMNS, name: |model| &model.name };
+pub(super) const TABLE: HtmlTable<'static, ModelRow> =
+    HtmlTable { kind: "model", columns: &COLUMNS, name: |model| &model.name };
 
-const COLUMNS: [Column<Model>; 7] = [
-    Column {
+const COLUMNS: [ColumnDef<ModelRow>; 7] = [
+    ColumnDef {
         title: "Model",
         class: "",
-        key: |model| Key::Text(model.name.clone()),
+        key: |model| SortKey::Text(model.name.clone()),
         cell: |model, view| Some(html! { a href=(view.link(&["models", &model.name])) { (model.name) } }),
     },
-    Column {
+    ColumnDef {
         title: "Traffic split",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |model, _| Some(answered_by(&model.weights)),
     },
-    Column {
+    ColumnDef {
         title: "",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |model, _| model.series.as_deref().map(sparkline),
     },
-    Column {
+    ColumnDef {
         title: "Requests/s",
         class: "num",
-        key: |model| Key::Number(model.per_second),
+        key: |model| SortKey::Number(model.per_second),
         cell: |model, _| model.per_second.map(|rate| html! { (number(rate)) }),
     },
-    Column {
+    ColumnDef {
         title: "Total requests",
         class: "num wide",
-        key: |model| Key::Number(Some(model.requests as f64)),
+        key: |model| SortKey::Number(Some(model.requests as f64)),
         cell: |model, _| Some(html! { (count(model.requests)) }),
     },
-    Column {
+    ColumnDef {
         title: "Error rate",
         class: "num",
-        key: |model| Key::Number(model.failed),
+        key: |model| SortKey::Number(model.failed),
         cell: |model, _| model.failed.map(|failed| html! { (percent(failed)) }),
     },
-    Column {
+    ColumnDef {
         title: "p99",
         class: "num",
-        key: |model| Key::Number(model.p99_micros),
+        key: |model| SortKey::Number(model.p99_micros),
         cell: |model, _| model.p99_micros.map(|p99| html! { (latency(p99)) }),
     },
 ];
 
-impl From<&Route> for Model {
+impl From<&Route> for ModelRow {
     fn from(route: &Route) -> Self {
         let sum = |part: fn(&VersionTraffic) -> u64| route.traffic.iter().map(part).sum::<u64>();
         let (requests, errors) = (sum(|traffic| traffic.requests), sum(|traffic| traffic.errors));
@@ -98,7 +98,7 @@ impl From<&Route> for Model {
 }
 
 /// Shows how the models do now. Without it, they are shown with what they did since their routes changed.
-pub(super) fn add_signals(models: &mut [Model], signals: &SignalsResponse) {
+pub(super) fn add_signals(models: &mut [ModelRow], signals: &SignalsResponse) {
     let mut by_model: BTreeMap<&str, Vec<&SignalValue>> = BTreeMap::new();
     for signal in &signals.signals {
         by_model.entry(&signal.name).or_default().push(signal);
@@ -116,8 +116,8 @@ pub(super) fn add_signals(models: &mut [Model], signals: &SignalsResponse) {
 }
 
 /// Adds the small lines of the models that are shown.
-pub(super) async fn add_series(ask: &Ask, view: &View, models: &mut [Model]) {
-    rates::add(ask, view, &TABLE, "model", models, |model, values| model.series = Some(values)).await;
+pub(super) async fn add_series(api: &AdminApi, view: &PageContext, models: &mut [ModelRow]) {
+    rates::add(api, view, &TABLE, "model", models, |model, values| model.series = Some(values)).await;
 }
 
 fn answered_by(weights: &[(String, u32)]) -> Markup {
@@ -131,24 +131,24 @@ fn answered_by(weights: &[(String, u32)]) -> Markup {
     }
 }
 
-async fn gather(ask: &Ask) -> Result<Vec<Model>, Status> {
+async fn gather(api: &AdminApi) -> Result<Vec<ModelRow>, Status> {
     let (models, routes, signals) =
-        tokio::join!(ask.all_models(), ask.list_routes(), ask.signals_of_models());
+        tokio::join!(api.all_models(), api.list_routes(), api.signals_of_models());
     let (models, routes) = (models?, routes?);
-    let mut routed: BTreeMap<&str, Model> =
-        routes.routes.iter().map(|route| (route.model.as_str(), Model::from(route))).collect();
+    let mut routed: BTreeMap<&str, ModelRow> =
+        routes.routes.iter().map(|route| (route.model.as_str(), ModelRow::from(route))).collect();
     let model = |known: &admin::Model| {
         let routed = routed.remove(known.name.as_str());
-        routed.unwrap_or_else(|| Model { name: known.name.clone(), ..Model::default() })
+        routed.unwrap_or_else(|| ModelRow { name: known.name.clone(), ..ModelRow::default() })
     };
-    let mut models: Vec<Model> = models.models.iter().map(model).collect();
+    let mut models: Vec<ModelRow> = models.models.iter().map(model).collect();
     if let Ok(signals) = signals {
         add_signals(&mut models, &signals);
     }
     Ok(models)
 }
 
-fn show(models: &[Model], view: &View) -> Markup {
+fn show(models: &[ModelRow], view: &PageContext) -> Markup {
     html! {
         div.lead {
             div { h1 { "Models" } }
@@ -162,9 +162,9 @@ fn show(models: &[Model], view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let mut models = gather(&visit.ask).await?;
-    add_series(&visit.ask, &visit.view, &mut models).await;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+    let mut models = gather(&visit.api).await?;
+    add_series(&visit.api, &visit.view, &mut models).await;
     visit.page("Models", &show(&models, &visit.view))
 }
 
@@ -190,8 +190,8 @@ mod tests {
             traffic: vec![traffic(9_000, 0, 7_500.0), traffic(1_000, 230, 0.0)],
             ..Route::default()
         };
-        let view = View::of_test("/ui/models", Role::Viewer);
-        let shown = show(&[Model::from(&route)], &view).into_string();
+        let view = PageContext::of_test("/ui/models", Role::Viewer);
+        let shown = show(&[ModelRow::from(&route)], &view).into_string();
         for part in [
             "<a href=\"./models/%3Cb%3E%26%22\">&lt;b&gt;&amp;&quot;</a>",
             "v8 <span class=\"soft\">75%</span>, v9 <span class=\"soft\">25%</span>",
@@ -219,9 +219,10 @@ mod tests {
             signal("latencyP99", Some(0.0098)),
         ];
         let series = Some(vec![0.0, 96.5]);
-        let mut models = [Model { name: "eta".into(), failed: Some(0.001), series, ..Model::default() }];
+        let mut models =
+            [ModelRow { name: "eta".into(), failed: Some(0.001), series, ..ModelRow::default() }];
         add_signals(&mut models, &SignalsResponse { signals });
-        let shown = show(&models, &View::of_test("/ui/models", Role::Viewer)).into_string();
+        let shown = show(&models, &PageContext::of_test("/ui/models", Role::Viewer)).into_string();
         for part in [">96.5<", ">2.3%<", ">9.8 ms<", "<svg class=\"spark\" viewBox=\"0 0 1 16\""] {
             assert!(shown.contains(part), "{part}: {shown}");
         }

@@ -11,25 +11,25 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::action::{Action, Confirmed, Done};
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::logs::{self, Log};
-use super::nodes::{Node, drain_or_undrain, shown_state};
-use super::parts::{Look, command, heading, state};
+use super::action::{ActionForm, ActionResult, PageAction};
+use super::admin_client::AdminApi;
+use super::frame::{Page, PageRequest};
+use super::logs::{self, LogData};
+use super::nodes::{NodeRow, drain_or_undrain, shown_state};
+use super::parts::{Tone, command, heading, state};
 use super::plot::{self, Plot};
-use super::section::or_why;
-use super::span::Span;
-use super::table::{Column, Key, Table};
-use super::view::View;
+use super::section::or_error;
+use super::span::TimeRange;
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 
 struct NodePage {
-    node: Node,
+    node: NodeRow,
     /// Address for other nodes.
     address: String,
     series: Result<SeriesResponse, Status>,
     held: Result<Vec<Held>, Status>,
-    log: Result<Log, Status>,
+    log: Result<LogData, Status>,
 }
 
 /// A version that the node has, or should have.
@@ -42,28 +42,29 @@ struct Held {
     missing: Option<String>,
 }
 
-const VERSIONS: Table<'static, Held> = Table { kind: "version", columns: &COLUMNS, name: |held| &held.name };
+const VERSIONS: HtmlTable<'static, Held> =
+    HtmlTable { kind: "version", columns: &COLUMNS, name: |held| &held.name };
 
-const COLUMNS: [Column<Held>; 3] = [
-    Column {
+const COLUMNS: [ColumnDef<Held>; 3] = [
+    ColumnDef {
         title: "Version",
         class: "",
-        key: |held| Key::Text(held.name.clone()),
+        key: |held| SortKey::Text(held.name.clone()),
         cell: |held, view| Some(html! { a href=(view.link(&["models", &held.model])) { (held.name) } }),
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |held| Key::Text(word(held).1.to_owned()),
+        key: |held| SortKey::Text(word(held).1.to_owned()),
         cell: |held, _| {
             let (look, word) = word(held);
             Some(look.map_or_else(|| html! { span.soft { (word) } }, |look| state(look, word)))
         },
     },
-    Column {
+    ColumnDef {
         title: "Reason",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |held, _| {
             let why = held.missing.as_deref().filter(|why| !why.is_empty());
             why.map(|why| html! { span.long { (why) } })
@@ -71,11 +72,11 @@ const COLUMNS: [Column<Held>; 3] = [
     },
 ];
 
-fn word(held: &Held) -> (Option<Look>, &'static str) {
+fn word(held: &Held) -> (Option<Tone>, &'static str) {
     match held.missing.as_deref() {
         None => (None, "loaded"),
-        Some("") => (Some(Look::Moves), "loading"),
-        Some(_) => (Some(Look::Wrong), "missing"),
+        Some("") => (Some(Tone::Moves), "loading"),
+        Some(_) => (Some(Tone::Wrong), "missing"),
     }
 }
 
@@ -92,20 +93,20 @@ fn held_by(node_id: u64, versions: Vec<Version>) -> Vec<Held> {
     held
 }
 
-async fn gather(ask: &Ask, view: &View, node_id: u64) -> Result<NodePage, Status> {
+async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<NodePage, Status> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
-    let node = ask.list_nodes(known.clone()).await?.nodes.into_iter().find(|node| node.node_id == node_id);
+    let node = api.list_nodes(known.clone()).await?.nodes.into_iter().find(|node| node.node_id == node_id);
     let node =
         node.ok_or_else(|| Status::not_found(format!("Node {node_id} is not a member of the cluster")))?;
-    let (about, span_s) = (Some(About::NodeId(node_id)), Span::of(view).seconds);
+    let (about, span_s) = (Some(About::NodeId(node_id)), TimeRange::of(view).seconds);
     let series = SeriesRequest { about, span_s, ..SeriesRequest::default() };
     let (series, versions, log) =
-        tokio::join!(ask.series(series), ask.list_versions(known), logs::gather(ask, view, Some(node_id)));
+        tokio::join!(api.series(series), api.list_versions(known), logs::gather(api, view, Some(node_id)));
     let held = versions.map(|ListVersionsResponse { versions, .. }| held_by(node_id, versions));
-    Ok(NodePage { address: node.peer_address.clone(), node: Node::from(node), series, held, log })
+    Ok(NodePage { address: node.peer_address.clone(), node: NodeRow::from(node), series, held, log })
 }
 
-fn show(page: &NodePage, view: &View) -> Markup {
+fn show(page: &NodePage, view: &PageContext) -> Markup {
     let NodePage { node, address, series, held, log } = page;
     let role = match (node.leads, node.votes) {
         (true, _) => "Leader",
@@ -126,14 +127,14 @@ fn show(page: &NodePage, view: &View) -> Markup {
         section {
             header {
                 h2 { "Load" }
-                (Span::of(view).choice(view))
+                (TimeRange::of(view).choice(view))
                 (command(&format!("starling describe node {}", node.id)))
             }
-            (or_why(series, |series| plots(&node.id, series, view)))
+            (or_error(series, |series| plots(&node.id, series, view)))
         }
         section {
             (heading("Versions", "starling get versions"))
-            (or_why(held, |held| html! {
+            (or_error(held, |held| html! {
                 @if held.is_empty() {
                     p.soft { "No model versions are placed on this node." }
                 } @else {
@@ -151,7 +152,7 @@ fn show(page: &NodePage, view: &View) -> Markup {
     }
 }
 
-fn plots(node: &str, series: &SeriesResponse, view: &View) -> Markup {
+fn plots(node: &str, series: &SeriesResponse, view: &PageContext) -> Markup {
     html! {
         @if !series.missing.is_empty() {
             p.wait { "The node did not report its metrics." }
@@ -160,7 +161,7 @@ fn plots(node: &str, series: &SeriesResponse, view: &View) -> Markup {
     }
 }
 
-fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &View) -> Markup {
+fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &PageContext) -> Markup {
     let (scale, unit) = if line.unit == "ratio" { (100.0, "%") } else { (1.0, "") };
     let values: Vec<Option<f64>> =
         line.values.iter().map(|value| (!value.is_nan()).then_some(value * scale)).collect();
@@ -171,7 +172,7 @@ fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &View) -> Markup
         sentence: &format!("{} of node {node}: now {newest}", line.signal),
         from: Timestamp::from_second(series.start_unix_s as i64).unwrap_or_default(),
         step: SignedDuration::from_secs(series.step_s as i64),
-        lines: &[plot::Line { name: "", class: "new", values: &values, band: &[] }],
+        lines: &[plot::PlotLine { name: "", class: "new", values: &values, band: &[] }],
         unit,
         is_from_zero: true,
         limit: None,
@@ -180,9 +181,9 @@ fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &View) -> Markup
     plot.show(view)
 }
 
-fn remove_action(node: &Node, view: &View) -> Action<'static> {
+fn remove_action(node: &NodeRow, view: &PageContext) -> PageAction<'static> {
     let id = &node.id;
-    Action {
+    PageAction {
         id: format!("remove-{id}"),
         call: "RemoveNode",
         to: view.link(&["nodes", id, "remove"]),
@@ -195,17 +196,17 @@ fn remove_action(node: &Node, view: &View) -> Action<'static> {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, Path(node_id): Path<u64>) -> Page {
-    let page = gather(&visit.ask, &visit.view, node_id).await?;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(node_id): Path<u64>) -> Page {
+    let page = gather(&visit.api, &visit.view, node_id).await?;
     visit.page(&format!("Node {node_id}"), &show(&page, &visit.view))
 }
 
 pub(super) async fn remove(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(node_id): Path<u64>,
-    Form(Confirmed { request }): Form<Confirmed>,
-) -> Done {
-    visit.ask.remove_node(RemoveNodeRequest { node_id, request_id: request }).await?;
+    Form(ActionForm { request }): Form<ActionForm>,
+) -> ActionResult {
+    visit.api.remove_node(RemoveNodeRequest { node_id, request_id: request }).await?;
     visit.done(&["nodes"]).await
 }
 
@@ -248,7 +249,7 @@ mod tests {
             version("v3", &[8], &[]),
         ];
         NodePage {
-            node: Node { id: "7".to_owned(), votes: true, is_alive: true, ..Node::default() },
+            node: NodeRow { id: "7".to_owned(), votes: true, is_alive: true, ..NodeRow::default() },
             address: "10.0.0.7:8003".to_owned(),
             series: Ok(SeriesResponse {
                 start_unix_s: 1_797_946_320,
@@ -257,12 +258,12 @@ mod tests {
                 ..SeriesResponse::default()
             }),
             held: Ok(held_by(7, versions)),
-            log: Ok(Log::default()),
+            log: Ok(LogData::default()),
         }
     }
 
     fn shown(page: &NodePage, role: Role) -> String {
-        show(page, &View::of_test("/ui/nodes/7?span=6h", role)).into_string()
+        show(page, &PageContext::of_test("/ui/nodes/7?span=6h", role)).into_string()
     }
 
     #[test]

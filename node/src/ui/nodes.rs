@@ -6,18 +6,18 @@ use maud::{Markup, html};
 use starling_proto::admin::{self, DrainNodeRequest, ListRequest, UndrainNodeRequest};
 use tonic::Status;
 
-use super::action::{Action, Confirmed, Done};
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::parts::{Look, bar, command, state};
+use super::action::{ActionForm, ActionResult, PageAction};
+use super::admin_client::AdminApi;
+use super::formatting::{number, percent};
+use super::frame::{Page, PageRequest};
+use super::parts::{Tone, bar, command, state};
 use super::plot::sparkline;
 use super::rates;
-use super::table::{Column, Key, Table};
-use super::view::View;
-use super::words::{number, percent};
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Node {
+pub(super) struct NodeRow {
     pub(super) id: String,
     pub(super) leads: bool,
     pub(super) votes: bool,
@@ -36,62 +36,62 @@ pub(super) struct Node {
     pub(super) series: Option<Vec<f64>>,
 }
 
-pub(super) const TABLE: Table<'static, Node> =
-    Table { kind: "node", columns: &COLUMNS, name: |node| &node.id };
+pub(super) const TABLE: HtmlTable<'static, NodeRow> =
+    HtmlTable { kind: "node", columns: &COLUMNS, name: |node| &node.id };
 
-const COLUMNS: [Column<Node>; 9] = [
-    Column {
+const COLUMNS: [ColumnDef<NodeRow>; 9] = [
+    ColumnDef {
         title: "Node",
         class: "",
-        key: |node| Key::Text(node.id.clone()),
+        key: |node| SortKey::Text(node.id.clone()),
         cell: |node, view| Some(name(node, view)),
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |node| Key::Text(word(node).1.to_owned()),
+        key: |node| SortKey::Text(word(node).1.to_owned()),
         cell: |node, _| Some(shown_state(node)),
     },
-    Column {
+    ColumnDef {
         title: "CPU",
         class: "num",
-        key: |node| Key::Number(node.cpu),
+        key: |node| SortKey::Number(node.cpu),
         cell: |node, _| node.cpu.map(used),
     },
-    Column {
+    ColumnDef {
         title: "Memory",
         class: "num wide",
-        key: |node| Key::Number(node.memory),
+        key: |node| SortKey::Number(node.memory),
         cell: |node, _| node.memory.map(used),
     },
-    Column {
+    ColumnDef {
         title: "Disk free",
         class: "num",
-        key: |node| Key::Number(node.disk_free),
+        key: |node| SortKey::Number(node.disk_free),
         cell: |node, _| node.disk_free.map(|free| html! { (percent(free)) }),
     },
-    Column {
+    ColumnDef {
         title: "",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |node, _| node.series.as_deref().map(sparkline),
     },
-    Column {
+    ColumnDef {
         title: "Requests/s",
         class: "num",
-        key: |node| Key::Number(node.per_second),
+        key: |node| SortKey::Number(node.per_second),
         cell: |node, _| node.per_second.map(|rate| html! { (number(rate)) }),
     },
-    Column {
+    ColumnDef {
         title: "Version",
         class: "wide",
-        key: |node| Key::Text(node.version.clone()),
+        key: |node| SortKey::Text(node.version.clone()),
         cell: |node, _| Some(html! { (node.version) }),
     },
-    Column {
+    ColumnDef {
         title: "Actions",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         // The overview shows no buttons.
         cell: |node, view| {
             let is_offered = view.section() == "nodes" && view.may("DrainNode");
@@ -100,7 +100,7 @@ const COLUMNS: [Column<Node>; 9] = [
     },
 ];
 
-impl From<admin::Node> for Node {
+impl From<admin::Node> for NodeRow {
     fn from(node: admin::Node) -> Self {
         let load = node.load.unwrap_or_default();
         Self {
@@ -121,7 +121,7 @@ impl From<admin::Node> for Node {
     }
 }
 
-fn name(node: &Node, view: &View) -> Markup {
+fn name(node: &NodeRow, view: &PageContext) -> Markup {
     let role = match (node.leads, node.votes) {
         (true, _) => " leader",
         (false, true) => "",
@@ -131,16 +131,16 @@ fn name(node: &Node, view: &View) -> Markup {
     html! { a href=(view.link(&["nodes", &node.id])) { (node.id) } span.soft { (role) } }
 }
 
-fn word(node: &Node) -> (Option<Look>, &'static str) {
+fn word(node: &NodeRow) -> (Option<Tone>, &'static str) {
     match (node.is_alive, node.is_draining) {
-        (false, _) => (Some(Look::Wrong), "unreachable"),
-        (true, _) if node.is_unhealthy => (Some(Look::Wrong), "unhealthy"),
-        (true, true) => (Some(Look::Waits), "draining"),
+        (false, _) => (Some(Tone::Wrong), "unreachable"),
+        (true, _) if node.is_unhealthy => (Some(Tone::Wrong), "unhealthy"),
+        (true, true) => (Some(Tone::Waits), "draining"),
         (true, false) => (None, "alive"),
     }
 }
 
-pub(super) fn shown_state(node: &Node) -> Markup {
+pub(super) fn shown_state(node: &NodeRow) -> Markup {
     let (look, word) = word(node);
     look.map_or_else(|| html! { span.soft { (word) } }, |look| state(look, word))
 }
@@ -149,7 +149,7 @@ fn used(share: f64) -> Markup {
     html! { (bar(share)) (percent(share)) }
 }
 
-pub(super) fn drain_or_undrain(node: &Node, view: &View) -> Action<'static> {
+pub(super) fn drain_or_undrain(node: &NodeRow, view: &PageContext) -> PageAction<'static> {
     let id = &node.id;
     let (verb, call, button, question, follows) = match node.is_draining {
         false => (
@@ -167,7 +167,7 @@ pub(super) fn drain_or_undrain(node: &Node, view: &View) -> Action<'static> {
             "It gets requests as soon as it has loaded its versions.",
         ),
     };
-    Action {
+    PageAction {
         id: format!("{verb}-{id}"),
         call,
         to: view.link(&["nodes", id, verb]),
@@ -181,16 +181,16 @@ pub(super) fn drain_or_undrain(node: &Node, view: &View) -> Action<'static> {
 }
 
 /// All nodes as this one knows them, with their load if the leader says it.
-pub(super) async fn gather(ask: &Ask) -> Result<Vec<Node>, Status> {
+pub(super) async fn gather(api: &AdminApi) -> Result<Vec<NodeRow>, Status> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
-    let (known, loaded) = tokio::join!(ask.list_nodes(known), ask.loaded_nodes());
+    let (known, loaded) = tokio::join!(api.list_nodes(known), api.loaded_nodes());
     let loaded = loaded.as_deref().map_or(&[][..], |loaded| loaded.nodes.as_slice());
     let load = |id| loaded.iter().find(|node| node.node_id == id)?.load;
-    let with_load = |node: admin::Node| Node::from(admin::Node { load: load(node.node_id), ..node });
+    let with_load = |node: admin::Node| NodeRow::from(admin::Node { load: load(node.node_id), ..node });
     Ok(known?.nodes.into_iter().map(with_load).collect())
 }
 
-fn show(nodes: &[Node], view: &View) -> Markup {
+fn show(nodes: &[NodeRow], view: &PageContext) -> Markup {
     html! {
         div.lead {
             div { h1 { "Nodes" } }
@@ -206,28 +206,28 @@ fn show(nodes: &[Node], view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let Visit { ask, view } = &visit;
-    let mut nodes = gather(ask).await?;
-    rates::add(ask, view, &TABLE, "node", &mut nodes, |node, values| node.series = Some(values)).await;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+    let PageRequest { api, view } = &visit;
+    let mut nodes = gather(api).await?;
+    rates::add(api, view, &TABLE, "node", &mut nodes, |node, values| node.series = Some(values)).await;
     visit.page("Nodes", &show(&nodes, view))
 }
 
 pub(super) async fn drain(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(node_id): Path<u64>,
-    Form(Confirmed { request }): Form<Confirmed>,
-) -> Done {
-    visit.ask.drain_node(DrainNodeRequest { node_id, request_id: request }).await?;
+    Form(ActionForm { request }): Form<ActionForm>,
+) -> ActionResult {
+    visit.api.drain_node(DrainNodeRequest { node_id, request_id: request }).await?;
     visit.done(&["nodes"]).await
 }
 
 pub(super) async fn undrain(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(node_id): Path<u64>,
-    Form(Confirmed { request }): Form<Confirmed>,
-) -> Done {
-    visit.ask.undrain_node(UndrainNodeRequest { node_id, request_id: request }).await?;
+    Form(ActionForm { request }): Form<ActionForm>,
+) -> ActionResult {
+    visit.api.undrain_node(UndrainNodeRequest { node_id, request_id: request }).await?;
     visit.done(&["nodes"]).await
 }
 
@@ -239,13 +239,14 @@ mod tests {
     use super::*;
 
     fn shown(role: Role) -> String {
-        let node = |id: &str| Node { id: id.to_owned(), votes: true, is_alive: true, ..Node::default() };
+        let node =
+            |id: &str| NodeRow { id: id.to_owned(), votes: true, is_alive: true, ..NodeRow::default() };
         let nodes = [
-            Node { leads: true, ..node("1001") },
-            Node { is_draining: true, ..node("1002") },
-            Node { is_alive: false, ..node("1003") },
+            NodeRow { leads: true, ..node("1001") },
+            NodeRow { is_draining: true, ..node("1002") },
+            NodeRow { is_alive: false, ..node("1003") },
         ];
-        show(&nodes, &View::of_test("/ui/nodes", role)).into_string()
+        show(&nodes, &PageContext::of_test("/ui/nodes", role)).into_string()
     }
 
     #[test]
@@ -271,7 +272,7 @@ mod tests {
     fn a_node_is_shown_with_its_load() {
         let load = NodeLoad { cpu: Some(0.41), disk_free: Some(0.041), ..NodeLoad::default() };
         let node = admin::Node { node_id: 1_004, alive: true, load: Some(load), ..admin::Node::default() };
-        let page = show(&[node.into()], &View::of_test("/ui/nodes", Role::Viewer)).into_string();
+        let page = show(&[node.into()], &PageContext::of_test("/ui/nodes", Role::Viewer)).into_string();
         assert!(page.contains("</svg>41%</td>") && page.contains(">4.1%</td>"), "{page}");
         assert!(!page.contains("Memory") && !page.contains("Requests/s"), "nobody says how many: {page}");
     }

@@ -7,15 +7,15 @@ use maud::{Markup, html};
 use starling_proto::admin::{Change, EventRecord, Finding};
 use tonic::Status;
 
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::models::Model;
-use super::nodes::Node;
-use super::parts::{Look, command, heading, state};
-use super::resources::{JOBS, Resource};
-use super::rollouts::Rollout;
-use super::view::View;
-use super::words::{lasting, moment, number, several};
+use super::admin_client::AdminApi;
+use super::formatting::{duration, moment, number, several};
+use super::frame::{Page, PageRequest};
+use super::models::ModelRow;
+use super::nodes::NodeRow;
+use super::parts::{Tone, command, heading, state};
+use super::resources::{JOBS, ResourceRow};
+use super::rollouts::RolloutRow;
+use super::view::PageContext;
 use super::{models, nodes, resources, rollouts, subject};
 use crate::servers::CONTROLLER_NOTES;
 
@@ -34,11 +34,11 @@ struct Overview {
     /// The newest first.
     changes: Vec<EventRecord>,
     /// Rollouts and jobs that are under way.
-    rollouts: Vec<Rollout>,
-    jobs: Vec<Resource>,
+    rollouts: Vec<RolloutRow>,
+    jobs: Vec<ResourceRow>,
     /// The models with the most requests.
-    models: Vec<Model>,
-    nodes: Vec<Node>,
+    models: Vec<ModelRow>,
+    nodes: Vec<NodeRow>,
     /// Why it is not known what is wrong.
     problem: Option<String>,
     /// Why other parts are missing.
@@ -46,15 +46,15 @@ struct Overview {
 }
 
 /// Fails only if this node knows nothing. A part that nobody answers is named instead.
-async fn gather(ask: &Ask) -> Result<Overview, Status> {
+async fn gather(api: &AdminApi) -> Result<Overview, Status> {
     let (overview, events, routes, signals, nodes, rollouts, jobs) = tokio::join!(
-        ask.overview(),
-        ask.newest_events(),
-        ask.list_routes(),
-        ask.signals_of_models(),
-        nodes::gather(ask),
-        rollouts::gather(ask),
-        resources::gather(ask, &JOBS),
+        api.overview(),
+        api.newest_events(),
+        api.list_routes(),
+        api.signals_of_models(),
+        nodes::gather(api),
+        rollouts::gather(api),
+        resources::gather(api, &JOBS),
     );
     let nodes = nodes?;
     let mut missing = Vec::new();
@@ -62,12 +62,12 @@ async fn gather(ask: &Ask) -> Result<Overview, Status> {
     let routes = or_missing(&mut missing, "the models", routes);
     let rollouts = or_missing(&mut missing, "rollouts", rollouts);
     let jobs = or_missing(&mut missing, "jobs", jobs);
-    let mut models: Vec<Model> = routes.routes.iter().map(Model::from).collect();
+    let mut models: Vec<ModelRow> = routes.routes.iter().map(ModelRow::from).collect();
     if let Ok(signals) = signals {
         models::add_signals(&mut models, &signals);
     }
     models.sort_by(|one, other| {
-        let load = |model: &Model| (model.per_second.unwrap_or_default(), model.requests as f64);
+        let load = |model: &ModelRow| (model.per_second.unwrap_or_default(), model.requests as f64);
         load(other).partial_cmp(&load(one)).unwrap_or(std::cmp::Ordering::Equal)
     });
     let known = overview.as_deref().ok();
@@ -110,7 +110,7 @@ fn verdict(overview: &Overview) -> String {
     }
 }
 
-fn show(overview: &Overview, view: &View) -> Markup {
+fn show(overview: &Overview, view: &PageContext) -> Markup {
     let nodes = several(overview.nodes.len(), "node");
     let alive = overview.nodes.iter().filter(|node| node.is_alive).count();
     let models = several(overview.models_count, "model");
@@ -146,24 +146,24 @@ fn show(overview: &Overview, view: &View) -> Markup {
     }
 }
 
-fn look(finding: &Finding) -> (Look, &'static str) {
+fn look(finding: &Finding) -> (Tone, &'static str) {
     match finding.signal.as_str() {
-        "alert" if finding.why.starts_with("pending") => (Look::Waits, "pending"),
-        "alert" if finding.severity == "info" => (Look::Waits, "firing"),
-        "alert" => (Look::Wrong, "firing"),
-        "nodeDown" => (Look::Wrong, "down"),
-        "linkDown" => (Look::Wrong, "link down"),
-        "quorumLost" => (Look::Wrong, "no quorum"),
-        "rolloutHeld" => (Look::Waits, "waiting"),
-        "alertCannotFire" => (Look::Waits, "inactive"),
-        "diskFree" | "memory" => (Look::Full, "full"),
-        "tokenExpiring" => (Look::Waits, "expiring"),
-        "jobLate" => (Look::Waits, "late"),
-        _ => (Look::Wrong, "failing"),
+        "alert" if finding.why.starts_with("pending") => (Tone::Waits, "pending"),
+        "alert" if finding.severity == "info" => (Tone::Waits, "firing"),
+        "alert" => (Tone::Wrong, "firing"),
+        "nodeDown" => (Tone::Wrong, "down"),
+        "linkDown" => (Tone::Wrong, "link down"),
+        "quorumLost" => (Tone::Wrong, "no quorum"),
+        "rolloutHeld" => (Tone::Waits, "waiting"),
+        "alertCannotFire" => (Tone::Waits, "inactive"),
+        "diskFree" | "memory" => (Tone::Full, "full"),
+        "tokenExpiring" => (Tone::Waits, "expiring"),
+        "jobLate" => (Tone::Waits, "late"),
+        _ => (Tone::Wrong, "failing"),
     }
 }
 
-fn finding(found: &Finding, now: Timestamp, view: &View) -> Markup {
+fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
     let Finding { signal, about, kind, name, severity, .. } = found;
     let (look, word) = look(found);
     let about_kind = about.split(' ').next().unwrap_or_default();
@@ -183,14 +183,14 @@ fn finding(found: &Finding, now: Timestamp, view: &View) -> Markup {
                 @if let Some(Change { unix_us, words, .. }) = &found.change {
                     p.soft.long {
                         @if let Some((since, at)) = since.zip(moment(*unix_us)) {
-                            (lasting(since.duration_since(at))) " before it began: "
+                            (duration(since.duration_since(at))) " before it began: "
                         }
                         (words)
                     }
                 }
             }
             span.since {
-                @if let Some(since) = since { (lasting(now.duration_since(since))) " " }
+                @if let Some(since) = since { (duration(now.duration_since(since))) " " }
                 span.small { (severity) }
             }
             (command(&found.command))
@@ -198,7 +198,7 @@ fn finding(found: &Finding, now: Timestamp, view: &View) -> Markup {
     }
 }
 
-fn parts(overview: &Overview, view: &View) -> Markup {
+fn parts(overview: &Overview, view: &PageContext) -> Markup {
     let is_busy = !overview.rollouts.is_empty() || !overview.jobs.is_empty();
     let has_news = !overview.changes.is_empty();
     let models = &overview.models[..overview.models.len().min(SHOWN_MAX)];
@@ -238,7 +238,7 @@ fn parts(overview: &Overview, view: &View) -> Markup {
     }
 }
 
-fn news(changes: &[EventRecord], view: &View) -> Markup {
+fn news(changes: &[EventRecord], view: &PageContext) -> Markup {
     html! {
         ol.events {
             @for event in changes {
@@ -257,7 +257,7 @@ fn news(changes: &[EventRecord], view: &View) -> Markup {
     }
 }
 
-fn under_way(overview: &Overview, view: &View) -> Markup {
+fn under_way(overview: &Overview, view: &PageContext) -> Markup {
     html! {
         ul.under {
             @for rollout in overview.rollouts.iter().take(SHOWN_MAX) {
@@ -311,10 +311,10 @@ fn first_steps(nodes: usize) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let mut overview = gather(&visit.ask).await?;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+    let mut overview = gather(&visit.api).await?;
     let shown = overview.models.len().min(SHOWN_MAX);
-    models::add_series(&visit.ask, &visit.view, &mut overview.models[..shown]).await;
+    models::add_series(&visit.api, &visit.view, &mut overview.models[..shown]).await;
     visit.page(&verdict(&overview), &show(&overview, &visit.view))
 }
 
@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     fn shown(overview: &Overview) -> String {
-        show(overview, &View::of_test("/ui/", Role::Viewer)).into_string()
+        show(overview, &PageContext::of_test("/ui/", Role::Viewer)).into_string()
     }
 
     fn unix_us(time: &str) -> u64 {
@@ -407,7 +407,7 @@ mod tests {
         let overview = Overview {
             problem: Some("there is no leader".into()),
             missing: vec!["jobs: <b>".into()],
-            nodes: vec![Node { id: "1001".into(), is_alive: true, ..Node::default() }],
+            nodes: vec![NodeRow { id: "1001".into(), is_alive: true, ..NodeRow::default() }],
             ..Overview::default()
         };
         let page = shown(&overview);
@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn an_empty_cluster_shows_the_first_steps() {
-        let overview = Overview { nodes: vec![Node::default()], ..Overview::default() };
+        let overview = Overview { nodes: vec![NodeRow::default()], ..Overview::default() };
         let page = shown(&overview);
         assert!(page.contains("no models yet") && page.contains("Add more nodes"), "{page}");
         assert!(!shown(&Overview { models_count: 1, ..overview }).contains("Push a model"));

@@ -6,7 +6,7 @@ const WHOLE_NAME_BYTES_MAX: usize = 24;
 
 /// Shape and colour beside the word of a state. Healthy states have neither, so that the others stand out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum Tone {
     Wrong,
     /// Somebody or something has to act first.
     Waits,
@@ -16,13 +16,13 @@ pub(crate) enum Look {
     Passes,
 }
 
-pub(crate) fn state(look: Look, word: &str) -> Markup {
+pub(crate) fn state(look: Tone, word: &str) -> Markup {
     let (class, shape) = match look {
-        Look::Wrong => ("wrong", "M1.5 1.5h9v9h-9z"),
-        Look::Waits => ("wait", "M6 .3 11.7 6 6 11.7.3 6z"),
-        Look::Full => ("wait", "M6 .8 11.6 11H.4z"),
-        Look::Moves => ("moves", "M2.5.8 11 6l-8.5 5.2z"),
-        Look::Passes => ("good", "M4.6 10.6.6 6.6 2.2 5l2.4 2.4L9.8 2l1.6 1.6z"),
+        Tone::Wrong => ("wrong", "M1.5 1.5h9v9h-9z"),
+        Tone::Waits => ("wait", "M6 .3 11.7 6 6 11.7.3 6z"),
+        Tone::Full => ("wait", "M6 .8 11.6 11H.4z"),
+        Tone::Moves => ("moves", "M2.5.8 11 6l-8.5 5.2z"),
+        Tone::Passes => ("good", "M4.6 10.6.6 6.6 2.2 5l2.4 2.4L9.8 2l1.6 1.6z"),
     };
     html! {
         span.state.(class) { svg viewBox="0 0 12 12" aria-hidden="true" { path d=(shape) {} } (word) }
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_state_is_a_word_a_shape_and_a_colour() {
-        let looks = [Look::Wrong, Look::Waits, Look::Full, Look::Moves, Look::Passes];
+        let looks = [Tone::Wrong, Tone::Waits, Tone::Full, Tone::Moves, Tone::Passes];
         let shown = looks.map(|look| state(look, "<b>").into_string());
         assert!(shown.iter().all(|state| state.ends_with("&lt;b&gt;</span>")), "{shown:?}");
         assert!(

@@ -3,8 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
-use super::plot_labels::{self, Covered, HEIGHT_PX};
-use super::view::View;
+use super::plot_labels::{self, HEIGHT_PX, LabelBox};
+use super::view::PageContext;
 
 /// Mantissas at which an axis may end. Their halves are short numbers too.
 const ROUND: [f64; 7] = [1.0, 1.2, 1.6, 2.0, 4.0, 6.0, 8.0];
@@ -26,7 +26,7 @@ pub(crate) struct Plot<'a> {
     /// Time of the first values, and the time between two values.
     pub(crate) from: Timestamp,
     pub(crate) step: SignedDuration,
-    pub(crate) lines: &'a [Line<'a>],
+    pub(crate) lines: &'a [PlotLine<'a>],
     /// Follows each number, such as `%` or ` ms`.
     pub(crate) unit: &'a str,
     /// Whether the axis begins at 0. That of a ratio or a difference does not.
@@ -37,7 +37,7 @@ pub(crate) struct Plot<'a> {
     pub(crate) changes: &'a [(Timestamp, &'a str)],
 }
 
-pub(crate) struct Line<'a> {
+pub(crate) struct PlotLine<'a> {
     pub(crate) name: &'a str,
     /// `new` for a single line, or a [`colour`] for one of several.
     pub(crate) class: &'static str,
@@ -47,7 +47,6 @@ pub(crate) struct Line<'a> {
     pub(crate) band: &'a [(f64, f64)],
 }
 
-/// The range of an axis.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Axis {
     low: f64,
@@ -83,7 +82,6 @@ impl Axis {
     }
 }
 
-/// The next round number.
 fn round_up(number: f64) -> f64 {
     if number <= 0.0 {
         return 1.0;
@@ -129,12 +127,12 @@ fn area(axis: Axis, band: &[(f64, f64)]) -> String {
 
 impl Plot<'_> {
     /// The legend shows the last value of each line.
-    pub(crate) fn show(&self, view: &View) -> Markup {
+    pub(crate) fn show(&self, view: &PageContext) -> Markup {
         self.show_with_legend(&[], view)
     }
 
     /// The legend shows these texts, one for each line, in place of the last values.
-    pub(crate) fn show_with_legend(&self, legend: &[String], view: &View) -> Markup {
+    pub(crate) fn show_with_legend(&self, legend: &[String], view: &PageContext) -> Markup {
         let last =
             self.lines.iter().map(|line| line.values.len()).max().unwrap_or(0).saturating_sub(1).max(1);
         let values = self.lines.iter().flat_map(|line| line.values.iter().flatten().copied());
@@ -152,9 +150,9 @@ impl Plot<'_> {
         // Above the highest limit there is no room for its words.
         let limit_dy = |limit: f64| if axis.y(limit) < 15.0 { 14.0 } else { -5.0 };
         let mut covered =
-            vec![Covered::at_left_edge(&high, 12.0), Covered::at_left_edge(&middle, HEIGHT_PX / 2.0 - 4.0)];
+            vec![LabelBox::at_left_edge(&high, 12.0), LabelBox::at_left_edge(&middle, HEIGHT_PX / 2.0 - 4.0)];
         covered.extend(self.limit.map(|(limit, words)| {
-            Covered::at_right_edge(words, axis.y(limit) * HEIGHT_PX / 100.0 + limit_dy(limit))
+            LabelBox::at_right_edge(words, axis.y(limit) * HEIGHT_PX / 100.0 + limit_dy(limit))
         }));
         let labels = plot_labels::place(self.changes.iter().map(|(at, words)| (x(*at), *words)), covered);
         html! {
@@ -216,7 +214,7 @@ impl Plot<'_> {
     }
 
     /// The times below the plot, from its first value to its last. If they are long, there are fewer.
-    fn times(&self, view: &View, last: usize) -> Vec<String> {
+    fn times(&self, view: &PageContext, last: usize) -> Vec<String> {
         let whole_ms = (self.step.as_secs_f64() * 1e3 * last as f64) as i64;
         let (format, parts) = match whole_ms / 1_000 {
             86_401.. => ("%-d %b %H:%M", 2),
@@ -302,15 +300,15 @@ mod tests {
             from,
             step,
             lines: &[
-                Line { name: "v4", class: "old", values: &old, band: &[] },
-                Line { name: "v5", class: "new", values: &new, band: &[] },
+                PlotLine { name: "v4", class: "old", values: &old, band: &[] },
+                PlotLine { name: "v5", class: "new", values: &new, band: &[] },
             ],
             unit: "%",
             is_from_zero: true,
             limit: Some((1.0, "alert above 1%")),
             changes: &[(from + SignedDuration::from_mins(45), "v5=100%")],
         };
-        let shown = plot.show(&View::of_test("/ui/models/eta", Role::Viewer)).into_string();
+        let shown = plot.show(&PageContext::of_test("/ui/models/eta", Role::Viewer)).into_string();
         assert!(!shown.contains("dot old"), "both values are on one line: {shown}");
         for part in [
             "aria-label=\"Failed requests of &lt;b&gt;&amp;&quot;\"",

@@ -15,17 +15,15 @@ const BASELINES_PX: [f64; 6] = [12.0, 26.0, 40.0, 54.0, 68.0, 82.0];
 /// Longer labels are cut, so that they fit into half of the narrowest plot on either side of their line.
 const CHARACTERS_MAX: usize = 17;
 
-/// The area that a label covers.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Covered {
+pub(super) struct LabelBox {
     left: f64,
     right: f64,
     baseline: f64,
 }
 
-/// The label of a vertical line.
 #[derive(Debug, PartialEq)]
-pub(super) struct Placed {
+pub(super) struct PlacedLabel {
     pub(super) text: String,
     /// Of the line, in percent.
     pub(super) x: f64,
@@ -33,7 +31,7 @@ pub(super) struct Placed {
     pub(super) is_left_of_line: bool,
 }
 
-impl Covered {
+impl LabelBox {
     pub(super) fn at_left_edge(text: &str, baseline: f64) -> Self {
         Self { left: 0.0, right: width(text), baseline }
     }
@@ -54,8 +52,8 @@ fn width(text: &str) -> f64 {
 /// Gives each label, in order, the highest row that is free beside its line. A label without one is left out.
 pub(super) fn place<'a>(
     labels: impl Iterator<Item = (f64, &'a str)>,
-    mut covered: Vec<Covered>,
-) -> Vec<Placed> {
+    mut covered: Vec<LabelBox>,
+) -> Vec<PlacedLabel> {
     let place = |(x, text): (f64, &str)| {
         let text = match text.chars().count() > CHARACTERS_MAX {
             true => text.chars().take(CHARACTERS_MAX - 1).chain(['…']).collect(),
@@ -64,10 +62,10 @@ pub(super) fn place<'a>(
         let (line, is_left_of_line) = (x * WIDTH_MIN_PX / 100.0, x > 50.0);
         let left = if is_left_of_line { line - width(&text) } else { line };
         let mut rows =
-            BASELINES_PX.into_iter().map(|baseline| Covered { left, right: left + width(&text), baseline });
+            BASELINES_PX.into_iter().map(|baseline| LabelBox { left, right: left + width(&text), baseline });
         let free = rows.find(|row| !covered.iter().any(|other| row.touches(other)))?;
         covered.push(free);
-        Some(Placed { text, x, baseline: free.baseline, is_left_of_line })
+        Some(PlacedLabel { text, x, baseline: free.baseline, is_left_of_line })
     };
     labels.filter(|(_, text)| !text.is_empty()).filter_map(place).collect()
 }
@@ -78,7 +76,8 @@ mod tests {
 
     #[test]
     fn labels_avoid_each_other_the_axis_and_the_limit() {
-        let fixed = vec![Covered::at_left_edge("100%", 12.0), Covered::at_right_edge("alert above 1%", 26.0)];
+        let fixed =
+            vec![LabelBox::at_left_edge("100%", 12.0), LabelBox::at_right_edge("alert above 1%", 26.0)];
         let labels = [(98.0, "v1=100%"), (95.0, "v2=100%"), (2.0, "stage 2"), (30.0, "")];
         let rows: Vec<f64> = place(labels.into_iter(), fixed).iter().map(|label| label.baseline).collect();
         assert_eq!(rows, [12.0, 40.0, 26.0]);

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use starling_proto::admin::{SeriesRequest, SeriesResponse};
 
-use super::ask::Ask;
-use super::table::Table;
-use super::view::View;
+use super::admin_client::AdminApi;
+use super::table::HtmlTable;
+use super::view::PageContext;
 
 const SPAN_S: u64 = 3_600;
 /// Each value stands for three minutes.
@@ -21,14 +21,13 @@ const KNOWN_MAX: usize = 100;
 /// Values by thing, such as `model/eta`.
 type Rates = HashMap<String, Vec<f64>>;
 
-/// Lines with the time of their question.
-type Known = (Instant, Arc<Rates>);
+type CachedRates = (Instant, Arc<Rates>);
 
 /// The lines of the last questions, by the things that were asked for.
 #[derive(Default)]
-pub(crate) struct KnownRates(Mutex<HashMap<Vec<String>, Known>>);
+pub(crate) struct RateCache(Mutex<HashMap<Vec<String>, CachedRates>>);
 
-impl KnownRates {
+impl RateCache {
     fn find(&self, things: &[String]) -> Option<Arc<Rates>> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (asked, rates) = known.get(things)?;
@@ -47,16 +46,16 @@ impl KnownRates {
 /// Asks for the lines of the rows that the page shows, and puts each into its row. `kind` is the first part
 /// of a thing's name, such as `model`.
 pub(super) async fn add<Row>(
-    ask: &Ask,
-    view: &View,
-    table: &Table<'_, Row>,
+    api: &AdminApi,
+    view: &PageContext,
+    table: &HtmlTable<'_, Row>,
     kind: &str,
     rows: &mut [Row],
     put: fn(&mut Row, Vec<f64>),
 ) {
     let thing = |row: &Row| format!("{kind}/{}", (table.name)(row));
     let shown: Vec<String> = table.shown(rows, view).into_iter().map(thing).collect();
-    let rates = gather(ask, shown).await;
+    let rates = gather(api, shown).await;
     for row in rows {
         if let Some(values) = rates.get(&thing(row)) {
             put(row, values.clone());
@@ -65,11 +64,11 @@ pub(super) async fn add<Row>(
 }
 
 /// Returns nothing if no node answers, because a list is useful without its lines.
-async fn gather(ask: &Ask, things: Vec<String>) -> Arc<Rates> {
+async fn gather(api: &AdminApi, things: Vec<String>) -> Arc<Rates> {
     if things.is_empty() {
         return Arc::default();
     }
-    if let Some(known) = ask.leader.rates.find(&things) {
+    if let Some(known) = api.leader.rates.find(&things) {
         return known;
     }
     let question = SeriesRequest {
@@ -78,9 +77,9 @@ async fn gather(ask: &Ask, things: Vec<String>) -> Arc<Rates> {
         points: POINTS,
         ..SeriesRequest::default()
     };
-    let Ok(answer) = ask.series(question).await else { return Arc::default() };
+    let Ok(answer) = api.series(question).await else { return Arc::default() };
     let rates = Arc::new(by_thing(answer));
-    ask.leader.rates.remember(things, &rates);
+    api.leader.rates.remember(things, &rates);
     rates
 }
 
@@ -110,7 +109,7 @@ mod tests {
 
     #[test]
     fn the_same_rows_are_asked_for_once() {
-        let (known, rates) = (KnownRates::default(), Arc::new(Rates::new()));
+        let (known, rates) = (RateCache::default(), Arc::new(Rates::new()));
         let things = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         known.remember(things(&["model/a", "model/b"]), &rates);
         assert!(

@@ -6,7 +6,7 @@ use starling_proto::admin::query_response::Part;
 use starling_proto::admin::{AnswerFormat, QueryRequest};
 use tonic::Status;
 
-use super::ask::Ask;
+use super::admin_client::AdminApi;
 
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
@@ -14,8 +14,8 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 pub(super) type Row = Map<String, Value>;
 
 /// Takes a process of its own and seconds, so it is done only when a person wants it.
-pub(super) async fn rows(ask: &Ask, sql: String) -> Result<Vec<Row>, Status> {
-    let mut parts = ask.query(QueryRequest { sql, format: AnswerFormat::Json.into() }).await?;
+pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<Row>, Status> {
+    let mut parts = api.query(QueryRequest { sql, format: AnswerFormat::Json.into() }).await?;
     let mut answer = Vec::new();
     while let Some(part) = parts.next().await {
         let Some(Part::Chunk(chunk)) = part?.part else { continue };

@@ -7,17 +7,17 @@ use serde::Deserialize;
 use starling_proto::admin;
 use tonic::Status;
 
-use super::ask::Ask;
+use super::admin_client::AdminApi;
 use super::documents;
-use super::frame::{Page, Visit};
-use super::parts::{Look, breaks, command, nothing, state};
+use super::frame::{Page, PageRequest};
+use super::parts::{Tone, breaks, command, nothing, state};
 use super::plot::sparkline;
 use super::rates;
-use super::table::{Column, Key, Table};
-use super::view::View;
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 
 /// A kind of resources, and how its page is called.
-pub(super) struct Kind {
+pub(super) struct KindPage {
     /// Name in documents, such as `Job`.
     name: &'static str,
     /// Path below `/ui/`, and plural in commands.
@@ -27,7 +27,7 @@ pub(super) struct Kind {
     none: (&'static str, &'static str),
 }
 
-pub(super) const JOBS: Kind = Kind {
+pub(super) const JOBS: KindPage = KindPage {
     name: "Job",
     plural: "jobs",
     title: "Jobs",
@@ -37,7 +37,7 @@ pub(super) const JOBS: Kind = Kind {
     ),
 };
 
-pub(super) const ALERTS: Kind = Kind {
+pub(super) const ALERTS: KindPage = KindPage {
     name: "Alert",
     plural: "alerts",
     title: "Alerts",
@@ -48,13 +48,12 @@ pub(super) const ALERTS: Kind = Kind {
 };
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Resource {
+pub(super) struct ResourceRow {
     pub(super) name: String,
     /// Path of its kind, such as `jobs`.
     pub(super) plural: &'static str,
-    /// Summary of the document.
     pub(super) summary: String,
-    pub(super) is_going: bool,
+    pub(super) is_terminating: bool,
     pub(super) status: ResourceStatus,
     /// Messages that a stream answers per second, oldest first.
     pub(super) series: Option<Vec<f64>>,
@@ -71,44 +70,44 @@ pub(super) struct ResourceStatus {
     next: String,
 }
 
-const TABLE: Table<'static, Resource> =
-    Table { kind: "resource", columns: &COLUMNS, name: |resource| &resource.name };
+const TABLE: HtmlTable<'static, ResourceRow> =
+    HtmlTable { kind: "resource", columns: &COLUMNS, name: |resource| &resource.name };
 
-const COLUMNS: [Column<Resource>; 6] = [
-    Column {
+const COLUMNS: [ColumnDef<ResourceRow>; 6] = [
+    ColumnDef {
         title: "Name",
         class: "",
-        key: |resource| Key::Text(resource.name.clone()),
+        key: |resource| SortKey::Text(resource.name.clone()),
         cell: |resource, view| Some(link(resource, view)),
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |resource| Key::Text(resource.status.state.clone()),
+        key: |resource| SortKey::Text(resource.status.state.clone()),
         cell: |resource, _| Some(shown_state(resource)),
     },
-    Column {
+    ColumnDef {
         title: "Summary",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |resource, _| Some(html! { span.long { (resource.summary) } }),
     },
-    Column {
+    ColumnDef {
         title: "",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |resource, _| resource.series.as_deref().map(sparkline),
     },
-    Column {
+    ColumnDef {
         title: "Next",
         class: "num wide",
-        key: |resource| Key::Text(resource.status.next.clone()),
+        key: |resource| SortKey::Text(resource.status.next.clone()),
         cell: |resource, view| resource.status.next_run().map(|at| view.time(at)),
     },
-    Column {
+    ColumnDef {
         title: "Since",
         class: "num",
-        key: |resource| Key::Text(resource.status.since.clone()),
+        key: |resource| SortKey::Text(resource.status.since.clone()),
         cell: |resource, view| resource.status.since().map(|at| view.time(at)),
     },
 ];
@@ -124,13 +123,13 @@ impl ResourceStatus {
     }
 }
 
-impl Resource {
+impl ResourceRow {
     pub(super) fn of(resource: admin::Resource, plural: &'static str) -> Self {
         Self {
             name: resource.name,
             plural,
             summary: resource.summary,
-            is_going: resource.going,
+            is_terminating: resource.going,
             // A controller that has not looked yet says nothing.
             status: serde_json::from_str(&resource.status).unwrap_or_default(),
             series: None,
@@ -138,22 +137,22 @@ impl Resource {
     }
 }
 
-pub(super) fn link(resource: &Resource, view: &View) -> Markup {
-    let Resource { name, plural, .. } = resource;
+pub(super) fn link(resource: &ResourceRow, view: &PageContext) -> Markup {
+    let ResourceRow { name, plural, .. } = resource;
     html! { a class=[breaks(name)] href=(view.link(&[*plural, name])) { (name) } }
 }
 
-pub(super) fn shown_state(resource: &Resource) -> Markup {
+pub(super) fn shown_state(resource: &ResourceRow) -> Markup {
     let ResourceStatus { state: word, reason, .. } = &resource.status;
     let look = match word.as_str() {
-        _ if resource.is_going => Some((Look::Waits, "being deleted")),
-        "firing" | "failed" | "failing" | "expired" => Some((Look::Wrong, word.as_str())),
-        "pending" | "waiting" | "paused" | "expiring" => Some((Look::Waits, word.as_str())),
-        "noData" => Some((Look::Waits, "no data")),
-        "noMatch" => Some((Look::Wrong, "matches nothing")),
-        "noContact" => Some((Look::Wrong, "contact unreachable")),
-        "secretMissing" => Some((Look::Wrong, "secret missing")),
-        "running" => Some((Look::Moves, word.as_str())),
+        _ if resource.is_terminating => Some((Tone::Waits, "being deleted")),
+        "firing" | "failed" | "failing" | "expired" => Some((Tone::Wrong, word.as_str())),
+        "pending" | "waiting" | "paused" | "expiring" => Some((Tone::Waits, word.as_str())),
+        "noData" => Some((Tone::Waits, "no data")),
+        "noMatch" => Some((Tone::Wrong, "matches nothing")),
+        "noContact" => Some((Tone::Wrong, "contact unreachable")),
+        "secretMissing" => Some((Tone::Wrong, "secret missing")),
+        "running" => Some((Tone::Moves, word.as_str())),
         _ => None,
     };
     html! {
@@ -162,12 +161,12 @@ pub(super) fn shown_state(resource: &Resource) -> Markup {
     }
 }
 
-pub(super) async fn gather(ask: &Ask, kind: &Kind) -> Result<Vec<Resource>, Status> {
-    let resources = ask.all_resources(kind.name).await?;
-    Ok(resources.into_iter().map(|resource| Resource::of(resource, kind.plural)).collect())
+pub(super) async fn gather(api: &AdminApi, kind: &KindPage) -> Result<Vec<ResourceRow>, Status> {
+    let resources = api.all_resources(kind.name).await?;
+    Ok(resources.into_iter().map(|resource| ResourceRow::of(resource, kind.plural)).collect())
 }
 
-fn show(kind: &Kind, resources: &[Resource], view: &View) -> Markup {
+fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Markup {
     html! {
         div.lead {
             div { h1 { (kind.title) } (documents::kinds(kind.plural, view)) }
@@ -181,15 +180,15 @@ fn show(kind: &Kind, resources: &[Resource], view: &View) -> Markup {
     }
 }
 
-pub(super) async fn jobs(Extension(visit): Extension<Visit>) -> Page {
-    let Visit { ask, view } = &visit;
-    let mut jobs = gather(ask, &JOBS).await?;
-    rates::add(ask, view, &TABLE, "job", &mut jobs, |job, values| job.series = Some(values)).await;
+pub(super) async fn jobs(Extension(visit): Extension<PageRequest>) -> Page {
+    let PageRequest { api, view } = &visit;
+    let mut jobs = gather(api, &JOBS).await?;
+    rates::add(api, view, &TABLE, "job", &mut jobs, |job, values| job.series = Some(values)).await;
     visit.page(JOBS.title, &show(&JOBS, &jobs, view))
 }
 
-pub(super) async fn alerts(Extension(visit): Extension<Visit>) -> Page {
-    let alerts = gather(&visit.ask, &ALERTS).await?;
+pub(super) async fn alerts(Extension(visit): Extension<PageRequest>) -> Page {
+    let alerts = gather(&visit.api, &ALERTS).await?;
     visit.page(ALERTS.title, &show(&ALERTS, &alerts, &visit.view))
 }
 
@@ -203,11 +202,12 @@ mod tests {
     fn a_resource_is_shown_with_what_its_controller_says() {
         let declared = |name: &str, status: &str| {
             let (name, status) = (name.to_owned(), status.to_owned());
-            Resource::of(admin::Resource { name, status, ..admin::Resource::default() }, ALERTS.plural)
+            ResourceRow::of(admin::Resource { name, status, ..admin::Resource::default() }, ALERTS.plural)
         };
         let firing = r#"{"state":"firing","since":"2026-12-22T14:18:00Z","reason":"model <b>eta"}"#;
         let resources = [declared("errors", firing), declared("new", "")];
-        let shown = show(&ALERTS, &resources, &View::of_test("/ui/alerts", Role::Viewer)).into_string();
+        let shown =
+            show(&ALERTS, &resources, &PageContext::of_test("/ui/alerts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./alerts/errors\">errors</a>",
             "firing</span><br><span class=\"small soft long\">model &lt;b&gt;eta</span>",

@@ -10,15 +10,15 @@ use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{self, Finding, ListRolloutsRequest, RolloutEnding, RolloutPhase};
 use tonic::Status;
 
-use super::ask::Ask;
-use super::frame::{Page, Visit};
-use super::parts::{Look, breaks, command, nothing, state};
-use super::table::{Column, Key, Table};
-use super::view::View;
-use super::words::moment;
+use super::admin_client::AdminApi;
+use super::formatting::moment;
+use super::frame::{Page, PageRequest};
+use super::parts::{Tone, breaks, command, nothing, state};
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::PageContext;
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Rollout {
+pub(super) struct RolloutRow {
     pub(super) name: String,
     pub(super) model: String,
     /// Such as `canary`.
@@ -34,62 +34,62 @@ pub(super) struct Rollout {
     pub(super) needs_person: bool,
 }
 
-const TABLE: Table<'static, Rollout> =
-    Table { kind: "rollout", columns: &COLUMNS, name: |rollout| &rollout.name };
+const TABLE: HtmlTable<'static, RolloutRow> =
+    HtmlTable { kind: "rollout", columns: &COLUMNS, name: |rollout| &rollout.name };
 
-const COLUMNS: [Column<Rollout>; 6] = [
-    Column {
+const COLUMNS: [ColumnDef<RolloutRow>; 6] = [
+    ColumnDef {
         title: "Rollout",
         class: "",
-        key: |rollout| Key::Text(rollout.name.clone()),
+        key: |rollout| SortKey::Text(rollout.name.clone()),
         cell: |rollout, view| Some(link(rollout, view)),
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |rollout| Key::Text(rollout.word().1.to_owned()),
+        key: |rollout| SortKey::Text(rollout.word().1.to_owned()),
         cell: |rollout, _| Some(rollout.state()),
     },
-    Column {
+    ColumnDef {
         title: "Model",
         class: "wide",
-        key: |rollout| Key::Text(rollout.model.clone()),
+        key: |rollout| SortKey::Text(rollout.model.clone()),
         cell: |rollout, view| {
-            let Rollout { model, .. } = rollout;
+            let RolloutRow { model, .. } = rollout;
             Some(html! { a class=[breaks(model)] href=(view.link(&["models", model])) { (model) } })
         },
     },
-    Column {
+    ColumnDef {
         title: "Strategy",
         class: "wide",
-        key: |rollout| Key::Text(rollout.kind.to_owned()),
+        key: |rollout| SortKey::Text(rollout.kind.to_owned()),
         cell: |rollout, _| Some(html! { (rollout.kind) }),
     },
-    Column {
+    ColumnDef {
         title: "Stage",
         class: "num wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |rollout, _| (!rollout.is_over()).then(|| html! { (rollout.stage) " of " (rollout.stages) }),
     },
-    Column {
+    ColumnDef {
         title: "Started",
         class: "num wide",
-        key: |rollout| Key::Number(rollout.started.map(|at| at.as_second() as f64)),
+        key: |rollout| SortKey::Number(rollout.started.map(|at| at.as_second() as f64)),
         cell: |rollout, view| rollout.started.map(|at| view.time(at)),
     },
 ];
 
-impl Rollout {
+impl RolloutRow {
     pub(super) fn is_over(&self) -> bool {
         self.phase == RolloutPhase::Finished
     }
 
-    fn word(&self) -> (Option<Look>, &'static str) {
+    fn word(&self) -> (Option<Tone>, &'static str) {
         match (self.phase, self.ending) {
-            (RolloutPhase::Running, _) if self.needs_person => (Some(Look::Waits), "needs a decision"),
-            (RolloutPhase::Running, _) => (Some(Look::Moves), "running"),
-            (RolloutPhase::Paused, _) => (Some(Look::Waits), "paused"),
-            (RolloutPhase::Held, _) => (Some(Look::Waits), "waits for a person"),
+            (RolloutPhase::Running, _) if self.needs_person => (Some(Tone::Waits), "needs a decision"),
+            (RolloutPhase::Running, _) => (Some(Tone::Moves), "running"),
+            (RolloutPhase::Paused, _) => (Some(Tone::Waits), "paused"),
+            (RolloutPhase::Held, _) => (Some(Tone::Waits), "waits for a person"),
             (_, RolloutEnding::Promoted) => (None, "promoted"),
             (_, RolloutEnding::RolledBack) => (None, "rolled back"),
             (_, RolloutEnding::Aborted) => (None, "aborted"),
@@ -107,7 +107,7 @@ impl Rollout {
     }
 }
 
-impl From<admin::Rollout> for Rollout {
+impl From<admin::Rollout> for RolloutRow {
     fn from(rollout: admin::Rollout) -> Self {
         let (phase, ending) = (rollout.phase(), rollout.ending());
         let spec = rollout.spec.unwrap_or_default();
@@ -133,22 +133,22 @@ impl From<admin::Rollout> for Rollout {
     }
 }
 
-pub(super) fn link(rollout: &Rollout, view: &View) -> Markup {
-    let Rollout { name, .. } = rollout;
+pub(super) fn link(rollout: &RolloutRow, view: &PageContext) -> Markup {
+    let RolloutRow { name, .. } = rollout;
     html! { a class=[breaks(name)] href=(view.link(&["rollouts", name])) { (name) } }
 }
 
 /// All rollouts, the newest first.
-pub(super) async fn gather(ask: &Ask) -> Result<Vec<Rollout>, Status> {
+pub(super) async fn gather(api: &AdminApi) -> Result<Vec<RolloutRow>, Status> {
     let known = ListRolloutsRequest { stale: true, ..ListRolloutsRequest::default() };
-    let rollouts = ask.list_rollouts(known).await?.rollouts;
-    let mut rollouts: Vec<Rollout> = rollouts.into_iter().map(Rollout::from).collect();
+    let rollouts = api.list_rollouts(known).await?.rollouts;
+    let mut rollouts: Vec<RolloutRow> = rollouts.into_iter().map(RolloutRow::from).collect();
     rollouts.sort_by_key(|rollout| (rollout.is_over(), std::cmp::Reverse(rollout.started)));
     Ok(rollouts)
 }
 
 /// Marks the running rollouts that wait for a person, which only the leader knows.
-fn mark_waiting(rollouts: &mut [Rollout], findings: &[Finding]) {
+fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
     let waiting = findings.iter().filter(|finding| finding.signal == Signal::RolloutHeld.name());
     let waiting: HashMap<&str, &String> =
         waiting.map(|finding| (finding.name.as_str(), &finding.why)).collect();
@@ -159,7 +159,7 @@ fn mark_waiting(rollouts: &mut [Rollout], findings: &[Finding]) {
     }
 }
 
-fn show(rollouts: &[Rollout], view: &View) -> Markup {
+fn show(rollouts: &[RolloutRow], view: &PageContext) -> Markup {
     html! {
         div.lead {
             div { h1 { "Rollouts" } }
@@ -173,8 +173,8 @@ fn show(rollouts: &[Rollout], view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>) -> Page {
-    let (rollouts, overview) = tokio::join!(gather(&visit.ask), visit.ask.overview());
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+    let (rollouts, overview) = tokio::join!(gather(&visit.api), visit.api.overview());
     let mut rollouts = rollouts?;
     if let Ok(overview) = overview {
         mark_waiting(&mut rollouts, &overview.findings);
@@ -190,23 +190,24 @@ mod tests {
 
     #[test]
     fn a_rollout_that_waits_stands_out_and_says_why() {
-        let held = Rollout {
+        let held = RolloutRow {
             name: "fraud-v9".to_owned(),
             model: "fraud".to_owned(),
             phase: RolloutPhase::Held,
             why: "rewardDifference could not tell for <b>1 h".to_owned(),
             stage: 2,
             stages: 4,
-            ..Rollout::default()
+            ..RolloutRow::default()
         };
-        let over = Rollout {
+        let over = RolloutRow {
             name: "eta-v5".to_owned(),
             phase: RolloutPhase::Finished,
             ending: RolloutEnding::Promoted,
-            ..Rollout::default()
+            ..RolloutRow::default()
         };
-        let long = Rollout { name: "r".repeat(200), model: "m".repeat(200), ..Rollout::default() };
-        let shown = show(&[held, over, long], &View::of_test("/ui/rollouts", Role::Viewer)).into_string();
+        let long = RolloutRow { name: "r".repeat(200), model: "m".repeat(200), ..RolloutRow::default() };
+        let shown =
+            show(&[held, over, long], &PageContext::of_test("/ui/rollouts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./rollouts/fraud-v9\">fraud-v9</a>",
             "waits for a person</span><br><span class=\"small soft long\">rewardDifference could not",

@@ -10,11 +10,11 @@ use http::{HeaderMap, StatusCode, header};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::frame::Visit;
+use super::frame::PageRequest;
 use super::layout;
 use super::parts::command;
-use super::session;
 use super::view::{COLOURS, TIMES};
+use crate::servers::session;
 use crate::servers::{self, Node, Peer};
 
 const PREFERENCES_LAST: Duration = Duration::from_hours(365 * 24);
@@ -37,7 +37,7 @@ pub(super) struct Preference {
 /// The form, unless the address has a code of `starling ui`.
 pub(super) async fn page(
     State(node): State<Arc<Node>>,
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Extension(peer): Extension<Peer>,
     headers: HeaderMap,
 ) -> Response {
@@ -47,7 +47,7 @@ pub(super) async fn page(
         "" => "",
         // Otherwise a link on another site could sign somebody in as another person.
         _ if is_link(&headers) => "A link cannot sign you in. Paste its address, or run `starling ui`.",
-        _ => match node.page_codes.take(code) {
+        _ => match node.sign_in_codes.take(code) {
             Some(sealed) => return signed_in(&sealed, &peer, back),
             None => "This link works only once and expires after a minute. Run `starling ui` again.",
         },
@@ -62,7 +62,7 @@ fn is_link(headers: &HeaderMap) -> bool {
 
 pub(super) async fn sign_in(
     State(node): State<Arc<Node>>,
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Extension(peer): Extension<Peer>,
     Form(SignIn { token, back }): Form<SignIn>,
 ) -> Response {

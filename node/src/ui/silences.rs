@@ -5,43 +5,42 @@ use axum::extract::{Form, Path};
 use jiff::{Timestamp, Unit};
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_control::alerts::{Silence, is_meant};
+use starling_control::alerts::{Silence, matches_pattern};
 use starling_control::duration;
 use starling_control::resources::Kind;
 use starling_proto::admin::{DeleteResourceRequest, PutResourceRequest, Resource};
 use tonic::Status;
 
-use super::action::{Action, Done};
-use super::ask::Ask;
+use super::action::{ActionResult, PageAction};
+use super::admin_client::AdminApi;
 use super::declared;
-use super::frame::Visit;
-use super::view::View;
+use super::frame::PageRequest;
+use super::view::PageContext;
 
 /// Times for which an alert can be silenced, as in commands and in words.
 const LASTING: [(&str, &str); 5] =
     [("1h", "an hour"), ("4h", "4 hours"), ("12h", "12 hours"), ("1d", "a day"), ("7d", "a week")];
 
-/// A silence that holds now.
 #[derive(Debug, PartialEq)]
-pub(super) struct Held {
+pub(super) struct ActiveSilence {
     name: String,
     uid: u64,
     silence: Silence,
     until: Timestamp,
 }
 
-impl Held {
+impl ActiveSilence {
     /// `None` if the silence is over or for other alerts.
     fn of(resource: Resource, alert: &str, now: Timestamp) -> Option<Self> {
         let silence: Silence = declared::spec(&resource.document)?;
         let until = silence.until.parse::<Timestamp>().ok().filter(|until| now < *until)?;
         let Resource { name, uid, .. } = resource;
-        is_meant(&silence.alert, alert).then_some(Self { name, uid, silence, until })
+        matches_pattern(&silence.alert, alert).then_some(Self { name, uid, silence, until })
     }
 
-    fn end(&self, alert: &str, view: &View) -> Action<'static> {
+    fn end(&self, alert: &str, view: &PageContext) -> PageAction<'static> {
         let Self { name, uid, silence, .. } = self;
-        Action {
+        PageAction {
             id: format!("end-{name}"),
             call: "DeleteResource",
             to: view.link(&["alerts", alert, "silences", name, "end"]),
@@ -56,13 +55,17 @@ impl Held {
 }
 
 /// `now` by the clock of this node counts if the leader's time is not known.
-pub(super) async fn gather(ask: &Ask, alert: &str, now: Timestamp) -> Result<Vec<Held>, Status> {
-    let now = ask.leaders_time().await.unwrap_or(now);
-    let all = ask.all_resources(Silence::NAME).await?;
-    Ok(all.into_iter().filter_map(|silence| Held::of(silence, alert, now)).collect())
+pub(super) async fn gather(
+    api: &AdminApi,
+    alert: &str,
+    now: Timestamp,
+) -> Result<Vec<ActiveSilence>, Status> {
+    let now = api.leaders_time().await.unwrap_or(now);
+    let all = api.all_resources(Silence::NAME).await?;
+    Ok(all.into_iter().filter_map(|silence| ActiveSilence::of(silence, alert, now)).collect())
 }
 
-pub(super) fn list(alert: &str, silences: &[Held], view: &View) -> Markup {
+pub(super) fn list(alert: &str, silences: &[ActiveSilence], view: &PageContext) -> Markup {
     html! {
         @if !silences.is_empty() {
             section {
@@ -88,10 +91,10 @@ pub(super) fn list(alert: &str, silences: &[Held], view: &View) -> Markup {
 }
 
 /// Offers to silence the alert. `subjects` are what it fires for.
-pub(super) fn offer<'a>(alert: &str, subjects: impl Iterator<Item = &'a str>, view: &View) -> Markup {
-    let action = Action {
+pub(super) fn offer<'a>(alert: &str, subjects: impl Iterator<Item = &'a str>, view: &PageContext) -> Markup {
+    let action = PageAction {
         id: "silence".to_owned(),
-        // `admin/resource_rights.rs` lets deployers write silences.
+        // `admin/resource_permissions.rs` lets deployers write silences.
         call: "PutResource",
         to: view.link(&["alerts", alert, "silence"]),
         button: "Silence",
@@ -116,7 +119,7 @@ pub(super) fn offer<'a>(alert: &str, subjects: impl Iterator<Item = &'a str>, vi
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Wanted {
+pub(super) struct AddSilenceForm {
     request: String,
     /// Such as `4h`.
     lasts: String,
@@ -126,13 +129,13 @@ pub(super) struct Wanted {
 }
 
 pub(super) async fn add(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(alert): Path<String>,
-    Form(Wanted { request, lasts, only, comment }): Form<Wanted>,
-) -> Done {
+    Form(AddSilenceForm { request, lasts, only, comment }): Form<AddSilenceForm>,
+) -> ActionResult {
     let wrong = |problem: String| Status::invalid_argument(format!("for: {problem}"));
     let lasts = duration::wait(&lasts).map_err(wrong)?;
-    let now = visit.ask.leaders_time().await.unwrap_or(visit.view.now);
+    let now = visit.api.leaders_time().await.unwrap_or(visit.view.now);
     let until = now.checked_add(lasts).and_then(|until| until.round(Unit::Second));
     let until = until.map_err(|error| wrong(error.to_string()))?;
     let only = Some(only.trim()).filter(|only| !only.is_empty());
@@ -142,24 +145,24 @@ pub(super) async fn add(
         request_id: request,
         ..PutResourceRequest::default()
     };
-    visit.ask.put_resource(question).await?;
+    visit.api.put_resource(question).await?;
     visit.done(&["alerts", &alert]).await
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Seen {
+pub(super) struct EndSilenceForm {
     request: String,
     uid: u64,
 }
 
 pub(super) async fn end(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path((alert, name)): Path<(String, String)>,
-    Form(Seen { request, uid }): Form<Seen>,
-) -> Done {
+    Form(EndSilenceForm { request, uid }): Form<EndSilenceForm>,
+) -> ActionResult {
     let kind = Silence::NAME.to_owned();
     let question = DeleteResourceRequest { kind, name, uid, dry_run: false, request_id: request };
-    visit.ask.delete_resource(question).await?;
+    visit.api.delete_resource(question).await?;
     visit.done(&["alerts", &alert]).await
 }
 
@@ -170,10 +173,10 @@ mod tests {
 
     use super::*;
 
-    fn held(alert: &str, only: Option<&str>, until: &str) -> Option<Held> {
+    fn held(alert: &str, only: Option<&str>, until: &str) -> Option<ActiveSilence> {
         let (name, document) = Silence::declare(alert, only, until.parse().unwrap(), "moves <b>&\"");
         let resource = Resource { name, uid: 7, document: document.to_string(), ..Resource::default() };
-        Held::of(resource, "errors", "2026-12-22T14:32:07Z".parse().unwrap())
+        ActiveSilence::of(resource, "errors", "2026-12-22T14:32:07Z".parse().unwrap())
     }
 
     #[test]
@@ -192,7 +195,7 @@ mod tests {
     fn people_on_call_add_and_end_silences() {
         let silence = held("errors", Some("model eta"), "2026-12-22T15:00:00Z").unwrap();
         let shown = |role| {
-            let view = View::of_test("/ui/alerts/errors", role);
+            let view = PageContext::of_test("/ui/alerts/errors", role);
             let list = list("errors", std::slice::from_ref(&silence), &view).into_string();
             list + &offer("errors", ["model <b>&\""].into_iter(), &view).into_string()
         };

@@ -2,9 +2,9 @@
 
 use maud::{Markup, html};
 
-use super::view::View;
+use super::view::PageContext;
 
-pub(super) struct Span {
+pub(super) struct TimeRange {
     /// Value of the parameter `span`.
     pub(super) name: &'static str,
     pub(super) short: &'static str,
@@ -12,22 +12,22 @@ pub(super) struct Span {
     pub(super) seconds: u64,
 }
 
-static SPANS: [Span; 4] = [
-    Span { name: "15m", short: "15 min", title: "The last 15 minutes", seconds: 900 },
-    Span { name: "1h", short: "1 h", title: "The last hour", seconds: 3_600 },
-    Span { name: "6h", short: "6 h", title: "The last 6 hours", seconds: 21_600 },
-    Span { name: "3d", short: "3 days", title: "The last 3 days", seconds: 259_200 },
+static SPANS: [TimeRange; 4] = [
+    TimeRange { name: "15m", short: "15 min", title: "The last 15 minutes", seconds: 900 },
+    TimeRange { name: "1h", short: "1 h", title: "The last hour", seconds: 3_600 },
+    TimeRange { name: "6h", short: "6 h", title: "The last 6 hours", seconds: 21_600 },
+    TimeRange { name: "3d", short: "3 days", title: "The last 3 days", seconds: 259_200 },
 ];
 
-impl Span {
+impl TimeRange {
     /// The span that the address names, or an hour.
-    pub(super) fn of(view: &View) -> &'static Self {
+    pub(super) fn of(view: &PageContext) -> &'static Self {
         let asked = view.parameter("span");
         SPANS.iter().find(|span| span.name == asked).unwrap_or(&SPANS[1])
     }
 
     /// Links to all spans.
-    pub(super) fn choice(&self, view: &View) -> Markup {
+    pub(super) fn choice(&self, view: &PageContext) -> Markup {
         html! {
             nav.choice aria-label="Time" {
                 @for span in &SPANS {

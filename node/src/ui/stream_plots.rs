@@ -6,26 +6,26 @@ use starling_proto::admin::SeriesResponse;
 use starling_proto::admin::series_response::Line;
 use tonic::Status;
 
+use super::formatting::number;
 use super::plot::{self, Plot};
-use super::section::or_why;
-use super::span::Span;
-use super::view::View;
-use super::words::number;
+use super::section::or_error;
+use super::span::TimeRange;
+use super::view::PageContext;
 
 /// Signals of streams, with their titles.
 const SIGNALS: [(&str, &str); 2] = [("streamLag", "Consumer lag"), ("streamRate", "Messages per second")];
 
-pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &View) -> Markup {
-    let span = Span::of(view);
+pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &PageContext) -> Markup {
+    let span = TimeRange::of(view);
     html! {
         section {
             header { h2 { "Messages" } (span.choice(view)) }
-            (or_why(series, |series| plots(series, span.short, view)))
+            (or_error(series, |series| plots(series, span.short, view)))
         }
     }
 }
 
-fn plots(series: &SeriesResponse, span: &str, view: &View) -> Markup {
+fn plots(series: &SeriesResponse, span: &str, view: &PageContext) -> Markup {
     let missing: Vec<String> = series.missing.iter().map(u64::to_string).collect();
     html! {
         div.plots {
@@ -39,7 +39,7 @@ fn plots(series: &SeriesResponse, span: &str, view: &View) -> Markup {
     }
 }
 
-fn plot(series: &SeriesResponse, line: &Line, title: &str, span: &str, view: &View) -> Markup {
+fn plot(series: &SeriesResponse, line: &Line, title: &str, span: &str, view: &PageContext) -> Markup {
     let known = |value: &f64| Some(*value).filter(|value| !value.is_nan());
     let values: Vec<Option<f64>> = line.values.iter().map(known).collect();
     let newest = values.last().copied().flatten().map_or_else(|| "unknown".to_owned(), number);
@@ -49,7 +49,7 @@ fn plot(series: &SeriesResponse, line: &Line, title: &str, span: &str, view: &Vi
         sentence: &format!("{title}, last {span}: now {newest}, most {}", number(most)),
         from: Timestamp::from_second(series.start_unix_s as i64).unwrap_or_default(),
         step: SignedDuration::from_secs(series.step_s as i64),
-        lines: &[plot::Line { name: "now", class: "new", values: &values, band: &[] }],
+        lines: &[plot::PlotLine { name: "now", class: "new", values: &values, band: &[] }],
         unit: "",
         is_from_zero: true,
         limit: None,
@@ -77,7 +77,7 @@ mod tests {
             lines: vec![line("streamRate", &[812.0, f64::NAN]), line("streamLag", &[4_900.0, 140.0])],
             missing: vec![1004],
         };
-        let view = View::of_test("/ui/jobs/fraud?span=6h", Role::Viewer);
+        let view = PageContext::of_test("/ui/jobs/fraud?span=6h", Role::Viewer);
         let shown = section(&Ok(series), &view).into_string();
         for part in [
             "aria-label=\"Consumer lag, last 6 h: now 140, most 4900\"",

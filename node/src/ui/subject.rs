@@ -5,15 +5,15 @@ use maud::{Markup, html};
 use starling_proto::admin::Finding;
 
 use super::documents;
-use super::view::View;
+use super::view::PageContext;
 
 /// The name of a thing, with a link to the page about it if there is one.
-pub(super) fn link(thing: &str, view: &View) -> Markup {
+pub(super) fn link(thing: &str, view: &PageContext) -> Markup {
     leading_to(thing, thing, view)
 }
 
 /// A text that leads to the page about a thing if there is one.
-pub(super) fn leading_to(thing: &str, text: &str, view: &View) -> Markup {
+pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup {
     html! {
         @match address(thing, view) {
             Some(address) => { a.long href=(address) { (text) } }
@@ -33,7 +33,7 @@ pub(super) fn reason(finding: &Finding) -> &str {
 }
 
 /// Address of the page about a thing.
-pub(super) fn address(thing: &str, view: &View) -> Option<String> {
+pub(super) fn address(thing: &str, view: &PageContext) -> Option<String> {
     let named = |plural| Some(documents::address(plural, thing.split_once(['/', ' '])?.1, view));
     match thing.split(['/', ' ']).next()? {
         "contact" => named("contacts"),
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn each_thing_has_its_page() {
-        let view = View::of_test("/ui/alerts/errors", Role::Viewer);
+        let view = PageContext::of_test("/ui/alerts/errors", Role::Viewer);
         for (about, expected) in [
             ("model <b>&\"", Some("../models/%3Cb%3E%26%22")),
             ("version eta v5", Some("../models/eta")),

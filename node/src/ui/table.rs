@@ -5,34 +5,33 @@ use std::ops::Range;
 
 use maud::{Markup, html};
 
+use super::formatting::count;
 use super::parts;
-use super::view::View;
-use super::words::count;
+use super::view::PageContext;
 
 /// Most rows of one page.
 const ROWS: usize = 50;
 
-pub(crate) struct Table<'a, Row> {
+pub(crate) struct HtmlTable<'a, Row> {
     /// Kind of the rows, such as `model`. Ids of rows begin with it.
     pub(crate) kind: &'static str,
     /// The first column names the row.
-    pub(crate) columns: &'a [Column<Row>],
+    pub(crate) columns: &'a [ColumnDef<Row>],
     /// The text that identifies a row, and that the filter looks at.
     pub(crate) name: fn(&Row) -> &str,
 }
 
-pub(crate) struct Column<Row> {
+pub(crate) struct ColumnDef<Row> {
     pub(crate) title: &'static str,
     /// `num` for numbers; `wide` if telephones leave the column out.
     pub(crate) class: &'static str,
-    /// Sort key of a row in this column.
-    pub(crate) key: fn(&Row) -> Key,
+    pub(crate) key: fn(&Row) -> SortKey,
     /// Content of a cell. A column without any content is left out.
-    pub(crate) cell: fn(&Row, &View) -> Option<Markup>,
+    pub(crate) cell: fn(&Row, &PageContext) -> Option<Markup>,
 }
 
 #[derive(Debug, PartialEq, PartialOrd)]
-pub(crate) enum Key {
+pub(crate) enum SortKey {
     /// The column orders nothing.
     Nothing,
     Text(String),
@@ -40,9 +39,9 @@ pub(crate) enum Key {
     Number(Option<f64>),
 }
 
-impl<Row> Table<'_, Row> {
+impl<Row> HtmlTable<'_, Row> {
     /// Shows the rows that the address asks for, with links to others.
-    pub(crate) fn list(&self, rows: &[Row], view: &View) -> Markup {
+    pub(crate) fn list(&self, rows: &[Row], view: &PageContext) -> Markup {
         let filter = view.parameter("filter");
         let found = self.ordered(rows, filter, view.parameter("sort"));
         let (page, last, shown) = window(found.len(), view.parameter("page"));
@@ -71,14 +70,14 @@ impl<Row> Table<'_, Row> {
     }
 
     /// The rows that the address asks for.
-    pub(crate) fn shown<'r>(&self, rows: &'r [Row], view: &View) -> Vec<&'r Row> {
+    pub(crate) fn shown<'r>(&self, rows: &'r [Row], view: &PageContext) -> Vec<&'r Row> {
         let found = self.ordered(rows, view.parameter("filter"), view.parameter("sort"));
         let (_, _, shown) = window(found.len(), view.parameter("page"));
         found[shown].to_vec()
     }
 
     /// Shows a few rows of a longer list, in their order.
-    pub(crate) fn excerpt(&self, rows: &[Row], view: &View) -> Markup {
+    pub(crate) fn excerpt(&self, rows: &[Row], view: &PageContext) -> Markup {
         self.draw(&rows.iter().collect::<Vec<_>>(), view, false)
     }
 
@@ -90,7 +89,7 @@ impl<Row> Table<'_, Row> {
         else {
             return found.collect();
         };
-        let mut keyed: Vec<(Key, &Row)> = found.map(|row| ((column.key)(row), row)).collect();
+        let mut keyed: Vec<(SortKey, &Row)> = found.map(|row| ((column.key)(row), row)).collect();
         keyed.sort_by(|(one, _), (other, _)| {
             let order = one.partial_cmp(other).unwrap_or(Ordering::Equal);
             if is_falling { order.reverse() } else { order }
@@ -98,14 +97,15 @@ impl<Row> Table<'_, Row> {
         keyed.into_iter().map(|(_, row)| row).collect()
     }
 
-    fn draw(&self, rows: &[&Row], view: &View, is_list: bool) -> Markup {
-        let has_content = |column: &&Column<Row>| rows.iter().any(|row| (column.cell)(row, view).is_some());
-        let columns: Vec<&Column<Row>> = self.columns.iter().filter(has_content).collect();
+    fn draw(&self, rows: &[&Row], view: &PageContext, is_list: bool) -> Markup {
+        let has_content =
+            |column: &&ColumnDef<Row>| rows.iter().any(|row| (column.cell)(row, view).is_some());
+        let columns: Vec<&ColumnDef<Row>> = self.columns.iter().filter(has_content).collect();
         html! {
             table {
                 thead { tr {
                     @for column in &columns {
-                        @let orders = is_list && rows.iter().any(|row| (column.key)(row) != Key::Nothing);
+                        @let orders = is_list && rows.iter().any(|row| (column.key)(row) != SortKey::Nothing);
                         (head(column.title, column.class, orders, view))
                     }
                 } }
@@ -132,7 +132,7 @@ impl<Row> Table<'_, Row> {
 }
 
 /// Head of a column. If the column orders the list, it is a link that does so, and turns the order around.
-fn head(title: &str, class: &str, orders: bool, view: &View) -> Markup {
+fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
     let class = parts::class(class);
     if title.is_empty() {
         return html! { td class=[class] {} };
@@ -152,7 +152,7 @@ fn head(title: &str, class: &str, orders: bool, view: &View) -> Markup {
     }
 }
 
-fn turned(view: &View, page: usize) -> String {
+fn turned(view: &PageContext, page: usize) -> String {
     view.with("page", &page.to_string())
 }
 
@@ -170,23 +170,23 @@ mod tests {
 
     use super::*;
 
-    const COLUMNS: [Column<(String, u32)>; 3] = [
-        Column {
+    const COLUMNS: [ColumnDef<(String, u32)>; 3] = [
+        ColumnDef {
             title: "Model",
             class: "",
-            key: |row| Key::Text(row.0.clone()),
+            key: |row| SortKey::Text(row.0.clone()),
             cell: |row, _| Some(html! { (row.0) }),
         },
-        Column {
+        ColumnDef {
             title: "Failed",
             class: "num",
-            key: |row| Key::Number(Some(f64::from(row.1))),
+            key: |row| SortKey::Number(Some(f64::from(row.1))),
             cell: |row, _| (row.1 > 0).then(|| html! { (row.1) }),
         },
-        Column { title: "CPU", class: "num", key: |_| Key::Nothing, cell: |_, _| None },
+        ColumnDef { title: "CPU", class: "num", key: |_| SortKey::Nothing, cell: |_, _| None },
     ];
-    const TABLE: Table<'static, (String, u32)> =
-        Table { kind: "model", columns: &COLUMNS, name: |row| &row.0 };
+    const TABLE: HtmlTable<'static, (String, u32)> =
+        HtmlTable { kind: "model", columns: &COLUMNS, name: |row| &row.0 };
 
     fn names(sort: &str, filter: &str) -> Vec<String> {
         let rows = [("b", 2), ("A", 0), ("c", 1)].map(|(name, failed)| (name.to_owned(), failed));
@@ -218,7 +218,8 @@ mod tests {
     #[test]
     fn names_are_text_and_a_column_without_content_is_left_out() {
         let rows = [("<b>&\"".to_owned(), 0), ("eta".to_owned(), 3)];
-        let shown = TABLE.list(&rows, &View::of_test("/ui/models?sort=-Failed", Role::Viewer)).into_string();
+        let shown =
+            TABLE.list(&rows, &PageContext::of_test("/ui/models?sort=-Failed", Role::Viewer)).into_string();
         assert!(
             shown.contains(r#"<tr id="model-&lt;b&gt;&amp;&quot;"><th scope="row">&lt;b&gt;"#),
             "{shown}"
@@ -230,7 +231,7 @@ mod tests {
     #[test]
     fn turning_pages_keeps_order_and_filter() {
         let rows: Vec<(String, u32)> = (0..120).map(|number| (format!("m{number}"), number)).collect();
-        let view = View::of_test("/ui/models?filter=m&sort=Failed&page=2", Role::Viewer);
+        let view = PageContext::of_test("/ui/models?filter=m&sort=Failed&page=2", Role::Viewer);
         let numbers: Vec<u32> = TABLE.shown(&rows, &view).into_iter().map(|(_, number)| *number).collect();
         assert_eq!(numbers, (50..100).collect::<Vec<_>>());
         let shown = TABLE.list(&rows, &view).into_string();

@@ -9,8 +9,8 @@ use jiff::tz::TimeZone;
 use maud::{Markup, html};
 use starling_control::tokens::Role;
 
-use super::session::{self, cookie};
-use crate::servers::{Asker, least_role};
+use crate::servers::session::{self, cookie};
+use crate::servers::{AuthContext, least_role};
 
 /// Cookie with the time zone that a person chose.
 pub(super) const TIMES: &str = "starling-times";
@@ -18,7 +18,7 @@ pub(super) const TIMES: &str = "starling-times";
 pub(super) const COLOURS: &str = "starling-colours";
 
 #[derive(Debug, Clone)]
-pub(crate) struct View {
+pub(crate) struct PageContext {
     /// Name of the person; empty before they have signed in.
     pub(crate) who: String,
     pub(crate) role: Role,
@@ -40,10 +40,10 @@ pub(crate) struct View {
     pub(crate) is_cut_off: bool,
 }
 
-impl View {
+impl PageContext {
     pub(super) fn of<B>(request: &Request<B>) -> Self {
         let (uri, headers, extensions) = (request.uri(), request.headers(), request.extensions());
-        let who = extensions.get::<Asker>().map(|asker| asker.principal.as_str().replacen(':', " ", 1));
+        let who = extensions.get::<AuthContext>().map(|auth| auth.principal.as_str().replacen(':', " ", 1));
         let role = extensions.get::<Role>().copied().unwrap_or(Role::Anyone);
         let below = |path: &str| path.strip_prefix("/ui/").unwrap_or_default().to_owned();
         Self {
@@ -148,7 +148,7 @@ pub(super) fn encoded(text: &str) -> String {
 }
 
 #[cfg(test)]
-impl View {
+impl PageContext {
     /// A page that somebody with this role looks at, on 22 December 2026 at 14:32 UTC.
     #[allow(clippy::unwrap_used)]
     pub(crate) fn of_test(address: &str, role: Role) -> Self {
@@ -173,13 +173,13 @@ mod tests {
             ("/ui/nodes/1/drain", &[], "../../"),
             ("/ui/", &["models", "<b>&\"/?"], "./models/%3Cb%3E%26%22%2F%3F"),
         ] {
-            assert_eq!(View::of_test(address, Role::Viewer).link(names), expected, "{address}");
+            assert_eq!(PageContext::of_test(address, Role::Viewer).link(names), expected, "{address}");
         }
     }
 
     #[test]
     fn a_changed_parameter_leaves_the_others_and_begins_with_the_first_page() {
-        let view = View::of_test("/ui/models?filter=a%26b&sort=Model&page=3", Role::Viewer);
+        let view = PageContext::of_test("/ui/models?filter=a%26b&sort=Model&page=3", Role::Viewer);
         assert_eq!(view.with("sort", "-Failed"), "?filter=a%26b&sort=-Failed");
         assert_eq!(view.with("filter", ""), "?sort=Model");
         assert_eq!((view.parameter("filter"), view.parameter("none")), ("a&b", ""));
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_time_is_as_exact_as_people_need_it() {
-        let view = View::of_test("/ui/", Role::Viewer);
+        let view = PageContext::of_test("/ui/", Role::Viewer);
         for (at, words) in [
             ("2026-12-22T14:16:59Z", ">14:16<"),
             ("2026-12-02T03:00:00Z", ">2 Dec 03:00<"),

@@ -10,8 +10,8 @@ use starling_proto::peer::{CheckRequest, CheckResponse};
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use super::shelf::Pace;
-use super::transfer::Wanted;
+use super::local_store::ReadSpeed;
+use super::transfer::FetchTarget;
 use super::{ArtefactError, ArtefactStore, blocking};
 use crate::peers::PeerChannel;
 use starling_domain::{ArtefactDigest, NodeId};
@@ -19,14 +19,12 @@ use starling_domain::{ArtefactDigest, NodeId};
 /// Time limit for fetching a good copy of a damaged file from a peer.
 const MENDED_WITHIN: Duration = Duration::from_secs(60);
 
-/// A file that a node may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileToCheck {
     pub digest: ArtefactDigest,
     pub size_bytes: u64,
 }
 
-/// The result of checking the files of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilesChecked {
     /// Number of files that were read.
@@ -42,7 +40,8 @@ impl ArtefactStore {
     pub async fn check_on(&self, node: NodeId, files: &[FileToCheck], deadline: Instant) -> FilesChecked {
         let mut checked = FilesChecked::default();
         let asked = async {
-            let Some(flockmates) = self.inner.flockmates.get().filter(|mates| mates.this_node() != node)
+            let Some(artefact_peers) =
+                self.inner.artefact_peers.get().filter(|mates| mates.this_node() != node)
             else {
                 let found = self.clone().check_each(files.to_vec());
                 pin_mut!(found);
@@ -51,7 +50,7 @@ impl ArtefactStore {
                 }
                 return Ok(());
             };
-            let channel = flockmates.channel(node).map_err(|unavailable| unavailable.reason)?;
+            let channel = artefact_peers.channel(node).map_err(|unavailable| unavailable.reason)?;
             let request = request(files);
             let in_words = |status: tonic::Status| match status.code() {
                 Code::Unimplemented => "it runs an older starling, which cannot check files".to_owned(),
@@ -90,7 +89,7 @@ impl ArtefactStore {
         self.path(digest)?;
         let _turn = self.inner.checks.acquire().await.ok()?;
         let shelf = self.inner.shelf.clone();
-        let aside = match blocking(move || shelf.put_aside_if_damaged(digest, Pace::Leisurely)).await {
+        let aside = match blocking(move || shelf.quarantine_if_damaged(digest, ReadSpeed::Leisurely)).await {
             Ok(None) => return Some(None),
             Ok(Some(aside)) => aside,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
@@ -113,7 +112,7 @@ impl FilesChecked {
 }
 
 /// Tells a peer that it sent wrong bytes. Nobody waits for the answer.
-pub(super) fn ask_to_mend(mut peer: ArtefactsClient<PeerChannel>, wanted: &Wanted) {
+pub(super) fn request_repair(mut peer: ArtefactsClient<PeerChannel>, wanted: &FetchTarget) {
     let request = request(&[FileToCheck { digest: wanted.digest, size_bytes: wanted.size_bytes }]);
     tokio::spawn(async move {
         let mending = async { peer.check(request).await?.into_inner().message().await };

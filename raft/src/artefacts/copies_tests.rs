@@ -127,7 +127,7 @@ struct Mates {
     voters: Vec<NodeId>,
 }
 
-impl Flockmates for Mates {
+impl ArtefactPeers for Mates {
     fn this_node(&self) -> NodeId {
         self.peers.identity().node_id
     }

@@ -5,10 +5,10 @@ pub mod artefact_service;
 mod check;
 #[cfg(test)]
 mod copies_tests;
+mod disk_space;
+mod local_store;
 mod registered;
 mod replicate;
-mod room;
-mod shelf;
 mod transfer;
 mod unpacked;
 mod upload;
@@ -24,9 +24,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::check::{FileToCheck, FilesChecked};
-pub use self::room::{NoRoom, check_room};
-use self::shelf::{Pace, Shelf};
-use self::transfer::Wanted;
+pub use self::disk_space::{DiskFull, check_space};
+use self::local_store::{LocalStore, ReadSpeed};
+use self::transfer::FetchTarget;
 pub use self::unpacked::ScratchFolder;
 pub use self::upload::Upload;
 use crate::artefacts::artefact_service::ArtefactService;
@@ -62,7 +62,7 @@ pub enum ArtefactError {
         limit_bytes: u64,
     },
     #[error(transparent)]
-    NoRoom(#[from] NoRoom),
+    NoRoom(#[from] DiskFull),
     /// The file on this node has changed since it was verified.
     #[error("the file of artefact {digest} on this node is damaged; it was put aside as {aside}")]
     Damaged {
@@ -82,15 +82,13 @@ pub enum ArtefactError {
         digest: ArtefactDigest,
         /// Number of voters that hold it.
         holders: usize,
-        /// Number of all voters.
         voters: usize,
         /// The faults of the other voters.
         reason: String,
     },
 }
 
-/// The cluster as the artefact store needs it.
-pub trait Flockmates: Send + Sync + 'static {
+pub trait ArtefactPeers: Send + Sync + 'static {
     fn this_node(&self) -> NodeId;
     fn voters(&self) -> Vec<NodeId>;
     /// Nodes that are believed alive, with or without this node.
@@ -105,9 +103,9 @@ pub struct ArtefactStore {
 }
 
 struct Inner {
-    shelf: Arc<Shelf>,
+    shelf: Arc<LocalStore>,
     limit_bytes: u64,
-    flockmates: OnceLock<Arc<dyn Flockmates>>,
+    artefact_peers: OnceLock<Arc<dyn ArtefactPeers>>,
     /// Transfers under way, by artefact. `Some` once a transfer has ended.
     transfers: Mutex<HashMap<ArtefactDigest, watch::Receiver<TransferEnd>>>,
     slots: Semaphore,
@@ -121,7 +119,7 @@ type TransferEnd = Option<Result<(), NotHere>>;
 #[derive(Debug, Clone, thiserror::Error)]
 enum NotHere {
     #[error(transparent)]
-    NoRoom(#[from] NoRoom),
+    NoRoom(#[from] DiskFull),
     #[error("{0}")]
     Otherwise(String),
 }
@@ -139,14 +137,14 @@ impl ArtefactStore {
         let root = data_dir.join("artefacts");
         let open = || {
             std::fs::create_dir_all(&root)?;
-            Shelf::open(&root)
+            LocalStore::open(&root)
         };
         let shelf = open().map_err(|error| io_error(&root, error))?;
         Ok(Self {
             inner: Arc::new(Inner {
                 shelf: Arc::new(shelf),
                 limit_bytes: max_artefact_bytes,
-                flockmates: OnceLock::new(),
+                artefact_peers: OnceLock::new(),
                 transfers: Mutex::default(),
                 slots: Semaphore::new(TRANSFERS_AT_ONCE),
                 checks: Semaphore::new(1),
@@ -156,12 +154,12 @@ impl ArtefactStore {
 
     /// Whether the disk may be too full to open the log.
     pub(crate) fn is_too_full_to_start(&self) -> io::Result<bool> {
-        room::is_too_full_to_start(self.inner.shelf.folder())
+        disk_space::is_too_full_to_start(self.inner.shelf.folder())
     }
 
     /// Deletes artefacts whose versions are gone, then, if a node still cannot start, the folders that can be
     /// made again. Blocks.
-    pub(crate) fn make_room_to_start(&self) -> io::Result<()> {
+    pub(crate) fn free_space_to_start(&self) -> io::Result<()> {
         self.inner.shelf.delete_unneeded(Duration::MAX)?;
         if self.is_too_full_to_start()? {
             self.inner.shelf.delete_unpacked()?;
@@ -171,8 +169,8 @@ impl ArtefactStore {
 
     /// Connects the store to the peers with which it exchanges copies. Until then it knows only the files on
     /// this disk. Must be called only once.
-    pub fn connect(&self, flockmates: Arc<dyn Flockmates>) {
-        if self.inner.flockmates.set(flockmates).is_err() {
+    pub fn connect(&self, artefact_peers: Arc<dyn ArtefactPeers>) {
+        if self.inner.artefact_peers.set(artefact_peers).is_err() {
             tracing::error!("the artefact store was connected twice; the first connection stands");
         }
     }
@@ -184,7 +182,7 @@ impl ArtefactStore {
 
     /// Begins an upload of `size_bytes`; 0 if the size is unknown.
     pub async fn upload(&self, size_bytes: u64) -> Result<Upload, ArtefactError> {
-        self.make_room(size_bytes).await;
+        self.free_space(size_bytes).await;
         let mut upload = Upload::begin(self.inner.shelf.clone(), self.inner.limit_bytes).await?;
         upload.expect(size_bytes).await?;
         Ok(upload)
@@ -205,8 +203,8 @@ impl ArtefactStore {
     /// briefly.
     pub fn scratch_folder(&self, size_bytes: u64) -> io::Result<ScratchFolder> {
         let shelf = &self.inner.shelf;
-        shelf.make_room(size_bytes)?;
-        shelf.check_room(size_bytes)?.map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
+        shelf.free_space(size_bytes)?;
+        shelf.check_space(size_bytes)?.map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
         shelf.scratch()
     }
 
@@ -217,7 +215,7 @@ impl ArtefactStore {
     pub fn check(&self, digest: ArtefactDigest) -> Result<(), ArtefactError> {
         let shelf = &self.inner.shelf;
         match shelf
-            .put_aside_if_damaged(digest, Pace::Fast)
+            .quarantine_if_damaged(digest, ReadSpeed::Fast)
             .map_err(|error| io_error(shelf.folder(), error))?
         {
             None => Ok(()),
@@ -226,9 +224,9 @@ impl ArtefactStore {
     }
 
     /// Deletes artefacts without a version if there is no room for `size_bytes`.
-    async fn make_room(&self, size_bytes: u64) {
+    async fn free_space(&self, size_bytes: u64) {
         let shelf = self.inner.shelf.clone();
-        if let Err(error) = blocking(move || shelf.make_room(size_bytes)).await {
+        if let Err(error) = blocking(move || shelf.free_space(size_bytes)).await {
             tracing::warn!(%error, "unused artefacts could not be removed");
         }
     }
@@ -269,12 +267,12 @@ impl ArtefactStore {
             if let Some(path) = self.path(digest) {
                 return Ok(path);
             }
-            let flockmates =
-                self.inner.flockmates.get().ok_or_else(|| {
+            let artefact_peers =
+                self.inner.artefact_peers.get().ok_or_else(|| {
                     not_fetched("this node takes part in no cluster yet; try again".to_owned())
                 })?;
-            let wanted = Wanted { digest, size_bytes, holders: holders.clone() };
-            let mut transfer = self.transfer(flockmates, wanted, deadline);
+            let wanted = FetchTarget { digest, size_bytes, holders: holders.clone() };
+            let mut transfer = self.transfer(artefact_peers, wanted, deadline);
             let end = match timeout_at(deadline, transfer.wait_for(Option::is_some)).await {
                 Ok(Ok(end)) => end.clone().unwrap_or(Ok(())),
                 Ok(Err(_)) => Err(NotHere::Otherwise("the transfer was given up".to_owned())),
@@ -295,8 +293,8 @@ impl ArtefactStore {
     /// Returns the transfer of this artefact that is under way, or begins one.
     fn transfer(
         &self,
-        flockmates: &Arc<dyn Flockmates>,
-        wanted: Wanted,
+        artefact_peers: &Arc<dyn ArtefactPeers>,
+        wanted: FetchTarget,
         deadline: Instant,
     ) -> watch::Receiver<TransferEnd> {
         let mut transfers = self.inner.transfers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -305,14 +303,14 @@ impl ArtefactStore {
         }
         let (tell, transfer) = watch::channel(None);
         transfers.insert(wanted.digest, transfer.clone());
-        let (store, flockmates) = (self.clone(), flockmates.clone());
+        let (store, artefact_peers) = (self.clone(), artefact_peers.clone());
         tokio::spawn(async move {
             let ending = EndOfTransfer { inner: &store.inner, digest: wanted.digest };
             let digest = wanted.digest;
             let end = match timeout_at(deadline, store.inner.slots.acquire()).await {
                 Ok(_slot) => {
-                    store.make_room(wanted.size_bytes).await;
-                    transfer::fetch(store.inner.shelf.clone(), flockmates, wanted, deadline).await
+                    store.free_space(wanted.size_bytes).await;
+                    transfer::fetch(store.inner.shelf.clone(), artefact_peers, wanted, deadline).await
                 }
                 Err(_) => Err(NotHere::Otherwise("too many other transfers are under way".to_owned())),
             };
@@ -337,11 +335,11 @@ impl ArtefactStore {
         timeout: Duration,
         silence_max: Duration,
     ) -> Result<(), ArtefactError> {
-        let Some(flockmates) = self.inner.flockmates.get() else {
+        let Some(artefact_peers) = self.inner.artefact_peers.get() else {
             let reason = "this node takes part in no cluster yet; try again".to_owned();
             return Err(ArtefactError::NoMajority { digest, holders: 0, voters: 0, reason });
         };
-        replicate::replicate(flockmates, digest, size_bytes, Instant::now() + timeout, silence_max).await
+        replicate::replicate(artefact_peers, digest, size_bytes, Instant::now() + timeout, silence_max).await
     }
 
     /// Restarts the artefact's age, by which [`ArtefactStore::collect_garbage`] decides. Returns false if it
@@ -356,7 +354,7 @@ impl ArtefactStore {
     /// Notes which versions exist. Must be called with every state that this node has applied after it caught
     /// up with its own log. An earlier state may lack versions that are needed.
     pub fn follow(&self, models: &Models) {
-        self.inner.shelf.look(models);
+        self.inner.shelf.update_refs(models);
     }
 
     /// Deletes artefacts to which no version refers. An artefact that had a version goes at once, others if

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use starling_domain::{ArtefactDigest, Models};
 
 #[derive(Debug, Default)]
-pub(super) struct Registered {
+pub(super) struct ArtefactRefs {
     /// The models from the last look.
     models: Option<Models>,
     /// Number of versions made from each artefact.
@@ -15,9 +15,8 @@ pub(super) struct Registered {
     since_their_push: HashSet<ArtefactDigest>,
 }
 
-impl Registered {
-    /// Notes the changes in the log.
-    pub(super) fn look(&mut self, models: &Models) {
+impl ArtefactRefs {
+    pub(super) fn update_refs(&mut self, models: &Models) {
         let before = self.models.replace(models.clone()).unwrap_or_default();
         let changed: BTreeSet<_> = models.changed_since(&before).collect();
         let mut gained: BTreeMap<ArtefactDigest, isize> = BTreeMap::new();
@@ -43,8 +42,7 @@ impl Registered {
         self.since_their_push.remove(&digest);
     }
 
-    /// Whether the versions in the log are known yet.
-    pub(super) fn has_looked(&self) -> bool {
+    pub(super) fn is_synced(&self) -> bool {
         self.models.is_some()
     }
 
@@ -103,26 +101,26 @@ mod tests {
 
     #[test]
     fn an_artefact_is_over_when_its_last_version_goes_and_not_while_it_waits_for_its_first() {
-        let mut registered = Registered::default();
+        let mut registered = ArtefactRefs::default();
         registered.pushed(DIGEST);
         assert!(!registered.is_over(DIGEST), "its version is still to come");
-        registered.look(&models(1));
+        registered.update_refs(&models(1));
         assert!(registered.is_needed(DIGEST) && !registered.is_over(DIGEST));
-        registered.look(&Models::default());
+        registered.update_refs(&Models::default());
         assert!(registered.is_over(DIGEST));
     }
 
     #[test]
     fn what_is_pushed_again_waits_for_another_version() {
-        let mut registered = Registered::default();
-        registered.look(&models(1));
+        let mut registered = ArtefactRefs::default();
+        registered.update_refs(&models(1));
         registered.pushed(DIGEST);
-        registered.look(&Models::default());
+        registered.update_refs(&Models::default());
         assert!(!registered.is_over(DIGEST), "the second version is still to come");
-        registered.look(&models(1));
+        registered.update_refs(&models(1));
         registered.pushed(DIGEST);
-        registered.look(&models(2));
-        registered.look(&Models::default());
+        registered.update_refs(&models(2));
+        registered.update_refs(&Models::default());
         assert!(registered.is_over(DIGEST));
     }
 }

@@ -11,7 +11,7 @@ use starling_proto::peer::{HoldsRequest, ReplicateRequest};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::{ArtefactError, Flockmates};
+use super::{ArtefactError, ArtefactPeers};
 use starling_domain::{ArtefactDigest, NodeId};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -23,13 +23,13 @@ const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// all voters holds it. Transfers that are still under way then continue. A copy may take until `deadline`.
 /// If fewer voters than a majority needs have answered for `silence_max`, the function gives up.
 pub(super) async fn replicate(
-    flockmates: &Arc<dyn Flockmates>,
+    artefact_peers: &Arc<dyn ArtefactPeers>,
     digest: ArtefactDigest,
     size_bytes: u64,
     deadline: Instant,
     silence_max: Duration,
 ) -> Result<(), ArtefactError> {
-    let (own, voters) = (flockmates.this_node(), flockmates.voters());
+    let (own, voters) = (artefact_peers.this_node(), artefact_peers.voters());
     let needed = voters.len() / 2 + 1;
     let mut holders = usize::from(voters.contains(&own));
     if !voters.is_empty() && holders >= needed {
@@ -39,8 +39,8 @@ pub(super) async fn replicate(
         ReplicateRequest { sha256: digest.bytes().to_vec().into(), size_bytes, holders: vec![own.get()] };
     let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != own).collect();
     let mut answers: FuturesUnordered<_> =
-        others.iter().map(|voter| ask_until(flockmates, *voter, request.clone(), deadline)).collect();
-    let silence = silence(flockmates, &others, needed - holders, silence_max);
+        others.iter().map(|voter| ask_until(artefact_peers, *voter, request.clone(), deadline)).collect();
+    let silence = silence(artefact_peers, &others, needed - holders, silence_max);
     tokio::pin!(silence);
     let mut faults = Vec::new();
     loop {
@@ -70,13 +70,13 @@ pub(super) async fn replicate(
 
 /// Repeats the request until the voter holds the artefact, since the voter may just be restarting.
 async fn ask_until(
-    flockmates: &Arc<dyn Flockmates>,
+    artefact_peers: &Arc<dyn ArtefactPeers>,
     voter: NodeId,
     request: ReplicateRequest,
     deadline: Instant,
 ) -> (NodeId, Result<(), String>) {
     loop {
-        let fault = match flockmates.channel(voter) {
+        let fault = match artefact_peers.channel(voter) {
             Err(unavailable) => unavailable.reason,
             Ok(channel) => {
                 let mut client = ArtefactsClient::new(channel);
@@ -101,14 +101,14 @@ async fn ask_until(
 /// Returns once fewer than `needed` of these voters have answered for `silence_max`, with the faults of the
 /// last roll call.
 async fn silence(
-    flockmates: &Arc<dyn Flockmates>,
+    artefact_peers: &Arc<dyn ArtefactPeers>,
     voters: &[NodeId],
     needed: usize,
     silence_max: Duration,
 ) -> Vec<String> {
     let mut enough_at = Instant::now();
     loop {
-        let answers = join_all(voters.iter().map(|voter| roll_call(flockmates, *voter))).await;
+        let answers = join_all(voters.iter().map(|voter| roll_call(artefact_peers, *voter))).await;
         let silent: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
         if voters.len() - silent.len() >= needed {
             enough_at = Instant::now();
@@ -120,8 +120,8 @@ async fn silence(
 }
 
 /// Whether a voter answers at all. Its artefacts do not matter.
-async fn roll_call(flockmates: &Arc<dyn Flockmates>, voter: NodeId) -> Result<(), String> {
-    let channel = flockmates.channel(voter).map_err(|unavailable| unavailable.to_string())?;
+async fn roll_call(artefact_peers: &Arc<dyn ArtefactPeers>, voter: NodeId) -> Result<(), String> {
+    let channel = artefact_peers.channel(voter).map_err(|unavailable| unavailable.to_string())?;
     let mut client = ArtefactsClient::new(channel);
     match timeout(ROLL_CALL_TIMEOUT, client.holds(HoldsRequest::default())).await {
         Ok(Ok(_)) => Ok(()),

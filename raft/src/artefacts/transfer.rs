@@ -13,8 +13,8 @@ use starling_proto::peer::artefacts_client::ArtefactsClient;
 use starling_proto::peer::{FetchRequest, HoldsRequest};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::shelf::{Pace, PartialFile, Shelf, sha256_of};
-use super::{Flockmates, NotHere, blocking, check};
+use super::local_store::{LocalStore, PartialFile, ReadSpeed, sha256_of};
+use super::{ArtefactPeers, NotHere, blocking, check};
 use crate::peers::PeerChannel;
 use starling_domain::{ArtefactDigest, NodeId};
 
@@ -27,7 +27,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 
 #[derive(Clone)]
-pub(super) struct Wanted {
+pub(super) struct FetchTarget {
     pub(super) digest: ArtefactDigest,
     pub(super) size_bytes: u64,
     /// Nodes known to hold it, in addition to those that say so when asked.
@@ -37,12 +37,12 @@ pub(super) struct Wanted {
 /// Fetches the artefact, verifies it and moves it to its final path, all before `deadline`. `Err` holds the
 /// fault of each peer.
 pub(super) async fn fetch(
-    shelf: Arc<Shelf>,
-    flockmates: Arc<dyn Flockmates>,
-    wanted: Wanted,
+    shelf: Arc<LocalStore>,
+    artefact_peers: Arc<dyn ArtefactPeers>,
+    wanted: FetchTarget,
     deadline: Instant,
 ) -> Result<(), NotHere> {
-    let mut transfer = Transfer::begin(shelf, flockmates, wanted).await?;
+    let mut transfer = Transfer::begin(shelf, artefact_peers, wanted).await?;
     loop {
         match timeout_at(deadline, transfer.round()).await {
             Some(Ok(true)) => return Ok(transfer.put().await?),
@@ -63,9 +63,9 @@ async fn timeout_at<T>(deadline: Instant, future: impl Future<Output = T>) -> Op
 }
 
 struct Transfer {
-    shelf: Arc<Shelf>,
-    flockmates: Arc<dyn Flockmates>,
-    wanted: Wanted,
+    shelf: Arc<LocalStore>,
+    artefact_peers: Arc<dyn ArtefactPeers>,
+    wanted: FetchTarget,
     partial: PartialFile,
     file: Arc<File>,
     /// Ranges that are still missing, as offset and length.
@@ -78,15 +78,15 @@ struct Transfer {
 
 impl Transfer {
     async fn begin(
-        shelf: Arc<Shelf>,
-        flockmates: Arc<dyn Flockmates>,
-        wanted: Wanted,
+        shelf: Arc<LocalStore>,
+        artefact_peers: Arc<dyn ArtefactPeers>,
+        wanted: FetchTarget,
     ) -> Result<Self, NotHere> {
         let (partial, size_bytes) = (shelf.partial(), wanted.size_bytes);
         let (path, room) = (partial.path.clone(), shelf.clone());
         let file = blocking(move || {
             let file = File::options().read(true).write(true).create_new(true).open(path)?;
-            let taken = room.take_room(&file, size_bytes)?;
+            let taken = room.reserve(&file, size_bytes)?;
             file.set_len(size_bytes)?;
             Ok(taken.map(|()| file))
         })
@@ -94,7 +94,7 @@ impl Transfer {
         Ok(Self {
             missing: Mutex::new(ranges(size_bytes)),
             shelf,
-            flockmates,
+            artefact_peers,
             wanted,
             partial,
             file: Arc::new(file),
@@ -126,7 +126,7 @@ impl Transfer {
                 return Ok(true);
             }
             tracing::error!(node = %holder.0, digest = %self.wanted.digest, "a peer sent an artefact whose bytes are not those of its digest");
-            check::ask_to_mend(holder.1.clone(), &self.wanted);
+            check::request_repair(holder.1.clone(), &self.wanted);
             self.note(holder.0, "its bytes have another SHA-256".to_owned());
             self.liars.insert(holder.0);
         }
@@ -136,15 +136,15 @@ impl Transfer {
 
     /// Asks the peers which of them hold the artefact, and returns these with a client for each.
     async fn holders(&self) -> Vec<(NodeId, ArtefactsClient<PeerChannel>)> {
-        let own = self.flockmates.this_node();
-        let mut asked: BTreeSet<NodeId> = self.flockmates.live().into_iter().collect();
+        let own = self.artefact_peers.this_node();
+        let mut asked: BTreeSet<NodeId> = self.artefact_peers.live().into_iter().collect();
         asked.extend(&self.wanted.holders);
         let asked = asked.into_iter().filter(|node| *node != own && !self.liars.contains(node));
         join_all(asked.map(|node| self.if_it_holds(node))).await.into_iter().flatten().collect()
     }
 
     async fn if_it_holds(&self, node: NodeId) -> Option<(NodeId, ArtefactsClient<PeerChannel>)> {
-        let channel = match self.flockmates.channel(node) {
+        let channel = match self.artefact_peers.channel(node) {
             Ok(channel) => channel,
             Err(unavailable) => {
                 self.note(node, unavailable.reason);
@@ -218,7 +218,7 @@ impl Transfer {
         let file = self.file.clone();
         let found = blocking(move || {
             file.sync_all()?;
-            sha256_of(&file, Pace::Fast)
+            sha256_of(&file, ReadSpeed::Fast)
         })
         .await?;
         Ok(found == self.wanted.digest)

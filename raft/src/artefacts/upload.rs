@@ -8,13 +8,13 @@ use sha2::{Digest, Sha256};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 
-use super::shelf::{PartialFile, Shelf};
+use super::local_store::{LocalStore, PartialFile};
 use super::{ArtefactError, blocking, io_error};
 use starling_domain::ArtefactDigest;
 
 /// An upload. Dropping it deletes the partial file.
 pub struct Upload {
-    shelf: Arc<Shelf>,
+    shelf: Arc<LocalStore>,
     partial: PartialFile,
     file: File,
     hash: Sha256,
@@ -25,7 +25,7 @@ pub struct Upload {
 }
 
 impl Upload {
-    pub(super) async fn begin(shelf: Arc<Shelf>, limit_bytes: u64) -> Result<Self, ArtefactError> {
+    pub(super) async fn begin(shelf: Arc<LocalStore>, limit_bytes: u64) -> Result<Self, ArtefactError> {
         let partial = shelf.partial();
         let file = File::create_new(&partial.path).await.map_err(|error| io_error(&partial.path, error))?;
         Ok(Self { shelf, partial, file, hash: Sha256::new(), size_bytes: 0, limit_bytes, expected_bytes: 0 })
@@ -34,11 +34,11 @@ impl Upload {
     /// Reserves room for `size_bytes` before they arrive.
     ///
     /// # Errors
-    /// `NoRoom`; `Io`.
+    /// `DiskFull`; `Io`.
     pub async fn expect(&mut self, size_bytes: u64) -> Result<(), ArtefactError> {
         let (shelf, path) = (self.shelf.clone(), self.partial.path.clone());
         let taken =
-            blocking(move || shelf.take_room(&std::fs::File::options().write(true).open(path)?, size_bytes));
+            blocking(move || shelf.reserve(&std::fs::File::options().write(true).open(path)?, size_bytes));
         taken.await.map_err(|error| io_error(&self.partial.path, error))??;
         self.expected_bytes = size_bytes;
         Ok(())
@@ -47,14 +47,14 @@ impl Upload {
     /// Appends bytes.
     ///
     /// # Errors
-    /// `TooLarge` before the byte over the limit is written; `NoRoom`; `Io`.
+    /// `TooLarge` before the byte over the limit is written; `DiskFull`; `Io`.
     pub async fn write(&mut self, chunk: Bytes) -> Result<(), ArtefactError> {
         let size_bytes = self.size_bytes + chunk.len() as u64;
         if size_bytes > self.limit_bytes {
             return Err(ArtefactError::TooLarge { limit_bytes: self.limit_bytes });
         }
         if size_bytes > self.expected_bytes {
-            let room = self.shelf.check_room(chunk.len() as u64);
+            let room = self.shelf.check_space(chunk.len() as u64);
             room.map_err(|error| io_error(&self.partial.path, error))??;
         }
         self.hash.update(&chunk);

@@ -17,10 +17,10 @@ use starling_proto::peer;
 use starling_proto::peer::raft_client::RaftClient;
 use tonic::{Code, Status};
 
-use super::older_copy::Acknowledgements;
 use super::raft_config::INSTALL_SNAPSHOT_TIMEOUT_MIN;
 use super::raft_status::LostQuorum;
 use super::raft_types::{SnapshotFile, TypeConfig};
+use super::stale_disk::Acknowledgements;
 use super::wire;
 use crate::log::log_store::LogStore;
 use crate::log::snapshot_stream;
@@ -97,7 +97,7 @@ impl RaftPeer {
         };
         match tokio::time::timeout(limit, answer).await {
             Ok(Ok(response)) => {
-                self.peers.note_contact(self.target);
+                self.peers.record_contact(self.target);
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => Err(self.failed(action, status)),
@@ -109,7 +109,7 @@ impl RaftPeer {
         match status.code() {
             Code::FailedPrecondition => {
                 tracing::warn!(target_node = %self.target, %action, reason = status.message(), "refused by a peer");
-                self.peers.hang_up(self.target);
+                self.peers.disconnect(self.target);
             }
             _ => tracing::debug!(target_node = %self.target, %action, %status, "call to a peer failed"),
         }
@@ -190,13 +190,13 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             // After this answer openraft would send the node nothing more. So openraft gets it only once the
             // node has lost its vote.
             AppendEntriesResponse::Conflict if previous <= before => {
-                self.acknowledged.lose(self.target);
+                self.acknowledged.mark_lost(self.target);
                 return Err(RPCError::Unreachable(Unreachable::new(&LostEntries)));
             }
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
         if let Some(last) = followed_to {
-            self.acknowledged.note(self.target, &vote, last);
+            self.acknowledged.record(self.target, &vote, last);
         }
         match (answer, cut_at) {
             (AppendEntriesResponse::Success, Some(last)) => {
@@ -255,7 +255,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let answered = wire::vote_from_wire(answer.vote.as_ref())
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         if let Some(last) = snapshot.meta.last_log_id.filter(|_| answered == vote) {
-            self.acknowledged.note(self.target, &vote, last);
+            self.acknowledged.record(self.target, &vote, last);
         }
         Ok(SnapshotResponse::new(answered))
     }

@@ -32,9 +32,8 @@ pub struct Proposal {
     pub command: Command,
 }
 
-/// Result of one attempt.
 #[derive(Debug)]
-pub enum Attempt {
+pub enum TryResult {
     /// The command was decided, in the same way on every node.
     Answered(Outcome),
     /// Nothing has happened, because the node that was asked does not lead. Holds the leader if that node
@@ -70,10 +69,10 @@ pub(crate) async fn propose(
             },
         };
         match attempt {
-            Attempt::Answered(outcome) => return outcome.map_err(ProposeError::Rejected),
-            Attempt::NotLeader(_) => reason = core.why_no_leader(),
-            Attempt::NotSent(why) => reason = why,
-            Attempt::Unknown(why) => {
+            TryResult::Answered(outcome) => return outcome.map_err(ProposeError::Rejected),
+            TryResult::NotLeader(_) => reason = core.why_no_leader(),
+            TryResult::NotSent(why) => reason = why,
+            TryResult::Unknown(why) => {
                 may_have_happened = true;
                 reason = why;
             }
@@ -119,39 +118,39 @@ pub(crate) async fn wait_for_feature_level(
 }
 
 /// Makes one attempt as the leader: stamps the command and waits until it is applied here.
-pub(crate) async fn propose_here(core: &Core, proposal: &Proposal, limit: Duration) -> Attempt {
+pub(crate) async fn propose_here(core: &Core, proposal: &Proposal, limit: Duration) -> TryResult {
     let attempt = async {
         let Ok(_permit) = core.in_flight.acquire().await else {
-            return Attempt::NotSent("this node is shutting down".to_owned());
+            return TryResult::NotSent("this node is shutting down".to_owned());
         };
         if let Err(refused) = require_readable(&core.applied.state().state, &proposal.command) {
-            return Attempt::Answered(Err(refused));
+            return TryResult::Answered(Err(refused));
         }
         let envelope = stamp(core, proposal);
         let written = core.raft.client_write(EnvelopeBytes(envelope.encode())).await;
         match written {
             Ok(response) => match response.data.0 {
-                Some(outcome) => Attempt::Answered(outcome),
-                None => Attempt::Unknown("the entry was applied without an answer".to_owned()),
+                Some(outcome) => TryResult::Answered(outcome),
+                None => TryResult::Unknown("the entry was applied without an answer".to_owned()),
             },
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Attempt::NotLeader(forward.leader_id.map(NodeId::new))
+                TryResult::NotLeader(forward.leader_id.map(NodeId::new))
             }
-            Err(RaftError::APIError(error)) => Attempt::Unknown(error.to_string()),
-            Err(RaftError::Fatal(fatal)) => Attempt::Unknown(format!("Raft has stopped here: {fatal}")),
+            Err(RaftError::APIError(error)) => TryResult::Unknown(error.to_string()),
+            Err(RaftError::Fatal(fatal)) => TryResult::Unknown(format!("Raft has stopped here: {fatal}")),
         }
     };
     match tokio::time::timeout(limit, attempt).await {
         Ok(attempt) => attempt,
-        Err(_) => Attempt::Unknown(format!("no quorum has confirmed it within {limit:?}")),
+        Err(_) => TryResult::Unknown(format!("no quorum has confirmed it within {limit:?}")),
     }
 }
 
 /// Makes one attempt through the leader. Gives up as soon as another node leads.
-async fn forward(core: &Core, leader: NodeId, proposal: &Proposal, limit: Duration) -> Attempt {
+async fn forward(core: &Core, leader: NodeId, proposal: &Proposal, limit: Duration) -> TryResult {
     let channel = match core.peers.channel(leader) {
         Ok(channel) => channel,
-        Err(unavailable) => return Attempt::NotSent(unavailable.to_string()),
+        Err(unavailable) => return TryResult::NotSent(unavailable.to_string()),
     };
     let mut client = network::sized(RaftClient::new(channel));
     let mut request = tonic::Request::new(peer::ProposeRequest {
@@ -164,15 +163,15 @@ async fn forward(core: &Core, leader: NodeId, proposal: &Proposal, limit: Durati
         answer = client.propose(request) => match answer {
             Ok(response) => attempt_from_wire(response.into_inner()),
             Err(status) if was_not_sent(&status) => {
-                Attempt::NotSent(format!("node {leader}, which leads, cannot be reached: {}", status.message()))
+                TryResult::NotSent(format!("node {leader}, which leads, cannot be reached: {}", status.message()))
             }
-            Err(status) => Attempt::Unknown(format!("node {leader}, which leads: {}", status.message())),
+            Err(status) => TryResult::Unknown(format!("node {leader}, which leads: {}", status.message())),
         },
         () = core.leader_is_no_longer(leader) => {
-            Attempt::Unknown(format!("node {leader} stopped leading before it answered"))
+            TryResult::Unknown(format!("node {leader} stopped leading before it answered"))
         }
         () = tokio::time::sleep(limit) => {
-            Attempt::Unknown(format!("node {leader}, which leads, did not answer within {limit:?}"))
+            TryResult::Unknown(format!("node {leader}, which leads, did not answer within {limit:?}"))
         }
     }
 }
@@ -192,25 +191,25 @@ fn stamp(core: &Core, proposal: &Proposal) -> CommandEnvelope {
 }
 
 /// Encodes the leader's answer to the node that forwarded the command.
-pub(crate) fn attempt_to_wire(attempt: Attempt) -> Result<peer::ProposeResponse, Status> {
+pub(crate) fn attempt_to_wire(attempt: TryResult) -> Result<peer::ProposeResponse, Status> {
     let result = match attempt {
-        Attempt::Answered(outcome) => WireResult::Outcome(codec::encode_outcome(&outcome)),
-        Attempt::NotLeader(leader) => WireResult::NotLeader(leader.map_or(0, NodeId::get)),
-        Attempt::NotSent(reason) => return Err(Status::failed_precondition(reason)),
-        Attempt::Unknown(reason) => return Err(Status::unavailable(reason)),
+        TryResult::Answered(outcome) => WireResult::Outcome(codec::encode_outcome(&outcome)),
+        TryResult::NotLeader(leader) => WireResult::NotLeader(leader.map_or(0, NodeId::get)),
+        TryResult::NotSent(reason) => return Err(Status::failed_precondition(reason)),
+        TryResult::Unknown(reason) => return Err(Status::unavailable(reason)),
     };
     Ok(peer::ProposeResponse { result: Some(result) })
 }
 
-fn attempt_from_wire(response: peer::ProposeResponse) -> Attempt {
+fn attempt_from_wire(response: peer::ProposeResponse) -> TryResult {
     match response.result {
         Some(WireResult::Outcome(bytes)) => match codec::decode_outcome(&bytes) {
-            Ok(outcome) => Attempt::Answered(outcome),
-            Err(error) => Attempt::Unknown(format!("the leader's answer cannot be read: {error}")),
+            Ok(outcome) => TryResult::Answered(outcome),
+            Err(error) => TryResult::Unknown(format!("the leader's answer cannot be read: {error}")),
         },
-        Some(WireResult::NotLeader(0)) => Attempt::NotLeader(None),
-        Some(WireResult::NotLeader(leader)) => Attempt::NotLeader(Some(NodeId::new(leader))),
-        None => Attempt::Unknown("the leader's answer is empty".to_owned()),
+        Some(WireResult::NotLeader(0)) => TryResult::NotLeader(None),
+        Some(WireResult::NotLeader(leader)) => TryResult::NotLeader(Some(NodeId::new(leader))),
+        None => TryResult::Unknown("the leader's answer is empty".to_owned()),
     }
 }
 
@@ -244,19 +243,19 @@ mod tests {
 
     #[test]
     fn a_rejection_survives_the_way_back_from_the_leader() {
-        let rejected = Attempt::Answered(Err(Rejection::UnknownNode(NodeId::new(1007))));
+        let rejected = TryResult::Answered(Err(Rejection::UnknownNode(NodeId::new(1007))));
         let back = attempt_from_wire(attempt_to_wire(rejected).unwrap());
         assert!(
-            matches!(back, Attempt::Answered(Err(Rejection::UnknownNode(id))) if id == NodeId::new(1007))
+            matches!(back, TryResult::Answered(Err(Rejection::UnknownNode(id))) if id == NodeId::new(1007))
         );
     }
 
     #[test]
     fn a_node_that_does_not_lead_says_who_does_if_it_knows() {
-        let known = attempt_to_wire(Attempt::NotLeader(Some(NodeId::new(1007)))).unwrap();
-        assert!(matches!(attempt_from_wire(known), Attempt::NotLeader(Some(id)) if id.get() == 1007));
-        let unknown = attempt_to_wire(Attempt::NotLeader(None)).unwrap();
-        assert!(matches!(attempt_from_wire(unknown), Attempt::NotLeader(None)));
+        let known = attempt_to_wire(TryResult::NotLeader(Some(NodeId::new(1007)))).unwrap();
+        assert!(matches!(attempt_from_wire(known), TryResult::NotLeader(Some(id)) if id.get() == 1007));
+        let unknown = attempt_to_wire(TryResult::NotLeader(None)).unwrap();
+        assert!(matches!(attempt_from_wire(unknown), TryResult::NotLeader(None)));
     }
 
     #[tokio::test]

@@ -44,7 +44,7 @@ impl RaftTiming {
     }
 
     /// Longest time that an election should take while a quorum is connected, two split votes included.
-    pub fn election_patience(&self) -> Duration {
+    pub fn max_election_time(&self) -> Duration {
         self.lease() + self.election_timeout_max * 3
     }
 }

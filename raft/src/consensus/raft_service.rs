@@ -14,11 +14,11 @@ use starling_proto::peer::read_index_response::Result as WireReadIndex;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::older_copy::OwnCopy;
 use super::proposals;
 use super::proposals::Proposal;
 use super::raft_status::LeaderContact;
 use super::raft_types::{SnapshotFile, TypeConfig};
+use super::stale_disk::StaleDiskState;
 use super::state_machine::SharedHistory;
 use super::wire;
 use crate::consensus::Consensus;
@@ -36,10 +36,10 @@ const PROPOSE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const CHECKPOINT_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// The parts of the node that the service uses, once the Raft core runs.
-pub(crate) struct Served {
+pub(crate) struct ServiceDeps {
     pub(crate) consensus: Consensus,
     pub(crate) contact: LeaderContact,
-    pub(crate) own_copy: OwnCopy,
+    pub(crate) stale_disk: StaleDiskState,
     pub(crate) health: Arc<HealthMonitor>,
     pub(crate) snapshots: SnapshotDir,
     pub(crate) history: SharedHistory,
@@ -48,12 +48,12 @@ pub(crate) struct Served {
 /// The service. It is served before there is a Raft core, and answers with an error until then.
 #[derive(Clone, Default)]
 pub(crate) struct RaftService {
-    served: Arc<OnceLock<Served>>,
+    served: Arc<OnceLock<ServiceDeps>>,
 }
 
 impl RaftService {
     /// Begins to answer requests. Must be called only once.
-    pub(crate) fn begin(&self, served: Served) {
+    pub(crate) fn begin(&self, served: ServiceDeps) {
         if self.served.set(served).is_err() {
             tracing::error!("a Raft core was started twice; the first stands");
         }
@@ -67,7 +67,7 @@ impl RaftService {
     }
 
     #[allow(clippy::result_large_err)]
-    fn served(&self) -> Result<&Served, Status> {
+    fn served(&self) -> Result<&ServiceDeps, Status> {
         self.served
             .get()
             .ok_or_else(|| Status::unavailable("this node's Raft core does not run yet; try again"))
@@ -78,7 +78,7 @@ impl RaftService {
     #[allow(clippy::result_large_err)]
     fn electable(&self, request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
         let request = wire::vote_request_from_wire(request).map_err(malformed)?;
-        match self.served()?.own_copy.may_vote_for(request.last_log_id) {
+        match self.served()?.stale_disk.may_vote_for(request.last_log_id) {
             true => Ok(request),
             false => Err(Status::unavailable(
                 "the disk of this node is an older copy of itself, and the candidate lacks entries that it had",
@@ -106,10 +106,10 @@ impl Raft for RaftService {
         let answer = raft.append_entries(request).await.map_err(stopped)?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             if leader_has_quorum {
-                served.contact.note();
+                served.contact.record();
             }
             let followed_to = last.filter(|_| matches!(answer, AppendEntriesResponse::Success));
-            if let Some(may_stand) = served.own_copy.heard(lost_up_to, followed_to) {
+            if let Some(may_stand) = served.stale_disk.on_leader_call(lost_up_to, followed_to) {
                 raft.runtime_config().elect(may_stand);
             }
         }
@@ -154,7 +154,7 @@ impl Raft for RaftService {
         let partial = served.snapshots.partial_path();
         let (vote, meta, file) =
             snapshot_stream::receive(request.into_inner(), &partial).await.map_err(not_received)?;
-        served.contact.note();
+        served.contact.record();
         let installed = install(served, vote, meta, file).await;
         // The file is still there if the snapshot was refused, or was older than this node's state.
         let _ = tokio::fs::remove_file(&partial).await;
@@ -235,7 +235,7 @@ impl Raft for RaftService {
 /// node could have made the history itself.
 #[allow(clippy::result_large_err)]
 async fn install(
-    served: &Served,
+    served: &ServiceDeps,
     vote: wire::Vote,
     meta: wire::SnapshotMeta,
     snapshot: SnapshotFile,

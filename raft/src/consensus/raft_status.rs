@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::raft_types::TypeConfig;
 use super::state_machine::{Applied, StateMachine};
+use crate::cluster_node::watchdog::Watchdog;
 use crate::consensus::RaftStatus;
-use crate::flock::watchdog::Watchdog;
 use starling_domain::NodeId;
 
 /// Time of the last call from a leader. Cheap to clone.
@@ -20,7 +20,7 @@ pub struct LeaderContact(Arc<Mutex<Option<Instant>>>);
 
 impl LeaderContact {
     /// Records a call that this node has just followed.
-    pub fn note(&self) {
+    pub fn record(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 

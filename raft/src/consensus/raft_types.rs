@@ -24,13 +24,13 @@ impl fmt::Display for EnvelopeBytes {
 
 /// The result of applying an entry; `None` for Raft's own entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer(pub Option<Outcome>);
+pub struct ApplyResult(pub Option<Outcome>);
 
 openraft::declare_raft_types!(
     /// Starling's instance of openraft.
     pub TypeConfig:
         D = EnvelopeBytes,
-        R = Answer,
+        R = ApplyResult,
         NodeId = u64,
         Node = openraft::BasicNode,
 );

@@ -14,7 +14,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
 use super::log_clock::LogClock;
-use super::raft_types::{Answer, EnvelopeBytes, SnapshotFile, TypeConfig};
+use super::raft_types::{ApplyResult, EnvelopeBytes, SnapshotFile, TypeConfig};
 use super::wire::{Entry, LogId, SnapshotMeta, StoredMembership};
 use crate::consensus::AppliedState;
 use crate::log::history::{History, HistoryRecord};
@@ -39,10 +39,10 @@ pub type SharedHistory = Arc<Mutex<History>>;
 #[derive(Clone)]
 pub struct Applied {
     published: watch::Receiver<AppliedState>,
-    seen: Arc<Seen>,
+    seen: Arc<AppliedInner>,
 }
 
-struct Seen {
+struct AppliedInner {
     clock: LogClock,
     digests: Mutex<BTreeMap<LogIndex, StateDigest>>,
     snapshots_installed: AtomicU64,
@@ -80,7 +80,7 @@ pub struct StateMachine {
     history: SharedHistory,
     snapshots: SnapshotDir,
     publish: watch::Sender<AppliedState>,
-    seen: Arc<Seen>,
+    seen: Arc<AppliedInner>,
     state: State,
     last_applied: Option<LogId>,
     membership: StoredMembership,
@@ -96,7 +96,7 @@ impl StateMachine {
         };
         let applied_state = AppliedState { index: index_of(last_applied), state: Arc::new(state.clone()) };
         let (publish, published) = watch::channel(applied_state);
-        let seen = Arc::new(Seen {
+        let seen = Arc::new(AppliedInner {
             clock: LogClock::new(state.cluster.log_time),
             digests: Mutex::default(),
             snapshots_installed: AtomicU64::new(0),
@@ -107,7 +107,7 @@ impl StateMachine {
 
     async fn apply_batch(&mut self, batch: Vec<io::Result<EntryResponder<TypeConfig>>>) -> io::Result<()> {
         let mut records = Vec::new();
-        let mut answers: Vec<(ApplyResponder<TypeConfig>, Answer)> = Vec::new();
+        let mut answers: Vec<(ApplyResponder<TypeConfig>, ApplyResult)> = Vec::new();
         for item in batch {
             let (entry, responder) = item?;
             let answer = self.apply_entry(entry, &mut records).await?;
@@ -121,13 +121,17 @@ impl StateMachine {
         Ok(())
     }
 
-    async fn apply_entry(&mut self, entry: Entry, records: &mut Vec<HistoryRecord>) -> io::Result<Answer> {
+    async fn apply_entry(
+        &mut self,
+        entry: Entry,
+        records: &mut Vec<HistoryRecord>,
+    ) -> io::Result<ApplyResult> {
         let log_id = entry.log_id;
         let answer = match entry.payload {
-            EntryPayload::Blank => Answer(None),
+            EntryPayload::Blank => ApplyResult(None),
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(log_id), membership);
-                Answer(None)
+                ApplyResult(None)
             }
             EntryPayload::Normal(command) => self.apply_command(log_id, &command, records).await?,
         };
@@ -140,7 +144,7 @@ impl StateMachine {
         log_id: LogId,
         command: &EnvelopeBytes,
         records: &mut Vec<HistoryRecord>,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<ApplyResult> {
         // A command that this binary cannot read must stop the node. If it were skipped, this node would have
         // another state than the others.
         let envelope = CommandEnvelope::decode(&command.0).map_err(|error| {
@@ -155,7 +159,7 @@ impl StateMachine {
         if is_checkpoint && is_first_answer {
             self.record_digest(context.log_index).await?;
         }
-        Ok(Answer(Some(outcome)))
+        Ok(ApplyResult(Some(outcome)))
     }
 
     async fn record_digest(&self, index: LogIndex) -> io::Result<()> {

@@ -21,9 +21,8 @@ pub(super) mod key {
     pub(crate) const READY: &str = "ready";
 }
 
-/// One live incarnation of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Heard {
+pub(super) struct Incarnation {
     pub(super) node_id: NodeId,
     pub(super) node_uuid: String,
     pub(super) generation: u64,
@@ -31,20 +30,19 @@ pub(super) struct Heard {
     pub(super) peer: LivePeer,
 }
 
-/// The conclusions from everything that was heard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Settled {
+pub(super) struct LiveSet {
     pub(super) live: LivePeers,
     /// Ids that two different nodes claim, to be logged.
     pub(super) disputed: Vec<String>,
     /// Set if another process runs under this node's identity. This process must then end.
-    pub(super) usurped: Option<String>,
+    pub(super) duplicate_node: Option<String>,
 }
 
 /// Reads a node's keys; `None` until enough of them have arrived.
-pub(super) fn heard(id: &ChitchatId, state: &NodeState) -> Option<Heard> {
+pub(super) fn incarnation(id: &ChitchatId, state: &NodeState) -> Option<Incarnation> {
     let text = |key: &str| state.get(key).unwrap_or_default().to_owned();
-    Some(Heard {
+    Some(Incarnation {
         node_id: NodeId::new(id.node_id.parse().ok()?),
         node_uuid: state.get(key::UUID)?.to_owned(),
         generation: id.generation_id,
@@ -64,10 +62,10 @@ pub(super) fn heard(id: &ChitchatId, state: &NodeState) -> Option<Heard> {
 }
 
 /// For each node the newest incarnation counts, and for this node always this process.
-pub(super) fn settle(own: &Heard, others: impl IntoIterator<Item = Heard>) -> Settled {
+pub(super) fn settle(own: &Incarnation, others: impl IntoIterator<Item = Incarnation>) -> LiveSet {
     let mut newest = BTreeMap::from([(own.node_id, own.clone())]);
     let mut disputed = Vec::new();
-    let mut usurped = None;
+    let mut duplicate_node = None;
     for other in others {
         let Some(held) = newest.get(&other.node_id) else {
             newest.insert(other.node_id, other);
@@ -87,14 +85,14 @@ pub(super) fn settle(own: &Heard, others: impl IntoIterator<Item = Heard>) -> Se
         }
         let same_process = other.generation == own.generation && other.gossip_address == own.gossip_address;
         if other.node_uuid == own.node_uuid && other.generation >= own.generation && !same_process {
-            usurped = Some(format!(
+            duplicate_node = Some(format!(
                 "another process at {} runs as node {} from a copy of this node's data directory; keep one of the two, and start the other with an empty data directory",
                 other.gossip_address, own.node_id
             ));
         }
     }
     let live = newest.into_iter().map(|(node_id, heard)| (node_id, heard.peer)).collect();
-    Settled { live, disputed, usurped }
+    LiveSet { live, disputed, duplicate_node }
 }
 
 #[cfg(test)]
@@ -103,9 +101,9 @@ mod tests {
 
     use super::*;
 
-    fn node(node_id: u64, node_uuid: &str, generation: u64, port: u16) -> Heard {
+    fn node(node_id: u64, node_uuid: &str, generation: u64, port: u16) -> Incarnation {
         let addresses = Addresses { peer: format!("127.0.0.1:{port}"), ..Addresses::default() };
-        Heard {
+        Incarnation {
             node_id: NodeId::new(node_id),
             node_uuid: node_uuid.to_owned(),
             generation,
@@ -114,7 +112,7 @@ mod tests {
         }
     }
 
-    fn ports(settled: &Settled) -> Vec<(u64, &str)> {
+    fn ports(settled: &LiveSet) -> Vec<(u64, &str)> {
         settled.live.iter().map(|(id, peer)| (id.get(), peer.addresses.peer.as_str())).collect()
     }
 
@@ -126,7 +124,7 @@ mod tests {
         {
             let settled = settle(&own, others);
             assert_eq!(ports(&settled), [(1000, "127.0.0.1:1"), (1004, "127.0.0.1:3")]);
-            assert_eq!((settled.disputed.len(), settled.usurped), (0, None));
+            assert_eq!((settled.disputed.len(), settled.duplicate_node), (0, None));
         }
     }
 
@@ -134,14 +132,14 @@ mod tests {
     fn the_own_earlier_process_is_no_rival() {
         let settled = settle(&node(1000, "a", 5, 1), [node(1000, "a", 4, 9), node(1000, "a", 5, 1)]);
         assert_eq!(ports(&settled), [(1000, "127.0.0.1:1")]);
-        assert_eq!(settled.usurped, None);
+        assert_eq!(settled.duplicate_node, None);
     }
 
     #[test]
     fn a_copy_of_the_data_directory_that_runs_as_well_ends_this_process() {
         let own = node(1000, "a", 5, 1);
         for copy in [node(1000, "a", 6, 9), node(1000, "a", 5, 9)] {
-            let reason = settle(&own, [copy]).usurped.unwrap();
+            let reason = settle(&own, [copy]).duplicate_node.unwrap();
             assert!(reason.contains("at 127.0.0.1:9 runs as node 1000"), "{reason}");
         }
     }
@@ -150,7 +148,7 @@ mod tests {
     fn another_node_under_one_id_is_named_and_never_replaces_this_node() {
         let settled = settle(&node(1000, "a", 5, 1), [node(1000, "x", 6, 9)]);
         assert_eq!(ports(&settled), [(1000, "127.0.0.1:1")]);
-        assert_eq!(settled.usurped, None);
+        assert_eq!(settled.duplicate_node, None);
         assert_eq!(settled.disputed.len(), 1);
         assert!(settled.disputed[0].starts_with("two nodes claim the id 1000"), "{:?}", settled.disputed);
     }

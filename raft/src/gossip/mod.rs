@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use self::own_address::{Surroundings, System};
-use self::session::{Session, SessionIdentity};
+use self::own_address::{HostNetwork, System};
+use self::session::{GossipSession, SessionIdentity};
 pub use self::transport::GossipInlet;
 use self::transport::PeerTransport;
 use crate::peers::tls::PeerTls;
@@ -70,7 +70,6 @@ struct Vitals {
     ready: bool,
 }
 
-/// Reason why gossip has ended by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipEnd {
     Failed(String),
@@ -93,7 +92,7 @@ impl Gossip {
         Self::start_among(Arc::new(System), config)
     }
 
-    fn start_among(surroundings: Arc<dyn Surroundings>, config: GossipConfig) -> Self {
+    fn start_among(surroundings: Arc<dyn HostNetwork>, config: GossipConfig) -> Self {
         let (transport, inlet) = PeerTransport::new(config.cluster_id, config.tls.clone());
         let (vitals, vitals_seen) = watch::channel(Vitals::default());
         let own = LivePeer { addresses: config.addresses.clone(), ..LivePeer::default() };
@@ -149,7 +148,7 @@ impl Drop for Gossip {
 async fn run(
     config: &GossipConfig,
     transport: &PeerTransport,
-    surroundings: &Arc<dyn Surroundings>,
+    surroundings: &Arc<dyn HostNetwork>,
     vitals: &watch::Receiver<Vitals>,
     live: &watch::Sender<LivePeers>,
 ) -> GossipEnd {
@@ -159,7 +158,8 @@ async fn run(
     loop {
         let identity = SessionIdentity { own_address, generation };
         let session =
-            Session::start(config, identity, transport, surroundings, vitals.clone(), live.clone()).await;
+            GossipSession::start(config, identity, transport, surroundings, vitals.clone(), live.clone())
+                .await;
         let mut session = match session {
             Ok(session) => session,
             Err(error) => return GossipEnd::Failed(format!("gossip cannot start: {error:#}")),

@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::membership::identity::IdentityStore;
-use crate::membership::membership_service::{Admission, MembershipService};
+use crate::membership::membership_service::{JoinPolicy, MembershipService};
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
 
@@ -29,7 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Refuses every request to join.
 struct NoAdmission;
 
-impl Admission for NoAdmission {
+impl JoinPolicy for NoAdmission {
     fn admit(&self, _request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, Status>> {
         async { Err(Status::unavailable("not in this test")) }.boxed()
     }
@@ -55,7 +55,7 @@ async fn start(node_id: u64, generation: u64, seeds: &[&str]) -> Node {
 async fn start_on(
     listener: TcpListener,
     address: String,
-    surroundings: Arc<dyn Surroundings>,
+    surroundings: Arc<dyn HostNetwork>,
     node_id: u64,
     generation: u64,
     seeds: &[&str],
@@ -77,7 +77,7 @@ fn config(node_id: u64, generation: u64, address: String, seeds: &[&str]) -> Gos
     }
 }
 
-async fn start_as(config: GossipConfig, listener: TcpListener, surroundings: Arc<dyn Surroundings>) -> Node {
+async fn start_as(config: GossipConfig, listener: TcpListener, surroundings: Arc<dyn HostNetwork>) -> Node {
     let (dir, address, node_id) =
         (tempfile::tempdir().unwrap(), config.addresses.peer.clone(), config.node_id);
     let gossip = Gossip::start_among(surroundings, config);
@@ -112,7 +112,7 @@ impl Dns {
 }
 
 #[async_trait]
-impl Surroundings for Dns {
+impl HostNetwork for Dns {
     async fn look_up(&self, _name: &str) -> io::Result<Vec<SocketAddr>> {
         self.asked.send_modify(|asked| *asked += 1);
         Ok(vec![*self.leads_to.lock().unwrap()])

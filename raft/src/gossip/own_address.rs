@@ -13,17 +13,16 @@ const LOOK_AGAIN_MAX: Duration = Duration::from_secs(10);
 
 /// The addresses of this machine, and its DNS.
 #[async_trait]
-pub(super) trait Surroundings: Send + Sync + 'static {
+pub(super) trait HostNetwork: Send + Sync + 'static {
     /// Resolves a `host:port` to all its addresses.
     async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>>;
-    /// Whether this machine has an address.
     fn has(&self, address: IpAddr) -> bool;
 }
 
 pub(super) struct System;
 
 #[async_trait]
-impl Surroundings for System {
+impl HostNetwork for System {
     async fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         Ok(tokio::net::lookup_host(name).await?.collect())
     }
@@ -37,7 +36,7 @@ impl Surroundings for System {
 /// Waits until `name` resolves to an address other than `current`, and returns the address from which to
 /// gossip. Logs what it waits for. An IP address in place of a name is used as it is and never changes.
 pub(super) async fn next(
-    surroundings: &dyn Surroundings,
+    surroundings: &dyn HostNetwork,
     name: &str,
     current: Option<SocketAddr>,
 ) -> SocketAddr {
@@ -50,8 +49,8 @@ pub(super) async fn next(
     let mut said = None;
     let mut pause = LOOK_AGAIN_MIN;
     loop {
-        let is_well = current.is_some_and(|current| surroundings.has(current.ip()));
-        if !is_well {
+        let is_healthy = current.is_some_and(|current| surroundings.has(current.ip()));
+        if !is_healthy {
             let found = surroundings.look_up(name).await;
             let chosen = choose(current, found.as_deref().unwrap_or_default(), |ip| surroundings.has(ip));
             if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != current) {

@@ -10,8 +10,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::live::{self, Heard, key, settle};
-use super::own_address::Surroundings;
+use super::live::{self, Incarnation, key, settle};
+use super::own_address::HostNetwork;
 use super::transport::PeerTransport;
 use super::{GossipConfig, GossipEnd, LivePeer, LivePeers, Vitals};
 
@@ -32,26 +32,26 @@ pub(super) struct SessionIdentity {
 }
 
 /// Dropping the session ends it. Other nodes notice the silence.
-pub(super) struct Session {
+pub(super) struct GossipSession {
     handle: Arc<ChitchatHandle>,
-    usurped: watch::Receiver<Option<String>>,
+    duplicate_node: watch::Receiver<Option<String>>,
     /// These tasks end only when the session is dropped.
     tasks: JoinSet<()>,
 }
 
-impl Session {
+impl GossipSession {
     pub(super) async fn start(
         config: &GossipConfig,
         identity: SessionIdentity,
         transport: &PeerTransport,
-        surroundings: &Arc<dyn Surroundings>,
+        surroundings: &Arc<dyn HostNetwork>,
         vitals: watch::Receiver<Vitals>,
         live: watch::Sender<LivePeers>,
     ) -> anyhow::Result<Self> {
         let own = own_entry(config, identity);
         let chitchat_config = chitchat_config(config, identity);
         let handle = Arc::new(spawn_chitchat(chitchat_config, initial_keys(&own), transport).await?);
-        let (usurped_tx, usurped) = watch::channel(None);
+        let (usurped_tx, duplicate_node) = watch::channel(None);
         let chitchat = handle.chitchat();
         let heard = chitchat.lock().await.live_nodes_watcher();
         let mut tasks = JoinSet::new();
@@ -64,28 +64,28 @@ impl Session {
         ));
         tasks.spawn(publish_vitals(Arc::clone(&chitchat), vitals));
         tasks.spawn(follow(own, heard, live, usurped_tx));
-        Ok(Self { handle, usurped, tasks })
+        Ok(Self { handle, duplicate_node, tasks })
     }
 
     /// Resolves with the reason when the session has ended by itself, or when another process runs under this
     /// node's identity. The process must then end.
     pub(super) async fn fatal(&mut self) -> GossipEnd {
         let ended = self.handle.termination_watcher();
-        let mut usurped = self.usurped.clone();
+        let mut duplicate_node = self.duplicate_node.clone();
         tokio::select! {
             result = ended => match result {
                 Ok(()) => GossipEnd::Failed("gossip has stopped".to_owned()),
                 Err(error) => GossipEnd::Failed(format!("gossip has stopped: {error:#}")),
             },
             Some(_) = self.tasks.join_next() => GossipEnd::Failed("a part of gossip has ended".to_owned()),
-            Ok(reason) = usurped.wait_for(Option::is_some) => {
+            Ok(reason) = duplicate_node.wait_for(Option::is_some) => {
                 GossipEnd::Usurped(reason.clone().unwrap_or_default())
             }
         }
     }
 }
 
-impl Drop for Session {
+impl Drop for GossipSession {
     fn drop(&mut self) {
         self.handle.abort();
     }
@@ -111,8 +111,8 @@ fn chitchat_config(config: &GossipConfig, identity: SessionIdentity) -> Chitchat
     }
 }
 
-fn own_entry(config: &GossipConfig, identity: SessionIdentity) -> Heard {
-    Heard {
+fn own_entry(config: &GossipConfig, identity: SessionIdentity) -> Incarnation {
+    Incarnation {
         node_id: config.node_id,
         node_uuid: config.node_uuid.to_string(),
         generation: identity.generation,
@@ -121,7 +121,7 @@ fn own_entry(config: &GossipConfig, identity: SessionIdentity) -> Heard {
     }
 }
 
-fn initial_keys(own: &Heard) -> Vec<(String, String)> {
+fn initial_keys(own: &Incarnation) -> Vec<(String, String)> {
     let addresses = &own.peer.addresses;
     [
         (key::UUID, &own.node_uuid),
@@ -146,7 +146,7 @@ async fn seek(
     config: GossipConfig,
     own_address: SocketAddr,
     handle: Arc<ChitchatHandle>,
-    surroundings: Arc<dyn Surroundings>,
+    surroundings: Arc<dyn HostNetwork>,
     live: watch::Receiver<LivePeers>,
 ) {
     let mut pause = SEEK_PAUSE_MIN;
@@ -193,10 +193,10 @@ async fn publish_vitals(chitchat: Arc<Mutex<Chitchat>>, mut vitals: watch::Recei
 
 /// Publishes the live members whenever chitchat has heard something new.
 async fn follow(
-    own: Heard,
+    own: Incarnation,
     mut heard: watch::Receiver<BTreeMap<ChitchatId, chitchat::NodeState>>,
     live: watch::Sender<LivePeers>,
-    usurped: watch::Sender<Option<String>>,
+    duplicate_node: watch::Sender<Option<String>>,
 ) {
     let mut said = Vec::new();
     loop {
@@ -205,7 +205,7 @@ async fn follow(
             let mut own = own.clone();
             let mut others = Vec::new();
             for (id, state) in nodes.iter() {
-                let Some(entry) = live::heard(id, state) else { continue };
+                let Some(entry) = live::incarnation(id, state) else { continue };
                 let is_this_process = entry.node_id == own.node_id
                     && entry.generation == own.generation
                     && entry.gossip_address == own.gossip_address;
@@ -220,8 +220,8 @@ async fn follow(
             tracing::error!("{dispute}");
         }
         said = settled.disputed;
-        if settled.usurped.is_some() {
-            usurped.send_replace(settled.usurped);
+        if settled.duplicate_node.is_some() {
+            duplicate_node.send_replace(settled.duplicate_node);
         }
         live.send_if_modified(|current| {
             let changed = *current != settled.live;

@@ -71,7 +71,6 @@ pub(super) struct PeerTransport {
 }
 
 impl PeerTransport {
-    /// Returns a transport with its inlet.
     pub(super) fn new(cluster_id: ClusterId, tls: PeerTls) -> (Self, GossipInlet) {
         let (sender, receiver) = mpsc::channel(INBOX_PACKETS);
         let transport = Self { cluster_id, tls, inbox: Arc::new(tokio::sync::Mutex::new(receiver)) };

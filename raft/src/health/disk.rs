@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::Problem;
+use super::NodeProblem;
 
 /// Name of the file. It is unlinked as soon as it is open.
 const FILE: &str = "disk-check";
@@ -35,11 +35,11 @@ impl Syncs {
         self.slow_in_a_row = if took > SLOW_AFTER { self.slow_in_a_row.saturating_add(1) } else { 0 };
     }
 
-    fn problem(&self, now: Instant) -> Option<Problem> {
+    fn problem(&self, now: Instant) -> Option<NodeProblem> {
         if self.running_since.is_some_and(|since| now.saturating_duration_since(since) >= HANGS_AFTER) {
-            return Some(Problem::DiskHangs);
+            return Some(NodeProblem::DiskHangs);
         }
-        (self.slow_in_a_row >= SLOW_IN_A_ROW).then_some(Problem::DiskSlow)
+        (self.slow_in_a_row >= SLOW_IN_A_ROW).then_some(NodeProblem::DiskSlow)
     }
 }
 
@@ -65,7 +65,7 @@ impl DiskCheck {
         Ok(check)
     }
 
-    pub(super) fn problem(&self) -> Option<Problem> {
+    pub(super) fn problem(&self) -> Option<NodeProblem> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).problem(Instant::now())
     }
 }
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn a_disk_is_slow_after_three_slow_syncs_and_healthy_after_one_quick_one() {
         let (mut syncs, now) = (Syncs::default(), Instant::now());
-        for expected in [None, None, Some(Problem::DiskSlow)] {
+        for expected in [None, None, Some(NodeProblem::DiskSlow)] {
             syncs.finish(Duration::from_millis(1_100));
             assert_eq!(syncs.problem(now), expected);
         }
@@ -90,6 +90,6 @@ mod tests {
         let now = Instant::now();
         let syncs = Syncs { running_since: Some(now), slow_in_a_row: 0 };
         assert_eq!(syncs.problem(now + Duration::from_secs(4)), None);
-        assert_eq!(syncs.problem(now + HANGS_AFTER), Some(Problem::DiskHangs));
+        assert_eq!(syncs.problem(now + HANGS_AFTER), Some(NodeProblem::DiskHangs));
     }
 }

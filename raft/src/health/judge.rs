@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ClusterHealth, Problem};
+use super::{ClusterHealth, NodeProblem};
 use starling_domain::NodeId;
 
-/// A node's report on its own health.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Report {
-    pub(super) disk: Option<Problem>,
+pub(super) struct HealthReport {
+    pub(super) disk: Option<NodeProblem>,
     /// Nodes to which it has failed to connect for several seconds.
     pub(super) cannot_connect_to: BTreeSet<NodeId>,
     pub(super) applied_index: u64,
@@ -26,20 +25,20 @@ pub(super) enum Replication {
 
 /// The leader's observations of one member, which may be the leader itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Observed {
+pub(super) struct MemberObservation {
     pub(super) is_gossiping: bool,
     /// Whether it has just answered a health check.
     pub(super) answers: bool,
     pub(super) replication: Replication,
     /// Its last report. Nodes of older releases send none.
-    pub(super) report: Report,
+    pub(super) report: HealthReport,
 }
 
 /// The leader's conclusion, which it sends to all members.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Verdict {
+pub(super) struct HealthVerdict {
     pub(super) members: BTreeSet<NodeId>,
-    pub(super) problems: BTreeMap<NodeId, Problem>,
+    pub(super) problems: BTreeMap<NodeId, NodeProblem>,
     pub(super) stopping: BTreeSet<NodeId>,
     pub(super) broken_links: BTreeSet<(NodeId, NodeId)>,
     /// Stopping members that need not wait for a change of the voters or of the leader.
@@ -47,12 +46,16 @@ pub(super) struct Verdict {
 }
 
 /// Judges all members on the leader. Leaves `may_stop` empty.
-pub(super) fn judge(leader: NodeId, voters: &[NodeId], members: &BTreeMap<NodeId, Observed>) -> Verdict {
-    let mut problems: BTreeMap<NodeId, Problem> =
+pub(super) fn judge(
+    leader: NodeId,
+    voters: &[NodeId],
+    members: &BTreeMap<NodeId, MemberObservation>,
+) -> HealthVerdict {
+    let mut problems: BTreeMap<NodeId, NodeProblem> =
         members.iter().filter_map(|(node, seen)| Some((*node, problem_of(seen, leader)?))).collect();
     if is_leader_unreachable(leader, voters, &problems) {
-        problems.retain(|_, problem| *problem != Problem::CannotConnectTo(leader));
-        problems.entry(leader).or_insert(Problem::UnreachableLeader);
+        problems.retain(|_, problem| *problem != NodeProblem::CannotConnectTo(leader));
+        problems.entry(leader).or_insert(NodeProblem::UnreachableLeader);
     }
     let is_healthy = |node: &NodeId| members.contains_key(node) && !problems.contains_key(node);
     let healthy = || members.iter().filter(|(node, _)| is_healthy(node));
@@ -66,29 +69,34 @@ pub(super) fn judge(leader: NodeId, voters: &[NodeId], members: &BTreeMap<NodeId
         .filter(|(_, to)| is_healthy(to) && !stopping.contains(to))
         .collect();
     let members = members.keys().copied().collect();
-    Verdict { members, problems, stopping, broken_links, may_stop: BTreeSet::new() }
+    HealthVerdict { members, problems, stopping, broken_links, may_stop: BTreeSet::new() }
 }
 
-fn problem_of(seen: &Observed, leader: NodeId) -> Option<Problem> {
+fn problem_of(seen: &MemberObservation, leader: NodeId) -> Option<NodeProblem> {
     if !seen.answers && !seen.is_gossiping {
-        return Some(Problem::Down);
+        return Some(NodeProblem::Down);
     }
     if !seen.answers && seen.replication == Replication::Silent {
-        return Some(Problem::NotReachedBy(leader));
+        return Some(NodeProblem::NotReachedBy(leader));
     }
-    let behind = (seen.replication != Replication::Current).then_some(Problem::Behind);
-    let cut_off = seen.report.cannot_connect_to.contains(&leader).then_some(Problem::CannotConnectTo(leader));
+    let behind = (seen.replication != Replication::Current).then_some(NodeProblem::Behind);
+    let cut_off =
+        seen.report.cannot_connect_to.contains(&leader).then_some(NodeProblem::CannotConnectTo(leader));
     seen.report.disk.or(behind).or(cut_off)
 }
 
 /// The leader is at fault if the voters that can connect to it are no majority, while the others could elect a
 /// leader without its vote.
-fn is_leader_unreachable(leader: NodeId, voters: &[NodeId], problems: &BTreeMap<NodeId, Problem>) -> bool {
+fn is_leader_unreachable(
+    leader: NodeId,
+    voters: &[NodeId],
+    problems: &BTreeMap<NodeId, NodeProblem>,
+) -> bool {
     let majority = voters.len() / 2 + 1;
-    let others_with = |problem: Option<&Problem>| {
+    let others_with = |problem: Option<&NodeProblem>| {
         voters.iter().filter(|voter| **voter != leader && problems.get(voter) == problem).count()
     };
-    let (connected, cut_off) = (others_with(None), others_with(Some(&Problem::CannotConnectTo(leader))));
+    let (connected, cut_off) = (others_with(None), others_with(Some(&NodeProblem::CannotConnectTo(leader))));
     connected + 1 < majority && connected + cut_off >= majority
 }
 
@@ -96,25 +104,25 @@ fn is_leader_unreachable(leader: NodeId, voters: &[NodeId], problems: &BTreeMap<
 #[derive(Debug)]
 pub(super) struct LocalKnowledge<'a> {
     pub(super) this_node: NodeId,
-    pub(super) report: &'a Report,
+    pub(super) report: &'a HealthReport,
     pub(super) members: BTreeSet<NodeId>,
     pub(super) gossiping: BTreeSet<NodeId>,
 }
 
 /// Combines the leader's verdict, if there is a recent one, with gossip about the nodes that it does not cover.
-pub(super) fn combine(local: &LocalKnowledge<'_>, verdict: Option<&Verdict>) -> ClusterHealth {
-    let Verdict { members: judged, mut problems, mut stopping, broken_links, .. } =
+pub(super) fn combine(local: &LocalKnowledge<'_>, verdict: Option<&HealthVerdict>) -> ClusterHealth {
+    let HealthVerdict { members: judged, mut problems, mut stopping, broken_links, .. } =
         verdict.cloned().unwrap_or_default();
     let silent = local.members.difference(&local.gossiping).filter(|node| !judged.contains(node));
-    problems.extend(silent.map(|node| (*node, Problem::Down)));
+    problems.extend(silent.map(|node| (*node, NodeProblem::Down)));
     problems.extend(local.report.disk.map(|problem| (local.this_node, problem)));
     stopping.extend(local.report.is_stopping.then_some(local.this_node));
     let known: BTreeSet<NodeId> = judged.union(&local.gossiping).copied().collect();
-    let slow_disks = problems.values().filter(|problem| **problem == Problem::DiskSlow).count();
+    let slow_disks = problems.values().filter(|problem| **problem == NodeProblem::DiskSlow).count();
     let without_problem = known.iter().filter(|node| !problems.contains_key(node)).count();
     let is_healthy = |node: &NodeId| match problems.get(node) {
         None => true,
-        Some(problem) => *problem == Problem::DiskSlow && slow_disks > without_problem,
+        Some(problem) => *problem == NodeProblem::DiskSlow && slow_disks > without_problem,
     };
     let healthy = known.iter().copied().filter(is_healthy).collect();
     ClusterHealth { healthy, problems, stopping, broken_links, is_confirmed: verdict.is_some() }
@@ -133,18 +141,18 @@ mod tests {
     }
 
     /// Judges `size` voters after `fault` has changed what the leader sees of each.
-    fn verdict(size: u64, fault: impl Fn(u64, &mut Observed)) -> Verdict {
+    fn verdict(size: u64, fault: impl Fn(u64, &mut MemberObservation)) -> HealthVerdict {
         let observed = |id| {
-            let (replication, report) = (Replication::Current, Report::default());
-            let mut seen = Observed { is_gossiping: true, answers: true, replication, report };
+            let (replication, report) = (Replication::Current, HealthReport::default());
+            let mut seen = MemberObservation { is_gossiping: true, answers: true, replication, report };
             fault(id, &mut seen);
             (NodeId::new(id), seen)
         };
-        let members: BTreeMap<NodeId, Observed> = (1..=size).map(observed).collect();
+        let members: BTreeMap<NodeId, MemberObservation> = (1..=size).map(observed).collect();
         judge(LEADER, &members.keys().copied().collect::<Vec<_>>(), &members)
     }
 
-    fn problems(verdict: &Verdict) -> Vec<(u64, Problem)> {
+    fn problems(verdict: &HealthVerdict) -> Vec<(u64, NodeProblem)> {
         verdict.problems.iter().map(|(node, problem)| (node.get(), *problem)).collect()
     }
 
@@ -155,15 +163,15 @@ mod tests {
             (true, true, Current, None, None),
             (true, false, Current, None, None),
             (false, true, Current, None, None),
-            (false, false, Current, None, Some(Problem::Down)),
-            (true, false, Silent, None, Some(Problem::NotReachedBy(LEADER))),
-            (true, true, Behind, None, Some(Problem::Behind)),
-            (true, true, Silent, Some(Problem::DiskHangs), Some(Problem::DiskHangs)),
+            (false, false, Current, None, Some(NodeProblem::Down)),
+            (true, false, Silent, None, Some(NodeProblem::NotReachedBy(LEADER))),
+            (true, true, Behind, None, Some(NodeProblem::Behind)),
+            (true, true, Silent, Some(NodeProblem::DiskHangs), Some(NodeProblem::DiskHangs)),
         ] {
             let verdict = verdict(3, |id, seen| {
                 if id == 3 {
-                    let report = Report { disk, ..Report::default() };
-                    *seen = Observed { is_gossiping, answers, replication, report };
+                    let report = HealthReport { disk, ..HealthReport::default() };
+                    *seen = MemberObservation { is_gossiping, answers, replication, report };
                 }
             });
             assert_eq!(problems(&verdict), Vec::from_iter(expected.map(|problem| (3, problem))));
@@ -178,12 +186,12 @@ mod tests {
                 (seen.answers, seen.is_gossiping) = (!dead.contains(&id), !dead.contains(&id));
             }))
         };
-        let follower = Problem::CannotConnectTo(LEADER);
+        let follower = NodeProblem::CannotConnectTo(LEADER);
         assert_eq!(cut_off(3, &[2], &[]), [(2, follower)]);
-        assert_eq!(cut_off(3, &[2, 3], &[]), [(1, Problem::UnreachableLeader)]);
+        assert_eq!(cut_off(3, &[2, 3], &[]), [(1, NodeProblem::UnreachableLeader)]);
         assert_eq!(cut_off(5, &[2, 3], &[]), [(2, follower), (3, follower)]);
-        assert_eq!(cut_off(5, &[2, 3, 4], &[]), [(1, Problem::UnreachableLeader)]);
-        assert_eq!(cut_off(3, &[2], &[3]), [(2, follower), (3, Problem::Down)]);
+        assert_eq!(cut_off(5, &[2, 3, 4], &[]), [(1, NodeProblem::UnreachableLeader)]);
+        assert_eq!(cut_off(3, &[2], &[3]), [(2, follower), (3, NodeProblem::Down)]);
     }
 
     #[test]
@@ -198,10 +206,10 @@ mod tests {
 
     #[test]
     fn the_verdict_overrules_gossip_and_gossip_covers_the_rest() {
-        let report = Report::default();
+        let report = HealthReport::default();
         let (members, gossiping) = (nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 3, 4]));
         let local = LocalKnowledge { this_node: LEADER, report: &report, members, gossiping };
-        let verdict = verdict(3, |id, seen| seen.report.disk = (id == 3).then_some(Problem::DiskSlow));
+        let verdict = verdict(3, |id, seen| seen.report.disk = (id == 3).then_some(NodeProblem::DiskSlow));
         assert_eq!(combine(&local, Some(&verdict)).healthy, nodes(&[1, 2, 4]));
         let alone = combine(&local, None);
         assert_eq!((alone.healthy, alone.is_confirmed), (nodes(&[1, 3, 4]), false));
@@ -209,14 +217,15 @@ mod tests {
 
     #[test]
     fn when_all_disks_are_slow_the_nodes_are_named_but_still_get_work() {
-        let (report, all) = (Report::default(), nodes(&[1, 2, 3]));
+        let (report, all) = (HealthReport::default(), nodes(&[1, 2, 3]));
         let local = LocalKnowledge {
             this_node: LEADER,
             report: &report,
             members: all.clone(),
             gossiping: all.clone(),
         };
-        let health = combine(&local, Some(&verdict(3, |_, seen| seen.report.disk = Some(Problem::DiskSlow))));
+        let health =
+            combine(&local, Some(&verdict(3, |_, seen| seen.report.disk = Some(NodeProblem::DiskSlow))));
         assert_eq!((health.healthy, health.problems.len()), (all, 3));
     }
 }

@@ -11,7 +11,7 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(crate) fn note(&mut self, to: NodeId, is_up: bool) {
+    pub(crate) fn record(&mut self, to: NodeId, is_up: bool) {
         if is_up {
             self.down_since.remove(&to);
         } else {

@@ -26,7 +26,7 @@ pub struct ClusterHealth {
     /// The members that can be given work. Those with a problem are left out, except when most disks are slow:
     /// then nobody else could do the work.
     pub healthy: BTreeSet<NodeId>,
-    pub problems: BTreeMap<NodeId, Problem>,
+    pub problems: BTreeMap<NodeId, NodeProblem>,
     /// Members that are shutting down gracefully and still serve requests.
     pub stopping: BTreeSet<NodeId>,
     /// Pairs of healthy members of which the first cannot connect to the second.
@@ -49,9 +49,8 @@ impl ClusterHealth {
     }
 }
 
-/// Reason why a member is not healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Problem {
+pub enum NodeProblem {
     /// Neither gossip nor the leader hears from it.
     Down,
     /// Other nodes hear from it, but the leader's calls do not arrive.
@@ -66,14 +65,14 @@ pub enum Problem {
     DiskSlow,
 }
 
-impl Problem {
+impl NodeProblem {
     /// Whether the node and the leader cannot talk to each other.
     pub fn is_of_network(self) -> bool {
         matches!(self, Self::Down | Self::NotReachedBy(_) | Self::CannotConnectTo(_))
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for NodeProblem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Down => write!(formatter, "the node is unreachable"),

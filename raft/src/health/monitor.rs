@@ -19,11 +19,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::disk::DiskCheck;
-use super::judge::{LocalKnowledge, Report, Verdict, combine, judge};
+use super::judge::{HealthReport, HealthVerdict, LocalKnowledge, combine, judge};
 use super::observations::Observations;
-use super::{ClusterHealth, Problem, wire};
+use super::{ClusterHealth, NodeProblem, wire};
+use crate::cluster_node::Durability;
 use crate::consensus::{Consensus, RaftStatus};
-use crate::flock::Durability;
 use crate::peers::Peers;
 use starling_domain::NodeId;
 
@@ -42,7 +42,7 @@ pub(crate) struct HealthMonitor {
     tolerance: Duration,
     is_stopping: AtomicBool,
     /// The newest verdict, and when it arrived.
-    verdict: watch::Sender<Option<(Instant, Verdict)>>,
+    verdict: watch::Sender<Option<(Instant, HealthVerdict)>>,
     /// On the leader, the stopping members that the membership plan no longer needs.
     may_stop: watch::Sender<BTreeSet<NodeId>>,
     /// Wakes the leader's checks before their time.
@@ -114,8 +114,8 @@ impl HealthMonitor {
         &self.consensus.core().peers
     }
 
-    fn report(&self) -> Report {
-        Report {
+    fn report(&self) -> HealthReport {
+        HealthReport {
             disk: self.disk.problem(),
             cannot_connect_to: self.peers().links().down_for(self.tolerance),
             applied_index: self.consensus.applied().index.get(),
@@ -123,7 +123,7 @@ impl HealthMonitor {
         }
     }
 
-    fn recent_verdict(&self) -> Option<Verdict> {
+    fn recent_verdict(&self) -> Option<HealthVerdict> {
         let newest = self.verdict.borrow();
         newest.as_ref().filter(|(at, _)| at.elapsed() <= self.tolerance).map(|(_, verdict)| verdict.clone())
     }
@@ -145,7 +145,7 @@ impl HealthMonitor {
             let is_running = |node: NodeId| {
                 health.healthy.contains(&node)
                     || raft.leader == Some(node)
-                    || health.problems.get(&node).is_some_and(|problem| *problem != Problem::Down)
+                    || health.problems.get(&node).is_some_and(|problem| *problem != NodeProblem::Down)
             };
             self.peers().links().retain(|to| health.is_confirmed && is_running(to));
             tokio::select! {
@@ -178,7 +178,7 @@ impl HealthMonitor {
             let Ok(channel) = self.peers().channel(leader) else { continue };
             let answer =
                 timeout(CALL_TIMEOUT, MembershipClient::new(channel).probe(ProbeRequest::default())).await;
-            self.peers().note_link(leader, matches!(answer, Ok(Ok(_))));
+            self.peers().record_link(leader, matches!(answer, Ok(Ok(_))));
         }
     }
 
@@ -207,12 +207,12 @@ impl HealthMonitor {
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut calls, mut calling, mut called) =
             (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
-        let mut last = Verdict::default();
+        let mut last = HealthVerdict::default();
         loop {
             tokio::select! {
                 _ = clock.tick() => called.clear(),
                 () = self.changed.notified() => {}
-                () = sleep(CATCH_UP_INTERVAL), if last.problems.values().any(|problem| *problem == Problem::Behind) => {}
+                () = sleep(CATCH_UP_INTERVAL), if last.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
                 Some((node, answer)) = calls.next() => {
                     calling.remove(&node);
                     if let Some(report) = answer {
@@ -238,7 +238,7 @@ impl HealthMonitor {
     }
 
     /// A leader without a quorum judges nobody, because it may be the one that is cut off.
-    fn judge_members(&self, observations: &mut Observations) -> Option<Verdict> {
+    fn judge_members(&self, observations: &mut Observations) -> Option<HealthVerdict> {
         let (leader, raft) = (self.consensus.node_id(), self.consensus.status());
         if !raft.has_quorum {
             return None;
@@ -248,12 +248,15 @@ impl HealthMonitor {
         let before = self.peers().health().borrow().clone();
         let metrics = self.consensus.raft().metrics();
         let observed = observations.observe(&members, &gossiping, &metrics.borrow_watched(), &before);
-        Some(Verdict { may_stop: self.may_stop.borrow().clone(), ..judge(leader, &raft.voters, &observed) })
+        Some(HealthVerdict {
+            may_stop: self.may_stop.borrow().clone(),
+            ..judge(leader, &raft.voters, &observed)
+        })
     }
 
     /// Returns the member's report, or `None` if it is of an older release.
     #[allow(clippy::result_large_err)]
-    async fn call(&self, node: NodeId, request: CheckHealthRequest) -> Result<Option<Report>, Status> {
+    async fn call(&self, node: NodeId, request: CheckHealthRequest) -> Result<Option<HealthReport>, Status> {
         let channel = self.peers().raft_channel(node).map_err(|error| Status::unavailable(error.reason))?;
         let answer = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
         match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {
@@ -264,7 +267,7 @@ impl HealthMonitor {
     }
 }
 
-fn log_changes(before: &BTreeMap<NodeId, Problem>, now: &BTreeMap<NodeId, Problem>) {
+fn log_changes(before: &BTreeMap<NodeId, NodeProblem>, now: &BTreeMap<NodeId, NodeProblem>) {
     for (node, problem) in now.iter().filter(|(node, problem)| before.get(node) != Some(problem)) {
         tracing::info!(%node, %problem, "a node is unhealthy");
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use openraft::{Instant as _, RaftMetrics};
 
 use super::ClusterHealth;
-use super::judge::{Observed, Replication, Report};
+use super::judge::{HealthReport, MemberObservation, Replication};
 use crate::consensus::raft_types::TypeConfig;
 use starling_domain::NodeId;
 
@@ -26,7 +26,7 @@ pub(super) struct Observations {
 struct Watched {
     since: Instant,
     answered_at: Option<Instant>,
-    report: Option<Report>,
+    report: Option<HealthReport>,
 }
 
 impl Observations {
@@ -35,7 +35,7 @@ impl Observations {
     }
 
     /// Notes the answer to a health check. A node of an older release answers without a report.
-    pub(super) fn answered(&mut self, node: NodeId, report: Option<Report>) {
+    pub(super) fn answered(&mut self, node: NodeId, report: Option<HealthReport>) {
         let now = Instant::now();
         let since = self.members.get(&node).map_or(now, |watched| watched.since);
         self.members.insert(node, Watched { since, answered_at: Some(now), report });
@@ -49,7 +49,7 @@ impl Observations {
         gossiping: &BTreeSet<NodeId>,
         metrics: &RaftMetrics<TypeConfig>,
         before: &ClusterHealth,
-    ) -> BTreeMap<NodeId, Observed> {
+    ) -> BTreeMap<NodeId, MemberObservation> {
         let now = Instant::now();
         let due_index = self.due_index(now, metrics.local_committed.map_or(0, |log_id| log_id.index));
         self.members.retain(|node, _| members.contains(node));
@@ -77,11 +77,14 @@ impl Observations {
             // A new leader has not had the time to call the members that were healthy a moment ago.
             let answered_at =
                 watched.answered_at.or_else(|| before.healthy.contains(node).then_some(watched.since));
-            let seen = Observed {
+            let seen = MemberObservation {
                 is_gossiping: gossiping.contains(node),
                 answers: answered_at.is_some_and(|at| now.duration_since(at) <= ANSWERS_WITHIN),
                 replication,
-                report: watched.report.clone().unwrap_or_else(|| Report { is_stopping, ..Report::default() }),
+                report: watched
+                    .report
+                    .clone()
+                    .unwrap_or_else(|| HealthReport { is_stopping, ..HealthReport::default() }),
             };
             observed.insert(*node, seen);
         }

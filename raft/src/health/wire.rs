@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use starling_proto::peer::check_health_request::{BrokenLink, MemberProblem};
 use starling_proto::peer::{CheckHealthRequest, CheckHealthResponse, HealthProblem};
 
-use super::Problem;
-use super::judge::{Report, Verdict};
+use super::NodeProblem;
+use super::judge::{HealthReport, HealthVerdict};
 use starling_domain::NodeId;
 
-pub(super) fn verdict_to_wire(verdict: &Verdict, leader: NodeId, term: u64) -> CheckHealthRequest {
-    let problem = |(node, problem): (&NodeId, &Problem)| MemberProblem {
+pub(super) fn verdict_to_wire(verdict: &HealthVerdict, leader: NodeId, term: u64) -> CheckHealthRequest {
+    let problem = |(node, problem): (&NodeId, &NodeProblem)| MemberProblem {
         node_id: node.get(),
         problem: problem_to_wire(*problem).into(),
     };
@@ -26,14 +26,17 @@ pub(super) fn verdict_to_wire(verdict: &Verdict, leader: NodeId, term: u64) -> C
     }
 }
 
-pub(super) fn verdict_from_wire(request: &CheckHealthRequest) -> Verdict {
+pub(super) fn verdict_from_wire(request: &CheckHealthRequest) -> HealthVerdict {
     let leader = NodeId::new(request.leader_id);
     let problem = |member: &MemberProblem| {
         // A problem that only a newer release knows still makes the member unhealthy.
-        (NodeId::new(member.node_id), problem_from_wire(member.problem(), leader).unwrap_or(Problem::Down))
+        (
+            NodeId::new(member.node_id),
+            problem_from_wire(member.problem(), leader).unwrap_or(NodeProblem::Down),
+        )
     };
     let link = |link: &BrokenLink| (NodeId::new(link.from), NodeId::new(link.to));
-    Verdict {
+    HealthVerdict {
         members: nodes(&request.members),
         problems: request.problems.iter().map(problem).collect(),
         stopping: nodes(&request.stopping),
@@ -42,7 +45,7 @@ pub(super) fn verdict_from_wire(request: &CheckHealthRequest) -> Verdict {
     }
 }
 
-pub(super) fn report_to_wire(report: &Report) -> CheckHealthResponse {
+pub(super) fn report_to_wire(report: &HealthReport) -> CheckHealthResponse {
     CheckHealthResponse {
         disk: report.disk.map_or(HealthProblem::Unspecified, problem_to_wire).into(),
         cannot_connect_to: numbers(&report.cannot_connect_to),
@@ -51,8 +54,8 @@ pub(super) fn report_to_wire(report: &Report) -> CheckHealthResponse {
     }
 }
 
-pub(super) fn report_from_wire(response: &CheckHealthResponse, leader: NodeId) -> Report {
-    Report {
+pub(super) fn report_from_wire(response: &CheckHealthResponse, leader: NodeId) -> HealthReport {
+    HealthReport {
         disk: problem_from_wire(response.disk(), leader),
         cannot_connect_to: nodes(&response.cannot_connect_to),
         applied_index: response.applied_index,
@@ -60,28 +63,28 @@ pub(super) fn report_from_wire(response: &CheckHealthResponse, leader: NodeId) -
     }
 }
 
-fn problem_to_wire(problem: Problem) -> HealthProblem {
+fn problem_to_wire(problem: NodeProblem) -> HealthProblem {
     match problem {
-        Problem::Down => HealthProblem::Down,
-        Problem::NotReachedBy(_) => HealthProblem::NotReachedByLeader,
-        Problem::CannotConnectTo(_) => HealthProblem::CannotConnectToLeader,
-        Problem::UnreachableLeader => HealthProblem::UnreachableLeader,
-        Problem::Behind => HealthProblem::Behind,
-        Problem::DiskHangs => HealthProblem::DiskHangs,
-        Problem::DiskSlow => HealthProblem::DiskSlow,
+        NodeProblem::Down => HealthProblem::Down,
+        NodeProblem::NotReachedBy(_) => HealthProblem::NotReachedByLeader,
+        NodeProblem::CannotConnectTo(_) => HealthProblem::CannotConnectToLeader,
+        NodeProblem::UnreachableLeader => HealthProblem::UnreachableLeader,
+        NodeProblem::Behind => HealthProblem::Behind,
+        NodeProblem::DiskHangs => HealthProblem::DiskHangs,
+        NodeProblem::DiskSlow => HealthProblem::DiskSlow,
     }
 }
 
-fn problem_from_wire(problem: HealthProblem, leader: NodeId) -> Option<Problem> {
+fn problem_from_wire(problem: HealthProblem, leader: NodeId) -> Option<NodeProblem> {
     Some(match problem {
         HealthProblem::Unspecified => return None,
-        HealthProblem::Down => Problem::Down,
-        HealthProblem::NotReachedByLeader => Problem::NotReachedBy(leader),
-        HealthProblem::CannotConnectToLeader => Problem::CannotConnectTo(leader),
-        HealthProblem::UnreachableLeader => Problem::UnreachableLeader,
-        HealthProblem::Behind => Problem::Behind,
-        HealthProblem::DiskHangs => Problem::DiskHangs,
-        HealthProblem::DiskSlow => Problem::DiskSlow,
+        HealthProblem::Down => NodeProblem::Down,
+        HealthProblem::NotReachedByLeader => NodeProblem::NotReachedBy(leader),
+        HealthProblem::CannotConnectToLeader => NodeProblem::CannotConnectTo(leader),
+        HealthProblem::UnreachableLeader => NodeProblem::UnreachableLeader,
+        HealthProblem::Behind => NodeProblem::Behind,
+        HealthProblem::DiskHangs => NodeProblem::DiskHangs,
+        HealthProblem::DiskSlow => NodeProblem::DiskSlow,
     })
 }
 

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use self::lane::Lane;
-use self::segment::{EventId, Sealed, SegmentName};
+use self::lane::SegmentLane;
+use self::segment::{EventId, SealedSegment, SegmentName};
 pub use self::view::{HistoryView, LaneView, OlderEvents};
 use starling_domain::codec::envelope::EventEnvelope;
 use starling_domain::{EntryContext, Event, EventClass, LogIndex, LogTime, Principal, RequestId, WallTime};
@@ -82,13 +82,13 @@ pub struct HistoryOptions {
     /// A segment is sealed when it reaches this size.
     pub segment_bytes: u64,
     /// By default all audit events are kept.
-    pub audit: Retention,
-    pub telemetry: Retention,
+    pub audit: SegmentLimits,
+    pub telemetry: SegmentLimits,
 }
 
 /// Limits for the sealed segments of a class. The oldest segments are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Retention {
+pub struct SegmentLimits {
     /// Limit for all sealed segments together; `None` for no limit.
     pub max_bytes: Option<u64>,
     /// Limit for the age of a segment, by the wall time of its last event; `None` for no limit.
@@ -100,9 +100,9 @@ impl Default for HistoryOptions {
         const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
         Self {
             segment_bytes: 16 << 20,
-            audit: Retention::default(),
+            audit: SegmentLimits::default(),
             // The history must show which decisions were rewarded for as long as rewards may arrive.
-            telemetry: Retention { max_bytes: Some(1 << 30), max_age: Some(30 * DAY) },
+            telemetry: SegmentLimits { max_bytes: Some(1 << 30), max_age: Some(30 * DAY) },
         }
     }
 }
@@ -126,7 +126,7 @@ pub struct SegmentInfo {
 pub struct History {
     dir: PathBuf,
     options: HistoryOptions,
-    lanes: BTreeMap<EventClass, Lane>,
+    lanes: BTreeMap<EventClass, SegmentLane>,
     failed: bool,
 }
 
@@ -140,7 +140,7 @@ impl History {
         fs::create_dir_all(&dir).map_err(|error| segment::with_path(error, &dir))?;
         let mut lanes = BTreeMap::new();
         for class in [EventClass::Audit, EventClass::Telemetry] {
-            lanes.insert(class, Lane::open(&dir, class)?);
+            lanes.insert(class, SegmentLane::open(&dir, class)?);
         }
         Ok(Self { dir, options, lanes, failed: false })
     }
@@ -157,7 +157,7 @@ impl History {
         self.refuse_if_failed()?;
         let mut position = 0;
         let mut previous: Option<LogIndex> = None;
-        let mut batches: BTreeMap<EventClass, lane::Batch> = BTreeMap::new();
+        let mut batches: BTreeMap<EventClass, lane::EventBatch> = BTreeMap::new();
         for record in records {
             position = match previous {
                 Some(index) if index == record.log_index => position + 1,
@@ -180,7 +180,7 @@ impl History {
         self.attempt(|history| history.write(&batches))
     }
 
-    fn write(&mut self, batches: &BTreeMap<EventClass, lane::Batch>) -> io::Result<()> {
+    fn write(&mut self, batches: &BTreeMap<EventClass, lane::EventBatch>) -> io::Result<()> {
         for (class, batch) in batches {
             if let Some(lane) = self.lanes.get_mut(class) {
                 lane.append(&self.dir, batch)?;
@@ -199,7 +199,7 @@ impl History {
     /// dropped the data that it could not write.
     pub fn sync(&mut self) -> io::Result<()> {
         self.refuse_if_failed()?;
-        self.attempt(|history| history.lanes.values_mut().try_for_each(Lane::sync))
+        self.attempt(|history| history.lanes.values_mut().try_for_each(SegmentLane::sync))
     }
 
     /// Closes the open segments for good; the next event opens new ones. Afterwards all appended events are
@@ -214,7 +214,7 @@ impl History {
 
     /// Index of the last event. Entries without events do not count.
     pub fn last_index(&self) -> Option<LogIndex> {
-        self.lanes.values().filter_map(Lane::last).map(|id| id.index).max()
+        self.lanes.values().filter_map(SegmentLane::last).map(|id| id.index).max()
     }
 
     /// Sealed segments by class and first index, as a snapshot lists them.
@@ -259,7 +259,7 @@ impl History {
         })?;
         let aside = self.dir.join(format!("{}.tmp", info.name));
         copy_synced(file, &aside)?;
-        let fetched = match Sealed::open_verified(&aside, name, info) {
+        let fetched = match SealedSegment::open_verified(&aside, name, info) {
             Ok(fetched) => fetched,
             Err(error) => {
                 fs::remove_file(&aside)?;
@@ -288,17 +288,16 @@ impl History {
 
     /// Returns a view of the events written so far. It can be read without locking the history.
     pub fn view(&self) -> HistoryView {
-        HistoryView::new(self.lanes.values().map(Lane::view).collect())
+        HistoryView::new(self.lanes.values().map(SegmentLane::view).collect())
     }
 
-    /// Returns a view of the events of one class.
     pub fn view_of(&self, class: EventClass) -> HistoryView {
         HistoryView::new(vec![self.lane_view(class)])
     }
 
     /// Returns a view of the events of one class that can be searched backwards.
     pub fn lane_view(&self, class: EventClass) -> LaneView {
-        self.lanes.get(&class).map(Lane::view).unwrap_or_default()
+        self.lanes.get(&class).map(SegmentLane::view).unwrap_or_default()
     }
 
     /// Returns about `limit` events from `from` on, in order. The page has all events of its last entry, so

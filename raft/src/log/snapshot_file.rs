@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 
 use super::history::SegmentInfo;
-use crate::whole_file;
+use crate::atomic_file;
 use starling_domain::codec::{self, CodecError, Decode, Encode};
 use starling_domain::{LogIndex, State};
 
@@ -40,27 +40,15 @@ pub struct SnapshotContents {
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error("snapshot {path}: {source}")]
-    Io {
-        /// The snapshot file.
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// The file is not as it was written.
     #[error(
         "snapshot {path} is damaged: {reason}; remove it, and the node recovers from its log or its peers"
     )]
-    Damaged {
-        /// The snapshot file.
-        path: PathBuf,
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     /// The file is intact, but its content cannot be decoded.
     #[error("snapshot {path}: {source}")]
-    Content {
-        /// The snapshot file.
-        path: PathBuf,
-        source: CodecError,
-    },
+    Content { path: PathBuf, source: CodecError },
 }
 
 #[derive(Encode, Decode)]
@@ -112,7 +100,7 @@ pub fn write_snapshot(
 ) -> Result<u64, SnapshotError> {
     let preface =
         PrefaceV1 { meta: meta_bytes.to_vec(), segments: segments.iter().map(SegmentV1::from).collect() };
-    let written = whole_file::replace(path, |file| {
+    let written = atomic_file::replace(path, |file| {
         write_chunks(file, &codec::freeze(&preface), &codec::encode_state(state))
     });
     written.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })

@@ -82,7 +82,6 @@ impl SnapshotDir {
         Ok(None)
     }
 
-    /// The newest snapshot.
     pub fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
         self.lock().clone()
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
-use crate::whole_file;
+use crate::atomic_file;
 use starling_domain::NodeId;
 
 /// File name within the data directory.
@@ -47,12 +47,12 @@ impl Absences {
     }
 
     /// Skips the time until now: without a quorum, this node may be the one that is cut off.
-    pub(super) fn pass_over(&mut self, now: Instant) {
+    pub(super) fn skip(&mut self, now: Instant) {
         self.looked_at = now;
     }
 
     /// Notes which members are heard now.
-    pub(super) fn look(
+    pub(super) fn update(
         &mut self,
         now: Instant,
         members: &BTreeSet<NodeId>,
@@ -111,7 +111,7 @@ fn read(file: &Path) -> io::Result<Seconds> {
 }
 
 fn write(file: &Path, seconds: &Seconds) -> io::Result<()> {
-    whole_file::replace(file, |mut file| file.write_all(&serde_json::to_vec(seconds)?))
+    atomic_file::replace(file, |mut file| file.write_all(&serde_json::to_vec(seconds)?))
 }
 
 #[cfg(test)]
@@ -139,8 +139,8 @@ mod tests {
     fn time_without_a_quorum_does_not_count() {
         let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
         let mut absences = Absences::open(dir.path(), now);
-        absences.pass_over(now + Duration::from_secs(50));
-        absences.look(now + Duration::from_secs(60), &nodes(&[1, 2]), |node| node.get() == 1);
+        absences.skip(now + Duration::from_secs(50));
+        absences.update(now + Duration::from_secs(60), &nodes(&[1, 2]), |node| node.get() == 1);
         assert_eq!(absences.of_at_least(Duration::from_secs(10)), nodes(&[2]));
         assert_eq!(absences.of_at_least(Duration::from_secs(11)), nodes(&[]));
     }
@@ -153,14 +153,14 @@ mod tests {
         let mut absences = Absences::open(dir.path(), now);
         for _ in 0..20 {
             now += Duration::from_secs(60);
-            absences.look(now, &members, |node| node.get() == 1);
+            absences.update(now, &members, |node| node.get() == 1);
             absences.keep(now).await;
         }
         assert_eq!(absences.of_at_least(Duration::from_secs(1200)), nodes(&[2]));
 
         let mut again = Absences::open(dir.path(), now);
         assert_eq!(again.of_at_least(Duration::from_secs(1200)), nodes(&[2]));
-        again.look(now + Duration::from_secs(86_400), &members, |node| node.get() == 1);
+        again.update(now + Duration::from_secs(86_400), &members, |node| node.get() == 1);
         assert_eq!(again.of_at_least(Duration::from_secs(1260)), nodes(&[2]));
         assert_eq!(again.of_at_least(Duration::from_secs(1261)), nodes(&[]));
     }

@@ -20,8 +20,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::flock::StartError;
-use crate::whole_file;
+use crate::atomic_file;
+use crate::cluster_node::StartError;
 use starling_domain::{ClusterId, NodeId, NodeUuid};
 
 /// File name within the data directory.
@@ -82,7 +82,6 @@ pub enum ClusterRole {
     },
     Member {
         cluster_id: ClusterId,
-        /// Id of the node in its cluster.
         node_id: NodeId,
     },
 }
@@ -99,21 +98,12 @@ pub enum IdentityError {
     #[error(
         "{path} cannot be read: {reason}; restore it from a backup, or remove the node from its cluster and start it with an empty data directory"
     )]
-    Unreadable {
-        /// The identity file.
-        path: PathBuf,
-        reason: String,
-    },
+    Unreadable { path: PathBuf, reason: String },
     /// The node is a member, but its log is gone.
     #[error(
         "{path} says that this node is node {node_id} of cluster {cluster_id}, but the log beside it is not: the disk was lost or mixed up. A node must never vote without its log: on a living node run `starling node remove {node_id}`, then start this one with an empty data directory and --join"
     )]
-    LogLost {
-        /// The identity file.
-        path: PathBuf,
-        cluster_id: ClusterId,
-        node_id: NodeId,
-    },
+    LogLost { path: PathBuf, cluster_id: ClusterId, node_id: NodeId },
     /// The log exists, but the identity that wrote it is gone.
     #[error(
         "the log beside {path} belongs to cluster {cluster_id}, but the file that says which node it is is gone; restore the file, or remove the node from its cluster and start with an empty data directory"
@@ -278,7 +268,7 @@ fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
 }
 
 fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    let written = whole_file::replace(path, |mut file| {
+    let written = atomic_file::replace(path, |mut file| {
         let mut bytes = serde_json::to_vec_pretty(identity)?;
         bytes.push(b'\n');
         file.write_all(&bytes)

@@ -22,7 +22,7 @@ use starling_domain::{ClusterId, NodeId, NodeUuid};
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// Decides on the admission of new nodes. See [`super::admission`].
-pub trait Admission: Send + Sync + 'static {
+pub trait JoinPolicy: Send + Sync + 'static {
     /// Answers a request to join. `FAILED_PRECONDITION` is a final refusal. After any other error the node
     /// may ask again.
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, Status>>;
@@ -46,7 +46,7 @@ struct Inner {
 struct Inside {
     cluster_id: ClusterId,
     node_id: NodeId,
-    admission: Arc<dyn Admission>,
+    admission: Arc<dyn JoinPolicy>,
     gossip: GossipInlet,
 }
 
@@ -68,7 +68,7 @@ impl MembershipService {
         &self,
         cluster_id: ClusterId,
         node_id: NodeId,
-        admission: Arc<dyn Admission>,
+        admission: Arc<dyn JoinPolicy>,
         gossip: GossipInlet,
     ) {
         let inside = Inside { cluster_id, node_id, admission, gossip };

@@ -28,9 +28,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use uuid::Uuid;
 
 use self::absences::Absences;
-use self::plan::{Change, MemberView, View, may_stop, plan};
-use crate::consensus::older_copy::Acknowledgements;
+use self::plan::{MemberView, MembershipView, VoterChange, may_stop, plan};
 use crate::consensus::raft_types::TypeConfig;
+use crate::consensus::stale_disk::Acknowledgements;
 use crate::consensus::{AppliedState, Consensus};
 use crate::health::monitor::HealthMonitor;
 use starling_domain::{ClusterCommand, Command, Member, MemberCommand, NodeId, Principal, RequestId};
@@ -121,14 +121,14 @@ struct Autopilot<SM: RaftStateMachine<TypeConfig>> {
 impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     async fn listen(&mut self) {
         if !self.consensus.status().has_quorum {
-            return self.absences.pass_over(Instant::now());
+            return self.absences.skip(Instant::now());
         }
         let applied = self.consensus.applied();
         let members = applied.state.members.iter().map(|member| member.node_id).collect();
         let reached = reached(&self.raft.metrics().borrow_watched());
         let live: BTreeSet<NodeId> = self.consensus.core().peers.live().borrow().keys().copied().collect();
         let now = Instant::now();
-        self.absences.look(now, &members, |node| live.contains(&node) || reached.contains(&node));
+        self.absences.update(now, &members, |node| live.contains(&node) || reached.contains(&node));
         self.absences.keep(now).await;
     }
 
@@ -161,24 +161,24 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     }
 
     /// Lets older copies that have lost their vote receive the log from where theirs ends.
-    async fn let_begin_anew(&self, view: &View) {
-        for node in view.older_copies.iter().filter(|node| view.settled && !view.votes(**node)) {
+    async fn let_begin_anew(&self, view: &MembershipView) {
+        for node in view.stale_nodes.iter().filter(|node| view.settled && !view.votes(**node)) {
             match self.raft.trigger().allow_next_revert(&node.get(), true).await {
                 Ok(Ok(())) => tracing::info!(%node, "has no vote now, and gets the entries that it has lost"),
                 Ok(Err(gone)) => tracing::debug!(%node, %gone, "nothing is replicated to it any more"),
                 Err(error) => return tracing::warn!(%node, %error, "could not be let begin anew"),
             }
-            self.acknowledged.forgive(*node);
+            self.acknowledged.reset(*node);
         }
     }
 
-    fn look(&mut self, metrics: &RaftMetrics<TypeConfig>, applied: &AppliedState) -> View {
+    fn look(&mut self, metrics: &RaftMetrics<TypeConfig>, applied: &AppliedState) -> MembershipView {
         let membership = metrics.membership_config.membership();
         let ids = |ids: &mut dyn Iterator<Item = u64>| ids.map(NodeId::new).collect::<BTreeSet<_>>();
         let learners = ids(&mut membership.learner_ids());
         let voter_sets = membership.get_joint_config().iter();
-        let older_copies = self.acknowledged.older_copies();
-        let reached = reached(metrics).difference(&older_copies).copied().collect();
+        let stale_nodes = self.acknowledged.stale_nodes();
+        let reached = reached(metrics).difference(&stale_nodes).copied().collect();
         let known = ids(&mut membership.nodes().map(|(node, _)| *node));
         // A node that Raft knows has joined in an earlier entry. Until that entry is applied here, a new
         // leader would take members for strangers.
@@ -189,7 +189,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let mut gone = self.absences.of_at_least(NON_VOTING_FORGET_AFTER);
         gone.retain(|node| applied.state.members.get(*node).is_some_and(|member| is_non_voting(member)));
         gone.extend(self.absences.of_at_least(self.config.forget_after));
-        View {
+        MembershipView {
             this_node: self.consensus.node_id(),
             members: applied.state.members.iter().map(|member| (member.node_id, seen(member))).collect(),
             feature_level: applied.state.cluster.feature_level,
@@ -200,7 +200,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             unhealthy_for: self.unhealthy_for(&known, &health.healthy),
             stopping: health.stopping,
             reached,
-            older_copies,
+            stale_nodes,
             gone,
             voters_max: self.config.voters_max,
             dead_after: self.config.dead_after,
@@ -221,30 +221,32 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
 
     async fn carry_out(
         &self,
-        change: &Change,
+        change: &VoterChange,
         metrics: &RaftMetrics<TypeConfig>,
         applied: &AppliedState,
     ) -> Result<(), String> {
         match change {
-            Change::FinishJoint => self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), metrics).await,
-            Change::AddLearner(node) => {
+            VoterChange::FinishJoint => {
+                self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), metrics).await
+            }
+            VoterChange::AddLearner(node) => {
                 let member = applied.state.members.get(*node).ok_or("the node is gone already")?;
                 let node = BasicNode::new(member.addresses.peer.clone());
                 let added = BTreeMap::from([(member.node_id.get(), node)]);
                 self.change(ChangeMembers::AddNodes(added), metrics).await
             }
-            Change::DropLearner(node) => {
+            VoterChange::DropLearner(node) => {
                 self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.get()])), metrics).await
             }
-            Change::SetVoters(voters) => {
+            VoterChange::SetVoters(voters) => {
                 let voters = voters.iter().map(|node| node.get()).collect();
                 self.change(ChangeMembers::ReplaceAllVoters(voters), metrics).await
             }
-            Change::TransferLeadership(node) => self.transfer(*node).await,
-            Change::Forget(node) => {
+            VoterChange::TransferLeadership(node) => self.transfer(*node).await,
+            VoterChange::Forget(node) => {
                 self.propose(Command::Member(MemberCommand::Remove { node_id: *node })).await
             }
-            Change::RaiseFeatureLevel(level) => {
+            VoterChange::RaiseFeatureLevel(level) => {
                 self.propose(Command::Cluster(ClusterCommand::RaiseFeatureLevel { level: *level })).await
             }
         }

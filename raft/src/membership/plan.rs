@@ -14,9 +14,8 @@ const VOTERS_MIN: usize = 3;
 /// After an election, a node may count as unhealthy for a moment by the verdict of the former leader.
 const SURELY_UNHEALTHY_AFTER: Duration = Duration::from_secs(1);
 
-/// The cluster as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
+pub struct MembershipView {
     /// The leader.
     pub this_node: NodeId,
     /// Members of the cluster according to the log.
@@ -31,7 +30,7 @@ pub struct View {
     /// Nodes that have answered Raft recently. This node need not be among them.
     pub reached: BTreeSet<NodeId>,
     /// Nodes whose disk is an older copy of itself. They count as silent.
-    pub older_copies: BTreeSet<NodeId>,
+    pub stale_nodes: BTreeSet<NodeId>,
     /// Nodes whose log is nearly as long as the leader's.
     pub caught_up: BTreeSet<NodeId>,
     /// The unhealthy nodes, each with the time since it was last healthy.
@@ -58,7 +57,7 @@ pub struct MemberView {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum VoterChange {
     /// Leave a joint configuration that a former leader left behind.
     FinishJoint,
     /// Replicate the log to a member.
@@ -76,7 +75,7 @@ pub enum Change {
 }
 
 /// Returns the next change, if one is due and safe.
-pub fn plan(view: &View) -> Option<Change> {
+pub fn plan(view: &MembershipView) -> Option<VoterChange> {
     // An unhealthy leader may be unable to settle anything.
     if let Some(change) = replace_unhealthy_leader(view) {
         return Some(change);
@@ -86,7 +85,7 @@ pub fn plan(view: &View) -> Option<Change> {
     }
     if view.voter_sets.len() > 1 {
         let safe = view.voter_sets.iter().all(|voters| view.has_living_majority(voters));
-        return safe.then_some(Change::FinishJoint);
+        return safe.then_some(VoterChange::FinishJoint);
     }
     let voters = view.voter_sets.first()?;
     drop_learner(view)
@@ -100,7 +99,7 @@ pub fn plan(view: &View) -> Option<Change> {
 }
 
 /// Returns the stopping nodes that need not wait for `next`, the planned change, or for later ones.
-pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
+pub fn may_stop(view: &MembershipView, next: Option<&VoterChange>) -> BTreeSet<NodeId> {
     // A new leader has yet to find out which nodes could take a vote.
     let is_unknown = |node: &NodeId| {
         let could_vote = view.is_healthy(*node) && view.caught_up.contains(node);
@@ -111,10 +110,10 @@ pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
         && !matches!(
             next,
             Some(
-                Change::SetVoters(_)
-                    | Change::TransferLeadership(_)
-                    | Change::AddLearner(_)
-                    | Change::DropLearner(_)
+                VoterChange::SetVoters(_)
+                    | VoterChange::TransferLeadership(_)
+                    | VoterChange::AddLearner(_)
+                    | VoterChange::DropLearner(_)
             )
         );
     let is_free = |node: &&NodeId| is_done || (!view.votes(**node) && **node != view.this_node);
@@ -122,7 +121,7 @@ pub fn may_stop(view: &View, next: Option<&Change>) -> BTreeSet<NodeId> {
 }
 
 /// Hands over only if the successor can win without this node, whose vote may not arrive or not be synced.
-fn replace_unhealthy_leader(view: &View) -> Option<Change> {
+fn replace_unhealthy_leader(view: &MembershipView) -> Option<VoterChange> {
     if !view.is_surely_unhealthy(view.this_node) {
         return None;
     }
@@ -130,21 +129,21 @@ fn replace_unhealthy_leader(view: &View) -> Option<Change> {
         voters.iter().filter(|node| view.is_healthy(**node)).count() > voters.len() / 2
     };
     let voters = view.voter_sets.last().filter(|_| view.voter_sets.iter().all(can_elect))?;
-    view.successor(voters).map(Change::TransferLeadership)
+    view.successor(voters).map(VoterChange::TransferLeadership)
 }
 
-fn drop_learner(view: &View) -> Option<Change> {
+fn drop_learner(view: &MembershipView) -> Option<VoterChange> {
     let removed = view.learners.iter().find(|node| !view.is_member(**node))?;
-    Some(Change::DropLearner(*removed))
+    Some(VoterChange::DropLearner(*removed))
 }
 
-fn add_learner(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
+fn add_learner(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChange> {
     let unknown = |node: &&NodeId| !voters.contains(node) && !view.learners.contains(node);
-    view.members.keys().find(unknown).copied().map(Change::AddLearner)
+    view.members.keys().find(unknown).copied().map(VoterChange::AddLearner)
 }
 
 /// Removes one voter that has left the cluster, has forgotten its votes, is dead or must not vote.
-fn replace_voter(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
+fn replace_voter(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChange> {
     let others = || voters.iter().filter(|node| **node != view.this_node);
     let spare = view.candidates().next();
     let removed = others()
@@ -154,7 +153,7 @@ fn replace_voter(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
     if let Some(removed) = removed {
         return view.set_voters_if_safe(voters, replaced(voters, *removed, spare));
     }
-    if let Some(older_copy) = others().find(|node| view.older_copies.contains(node)) {
+    if let Some(older_copy) = others().find(|node| view.stale_nodes.contains(node)) {
         return view.set_voters_if_safe(voters, replaced(voters, *older_copy, spare));
     }
     let unfit = others().find(|node| view.is_dead(**node) || view.is_non_voting(**node));
@@ -168,13 +167,13 @@ fn replace_voter(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
     }
     // The leader itself was removed. It hands over leadership first, if another voter can take over.
     match view.successor(voters) {
-        Some(successor) => Some(Change::TransferLeadership(successor)),
+        Some(successor) => Some(VoterChange::TransferLeadership(successor)),
         None => spare.and_then(|_| view.set_voters_if_safe(voters, replaced(voters, view.this_node, spare))),
     }
 }
 
 /// Takes the vote of one node that is stopping or down, if the voters that stay could not survive another loss.
-fn protect_majority(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
+fn protect_majority(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChange> {
     let staying = voters.iter().filter(|node| view.stays(**node)).count();
     let is_at_risk = staying <= voters.len() / 2 + 1 && !voters.is_disjoint(&view.stopping);
     // If the whole cluster stops, all votes stay where they are, so that any majority can start it again.
@@ -194,7 +193,7 @@ fn replaced(voters: &BTreeSet<NodeId>, out: NodeId, spare: Option<NodeId>) -> BT
 }
 
 /// Brings the number of voters to the largest odd number for which there are nodes.
-fn resize(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
+fn resize(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChange> {
     if voters.iter().any(|node| !view.is_member(*node)) {
         return None;
     }
@@ -221,26 +220,26 @@ fn odd_at_most(count: usize) -> usize {
     if count.is_multiple_of(2) { count.saturating_sub(1).max(1) } else { count }
 }
 
-fn move_leadership(view: &View, voters: &BTreeSet<NodeId>) -> Option<Change> {
+fn move_leadership(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChange> {
     let successor = view.successor(voters)?;
     let must_go = view.stopping.contains(&view.this_node)
         || view.is_non_voting(view.this_node)
         || !voters.contains(&view.this_node);
     let is_better = view.members.get(&view.this_node)?.draining && !view.members.get(&successor)?.draining;
-    (must_go || is_better).then_some(Change::TransferLeadership(successor))
+    (must_go || is_better).then_some(VoterChange::TransferLeadership(successor))
 }
 
-fn forget(view: &View) -> Option<Change> {
+fn forget(view: &MembershipView) -> Option<VoterChange> {
     let is_gone = |node: &&NodeId| view.is_member(**node) && !view.is_reached(**node) && !view.votes(**node);
-    view.gone.iter().find(is_gone).copied().map(Change::Forget)
+    view.gone.iter().find(is_gone).copied().map(VoterChange::Forget)
 }
 
-fn raise_feature_level(view: &View) -> Option<Change> {
+fn raise_feature_level(view: &MembershipView) -> Option<VoterChange> {
     let readable = view.members.values().map(|member| member.max_feature_level).min()?;
-    (readable > view.feature_level).then_some(Change::RaiseFeatureLevel(readable))
+    (readable > view.feature_level).then_some(VoterChange::RaiseFeatureLevel(readable))
 }
 
-impl View {
+impl MembershipView {
     fn is_member(&self, node: NodeId) -> bool {
         self.members.contains_key(&node)
     }
@@ -291,7 +290,7 @@ impl View {
         let is_coming = |node: &&NodeId| {
             self.may_vote(**node)
                 && !(self.caught_up.contains(node) && self.is_healthy(**node))
-                && (self.is_reached(**node) || self.older_copies.contains(node))
+                && (self.is_reached(**node) || self.stale_nodes.contains(node))
         };
         self.learners.iter().filter(is_coming).count()
     }
@@ -312,9 +311,9 @@ impl View {
         living > voters.len() / 2
     }
 
-    fn set_voters_if_safe(&self, old: &BTreeSet<NodeId>, new: BTreeSet<NodeId>) -> Option<Change> {
+    fn set_voters_if_safe(&self, old: &BTreeSet<NodeId>, new: BTreeSet<NodeId>) -> Option<VoterChange> {
         let safe = !new.is_empty() && self.has_living_majority(old) && self.has_living_majority(&new);
-        safe.then_some(Change::SetVoters(new))
+        safe.then_some(VoterChange::SetVoters(new))
     }
 }
 

@@ -27,7 +27,7 @@ const KEY_TRIES: u32 = 4;
 
 /// A secret of 256 random bits, written as `flock-…`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct FlockSecret([u8; SECRET_BYTES]);
+pub struct ClusterSecret([u8; SECRET_BYTES]);
 
 /// The text is not a secret. The error does not repeat the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum InvalidSecret {
     Missing,
 }
 
-impl FlockSecret {
+impl ClusterSecret {
     pub fn generate() -> Self {
         Self(rand::random())
     }
@@ -67,19 +67,19 @@ impl FlockSecret {
     }
 }
 
-impl fmt::Display for FlockSecret {
+impl fmt::Display for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{PREFIX}{}{}", hex::encode(self.0), hex::encode(self.check()))
     }
 }
 
-impl fmt::Debug for FlockSecret {
+impl fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FlockSecret")
+        f.write_str("ClusterSecret")
     }
 }
 
-impl FromStr for FlockSecret {
+impl FromStr for ClusterSecret {
     type Err = InvalidSecret;
 
     fn from_str(text: &str) -> Result<Self, InvalidSecret> {
@@ -109,7 +109,7 @@ pub struct Certified {
 
 impl Authority {
     /// Derives the authority called `name` from the secret.
-    pub fn of(secret: &FlockSecret, name: &str) -> Result<Self, rcgen::Error> {
+    pub fn of(secret: &ClusterSecret, name: &str) -> Result<Self, rcgen::Error> {
         let mut key = Err(rcgen::Error::CouldNotParseKeyPair);
         for attempt in 0..KEY_TRIES {
             let number = secret.derive(&format!("{name} {attempt}"));
@@ -161,16 +161,16 @@ mod tests {
 
     #[test]
     fn a_secret_is_read_as_it_was_written_and_never_shown_by_chance() {
-        let secret = FlockSecret::generate();
+        let secret = ClusterSecret::generate();
         let text = secret.to_string();
         assert_eq!((text.len(), text.parse()), (78, Ok(secret.clone())));
-        assert_eq!(format!("{secret:?}"), "FlockSecret");
-        assert_ne!(secret, FlockSecret::generate());
+        assert_eq!(format!("{secret:?}"), "ClusterSecret");
+        assert_ne!(secret, ClusterSecret::generate());
     }
 
     #[test]
     fn what_is_no_secret_is_refused_with_what_to_do_and_not_repeated() {
-        let text = FlockSecret([7; SECRET_BYTES]).to_string();
+        let text = ClusterSecret([7; SECRET_BYTES]).to_string();
         let mistyped = text.replacen("07", "08", 1);
         for (wrong, error) in [
             ("hunter2", InvalidSecret::Other),
@@ -178,22 +178,22 @@ mod tests {
             (&mistyped, InvalidSecret::Damaged),
             ("# none yet\n\n", InvalidSecret::Missing),
         ] {
-            assert_eq!(FlockSecret::read_all(wrong), Err(error), "{wrong}");
+            assert_eq!(ClusterSecret::read_all(wrong), Err(error), "{wrong}");
             assert!(!error.to_string().contains(wrong));
         }
     }
 
     #[test]
     fn a_file_has_the_new_secret_and_the_old_one_while_it_changes() {
-        let (new, old) = (FlockSecret::generate(), FlockSecret::generate());
+        let (new, old) = (ClusterSecret::generate(), ClusterSecret::generate());
         let file = format!("# since March\n{new}\n{old}\n");
-        assert_eq!(FlockSecret::read_all(&file), Ok(vec![new, old]));
+        assert_eq!(ClusterSecret::read_all(&file), Ok(vec![new, old]));
     }
 
     #[test]
     fn each_purpose_has_bits_of_its_own_and_everyone_the_same() {
-        let secret = FlockSecret([7; SECRET_BYTES]);
-        assert_eq!(secret.derive("a"), FlockSecret([7; SECRET_BYTES]).derive("a"));
+        let secret = ClusterSecret([7; SECRET_BYTES]);
+        assert_eq!(secret.derive("a"), ClusterSecret([7; SECRET_BYTES]).derive("a"));
         assert_ne!(secret.derive("a"), secret.derive("b"));
         let key = |name: &str| Authority::of(&secret, name).unwrap().issuer.key().public_key_raw().to_vec();
         assert_eq!(key("peers"), key("peers"));

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::peer_stream::PeerStream;
-use super::secret::{Authority, Certified, FlockSecret};
+use super::secret::{Authority, Certified, ClusterSecret};
 
 const AUTHORITY: &str = "Starling peers";
 /// Name in the certificate of every peer. The calls themselves say which node it is.
@@ -44,13 +44,13 @@ pub struct NoKeys(String);
 impl PeerTls {
     /// The first secret certifies, and all secrets are trusted. Unless `is_required` is set, nodes without
     /// encryption are accepted too, for the time in which a cluster introduces the secret.
-    pub fn new(secrets: &[FlockSecret], is_required: bool) -> Result<Self, NoKeys> {
+    pub fn new(secrets: &[ClusterSecret], is_required: bool) -> Result<Self, NoKeys> {
         let keys = RwLock::new(keys(secrets)?);
         Ok(Self(Some(Arc::new(Inner { is_required, keys }))))
     }
 
     /// Replaces the secrets for new connections.
-    pub fn change(&self, secrets: &[FlockSecret]) -> Result<(), NoKeys> {
+    pub fn change(&self, secrets: &[ClusterSecret]) -> Result<(), NoKeys> {
         let keys = keys(secrets)?;
         if let Some(inner) = &self.0 {
             *inner.keys.write().unwrap_or_else(PoisonError::into_inner) = keys;
@@ -75,7 +75,7 @@ impl PeerTls {
         let connector = TlsConnector::from(inner.keys().client);
         match connector.connect(name, connect(address).await?).await {
             Ok(stream) => Ok(PeerStream::Tls(Box::new(stream.into()))),
-            Err(error) if inner.is_required || is_other_flock(&error) => Err(error),
+            Err(error) if inner.is_required || is_other_cluster(&error) => Err(error),
             // The other node has no secret yet.
             Err(_) => Ok(PeerStream::Open(connect(address).await?)),
         }
@@ -102,12 +102,12 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
 }
 
 /// Whether the other side speaks TLS but one of the two does not trust the other.
-fn is_other_flock(error: &io::Error) -> bool {
+fn is_other_cluster(error: &io::Error) -> bool {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
 }
 
-fn keys(secrets: &[FlockSecret]) -> Result<Keys, NoKeys> {
+fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
     let said = |error: &dyn std::fmt::Display| NoKeys(error.to_string());
     let authorities: Vec<Authority> = secrets
         .iter()
@@ -180,14 +180,14 @@ mod tests {
         hears.await.unwrap()
     }
 
-    fn tls(secrets: &[&FlockSecret], is_required: bool) -> PeerTls {
-        let secrets: Vec<FlockSecret> = secrets.iter().map(|secret| (*secret).clone()).collect();
+    fn tls(secrets: &[&ClusterSecret], is_required: bool) -> PeerTls {
+        let secrets: Vec<ClusterSecret> = secrets.iter().map(|secret| (*secret).clone()).collect();
         PeerTls::new(&secrets, is_required).unwrap()
     }
 
     #[tokio::test]
     async fn who_has_the_secret_is_heard_and_nobody_else() {
-        let (ours, theirs) = (FlockSecret::generate(), FlockSecret::generate());
+        let (ours, theirs) = (ClusterSecret::generate(), ClusterSecret::generate());
         let required = tls(&[&ours], true);
         assert_eq!(said(&required, &tls(&[&ours], true)).await, Ok("hello".to_owned()));
         let refused = said(&tls(&[&theirs], true), &required).await.unwrap_err();
@@ -198,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     async fn while_a_cluster_moves_both_ways_of_speaking_are_understood() {
-        let (ours, theirs) = (FlockSecret::generate(), FlockSecret::generate());
+        let (ours, theirs) = (ClusterSecret::generate(), ClusterSecret::generate());
         let (open, moving) = (PeerTls::default(), tls(&[&ours], false));
         for (here, there) in [(&open, &moving), (&moving, &open), (&moving, &moving)] {
             assert_eq!(said(here, there).await, Ok("hello".to_owned()));
@@ -211,9 +211,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_secret_is_changed_node_by_node_without_a_moment_apart() {
-        let (old, new) = (FlockSecret::generate(), FlockSecret::generate());
-        let steps: [&[&FlockSecret]; 4] = [&[&old], &[&old, &new], &[&new, &old], &[&new]];
-        let secrets = |step: &[&FlockSecret]| step.iter().map(|secret| (*secret).clone()).collect::<Vec<_>>();
+        let (old, new) = (ClusterSecret::generate(), ClusterSecret::generate());
+        let steps: [&[&ClusterSecret]; 4] = [&[&old], &[&old, &new], &[&new, &old], &[&new]];
+        let secrets =
+            |step: &[&ClusterSecret]| step.iter().map(|secret| (*secret).clone()).collect::<Vec<_>>();
         let (first, second) = (tls(steps[0], true), tls(steps[0], true));
         for step in &steps[1..] {
             first.change(&secrets(step)).unwrap();

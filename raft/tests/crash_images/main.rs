@@ -27,7 +27,7 @@ use starling_raft::log::log_store::{Durability, LogStoreOptions};
 use tempfile::TempDir;
 
 use crate::image::Crash;
-use crate::model::{Found, Model};
+use crate::model::{LogModel, ReopenedLog};
 use crate::trace::Op;
 
 /// These variables mark the recorded process and say where its files are.
@@ -247,7 +247,7 @@ enum Verdict {
 
 /// Opens an image twice, because the log must also be intact after recovery.
 fn open_image(dir: &Path, ops: &[Op], crash: &Crash, experiment: &Experiment) -> Verdict {
-    let mut model = Model::default();
+    let mut model = LogModel::default();
     for op in &ops[..crash.end] {
         if let Op::Note(line) = op {
             model.note(line);
@@ -268,12 +268,12 @@ fn open_image(dir: &Path, ops: &[Op], crash: &Crash, experiment: &Experiment) ->
     Verdict::Intact
 }
 
-fn open_once(dir: &Path, options: &LogStoreOptions) -> Result<Found, log_store::OpenError> {
+fn open_once(dir: &Path, options: &LogStoreOptions) -> Result<ReopenedLog, log_store::OpenError> {
     let mut store = log_store::open(dir, options.clone())?.store;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     Ok(runtime.block_on(async {
         let state = store.get_log_state().await.unwrap();
-        let found = Found {
+        let found = ReopenedLog {
             entries: store.try_get_log_entries(..).await.unwrap(),
             last_log_id: state.last_log_id,
             purged: state.last_purged_log_id,

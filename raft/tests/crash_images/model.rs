@@ -7,11 +7,11 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::{LogId, Vote};
 use starling_raft::consensus::raft_types::TypeConfig;
 
-use crate::workload::{Request, content};
+use crate::workload::{LogRequest, content};
 
 /// All requests so far. The acknowledged ones are applied.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Model {
+pub(crate) struct LogModel {
     entries: BTreeMap<u64, Version>,
     /// Entries that a truncation removed and whose index has had no acknowledged entry since.
     truncated: BTreeMap<u64, Vec<Version>>,
@@ -19,7 +19,7 @@ pub(crate) struct Model {
     marked: bool,
     /// Purges may happen late, so entries up to this index may or may not be there.
     purged_to: Option<u64>,
-    unacknowledged: BTreeMap<u64, Request>,
+    unacknowledged: BTreeMap<u64, LogRequest>,
 }
 
 /// Identifies the entry at an index.
@@ -29,8 +29,7 @@ struct Version {
     bytes: usize,
 }
 
-/// The content of a reopened log.
-pub(crate) struct Found {
+pub(crate) struct ReopenedLog {
     pub(crate) entries: Vec<EntryOf<TypeConfig>>,
     pub(crate) last_log_id: Option<LogIdOf<TypeConfig>>,
     pub(crate) purged: Option<LogIdOf<TypeConfig>>,
@@ -38,15 +37,14 @@ pub(crate) struct Found {
     pub(crate) marked: bool,
 }
 
-impl Model {
-    /// Processes one note.
+impl LogModel {
     pub(crate) fn note(&mut self, line: &str) {
         let mut words = line.split_whitespace();
         let (verb, id) = (words.next().unwrap(), words.next().unwrap().parse().unwrap());
         match verb {
             "ask" => {
-                let request = Request::parse(words);
-                if let Request::Purge { index, .. } = request {
+                let request = LogRequest::parse(words);
+                if let LogRequest::Purge { index, .. } = request {
                     self.purged_to = self.purged_to.max(Some(index));
                 }
                 self.unacknowledged.insert(id, request);
@@ -59,29 +57,29 @@ impl Model {
         }
     }
 
-    fn settle(&mut self, request: &Request) {
+    fn settle(&mut self, request: &LogRequest) {
         match *request {
-            Request::Vote { term, node, committed } => self.vote = Some(vote(term, node, committed)),
-            Request::Append { term, first, count, bytes } => {
+            LogRequest::Vote { term, node, committed } => self.vote = Some(vote(term, node, committed)),
+            LogRequest::Append { term, first, count, bytes } => {
                 for index in first..first + count {
                     self.entries.insert(index, Version { term, bytes });
                     self.truncated.remove(&index);
                 }
             }
-            Request::Truncate { from } => {
+            LogRequest::Truncate { from } => {
                 for (index, version) in self.entries.split_off(&from) {
                     self.truncated.entry(index).or_default().push(version);
                 }
             }
-            Request::Purge { .. } => {}
-            Request::Marker => self.marked = true,
+            LogRequest::Purge { .. } => {}
+            LogRequest::Marker => self.marked = true,
         }
     }
 
     /// Returns `Err(why)` if an acknowledged write is gone, or if something is there that was never
     /// requested. A disk that lies may also bring back truncated entries, as long as no other entry was
     /// acknowledged in their place. This breaks no promise, and the leader truncates them again.
-    pub(crate) fn check(&self, found: &Found, the_disk_lies: bool) -> Result<(), String> {
+    pub(crate) fn check(&self, found: &ReopenedLog, the_disk_lies: bool) -> Result<(), String> {
         self.check_vote(found)?;
         if self.marked && !found.marked {
             return Err("the marker is gone".to_owned());
@@ -120,10 +118,10 @@ impl Model {
         Ok(())
     }
 
-    fn check_vote(&self, found: &Found) -> Result<(), String> {
+    fn check_vote(&self, found: &ReopenedLog) -> Result<(), String> {
         let mut allowed = vec![self.vote];
         for request in self.unacknowledged.values() {
-            if let Request::Vote { term, node, committed } = *request {
+            if let LogRequest::Vote { term, node, committed } = *request {
                 allowed.push(Some(vote(term, node, committed)));
             }
         }
@@ -136,7 +134,7 @@ impl Model {
     fn allowed_at(&self, index: u64) -> Vec<Version> {
         let mut allowed: Vec<_> = self.entries.get(&index).copied().into_iter().collect();
         for request in self.unacknowledged.values() {
-            if let Request::Append { term, first, count, bytes } = *request
+            if let LogRequest::Append { term, first, count, bytes } = *request
                 && (first..first + count).contains(&index)
             {
                 allowed.push(Version { term, bytes });
@@ -148,7 +146,7 @@ impl Model {
     /// Indices whose entries must be there.
     fn required(&self) -> BTreeSet<u64> {
         let cut = self.unacknowledged.values().filter_map(|request| match request {
-            Request::Truncate { from } => Some(*from),
+            LogRequest::Truncate { from } => Some(*from),
             _ => None,
         });
         let end = cut.min().unwrap_or(u64::MAX);

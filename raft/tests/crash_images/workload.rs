@@ -19,9 +19,8 @@ use uuid::Uuid;
 
 use crate::image::Dice;
 
-/// One request to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum LogRequest {
     Vote { term: u64, node: u64, committed: bool },
     Append { term: u64, first: u64, count: u64, bytes: usize },
     Truncate { from: u64 },
@@ -29,7 +28,7 @@ pub(crate) enum Request {
     Marker,
 }
 
-impl Request {
+impl LogRequest {
     fn line(&self) -> String {
         match self {
             Self::Vote { term, node, committed } => format!("vote {term} {node} {committed}"),
@@ -40,7 +39,7 @@ impl Request {
         }
     }
 
-    /// Parses the text that [`Request::line`] wrote.
+    /// Parses the text that [`LogRequest::line`] wrote.
     pub(crate) fn parse<'a>(mut words: impl Iterator<Item = &'a str>) -> Self {
         let kind = words.next().unwrap();
         let mut word = || words.next().unwrap();
@@ -71,7 +70,7 @@ pub(crate) fn content(term: u64, index: u64, bytes: usize) -> EntryPayload<Envel
     EntryPayload::Normal(EnvelopeBytes(Bytes::from(bytes)))
 }
 
-type Answer = Pin<Box<dyn Future<Output = ()>>>;
+type Completion = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Client {
     store: LogStore,
@@ -86,13 +85,13 @@ impl Client {
     }
 
     /// Sends a request, and returns the future acknowledgement.
-    async fn ask(&mut self, request: Request) -> (u64, Answer) {
+    async fn ask(&mut self, request: LogRequest) -> (u64, Completion) {
         self.next_id += 1;
         let id = self.next_id;
         self.note(&format!("ask {id} {}\n", request.line()));
         let mut store = self.store.clone();
-        let answer: Answer = match request {
-            Request::Append { term, first, count, bytes } => {
+        let answer: Completion = match request {
+            LogRequest::Append { term, first, count, bytes } => {
                 let entries: Vec<_> = (first..first + count)
                     .map(|index| Entry {
                         log_id: LogId::new(LeaderId { term, node_id: 1 }, index),
@@ -103,15 +102,15 @@ impl Client {
                 store.append(entries, IOFlushed::signal(sender)).await.unwrap();
                 Box::pin(async { flushed.await.unwrap().unwrap() })
             }
-            Request::Purge { term, index } => {
+            LogRequest::Purge { term, index } => {
                 store.purge(LogId::new(LeaderId { term, node_id: 1 }, index)).await.unwrap();
                 Box::pin(async {})
             }
-            Request::Vote { term, node, committed } => Box::pin(async move {
+            LogRequest::Vote { term, node, committed } => Box::pin(async move {
                 let vote = if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) };
                 store.save_vote(&vote).await.unwrap();
             }),
-            Request::Truncate { from } => Box::pin(async move {
+            LogRequest::Truncate { from } => Box::pin(async move {
                 let state = store.get_log_state().await.unwrap();
                 let mut keep = state.last_log_id.unwrap();
                 let kept =
@@ -119,21 +118,21 @@ impl Client {
                 keep = kept.first().map_or(keep, |entry| entry.log_id);
                 store.truncate_after(Some(keep)).await.unwrap();
             }),
-            Request::Marker => Box::pin(async move {
+            LogRequest::Marker => Box::pin(async move {
                 store.set_marker(ClusterId::new(Uuid::from_u128(1))).await.unwrap();
             }),
         };
         (id, answer)
     }
 
-    async fn ask_and_wait(&mut self, request: Request) {
+    async fn ask_and_wait(&mut self, request: LogRequest) {
         let (id, answer) = self.ask(request).await;
         answer.await;
         self.note(&format!("done {id}\n"));
     }
 
     /// Sends all requests before it waits for any acknowledgement, so that groups form.
-    async fn burst(&mut self, requests: Vec<Request>) {
+    async fn burst(&mut self, requests: Vec<LogRequest>) {
         let mut waiting = Vec::new();
         for request in requests {
             waiting.push(self.ask(request).await);
@@ -145,11 +144,11 @@ impl Client {
     }
 }
 
-fn append(term: u64, first: u64, count: u64, bytes: usize) -> Request {
-    Request::Append { term, first, count, bytes }
+fn append(term: u64, first: u64, count: u64, bytes: usize) -> LogRequest {
+    LogRequest::Append { term, first, count, bytes }
 }
 
-fn run(dir: &Path, notes: &Path, options: &LogStoreOptions, sessions: Vec<Vec<Vec<Request>>>) {
+fn run(dir: &Path, notes: &Path, options: &LogStoreOptions, sessions: Vec<Vec<Vec<LogRequest>>>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let notes = File::options().append(true).create(true).open(notes).unwrap();
@@ -158,7 +157,7 @@ fn run(dir: &Path, notes: &Path, options: &LogStoreOptions, sessions: Vec<Vec<Ve
             let store = log_store::open(dir, options.clone()).unwrap().store;
             let mut client = Client { store, notes: notes.try_clone().unwrap(), next_id };
             for step in session {
-                match <[Request; 1]>::try_from(step) {
+                match <[LogRequest; 1]>::try_from(step) {
                     Ok([request]) => client.ask_and_wait(request).await,
                     Err(requests) => client.burst(requests).await,
                 }
@@ -174,9 +173,9 @@ fn run(dir: &Path, notes: &Path, options: &LogStoreOptions, sessions: Vec<Vec<Ve
 pub(crate) fn everything(dir: &Path, notes: &Path, options: &LogStoreOptions) {
     let one = |request| vec![request];
     let mut first = vec![
-        one(Request::Marker),
-        one(Request::Vote { term: 1, node: 1, committed: false }),
-        one(Request::Vote { term: 1, node: 1, committed: true }),
+        one(LogRequest::Marker),
+        one(LogRequest::Vote { term: 1, node: 1, committed: false }),
+        one(LogRequest::Vote { term: 1, node: 1, committed: true }),
     ];
     for index in 0..12 {
         first.push(one(append(1, index, 1, 100 + 50 * index as usize)));
@@ -185,25 +184,25 @@ pub(crate) fn everything(dir: &Path, notes: &Path, options: &LogStoreOptions) {
     first.push(one(append(1, 60, 20, 500)));
     first.push(one(append(1, 80, 1, 90_000)));
     first.push(one(append(1, 81, 1, 1_200_000)));
-    first.push(vec![append(1, 82, 4, 5_000), Request::Vote { term: 2, node: 2, committed: false }]);
-    first.push(one(Request::Truncate { from: 84 }));
+    first.push(vec![append(1, 82, 4, 5_000), LogRequest::Vote { term: 2, node: 2, committed: false }]);
+    first.push(one(LogRequest::Truncate { from: 84 }));
     first.push(one(append(2, 84, 3, 700)));
-    first.push(vec![Request::Purge { term: 1, index: 40 }, append(2, 87, 2, 200)]);
-    first.push(vec![append(2, 89, 3, 100), Request::Truncate { from: 90 }]);
+    first.push(vec![LogRequest::Purge { term: 1, index: 40 }, append(2, 87, 2, 200)]);
+    first.push(vec![append(2, 89, 3, 100), LogRequest::Truncate { from: 90 }]);
     first.push(one(append(3, 90, 5, 100)));
 
-    let mut second = vec![one(Request::Vote { term: 3, node: 1, committed: true })];
+    let mut second = vec![one(LogRequest::Vote { term: 3, node: 1, committed: true })];
     second.push((95..115).map(|index| append(3, index, 2, 150)).step_by(2).collect());
-    second.push(vec![Request::Purge { term: 1, index: 81 }, append(3, 115, 1, 4_200)]);
+    second.push(vec![LogRequest::Purge { term: 1, index: 81 }, append(3, 115, 1, 4_200)]);
     for index in 116..122 {
         second.push(one(append(3, index, 1, 50)));
     }
 
-    let mut third = vec![one(Request::Vote { term: 4, node: 3, committed: false })];
+    let mut third = vec![one(LogRequest::Vote { term: 4, node: 3, committed: false })];
     for index in 122..134 {
         third.push(one(append(3, index, 1, 20 * (index - 121) as usize)));
     }
-    third.push(one(Request::Truncate { from: 130 }));
+    third.push(one(LogRequest::Truncate { from: 130 }));
     third.push(one(append(5, 130, 2, 2_000)));
     run(dir, notes, options, vec![first, second, third]);
 }
@@ -213,12 +212,12 @@ pub(crate) fn churn(dir: &Path, notes: &Path, options: &LogStoreOptions) {
     let mut sessions = Vec::new();
     let mut next = 0;
     for session in 0..3 {
-        let mut steps = vec![vec![Request::Vote { term: session + 1, node: 1, committed: true }]];
+        let mut steps = vec![vec![LogRequest::Vote { term: session + 1, node: 1, committed: true }]];
         for _ in 0..30 {
             let mut step: Vec<_> = (next..next + 6).map(|index| append(1, index, 1, 1_500)).collect();
             next += 6;
             if next >= 24 {
-                step.push(Request::Purge { term: 1, index: next - 20 });
+                step.push(LogRequest::Purge { term: 1, index: next - 20 });
             }
             steps.push(step);
         }

@@ -3,6 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod cluster;
-mod flock;
 mod membership_changes;
 mod single_node;
+mod test_node;

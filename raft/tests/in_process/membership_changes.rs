@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::flock::{Node, PATIENCE, config, propose, three_voters};
+use crate::test_node::{PATIENCE, TestNode, config, propose, three_voters};
 use bytes::Bytes;
 use starling_domain::{Command, FeatureLevel, MemberCommand, NodeId};
 use starling_proto::peer::membership_client::MembershipClient;
 use starling_proto::peer::{Addresses, JoinRequest};
-use starling_raft::flock::{Flock, StartError};
+use starling_raft::cluster_node::{ClusterNode, StartError};
 use starling_raft::peers::dial::dial;
 use starling_raft::peers::tls::PeerTls;
 use tokio::time::timeout;
@@ -18,13 +18,13 @@ use tonic::service::Routes;
 use uuid::Uuid;
 
 /// Starts three voters and, as the last node, a learner.
-async fn three_voters_and_a_learner(dir: &Path, dead_after: Duration) -> Vec<Node> {
-    let mut nodes: Vec<Node> = Vec::new();
+async fn three_voters_and_a_learner(dir: &Path, dead_after: Duration) -> Vec<TestNode> {
+    let mut nodes: Vec<TestNode> = Vec::new();
     for number in 0..4 {
         let seed: Vec<String> = nodes.first().map(|first| first.address.clone()).into_iter().collect();
         let seed: Vec<&str> = seed.iter().map(String::as_str).collect();
         let data_dir = dir.join(number.to_string());
-        nodes.push(Node::start_with(&data_dir, &seed, |config| config.dead_after = dead_after).await);
+        nodes.push(TestNode::start_with(&data_dir, &seed, |config| config.dead_after = dead_after).await);
         let (voters, learners) = [(1, 0), (1, 1), (3, 0), (3, 1)][number];
         for node in &nodes {
             node.status_where("the next size", |status| {
@@ -36,12 +36,12 @@ async fn three_voters_and_a_learner(dir: &Path, dead_after: Duration) -> Vec<Nod
     nodes
 }
 
-fn leader(nodes: &[Node]) -> usize {
+fn leader(nodes: &[TestNode]) -> usize {
     nodes.iter().position(|node| node.consensus().status().is_leader).unwrap()
 }
 
-fn ids(nodes: &[Node]) -> BTreeSet<NodeId> {
-    nodes.iter().map(Node::id).collect()
+fn ids(nodes: &[TestNode]) -> BTreeSet<NodeId> {
+    nodes.iter().map(TestNode::id).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,13 +54,13 @@ async fn three_nodes_that_expect_each_other_found_one_cluster_and_all_vote() {
         config.join.clone_from(&all);
         config.bootstrap_expect = Some(3);
     }
-    let starts = configs.into_iter().map(|config| Flock::start(config, Routes::default(), || ()));
+    let starts = configs.into_iter().map(|config| ClusterNode::start(config, Routes::default(), || ()));
     let started = timeout(PATIENCE, futures::future::join_all(starts)).await.unwrap();
-    let flocks: Vec<Flock> = started.into_iter().map(Result::unwrap).collect();
-    let clusters: BTreeSet<_> = flocks.iter().map(|flock| flock.consensus.cluster_id()).collect();
+    let nodes: Vec<ClusterNode> = started.into_iter().map(Result::unwrap).collect();
+    let clusters: BTreeSet<_> = nodes.iter().map(|node| node.consensus.cluster_id()).collect();
     assert_eq!(clusters.len(), 1);
-    for flock in &flocks {
-        let mut status = flock.consensus.watch_status();
+    for node in &nodes {
+        let mut status = node.consensus.watch_status();
         timeout(PATIENCE, status.wait_for(|status| status.voters.len() == 3)).await.unwrap().unwrap();
     }
 }
@@ -90,20 +90,20 @@ async fn a_removed_voter_ends_and_a_learner_takes_its_seat() {
         })
         .await;
     }
-    let fatal = timeout(PATIENCE, removed.flock.fatal()).await.unwrap();
+    let fatal = timeout(PATIENCE, removed.cluster.fatal()).await.unwrap();
     assert!(fatal.to_string().contains("was removed"), "{fatal}");
 
     let data_dir = removed.data_dir.clone();
-    removed.flock.shutdown(Duration::ZERO).await;
-    let again = Node::start(&data_dir, &[&nodes[0].address]).await;
-    let fatal = timeout(PATIENCE, again.flock.fatal()).await.unwrap();
+    removed.cluster.shutdown(Duration::ZERO).await;
+    let again = TestNode::start(&data_dir, &[&nodes[0].address]).await;
+    let fatal = timeout(PATIENCE, again.cluster.fatal()).await.unwrap();
     assert!(fatal.to_string().contains("was removed"), "{fatal}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_leader_hands_over_before_it_goes() {
     let dir = tempfile::tempdir().unwrap();
-    let mut nodes: Vec<Node> = three_voters(dir.path()).await.into();
+    let mut nodes: Vec<TestNode> = three_voters(dir.path()).await.into();
     let removed = nodes.remove(leader(&nodes));
     propose(removed.consensus(), Command::Member(MemberCommand::Remove { node_id: removed.id() })).await;
     for node in &nodes {
@@ -122,7 +122,7 @@ async fn a_dead_voter_is_replaced_by_a_learner_after_its_time() {
     let mut nodes = three_voters_and_a_learner(dir.path(), Duration::from_secs(4)).await;
     let dead = nodes.remove((leader(&nodes) + 1) % 3);
     let dead_id = dead.id();
-    dead.flock.shutdown(Duration::ZERO).await;
+    dead.cluster.shutdown(Duration::ZERO).await;
     for node in &nodes {
         node.status_where("the learner to vote", |status| {
             status.voters.iter().copied().collect::<BTreeSet<_>>() == ids(&nodes)
@@ -137,24 +137,24 @@ async fn a_dead_voter_is_replaced_by_a_learner_after_its_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_whose_disk_is_an_older_copy_votes_again_once_it_has_caught_up() {
     let dir = tempfile::tempdir().unwrap();
-    let mut nodes: Vec<Node> = three_voters(dir.path()).await.into();
+    let mut nodes: Vec<TestNode> = three_voters(dir.path()).await.into();
     let back = nodes.remove((leader(&nodes) + 1) % 3);
     let (id, data_dir, older) = (back.id(), back.data_dir.clone(), dir.path().join("older"));
-    back.flock.shutdown(Duration::ZERO).await;
+    back.cluster.shutdown(Duration::ZERO).await;
     copy_folder(&data_dir, &older);
-    let newer = Node::start(&data_dir, &[&nodes[0].address]).await;
+    let newer = TestNode::start(&data_dir, &[&nodes[0].address]).await;
     for _ in 0..5 {
         let accepted = nodes[0].checkpoint().await;
         newer.consensus().wait_applied(accepted.log_index, PATIENCE).await.unwrap();
     }
-    newer.flock.shutdown(Duration::ZERO).await;
+    newer.cluster.shutdown(Duration::ZERO).await;
 
     let status = nodes[leader(&nodes)].consensus().watch_status();
     let loses_its_vote = tokio::spawn(async move {
         let mut status = status;
         status.wait_for(|status| !status.voters.contains(&id)).await.unwrap().voters.len()
     });
-    let again = Node::start(&older, &[&nodes[0].address]).await;
+    let again = TestNode::start(&older, &[&nodes[0].address]).await;
     assert_eq!(timeout(PATIENCE, loses_its_vote).await.unwrap().unwrap(), 2);
     nodes.push(again);
     for node in &nodes {
@@ -180,16 +180,16 @@ async fn a_member_without_a_vote_that_stays_away_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = Vec::new();
     for number in 0..2 {
-        let seed: Vec<String> = nodes.iter().map(|node: &Node| node.address.clone()).collect();
+        let seed: Vec<String> = nodes.iter().map(|node: &TestNode| node.address.clone()).collect();
         let seed: Vec<&str> = seed.iter().map(String::as_str).collect();
         let forget_after = Duration::from_secs(2);
         let data_dir = dir.path().join(number.to_string());
-        nodes.push(Node::start_with(&data_dir, &seed, |config| config.forget_after = forget_after).await);
+        nodes.push(TestNode::start_with(&data_dir, &seed, |config| config.forget_after = forget_after).await);
     }
-    let [first, second] = <[Node; 2]>::try_from(nodes).ok().unwrap();
+    let [first, second] = <[TestNode; 2]>::try_from(nodes).ok().unwrap();
     first.status_where("a learner", |status| status.learners == [second.id()]).await;
     let id = second.id();
-    second.flock.shutdown(Duration::ZERO).await;
+    second.cluster.shutdown(Duration::ZERO).await;
     let mut applied = first.consensus().watch_applied();
     let is_gone = applied.wait_for(|applied| applied.state.members.get(id).is_none());
     timeout(PATIENCE, is_gone).await.unwrap().unwrap();
@@ -199,7 +199,7 @@ async fn a_member_without_a_vote_that_stays_away_is_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_belongs_elsewhere_was_removed_or_is_too_old_is_not_let_in() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(&dir.path().join("0"), &[]).await;
+    let node = TestNode::start(&dir.path().join("0"), &[]).await;
     let mut client = MembershipClient::new(dial(&node.address, &PeerTls::default()).unwrap());
     let request = JoinRequest {
         node_uuid: Uuid::from_u128(7).to_string(),
@@ -228,9 +228,9 @@ async fn who_belongs_elsewhere_was_removed_or_is_too_old_is_not_let_in() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newcomer_that_is_too_old_ends_its_start_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(&dir.path().join("0"), &[]).await;
+    let node = TestNode::start(&dir.path().join("0"), &[]).await;
     let (data_dir, seeds) = (dir.path().join("1"), [node.address.as_str()]);
-    let start = Node::try_start_with(&data_dir, &seeds, |config| {
+    let start = TestNode::try_start_with(&data_dir, &seeds, |config| {
         config.max_feature_level = FeatureLevel::new(0);
     });
     match timeout(PATIENCE, start).await.unwrap() {
@@ -245,14 +245,14 @@ async fn an_artefact_pushed_to_one_node_is_held_by_a_majority_and_had_by_all() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = three_voters(dir.path()).await;
     let bytes = Bytes::from(vec![7; 3_000_000]);
-    let mut upload = nodes[0].flock.artefacts.upload(0).await.unwrap();
+    let mut upload = nodes[0].cluster.artefacts.upload(0).await.unwrap();
     upload.write(bytes.clone()).await.unwrap();
     let (digest, size_bytes) = upload.keep(None).await.unwrap();
-    nodes[0].flock.artefacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
-    let holders = nodes.iter().filter(|node| node.flock.artefacts.path(digest).is_some()).count();
+    nodes[0].cluster.artefacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
+    let holders = nodes.iter().filter(|node| node.cluster.artefacts.path(digest).is_some()).count();
     assert!(holders >= 2, "{holders}");
     for node in &nodes {
-        let path = node.flock.artefacts.ensure_local(digest, size_bytes, PATIENCE).await.unwrap();
+        let path = node.cluster.artefacts.ensure_local(digest, size_bytes, PATIENCE).await.unwrap();
         assert_eq!(std::fs::read(path).unwrap(), bytes);
     }
 }

@@ -9,7 +9,7 @@ use starling_domain::{
     ClusterEvent, Event, EventClass, LogIndex, LogTime, MemberEvent, NodeId, Principal, WallTime,
 };
 use starling_raft::log::history::{
-    History, HistoryOptions, HistoryRecord, OlderEvents, Retention, SegmentInfo,
+    History, HistoryOptions, HistoryRecord, OlderEvents, SegmentInfo, SegmentLimits,
 };
 use tempfile::TempDir;
 
@@ -441,7 +441,7 @@ fn what_was_being_imported_at_a_crash_is_cleared_away() {
 fn telemetry_expires_by_age_and_by_size_and_audit_stays() {
     let folder = TempDir::new().unwrap();
     let options = HistoryOptions {
-        telemetry: Retention { max_bytes: Some(10_000), max_age: Some(Duration::from_secs(60)) },
+        telemetry: SegmentLimits { max_bytes: Some(10_000), max_age: Some(Duration::from_secs(60)) },
         ..HistoryOptions::default()
     };
     let mut history = History::open(folder.path(), options).unwrap();

@@ -10,7 +10,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageError, StoredMembership,
 };
-use starling_raft::consensus::raft_types::{Answer, TypeConfig};
+use starling_raft::consensus::raft_types::{ApplyResult, TypeConfig};
 use starling_raft::log::log_store;
 use starling_raft::log::log_store::memory::MemoryDisk;
 use starling_raft::log::log_store::{LogStore, LogStoreOptions};
@@ -64,7 +64,7 @@ impl RaftStateMachine<TypeConfig> for Position {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
             if let Some(responder) = responder {
-                responder.send(Answer(None));
+                responder.send(ApplyResult(None));
             }
         }
         Ok(())

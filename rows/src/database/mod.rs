@@ -16,9 +16,9 @@ use adbc_driver_manager::ManagedStatement;
 use datafusion::arrow::array::{ArrayRef, AsArray as _};
 use datafusion::arrow::datatypes::{Int64Type, Schema};
 
-use self::open::{Session, Vendor};
+use self::open::{DbSession, Vendor};
 use crate::RowsError;
-use crate::sink::Existing;
+use crate::sink::IfExists;
 
 const SCHEME: &str = "db://";
 
@@ -26,7 +26,7 @@ const SCHEME: &str = "db://";
 static KNOWN: OnceLock<BTreeMap<String, PathBuf>> = OnceLock::new();
 
 /// Sets the files that describe the databases behind `db://NAME/…`. Only the first call counts.
-pub fn know(databases: BTreeMap<String, PathBuf>) {
+pub fn configure(databases: BTreeMap<String, PathBuf>) {
     let _ = KNOWN.set(databases);
 }
 
@@ -83,7 +83,13 @@ impl DatabaseAddress {
     }
 
     /// Writes the rows of the query to a Parquet file, without the first `samples`.
-    fn copy(&self, session: &mut Session, query: &str, samples: usize, path: &Path) -> Result<(), RowsError> {
+    fn copy(
+        &self,
+        session: &mut DbSession,
+        query: &str,
+        samples: usize,
+        path: &Path,
+    ) -> Result<(), RowsError> {
         // This request comes first: a connection returns the rows of only one query at a time.
         let cents = match session.vendor {
             Vendor::PostgreSql => self.numbers(session, postgresql::CENTS).unwrap_or_default(),
@@ -108,7 +114,7 @@ impl DatabaseAddress {
 
     /// Adds a first row to the query that shows the type of each column. Otherwise SQLite's driver takes the
     /// types of the first 1,024 rows for those of all.
-    fn with_types(&self, session: &mut Session, query: &str) -> Result<String, RowsError> {
+    fn with_types(&self, session: &mut DbSession, query: &str) -> Result<String, RowsError> {
         let query = sql::without_end(query);
         let schema = {
             let mut statement = self.statement(session, query)?;
@@ -137,19 +143,19 @@ impl DatabaseAddress {
         RowsError::storage(self, error.message.trim())
     }
 
-    fn statement(&self, session: &mut Session, query: &str) -> Result<ManagedStatement, RowsError> {
+    fn statement(&self, session: &mut DbSession, query: &str) -> Result<ManagedStatement, RowsError> {
         let mut statement = session.connection.new_statement().map_err(|error| self.wrong(&error))?;
         statement.set_sql_query(query).map_err(|error| self.wrong(&error))?;
         Ok(statement)
     }
 
-    fn execute(&self, session: &mut Session, query: &str) -> Result<(), RowsError> {
+    fn execute(&self, session: &mut DbSession, query: &str) -> Result<(), RowsError> {
         let mut statement = self.statement(session, query)?;
         statement.execute_update().map(drop).map_err(|error| self.wrong(&error))
     }
 
     /// The first row of a query for whole numbers; empty if it returns no rows.
-    fn numbers(&self, session: &mut Session, query: &str) -> Result<Vec<i64>, RowsError> {
+    fn numbers(&self, session: &mut DbSession, query: &str) -> Result<Vec<i64>, RowsError> {
         let mut statement = self.statement(session, query)?;
         let rows = statement.execute().map_err(|error| self.wrong(&error))?;
         let rows = rows.collect::<Result<Vec<_>, _>>().map_err(|error| RowsError::storage(self, error))?;
@@ -159,19 +165,19 @@ impl DatabaseAddress {
         Ok(row.columns().iter().map(number).collect())
     }
 
-    fn has_table(&self, session: &Session, table: &str) -> bool {
+    fn has_table(&self, session: &DbSession, table: &str) -> bool {
         self.schema(session, table).is_ok()
     }
 
-    fn schema(&self, session: &Session, table: &str) -> Result<Schema, RowsError> {
+    fn schema(&self, session: &DbSession, table: &str) -> Result<Schema, RowsError> {
         let (schema, table) = sql::split(table);
         session.connection.get_table_schema(None, schema, table).map_err(|error| self.wrong(&error))
     }
 
     /// Fails if the table exists, unless the user chose to append or replace.
-    pub(crate) fn require_free(&self, existing: Option<Existing>) -> Result<(), RowsError> {
+    pub(crate) fn require_free(&self, existing: Option<IfExists>) -> Result<(), RowsError> {
         let session = self.connect()?;
-        let is_free = existing.is_some_and(|existing| existing != Existing::Refuse);
+        let is_free = existing.is_some_and(|existing| existing != IfExists::Refuse);
         match is_free || !self.has_table(&session, &self.table) {
             true => Ok(()),
             false => {

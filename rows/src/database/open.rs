@@ -10,7 +10,7 @@ use datafusion::arrow::array::AsArray as _;
 use super::{DatabaseAddress, KNOWN, sql};
 use crate::RowsError;
 
-pub(super) struct Session {
+pub(super) struct DbSession {
     pub connection: ManagedConnection,
     pub vendor: Vendor,
 }
@@ -23,7 +23,7 @@ pub(super) enum Vendor {
     Other,
 }
 
-impl Session {
+impl DbSession {
     /// Name of the table for a statement. PostgreSQL turns capitals into small letters unless they are
     /// quoted; other databases get the name as the user wrote it.
     pub(super) fn name(&self, table: &str) -> String {
@@ -35,7 +35,7 @@ impl Session {
 }
 
 impl DatabaseAddress {
-    pub(super) fn connect(&self) -> Result<Session, RowsError> {
+    pub(super) fn connect(&self) -> Result<DbSession, RowsError> {
         let file = KNOWN.get().and_then(|known| known.get(&self.name)).ok_or_else(|| {
             let reason = "no file describes this database; STARLING_DATABASES=NAME=FILE names it, as the key `databases` of a node does";
             RowsError::file(self, reason)
@@ -72,7 +72,7 @@ impl DatabaseAddress {
         let database = driver.new_database_with_opts(options).map_err(wrong)?;
         let connection = database.new_connection().map_err(wrong)?;
         let vendor = vendor(&connection).unwrap_or(Vendor::Other);
-        Ok(Session { connection, vendor })
+        Ok(DbSession { connection, vendor })
     }
 }
 

@@ -10,10 +10,10 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef}
 use datafusion::arrow::error::ArrowError;
 use serde_json::Value;
 
-use super::open::{Session, Vendor};
+use super::open::{DbSession, Vendor};
 use super::{DatabaseAddress, postgresql, sql};
 use crate::RowsError;
-use crate::sink::{Existing, RunKey, as_json};
+use crate::sink::{IfExists, RunKey, as_json};
 
 /// Table in the database that lists the committed runs.
 const RUNS: &str = "starling_runs";
@@ -55,7 +55,7 @@ impl DatabaseAddress {
 
     /// Name of a table for the run. In PostgreSQL it is in the schema of the target, where the role may
     /// create tables.
-    fn beside(&self, session: &Session, table: &str) -> String {
+    fn beside(&self, session: &DbSession, table: &str) -> String {
         match self.table.rsplit('.').nth(1) {
             Some(schema) if session.vendor == Vendor::PostgreSql => format!("{schema}.{table}"),
             _ => table.to_owned(),
@@ -64,7 +64,7 @@ impl DatabaseAddress {
 
     fn ingest(
         &self,
-        session: &mut Session,
+        session: &mut DbSession,
         table: &str,
         schema: SchemaRef,
         rows: impl Iterator<Item = Result<RecordBatch, ArrowError>> + Send + 'static,
@@ -113,7 +113,7 @@ impl DatabaseAddress {
     /// Adds all pieces to the target in one transaction, which also records the run.
     pub(crate) fn commit(
         &self,
-        existing: Option<Existing>,
+        existing: Option<IfExists>,
         run: &RunKey,
         pieces: &[String],
     ) -> Result<(), RowsError> {
@@ -149,7 +149,7 @@ impl DatabaseAddress {
         Ok(())
     }
 
-    fn has_run(&self, session: &mut Session, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
+    fn has_run(&self, session: &mut DbSession, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
         let is_noted = self.is_noted(session, runs, run)?;
         if is_noted || runs == RUNS {
             return Ok(is_noted);
@@ -162,7 +162,7 @@ impl DatabaseAddress {
         }
     }
 
-    fn is_noted(&self, session: &mut Session, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
+    fn is_noted(&self, session: &mut DbSession, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
         let condition = format!("job = '{}' AND run = {}", run.job, run.number);
         let query = format!("SELECT run FROM {} WHERE {condition}", session.name(runs));
         let mut statement = self.statement(session, &query)?;
@@ -172,8 +172,8 @@ impl DatabaseAddress {
 
     fn try_to_commit(
         &self,
-        session: &mut Session,
-        existing: Option<Existing>,
+        session: &mut DbSession,
+        existing: Option<IfExists>,
         run: &RunKey,
         pieces: &[String],
     ) -> Result<(), RowsError> {
@@ -184,7 +184,7 @@ impl DatabaseAddress {
         let mut has_bad_rows = self.has_table(session, &bad_rows);
         let (bad_rows, runs) = (session.name(&bad_rows), session.name(&self.beside(session, RUNS)));
         let mut statements = vec![format!("INSERT INTO {runs} VALUES ('{}', {})", run.job, run.number)];
-        if known.is_some() && existing == Some(Existing::Replace) {
+        if known.is_some() && existing == Some(IfExists::Replace) {
             statements.push(format!("DELETE FROM {table}"));
         }
         for (place, piece) in pieces.iter().enumerate() {
@@ -228,7 +228,7 @@ impl DatabaseAddress {
     }
 
     /// Tables that earlier runs of the job have staged but not committed.
-    fn left_behind(&self, session: &Session, run: &RunKey) -> Option<Vec<String>> {
+    fn left_behind(&self, session: &DbSession, run: &RunKey) -> Option<Vec<String>> {
         let begin = format!("sl_{}_", run.job).replace('-', "_");
         let pattern = format!("{begin}%");
         let objects =

@@ -5,4 +5,4 @@ mod from_text;
 pub mod plan;
 pub mod to_tensors;
 
-pub use plan::{Fed, Feed, Mapping, Rows, Wishes};
+pub use plan::{InputColumns, MapOptions, Mapping, RowSource, UsedColumn};

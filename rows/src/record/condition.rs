@@ -24,16 +24,14 @@ const HASHED: &str = "(^| )[A-Za-z0-9_-]{21}[AQgw]( |$)";
 
 type Hash = dyn Fn(&[u8]) -> String + Send + Sync;
 
-/// A condition on rows of the record.
-pub struct Condition {
+pub struct RowCondition {
     expr: Expr,
     hash: Box<Hash>,
 }
 
 /// A condition translated to the columns of one table.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Meant {
-    /// The condition in SQL.
+pub(super) struct TableCondition {
     pub sql: String,
     /// Columns in the condition that the table lacks. They count as NULL.
     pub missing: BTreeSet<String>,
@@ -42,7 +40,7 @@ pub(super) struct Meant {
     pub hashes: Vec<(String, String)>,
 }
 
-impl Condition {
+impl RowCondition {
     /// Parses the SQL. `hash` must be the function that hashed the recorded values.
     pub fn parse(
         sql: &str,
@@ -66,13 +64,13 @@ impl Condition {
 
     /// Translates the condition for a table. Fails if it compares a column that has values of several types
     /// other than by `=` and IN.
-    pub(super) fn of(&self, table: &Schema) -> Result<Meant, RowsError> {
-        let mut meant = Meant::default();
+    pub(super) fn of(&self, table: &Schema) -> Result<TableCondition, RowsError> {
+        let mut meant = TableCondition::default();
         let sql = self.in_sql(&self.expr, table, &mut meant)?;
-        Ok(Meant { sql, ..meant })
+        Ok(TableCondition { sql, ..meant })
     }
 
-    fn in_sql(&self, expr: &Expr, table: &Schema, meant: &mut Meant) -> Result<String, RowsError> {
+    fn in_sql(&self, expr: &Expr, table: &Schema, meant: &mut TableCondition) -> Result<String, RowsError> {
         match expr {
             Expr::Nested(inner) => return self.in_sql(inner, table, meant),
             Expr::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
@@ -341,7 +339,7 @@ fn equal(column: &str, kind: &DataType, values: &[Literal], hash: &Hash) -> Opti
 /// Translates conditions of any other form.
 struct Others<'a> {
     table: &'a Schema,
-    meant: &'a mut Meant,
+    meant: &'a mut TableCondition,
 }
 
 impl Others<'_> {
@@ -438,9 +436,9 @@ mod tests {
         ])
     }
 
-    fn meant(condition: &str) -> Result<Meant, String> {
+    fn meant(condition: &str) -> Result<TableCondition, String> {
         let hash = |text: &[u8]| format!("#{}", String::from_utf8_lossy(text));
-        let condition = Condition::parse(condition, hash).map_err(|error| error.to_string())?;
+        let condition = RowCondition::parse(condition, hash).map_err(|error| error.to_string())?;
         condition.of(&table()).map_err(|error| error.to_string())
     }
 

@@ -14,9 +14,9 @@ use super::requests::type_name;
 use crate::RowsError;
 
 /// Name and type of a value, as callers and models know it.
-type Told<'a> = (&'a str, &'a DataType);
+type LogicalColumn<'a> = (&'a str, &'a DataType);
 /// The field of a table that holds each value.
-type Held<'a> = IndexMap<Told<'a>, &'a str>;
+type PhysicalColumns<'a> = IndexMap<LogicalColumn<'a>, &'a str>;
 
 /// For each table, expressions that produce the columns of all tables, with the same names and types
 /// everywhere.
@@ -47,9 +47,10 @@ fn values(tables: &[Schema], column: &str, data_type: &DataType) -> Result<Vec<E
 }
 
 fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
-    let tables: Vec<Held<'_>> = tables.iter().map(|table| held(table, column)).collect();
+    let tables: Vec<PhysicalColumns<'_>> = tables.iter().map(|table| held(table, column)).collect();
     let names = names(&tables);
-    let in_order: IndexSet<Told<'_>> = tables.iter().flat_map(|table| table.keys().copied()).collect();
+    let in_order: IndexSet<LogicalColumn<'_>> =
+        tables.iter().flat_map(|table| table.keys().copied()).collect();
     let mut objects = Vec::with_capacity(tables.len());
     for table in &tables {
         let mut fields = Vec::with_capacity(2 * in_order.len());
@@ -71,14 +72,14 @@ fn nothing(data_type: &DataType) -> Result<Expr, RowsError> {
 
 /// Recovers the original names of the fields: `account_text` beside an `account` of another type holds the
 /// texts that were recorded as `account`.
-fn held<'a>(table: &'a Schema, column: &str) -> Held<'a> {
+fn held<'a>(table: &'a Schema, column: &str) -> PhysicalColumns<'a> {
     let fields: &'a [FieldRef] = match table.field_with_name(column).map(Field::data_type) {
         Ok(DataType::Struct(fields)) => &fields[..],
         _ => &[],
     };
     let by_name: HashMap<String, &'a FieldRef> =
         fields.iter().map(|field| (field.name().to_ascii_lowercase(), field)).collect();
-    let mut held = Held::with_capacity(fields.len());
+    let mut held = PhysicalColumns::with_capacity(fields.len());
     for field in fields {
         let (name, data_type) = (field.name().to_ascii_lowercase(), field.data_type());
         let first = name.strip_suffix(&format!("_{}", type_name(data_type)));
@@ -91,20 +92,21 @@ fn held<'a>(table: &'a Schema, column: &str) -> Held<'a> {
 
 /// Chooses a field name for each value in the combined layout. The type that most tables store under a name
 /// keeps it; in a tie, numbers win over texts. The order of the tables does not matter.
-fn names<'a>(tables: &[Held<'a>]) -> BTreeMap<Told<'a>, String> {
+fn names<'a>(tables: &[PhysicalColumns<'a>]) -> BTreeMap<LogicalColumn<'a>, String> {
     let mut unchanged: BTreeMap<&'a str, BTreeMap<&'a DataType, usize>> = BTreeMap::new();
     for (&(name, data_type), &field) in tables.iter().flatten() {
         if name == field {
             *unchanged.entry(name).or_default().entry(data_type).or_default() += 1;
         }
     }
-    let mut names: BTreeMap<Told<'a>, String> = BTreeMap::new();
+    let mut names: BTreeMap<LogicalColumn<'a>, String> = BTreeMap::new();
     for (name, types) in unchanged {
         let most = types.into_iter().max_by_key(|(data_type, tables)| (*tables, Reverse(*data_type)));
         names.extend(most.map(|(data_type, _)| ((name, data_type), name.to_owned())));
     }
     let mut taken: BTreeSet<String> = names.values().cloned().collect();
-    let mut others: BTreeSet<Told<'a>> = tables.iter().flat_map(|table| table.keys().copied()).collect();
+    let mut others: BTreeSet<LogicalColumn<'a>> =
+        tables.iter().flat_map(|table| table.keys().copied()).collect();
     others.retain(|told| !names.contains_key(told));
     for (name, data_type) in others {
         let mut own = format!("{name}_{}", type_name(data_type));
@@ -164,8 +166,8 @@ mod tests {
             ),
         ];
         for (tables, expected) in cases {
-            let held: Vec<Held<'_>> = tables.iter().map(|table| held(table, "inputs")).collect();
-            let reversed: Vec<Held<'_>> = held.iter().rev().cloned().collect();
+            let held: Vec<PhysicalColumns<'_>> = tables.iter().map(|table| held(table, "inputs")).collect();
+            let reversed: Vec<PhysicalColumns<'_>> = held.iter().rev().cloned().collect();
             for tables in [held, reversed] {
                 let names = names(&tables);
                 let found: Vec<(&str, DataType, &str)> = names

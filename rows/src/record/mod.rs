@@ -3,18 +3,18 @@
 
 pub mod cases;
 mod condition;
-mod finding;
 mod joined_tables;
 mod layout;
 pub mod query;
 mod requests;
+mod search;
 mod shadowed;
 pub mod table;
 mod wildcards;
 
-pub use condition::Condition;
-pub use finding::{Found, find};
-pub use requests::{Recorded, Reward, Rows, ShadowAnswer, Value};
+pub use condition::RowCondition;
+pub use requests::{RecordRows, Recorded, RecordedReward, RecordedValue, ShadowOutput};
+pub use search::{SearchResult, find};
 
 #[cfg(test)]
 mod tests {
@@ -22,25 +22,25 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use super::Rows;
-    use super::query::{Beside, Recording, answer};
+    use super::RecordRows;
+    use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
-    use super::table::Table;
-    use super::{Condition, Found, find};
-    use crate::sink::{Format, RunKey};
+    use super::table::RecordTable;
+    use super::{RowCondition, SearchResult, find};
+    use crate::sink::{RunKey, SinkFormat};
 
     fn piece(number: i64) -> RunKey {
         RunKey { job: "node-1".to_owned(), number }
     }
 
-    fn condition(sql: &str) -> Condition {
-        Condition::parse(sql, |text| format!("{:A<22}", String::from_utf8_lossy(text))).unwrap()
+    fn condition(sql: &str) -> RowCondition {
+        RowCondition::parse(sql, |text| format!("{:A<22}", String::from_utf8_lossy(text))).unwrap()
     }
 
     async fn asked(folder: &Path, sql: &str) -> String {
         let recording = Recording { model: "churn".into(), tables: vec![folder.display().to_string()] };
         let out = folder.with_extension("csv");
-        answer(sql, &[recording], &Beside::default(), Some(Format::Csv), &out).await.unwrap();
+        answer(sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
         std::fs::read_to_string(out).unwrap()
     }
 
@@ -48,22 +48,22 @@ mod tests {
     async fn what_is_recorded_once_is_asked_for_in_sql_and_forgotten() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path().join("churn");
-        let table = Table::at(folder.to_str().unwrap()).unwrap();
+        let table = RecordTable::at(folder.to_str().unwrap()).unwrap();
         let old = |name: &str, age: f32| {
             one(name, 1, vec![singles("age", 0, &[1, 1], &[age]), text("customer", &[1], name)])
         };
-        table.append(&piece(1), &Rows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
-        table.append(&piece(1), &Rows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
+        table.append(&piece(1), &RecordRows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
+        table.append(&piece(1), &RecordRows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
         // Another version takes a different input.
         let new = one("C", 1, vec![singles("income", 0, &[1], &[9.0]), text("customer", &[1], "C")]);
-        table.append(&piece(2), &Rows::Predictions(vec![new])).await.unwrap();
+        table.append(&piece(2), &RecordRows::Predictions(vec![new])).await.unwrap();
         for number in 3..13 {
             table
-                .append(&piece(number), &Rows::Predictions(vec![old(&number.to_string(), 1.0)]))
+                .append(&piece(number), &RecordRows::Predictions(vec![old(&number.to_string(), 1.0)]))
                 .await
                 .unwrap();
         }
-        table.tidy(None).await.unwrap();
+        table.compact(None).await.unwrap();
         let files = std::fs::read_dir(&folder).unwrap().count();
         let found = asked(
             &folder,
@@ -82,7 +82,7 @@ mod tests {
         assert!(std::fs::read_dir(&folder).unwrap().count() < files);
 
         // All rows are from 1970.
-        table.tidy(Some(Duration::from_hours(24))).await.unwrap();
+        table.compact(Some(Duration::from_hours(24))).await.unwrap();
         assert_eq!(asked(&folder, "SELECT count(*) AS count FROM churn").await, "count\n0\n");
     }
 
@@ -90,13 +90,13 @@ mod tests {
     async fn hashes_other_types_and_files_that_no_commit_names_are_forgotten_too() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path().join("churn");
-        let table = Table::at(folder.to_str().unwrap()).unwrap();
+        let table = RecordTable::at(folder.to_str().unwrap()).unwrap();
         let of = |decision: &str, customer| one(decision, 1, vec![customer]);
         let number = of("number", singles("customer", 0, &[1, 1], &[17.0]));
-        table.append(&piece(1), &Rows::Predictions(vec![number])).await.unwrap();
+        table.append(&piece(1), &RecordRows::Predictions(vec![number])).await.unwrap();
         let (same, hash) = (text("customer", &[1], "17"), text("customer", &[1], &format!("{:A<22}", "17")));
         let other = of("other", text("customer", &[1], "18"));
-        let rows = Rows::Predictions(vec![of("text", same), of("hash", hash), other]);
+        let rows = RecordRows::Predictions(vec![of("text", same), of("hash", hash), other]);
         table.append(&piece(2), &rows).await.unwrap();
         let parquet = || {
             let files = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
@@ -107,7 +107,7 @@ mod tests {
         std::fs::copy(&file, folder.join("part-lost.parquet")).unwrap();
         std::fs::copy(&file, folder.join("part-torn.parquet#1")).unwrap();
 
-        let tables = [Table::at(folder.to_str().unwrap()).unwrap()];
+        let tables = [RecordTable::at(folder.to_str().unwrap()).unwrap()];
         let refused = find(&tables, &[], &condition("inputs.customer > 16")).await.unwrap_err().to_string();
         assert!(refused.starts_with("inputs.customer has values of several types"), "{refused}");
         let refused = find(&tables, &[], &condition("inputs.customer_text LIKE '1%'")).await.unwrap_err();
@@ -115,7 +115,7 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let misspelt = find(&tables, &[], &condition("inputs.custmer = 17")).await.unwrap();
         let expected =
-            Found { is_recorded: true, missing: names(&["inputs.custmer"]), decisions: names(&[]) };
+            SearchResult { is_recorded: true, missing: names(&["inputs.custmer"]), decisions: names(&[]) };
         assert_eq!(misspelt, expected);
         let meant = condition("inputs.customer = 17");
         let found = find(&tables, &[rows], &meant).await.unwrap();
@@ -130,9 +130,12 @@ mod tests {
     async fn a_query_reads_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
         let address = folder.path().join("churn").display().to_string();
-        Table::at(&address)
+        RecordTable::at(&address)
             .unwrap()
-            .append(&piece(1), &Rows::Predictions(vec![one("A", 1, vec![singles("age", 0, &[1], &[41.0])])]))
+            .append(
+                &piece(1),
+                &RecordRows::Predictions(vec![one("A", 1, vec![singles("age", 0, &[1], &[41.0])])]),
+            )
             .await
             .unwrap();
         let recordings = [Recording { model: "churn".into(), tables: vec![address] }];
@@ -146,17 +149,23 @@ mod tests {
             ("SELECT nothing FROM generate_series(1, 2)", "there is no column 'nothing'; there are value"),
             ("SELECT 1 FROM chrun", "table 'chrun' is not found; there are churn, predictions. "),
         ] {
-            let refused = answer(sql, &recordings, &Beside::default(), Some(Format::Ndjson), &out)
+            let refused = answer(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Ndjson), &out)
                 .await
                 .unwrap_err()
                 .to_string();
             assert!(refused.contains(expected), "{sql}: {refused}");
         }
         assert_eq!(
-            answer("SELECT decision FROM churn", &recordings, &Beside::default(), Some(Format::Ndjson), &out)
-                .await
-                .unwrap()
-                .rows,
+            answer(
+                "SELECT decision FROM churn",
+                &recordings,
+                &ExtraTables::default(),
+                Some(SinkFormat::Ndjson),
+                &out
+            )
+            .await
+            .unwrap()
+            .rows,
             1
         );
         assert_eq!(std::fs::read_to_string(&out).unwrap(), "[{\"decision\":\"A\"}]\n");

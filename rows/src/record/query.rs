@@ -27,13 +27,13 @@ use futures::StreamExt;
 
 use super::joined_tables::JoinedTables;
 use super::layout;
-use super::requests::Rows;
+use super::requests::RecordRows;
 use super::shadowed;
-use super::table::Table;
+use super::table::RecordTable;
 use super::wildcards;
 use crate::RowsError;
 use crate::memory;
-use crate::sink::{Encoder, Format};
+use crate::sink::{FileEncoder, SinkFormat};
 use crate::storage::Folder;
 use crate::unknown_names;
 
@@ -66,15 +66,13 @@ const SHOWN_MAX: usize = 1_000;
 
 /// The recorded tables of one model, one for each node that keeps its own.
 pub struct Recording {
-    /// Name of the model.
     pub model: String,
-    /// Addresses of the tables.
     pub tables: Vec<String>,
 }
 
 /// Further tables besides the predictions. `None` hides a table that the caller may not see.
 #[derive(Debug, Clone, Default)]
-pub struct Beside {
+pub struct ExtraTables {
     /// Addresses of the tables with feedback, as `feedback`.
     pub rewards: Option<Vec<String>>,
     /// Addresses of the tables with answers of shadows, as `shadows`.
@@ -83,9 +81,8 @@ pub struct Beside {
     pub events: Option<PathBuf>,
 }
 
-/// Describes the result of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answered {
+pub struct QuerySummary {
     pub rows: u64,
     /// Name and type of each column, such as `latency_us` and `integer`.
     pub columns: Vec<(String, String)>,
@@ -96,14 +93,14 @@ pub struct Answered {
 pub async fn answer(
     sql: &str,
     recordings: &[Recording],
-    beside: &Beside,
-    format: Option<Format>,
+    beside: &ExtraTables,
+    format: Option<SinkFormat>,
     out: &Path,
-) -> Result<Answered, RowsError> {
+) -> Result<QuerySummary, RowsError> {
     let (context, mut schemas) = with_tables(recordings).await?;
     let others = [
-        ("feedback", &beside.rewards, Rows::Rewards(Vec::new()), &[][..]),
-        ("shadows", &beside.shadows, Rows::Shadows(Vec::new()), &["outputs"][..]),
+        ("feedback", &beside.rewards, RecordRows::Rewards(Vec::new()), &[][..]),
+        ("shadows", &beside.shadows, RecordRows::Shadows(Vec::new()), &["outputs"][..]),
     ];
     for (name, tables, nothing, named) in others {
         let Some(tables) = tables else { continue };
@@ -143,7 +140,7 @@ pub async fn answer(
     }
     let column = |field: &FieldRef| (field.name().clone(), type_name(field.data_type()).to_owned());
     let columns = schema.fields().iter().map(column).collect();
-    Ok(Answered { rows: writer.finish(out)?, columns })
+    Ok(QuerySummary { rows: writer.finish(out)?, columns })
 }
 
 fn type_name(data_type: &DataType) -> &'static str {
@@ -194,7 +191,7 @@ async fn with_tables(
     let mut common = None;
     for Recording { model, tables } in recordings {
         if let (None, Some(address)) = (&context, tables.first()) {
-            context = Some(self::context(Table::at(address)?.folder())?);
+            context = Some(self::context(RecordTable::at(address)?.folder())?);
         }
         let Some(context) = &context else { continue };
         let Some((table, schema)) = joined(context, tables, &NAMED).await? else { continue };
@@ -235,7 +232,7 @@ async fn joined(
 ) -> Result<Option<(Arc<dyn TableProvider>, SchemaRef)>, RowsError> {
     let (mut files, mut columns) = (Vec::new(), Vec::new());
     for address in tables {
-        if let Some((of_table, schema)) = Table::at(address)?.files().await? {
+        if let Some((of_table, schema)) = RecordTable::at(address)?.files().await? {
             files.push(of_table);
             columns.push(Schema::new(schema.fields().clone()));
         }
@@ -338,16 +335,16 @@ pub(super) fn files_table(
 
 enum Writer {
     Shown { rows: Vec<RecordBatch>, schema: SchemaRef, count: u64 },
-    File { encoder: Box<Encoder>, file: File, bytes_max: u64, count: u64, is_lines: bool },
+    File { encoder: Box<FileEncoder>, file: File, bytes_max: u64, count: u64, is_lines: bool },
 }
 
 impl Writer {
-    fn new(format: Option<Format>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
+    fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
         let Some(format) = format else {
             return Ok(Self::Shown { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
         };
-        let (file, is_lines) = (File::create(out)?, format == Format::Ndjson);
-        let encoder = Box::new(Encoder::new(format, schema, Path::new(""), Box::new(file.try_clone()?))?);
+        let (file, is_lines) = (File::create(out)?, format == SinkFormat::Ndjson);
+        let encoder = Box::new(FileEncoder::new(format, schema, Path::new(""), Box::new(file.try_clone()?))?);
         // The array is written to a second file, while the lines still exist.
         let bytes_max = spare_bytes(out.parent().unwrap_or(out))? / if is_lines { 2 } else { 1 };
         Ok(Self::File { encoder, file, bytes_max, count: 0, is_lines })
@@ -422,13 +419,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::model::Element;
-    use crate::record::Value;
+    use crate::record::RecordedValue;
     use crate::record::requests::tests::{one, singles, text};
     use crate::sink::RunKey;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn nodes_that_were_told_another_type_first_are_asked_together() {
-        let whole = |name: &str, shape: &[usize], number: i64| Value {
+        let whole = |name: &str, shape: &[usize], number: i64| RecordedValue {
             name: name.into(),
             element: Element::Int64,
             depth: 0,
@@ -446,8 +443,8 @@ mod tests {
         for recorded in [first, second, third] {
             let address = folder.path().join(&recorded.decision).display().to_string();
             let piece = RunKey { job: "node".to_owned(), number: 1 };
-            let rows = Rows::Predictions(vec![recorded]);
-            Table::at(&address).unwrap().append(&piece, &rows).await.unwrap();
+            let rows = RecordRows::Predictions(vec![recorded]);
+            RecordTable::at(&address).unwrap().append(&piece, &rows).await.unwrap();
             tables.push(address);
         }
         let out = folder.path().join("out.csv");
@@ -463,12 +460,12 @@ mod tests {
                 ("SELECT decision FROM churn WHERE parameters.account = 17", "decision\nA\n"),
                 ("SELECT count(*) AS count FROM predictions", "count\n3\n"),
             ] {
-                answer(sql, &recordings, &Beside::default(), Some(Format::Csv), &out).await.unwrap();
+                answer(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
                 assert_eq!(std::fs::read_to_string(&out).unwrap(), expected, "{sql}");
             }
             let sql =
                 "SELECT time, decision, epoch AS since, propensity, epoch > 1 AS later, inputs FROM churn";
-            let answered = answer(sql, &recordings, &Beside::default(), None, &out).await.unwrap();
+            let answered = answer(sql, &recordings, &ExtraTables::default(), None, &out).await.unwrap();
             let columns = [
                 ("time", "timestamp"),
                 ("decision", "text"),
@@ -478,7 +475,7 @@ mod tests {
                 ("inputs", "other"),
             ];
             let columns = columns.map(|(name, datatype)| (name.to_owned(), datatype.to_owned())).to_vec();
-            assert_eq!(answered, Answered { rows: 3, columns });
+            assert_eq!(answered, QuerySummary { rows: 3, columns });
         }
     }
 

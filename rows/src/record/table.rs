@@ -18,12 +18,12 @@ use deltalake_core::{DeltaTable, DeltaTableError};
 use futures::StreamExt;
 use jiff::Timestamp;
 
-use super::condition::Condition;
+use super::condition::RowCondition;
 use super::query::files_table;
-use super::requests::Rows;
+use super::requests::RecordRows;
 use crate::RowsError;
 use crate::sink::RunKey;
-use crate::sink::delta::{columns, has, know_buckets};
+use crate::sink::delta::{columns, has, register_stores};
 use crate::storage::Folder;
 
 /// Most attempts to commit. An attempt can fail because another node commits at the same time.
@@ -47,15 +47,14 @@ const PROPERTIES: [(&str, &str); 3] = [
     ("delta.dataSkippingStatsColumns", "time"),
 ];
 
-/// A table of the record.
-pub struct Table {
+pub struct RecordTable {
     folder: Folder,
 }
 
-impl Table {
+impl RecordTable {
     /// Opens the folder of a table, and creates it if it is local. The first rows create the table.
     pub fn at(address: &str) -> Result<Self, RowsError> {
-        know_buckets();
+        register_stores();
         Ok(Self { folder: Folder::open(address)? })
     }
 
@@ -74,7 +73,7 @@ impl Table {
     }
 
     /// Adds the rows of a piece. If the piece is already in the table, nothing happens.
-    pub async fn append(&self, piece: &RunKey, rows: &Rows) -> Result<(), RowsError> {
+    pub async fn append(&self, piece: &RunKey, rows: &RecordRows) -> Result<(), RowsError> {
         let mut outcome = Ok(());
         for _ in 0..TRIES_MAX {
             // A commit may have succeeded although it returned an error. Each attempt checks that first.
@@ -86,7 +85,7 @@ impl Table {
         outcome
     }
 
-    async fn try_to_append(&self, piece: &RunKey, rows: &Rows) -> Result<(), RowsError> {
+    async fn try_to_append(&self, piece: &RunKey, rows: &RecordRows) -> Result<(), RowsError> {
         let wrong = |error| self.wrong(&error);
         let table = self.open().await?;
         if let Some(table) = &table
@@ -119,7 +118,7 @@ impl Table {
     }
 
     /// Merges small files, and removes files whose rows are all older than `keep`.
-    pub async fn tidy(&self, keep: Option<Duration>) -> Result<(), RowsError> {
+    pub async fn compact(&self, keep: Option<Duration>) -> Result<(), RowsError> {
         let Some(table) = self.open().await? else { return Ok(()) };
         let files: Vec<LogicalFileView> =
             table.snapshot().map_err(|error| self.wrong(&error))?.log_data().iter().collect();
@@ -144,7 +143,7 @@ impl Table {
 
     /// Deletes the rows that match the condition from all files, including those that no commit names.
     /// Returns their number. `is_shared` tells whether other nodes write to the table too.
-    pub async fn forget(&self, condition: &Condition, is_shared: bool) -> Result<u64, RowsError> {
+    pub async fn forget(&self, condition: &RowCondition, is_shared: bool) -> Result<u64, RowsError> {
         let mut forgotten = 0;
         for _ in 0..COMMITS_AWAITED {
             let Some(table) = self.open().await? else { return Ok(forgotten) };
@@ -168,7 +167,7 @@ impl Table {
 
     /// Deletes files that no commit names. In a shared table, recent files stay, because another node may be
     /// committing them. Returns whether these are free of matching rows.
-    async fn sweep_unnamed(&self, condition: &Condition, is_shared: bool) -> Result<bool, RowsError> {
+    async fn sweep_unnamed(&self, condition: &RowCondition, is_shared: bool) -> Result<bool, RowsError> {
         let unnamed_for = if is_shared { COMMIT_TIME_MAX } else { Duration::ZERO };
         self.sweep(VacuumMode::Full, unnamed_for).await?;
         self.remove_torn(unnamed_for)?;
@@ -216,7 +215,7 @@ impl Table {
     async fn rewrite(
         &self,
         files: &[LogicalFileView],
-        left_out: Option<&Condition>,
+        left_out: Option<&RowCondition>,
     ) -> Result<u64, RowsError> {
         let Some(table) = self.open().await? else { return Ok(0) };
         let wrong = |error| self.wrong(&error);

@@ -20,7 +20,7 @@ use object_store::path::Path as StorePath;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::Existing;
+use super::IfExists;
 use super::staged::RunKey;
 use crate::RowsError;
 use crate::storage::{self, Folder};
@@ -31,7 +31,7 @@ const IS_THERE: &str = "the table is there already";
 
 pub(super) struct DeltaSink {
     folder: Folder,
-    existing: Option<Existing>,
+    existing: Option<IfExists>,
     writer: RecordBatchWriter,
     /// Schema of the files that are written. An existing table keeps its own schema.
     schema: SchemaRef,
@@ -62,7 +62,7 @@ impl DeltaSink {
     pub(super) async fn open(
         folder: Folder,
         is_new: bool,
-        existing: Option<Existing>,
+        existing: Option<IfExists>,
         schema: SchemaRef,
     ) -> Result<Self, RowsError> {
         let table = writable(&folder, existing).await?;
@@ -79,7 +79,7 @@ impl DeltaSink {
         }
         let mut places: Vec<usize> = (0..made.len()).collect();
         let wrong = |error: DeltaTableError| RowsError::storage(&folder.name, error);
-        let writer = match table.filter(|_| existing != Some(Existing::Replace)) {
+        let writer = match table.filter(|_| existing != Some(IfExists::Replace)) {
             Some(table) => {
                 let writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
                 let partitions = table.snapshot().map_err(wrong)?.metadata().partition_columns();
@@ -121,19 +121,19 @@ impl DeltaSink {
 /// Opens the table, if it exists. Fails if the table would refuse a commit.
 pub(super) async fn writable(
     folder: &Folder,
-    existing: Option<Existing>,
+    existing: Option<IfExists>,
 ) -> Result<Option<DeltaTable>, RowsError> {
-    know_buckets();
+    register_stores();
     if !folder.is_table().await? {
         return Ok(None);
     }
-    if existing == Some(Existing::Refuse) {
+    if existing == Some(IfExists::Refuse) {
         return Err(RowsError::file(&folder.name, IS_THERE));
     }
     let wrong = |error: DeltaTableError| RowsError::storage(&folder.name, error);
     let table = deltalake_core::open_table(folder.url.clone()).await.map_err(wrong)?;
     let removed = Action::Remove(Remove { data_change: true, ..Remove::default() });
-    let actions = if existing == Some(Existing::Replace) { vec![removed] } else { Vec::new() };
+    let actions = if existing == Some(IfExists::Replace) { vec![removed] } else { Vec::new() };
     let operation = DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
     PROTOCOL
         .can_commit(table.snapshot().map_err(wrong)?, &actions, &operation)
@@ -252,7 +252,7 @@ pub(crate) fn columns(schema: &Schema) -> Result<Vec<StructField>, DeltaTableErr
 
 /// Whether the table contains the rows of this run.
 pub(super) async fn is_committed(folder: &Folder, run: &RunKey) -> Result<bool, RowsError> {
-    know_buckets();
+    register_stores();
     if !folder.is_table().await? {
         return Ok(false);
     }
@@ -271,7 +271,7 @@ pub(crate) async fn has(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaT
 /// Commits the files. With a run key, the rows are added only once, however often the commit is repeated.
 pub(super) async fn commit(
     folder: &Folder,
-    existing: Option<Existing>,
+    existing: Option<IfExists>,
     written: Written,
     run: Option<&RunKey>,
 ) -> Result<(), RowsError> {
@@ -290,7 +290,7 @@ pub(super) async fn commit(
 
 async fn try_to_commit(
     folder: &Folder,
-    existing: Option<Existing>,
+    existing: Option<IfExists>,
     written: &Written,
     run: Option<&RunKey>,
 ) -> Result<(), DeltaTableError> {
@@ -301,7 +301,7 @@ async fn try_to_commit(
     {
         return Ok(());
     }
-    if table.is_some() && existing == Some(Existing::Refuse) {
+    if table.is_some() && existing == Some(IfExists::Refuse) {
         return Err(DeltaTableError::generic(IS_THERE));
     }
     let transaction = run.map(|run| Transaction::new(&run.job, run.number));
@@ -309,7 +309,7 @@ async fn try_to_commit(
         CommitProperties::default().with_application_transactions(transaction.into_iter().collect());
     let actions = written.added.iter().cloned().map(Action::Add);
     match table {
-        Some(table) if existing != Some(Existing::Replace) => {
+        Some(table) if existing != Some(IfExists::Replace) => {
             let operation =
                 DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
             CommitBuilder::from(properties)
@@ -369,7 +369,7 @@ impl LogStoreFactory for InBuckets {
     }
 }
 
-pub(crate) fn know_buckets() {
+pub(crate) fn register_stores() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         for scheme in storage::SCHEMES {
@@ -391,7 +391,7 @@ pub(crate) mod tests {
     use datafusion::arrow::datatypes::{Field, Float32Type};
 
     use super::*;
-    use crate::sink::{Format, Sink, Target, require_free};
+    use crate::sink::{Sink, SinkFormat, SinkTarget, require_free};
 
     /// Creates an empty table as other tools do, with one column `id` of whole numbers.
     pub(crate) fn make_table(folder: &Path, protocol: &str, of_column: &str, properties: &str) {
@@ -410,7 +410,7 @@ pub(crate) mod tests {
     async fn a_table_takes_later_runs_whatever_kind_of_text_their_files_have() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores").display().to_string();
-        let target = Target::parse(&to, Some(Format::Delta), None).unwrap();
+        let target = SinkTarget::parse(&to, Some(SinkFormat::Delta), None).unwrap();
         let plans: ArrayRef = Arc::new(StringArray::from(vec!["a", "b"]));
         let vectors = FixedSizeListArray::from_iter_primitive::<Float32Type, _, _>(
             [Some(vec![Some(0.5), Some(1.0)]), None],
@@ -436,7 +436,7 @@ pub(crate) mod tests {
         let protocol =
             r#"{"minReaderVersion":1,"minWriterVersion":7,"writerFeatures":["appendOnly","invariants"]}"#;
         make_table(folder.path(), protocol, "{}", "{}");
-        let target = Target::parse(&folder.path().display().to_string(), None, None).unwrap();
+        let target = SinkTarget::parse(&folder.path().display().to_string(), None, None).unwrap();
         let schema = Arc::new(Schema::new(vec![Field::new("id", DataType::Int64, true)]));
         let expected = "Delta tables with invariants cannot be written to; write to a folder of Parquet files, and load them with the tool that made the table";
         for refused in [require_free(&target).await, Sink::open(&target, schema).await.map(drop)] {

@@ -7,35 +7,40 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::parquet::errors::ParquetError;
 
-use super::Format;
+use super::SinkFormat;
 use super::avro_file::AvroFile;
 use super::parquet_file::ParquetFile;
-use super::text_file::{Lines, TextFile};
+use super::text_file::{LineFormat, TextFile};
 use crate::RowsError;
 
 pub(crate) type Out = Box<dyn Write + Send>;
 
-pub(crate) enum Encoder {
+pub(crate) enum FileEncoder {
     Parquet(Box<ParquetFile>),
     Text(Box<TextFile>),
     Avro(Box<AvroFile>),
 }
 
-impl Encoder {
+impl FileEncoder {
     /// The ending of `name` selects the compression of text formats.
-    pub(crate) fn new(format: Format, schema: &SchemaRef, name: &Path, out: Out) -> Result<Self, RowsError> {
+    pub(crate) fn new(
+        format: SinkFormat,
+        schema: &SchemaRef,
+        name: &Path,
+        out: Out,
+    ) -> Result<Self, RowsError> {
         let lines = match format {
-            Format::Parquet | Format::Delta => {
+            SinkFormat::Parquet | SinkFormat::Delta => {
                 let file = ParquetFile::new(out, schema);
                 let file = file.map_err(|error| RowsError::Refused(error.to_string()))?;
                 return Ok(Self::Parquet(Box::new(file)));
             }
-            Format::Csv => {
+            SinkFormat::Csv => {
                 let is_tabbed = name.file_name().is_some_and(|name| name.to_string_lossy().contains(".tsv"));
-                Lines::Csv { delimiter: if is_tabbed { b'\t' } else { b',' } }
+                LineFormat::Csv { delimiter: if is_tabbed { b'\t' } else { b',' } }
             }
-            Format::Ndjson => Lines::Json,
-            Format::Avro => return Ok(Self::Avro(Box::new(AvroFile::new(out, schema)?))),
+            SinkFormat::Ndjson => LineFormat::Json,
+            SinkFormat::Avro => return Ok(Self::Avro(Box::new(AvroFile::new(out, schema)?))),
         };
         Ok(Self::Text(Box::new(TextFile::new(lines, schema, name, out)?)))
     }

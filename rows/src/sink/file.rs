@@ -7,8 +7,8 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 use tempfile::NamedTempFile;
 
-use super::encoder::Encoder;
-use super::{Existing, Format};
+use super::encoder::FileEncoder;
+use super::{IfExists, SinkFormat};
 use crate::RowsError;
 use crate::quarantine::beside;
 use crate::storage::{Folder, is_in_bucket};
@@ -21,36 +21,36 @@ pub(super) struct FileSink {
     is_once: bool,
     /// Temporary file, deleted on drop unless it was renamed.
     aside: NamedTempFile,
-    encoder: Encoder,
+    encoder: FileEncoder,
 }
 
 impl FileSink {
     pub(super) async fn new(
         address: &str,
-        format: Format,
-        existing: Option<Existing>,
+        format: SinkFormat,
+        existing: Option<IfExists>,
         schema: &SchemaRef,
     ) -> Result<Self, RowsError> {
         let wrong = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
-        if existing == Some(Existing::Append) {
+        if existing == Some(IfExists::Append) {
             return Err(wrong(&"rows are appended to folders and Delta tables, not to a file"));
         }
         let (path, name) = (Path::new(address), name_of(address));
         let folder = is_in_bucket(address).then(|| Folder::open(&address[..address.len() - name.len()]));
         let folder = folder.transpose()?;
-        let is_once = existing == Some(Existing::Refuse);
+        let is_once = existing == Some(IfExists::Refuse);
         if is_once {
             require_free(address, folder.as_ref()).await?;
         }
         let aside = match &folder {
-            Some(folder) => folder.aside(name)?,
+            Some(folder) => folder.temp_file(name)?,
             None => beside(path).map_err(|error| match error.kind() {
                 ErrorKind::NotFound => wrong(&"its folder does not exist"),
                 _ => wrong(&error),
             })?,
         };
         let out = aside.reopen().map_err(|error| wrong(&error))?;
-        let encoder = Encoder::new(format, schema, path, Box::new(out))?;
+        let encoder = FileEncoder::new(format, schema, path, Box::new(out))?;
         Ok(Self { address: address.to_owned(), folder, is_once, aside, encoder })
     }
 

@@ -7,8 +7,8 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 use tempfile::NamedTempFile;
 
-use super::encoder::Encoder;
-use super::{Existing, Format};
+use super::encoder::FileEncoder;
+use super::{IfExists, SinkFormat};
 use crate::RowsError;
 use crate::storage::Folder;
 
@@ -20,32 +20,32 @@ pub(super) struct FolderSink {
     folder: Folder,
     /// The folder did not exist before this run.
     is_new: bool,
-    format: Format,
-    existing: Option<Existing>,
+    format: SinkFormat,
+    existing: Option<IfExists>,
     schema: SchemaRef,
     /// Start time in nanoseconds. It makes the file names of this run differ from those of other runs.
     run: u128,
     whole: Vec<(String, NamedTempFile)>,
-    current: Option<Current>,
+    current: Option<CurrentFile>,
 }
 
-pub(super) struct Current {
+pub(super) struct CurrentFile {
     pub name: String,
     aside: NamedTempFile,
-    encoder: Encoder,
+    encoder: FileEncoder,
     rows: usize,
 }
 
-impl Current {
+impl CurrentFile {
     pub(super) fn new(
         folder: &Folder,
         name: String,
-        format: Format,
+        format: SinkFormat,
         schema: &SchemaRef,
     ) -> Result<Self, RowsError> {
-        let aside = folder.aside(&name)?;
+        let aside = folder.temp_file(&name)?;
         let out = aside.reopen().map_err(|error| RowsError::file(&name, error))?;
-        let encoder = Encoder::new(format, schema, Path::new(&name), Box::new(out))?;
+        let encoder = FileEncoder::new(format, schema, Path::new(&name), Box::new(out))?;
         Ok(Self { name, aside, encoder, rows: 0 })
     }
 
@@ -65,8 +65,8 @@ impl FolderSink {
     pub(super) async fn new(
         folder: Folder,
         is_new: bool,
-        format: Format,
-        existing: Option<Existing>,
+        format: SinkFormat,
+        existing: Option<IfExists>,
         schema: SchemaRef,
     ) -> Result<Self, RowsError> {
         require_empty(&folder, existing, "").await?;
@@ -98,7 +98,7 @@ impl FolderSink {
         require_empty(&self.folder, self.existing, "").await?;
         self.is_new = false;
         let old = match self.existing {
-            Some(Existing::Replace) => self.folder.answers().await?,
+            Some(IfExists::Replace) => self.folder.answers().await?,
             _ => Vec::new(),
         };
         self.folder.remove(vec![DONE.to_owned()]).await?;
@@ -110,9 +110,9 @@ impl FolderSink {
         self.folder.settle()
     }
 
-    fn next_file(&self) -> Result<Current, RowsError> {
+    fn next_file(&self) -> Result<CurrentFile, RowsError> {
         let name = format!("part-{:x}-{:05}.{}", self.run, self.whole.len(), self.format.ending());
-        Current::new(&self.folder, name, self.format, &self.schema)
+        CurrentFile::new(&self.folder, name, self.format, &self.schema)
     }
 }
 
@@ -120,10 +120,10 @@ impl FolderSink {
 /// begin with `ours` are ignored.
 pub(super) async fn require_empty(
     folder: &Folder,
-    existing: Option<Existing>,
+    existing: Option<IfExists>,
     ours: &str,
 ) -> Result<(), RowsError> {
-    if existing.is_some_and(|existing| existing != Existing::Refuse) {
+    if existing.is_some_and(|existing| existing != IfExists::Refuse) {
         return Ok(());
     }
     let answers = folder.answers().await?;

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 
 use super::delta::{self, DeltaSink, Written};
-use super::folder::{Current, DONE, require_empty};
-use super::{Destination, Existing, Format, Target};
+use super::folder::{CurrentFile, DONE, require_empty};
+use super::{Destination, IfExists, SinkFormat, SinkTarget};
 use crate::RowsError;
 use crate::database;
 use crate::source::Selection;
@@ -81,14 +81,14 @@ pub struct StagedSink {
 enum Kind {
     /// Channel to the thread that writes the rows to a database.
     Table(SyncSender<RecordBatch>, JoinHandle<Result<(), RowsError>>),
-    File(Box<Current>),
+    File(Box<CurrentFile>),
     Delta(Box<DeltaSink>),
 }
 
 impl StagedSink {
     /// `piece` names the piece within the run.
     pub async fn open(
-        target: &Target,
+        target: &SinkTarget,
         run: &RunKey,
         piece: &str,
         schema: SchemaRef,
@@ -102,19 +102,18 @@ impl StagedSink {
         }
         let (folder, format) = target.shared_folder().await?;
         let kind = match format {
-            Format::Delta => {
-                let existing = target.existing.filter(|existing| *existing != Existing::Refuse);
+            SinkFormat::Delta => {
+                let existing = target.existing.filter(|existing| *existing != IfExists::Refuse);
                 Kind::Delta(Box::new(DeltaSink::open(folder.clone(), false, existing, schema).await?))
             }
             _ => {
                 let name = run.staged(&format!("{piece}.{}", format.ending()));
-                Kind::File(Box::new(Current::new(&folder, name, format, &schema)?))
+                Kind::File(Box::new(CurrentFile::new(&folder, name, format, &schema)?))
             }
         };
         Ok(Self { folder: Some(folder), run: run.clone(), piece: piece.to_owned(), kind })
     }
 
-    /// Writes a batch of rows.
     pub async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         match &mut self.kind {
             // If the thread has stopped, `finish` returns its error.
@@ -149,20 +148,20 @@ impl StagedSink {
 }
 
 /// Checks that a new run may write to the target.
-pub async fn require_free(target: &Target) -> Result<(), RowsError> {
+pub async fn require_free(target: &SinkTarget) -> Result<(), RowsError> {
     if let Destination::Table(table) = &target.destination {
         return block_in_place(|| table.require_free(target.existing));
     }
     let (folder, format) = target.shared_folder().await?;
     match format {
-        Format::Delta => delta::writable(&folder, target.existing).await.map(drop),
+        SinkFormat::Delta => delta::writable(&folder, target.existing).await.map(drop),
         _ => require_empty(&folder, target.existing, "").await,
     }
 }
 
 /// Stores the rows of a piece that could not be scored, in the format of the quarantine.
 pub async fn stage_bad_rows(
-    target: &Target,
+    target: &SinkTarget,
     run: &RunKey,
     piece: &str,
     file: &Path,
@@ -178,7 +177,7 @@ pub async fn stage_bad_rows(
 /// Exports the rows of a database to a file beside the output, where all nodes can read it. Returns its
 /// address, or `None` if the output goes to a database too and there is no such folder.
 pub async fn stage_input(
-    target: &Target,
+    target: &SinkTarget,
     run: &RunKey,
     rows: &Selection,
 ) -> Result<Option<String>, RowsError> {
@@ -190,14 +189,14 @@ pub async fn stage_input(
     }
     let (folder, _) = target.shared_folder().await?;
     let (from, name) = (from?, run.staged("input.parquet"));
-    let file = folder.aside(&name)?;
+    let file = folder.temp_file(&name)?;
     block_in_place(|| from.export(rows.query.as_deref(), file.path()))?;
     folder.put_file(&name, file).await?;
     Ok(Some(format!("{}/{name}", folder.name)))
 }
 
 /// Names of the input files that committed runs of this job have read.
-pub async fn files_read(target: &Target, run: &RunKey) -> Result<Vec<String>, RowsError> {
+pub async fn files_read(target: &SinkTarget, run: &RunKey) -> Result<Vec<String>, RowsError> {
     let (folder, format) = target.shared_folder().await?;
     let of_job = |name: &String| {
         let name = name.strip_prefix(STAGING)?.strip_prefix('/')?.strip_prefix(&run.job)?;
@@ -217,8 +216,8 @@ pub async fn files_read(target: &Target, run: &RunKey) -> Result<Vec<String>, Ro
 
 /// Stores the names of the input files that this run and earlier ones have read. The list is used only if the
 /// run is committed.
-pub async fn note_files_read<'a>(
-    target: &Target,
+pub async fn save_files_read<'a>(
+    target: &SinkTarget,
     run: &RunKey,
     names: impl Iterator<Item = &'a str>,
 ) -> Result<(), RowsError> {
@@ -226,22 +225,22 @@ pub async fn note_files_read<'a>(
     folder.put(&run.files(), names.collect::<Vec<_>>().join("\n").into_bytes()).await
 }
 
-async fn is_committed(folder: &Folder, format: Format, run: &RunKey) -> Result<bool, RowsError> {
+async fn is_committed(folder: &Folder, format: SinkFormat, run: &RunKey) -> Result<bool, RowsError> {
     match format {
-        Format::Delta => delta::is_committed(folder, run).await,
+        SinkFormat::Delta => delta::is_committed(folder, run).await,
         _ => folder.has(&run.receipt()).await,
     }
 }
 
 /// Commits all pieces. Does nothing if the run is committed already.
-pub async fn commit(target: &Target, run: &RunKey, pieces: &[String]) -> Result<(), RowsError> {
+pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Result<(), RowsError> {
     if let Destination::Table(table) = &target.destination {
         return block_in_place(|| table.commit(target.existing, run, pieces));
     }
     let (folder, format) = target.shared_folder().await?;
     if !is_committed(&folder, format, run).await? {
         match format {
-            Format::Delta => commit_table(&folder, target.existing, run, pieces).await?,
+            SinkFormat::Delta => commit_table(&folder, target.existing, run, pieces).await?,
             _ => commit_files(&folder, format, target.existing, run, pieces).await?,
         }
     }
@@ -254,7 +253,7 @@ pub async fn commit(target: &Target, run: &RunKey, pieces: &[String]) -> Result<
 
 async fn commit_table(
     folder: &Folder,
-    existing: Option<Existing>,
+    existing: Option<IfExists>,
     run: &RunKey,
     pieces: &[String],
 ) -> Result<(), RowsError> {
@@ -282,8 +281,8 @@ async fn commit_table(
 
 async fn commit_files(
     folder: &Folder,
-    format: Format,
-    existing: Option<Existing>,
+    format: SinkFormat,
+    existing: Option<IfExists>,
     run: &RunKey,
     pieces: &[String],
 ) -> Result<(), RowsError> {
@@ -291,12 +290,12 @@ async fn commit_files(
     remove_half_shown(folder, run).await?;
     require_empty(folder, existing, &ours).await?;
     let mut replaced = Vec::new();
-    if existing == Some(Existing::Replace) {
+    if existing == Some(IfExists::Replace) {
         // The list is made only once: a repeated commit must not remove the output of later runs.
         let name = run.staged("replaced");
         let answers = folder.answers().await?;
         let others: Vec<String> = answers.into_iter().filter(|name| !name.starts_with(&ours)).collect();
-        folder.put_first(&name, others.join("\n").into_bytes()).await?;
+        folder.put_if_absent(&name, others.join("\n").into_bytes()).await?;
         let content = folder.get(&name).await?.unwrap_or_default();
         replaced = String::from_utf8_lossy(&content).lines().map(str::to_owned).collect();
     }
@@ -380,15 +379,16 @@ mod tests {
         RunKey { job: "c0ffee-7".to_owned(), number }
     }
 
-    async fn stage(target: &Target, run: &RunKey, piece: &str, values: &[i64]) {
+    async fn stage(target: &SinkTarget, run: &RunKey, piece: &str, values: &[i64]) {
         let mut sink = StagedSink::open(target, run, piece, rows(&[]).schema()).await.unwrap();
         sink.write(rows(values)).await.unwrap();
         sink.finish().await.unwrap();
     }
 
     /// Writes rows 1 to 3 of the first run in two pieces, without committing them.
-    async fn stage_two(to: &Path) -> (Target, [String; 2]) {
-        let target = Target::parse(&to.join("").display().to_string(), None, Some(Existing::Append)).unwrap();
+    async fn stage_two(to: &Path) -> (SinkTarget, [String; 2]) {
+        let target =
+            SinkTarget::parse(&to.join("").display().to_string(), None, Some(IfExists::Append)).unwrap();
         let pieces = ["0-0-9", "1-0-9"].map(str::to_owned);
         stage(&target, &run(1), &pieces[0], &[1, 2]).await;
         stage(&target, &run(1), &pieces[1], &[3]).await;
@@ -463,7 +463,7 @@ mod tests {
     async fn what_a_killed_process_was_writing_goes_with_the_next_run() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
-        let target = Target::parse(&to.join("").display().to_string(), None, None).unwrap();
+        let target = SinkTarget::parse(&to.join("").display().to_string(), None, None).unwrap();
         let mut sink = StagedSink::open(&target, &run(1), "0", rows(&[]).schema()).await.unwrap();
         sink.write(rows(&[1])).await.unwrap();
         // The process is killed before it completes the piece.
@@ -484,7 +484,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
         let target =
-            Target::parse(&to.join("").display().to_string(), None, Some(Existing::Replace)).unwrap();
+            SinkTarget::parse(&to.join("").display().to_string(), None, Some(IfExists::Replace)).unwrap();
         let pieces = ["0".to_owned()];
         for number in [1, 2] {
             stage(&target, &run(number), &pieces[0], &[number]).await;
@@ -502,7 +502,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores/");
         let target =
-            Target::parse(&to.display().to_string(), Some(Format::Delta), Some(Existing::Append)).unwrap();
+            SinkTarget::parse(&to.display().to_string(), Some(SinkFormat::Delta), Some(IfExists::Append))
+                .unwrap();
         let pieces = ["0", "1"].map(str::to_owned);
         for number in [1, 2, 3] {
             stage(&target, &run(number), &pieces[0], &[number * 10]).await;
@@ -510,7 +511,7 @@ mod tests {
             let name = format!("day-{number}.csv");
             let known = files_read(&target, &run(number)).await.unwrap();
             let names = known.iter().map(String::as_str).chain([name.as_str()]);
-            note_files_read(&target, &run(number), names).await.unwrap();
+            save_files_read(&target, &run(number), names).await.unwrap();
             // The third run is never committed.
             if number < 3 {
                 commit(&target, &run(number), &pieces).await.unwrap();

@@ -24,8 +24,8 @@ fn rows() -> RecordBatch {
     .unwrap()
 }
 
-async fn write(to: &Path, format: Option<Format>, existing: Option<Existing>) -> Result<(), RowsError> {
-    let target = Target::parse(&to.display().to_string(), format, existing)?;
+async fn write(to: &Path, format: Option<SinkFormat>, existing: Option<IfExists>) -> Result<(), RowsError> {
+    let target = SinkTarget::parse(&to.display().to_string(), format, existing)?;
     let mut sink = Sink::open(&target, rows().schema()).await?;
     sink.write(rows()).await?;
     sink.finish().await
@@ -65,7 +65,7 @@ async fn what_cannot_be_written_says_why() {
 
     let ids: ArrayRef = Arc::new(UInt64Array::from(vec![1, u64::MAX]));
     let rows = RecordBatch::try_from_iter([("id", ids)]).unwrap();
-    let target = Target::parse(&folder.path().join("a.avro").display().to_string(), None, None).unwrap();
+    let target = SinkTarget::parse(&folder.path().join("a.avro").display().to_string(), None, None).unwrap();
     let mut sink = Sink::open(&target, rows.schema()).await.unwrap();
     let refused = sink.write(rows).await.unwrap_err().to_string();
     assert!(refused.starts_with("column 'id': 18446744073709551615 is too large for Avro"), "{refused}");
@@ -74,9 +74,9 @@ async fn what_cannot_be_written_says_why() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_given_up_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();
-    for (name, format) in [("a.parquet", None), ("new/", None), ("table", Some(Format::Delta))] {
+    for (name, format) in [("a.parquet", None), ("new/", None), ("table", Some(SinkFormat::Delta))] {
         let to = folder.path().join(name).display().to_string();
-        let target = Target::parse(&to, format, None).unwrap();
+        let target = SinkTarget::parse(&to, format, None).unwrap();
         let mut sink = Sink::open(&target, rows().schema()).await.unwrap();
         sink.write(rows()).await.unwrap();
         drop(sink);
@@ -88,17 +88,17 @@ async fn what_is_given_up_leaves_nothing_behind() {
 async fn a_folder_is_whole_when_its_last_file_says_so() {
     let folder = tempfile::tempdir().unwrap();
     let to = folder.path().join("scores");
-    write(&to.join(""), Some(Format::Csv), None).await.unwrap();
+    write(&to.join(""), Some(SinkFormat::Csv), None).await.unwrap();
     let first = names(&to);
     assert!(first[0] == "_SUCCESS" && first[1].ends_with("-00000.csv") && first.len() == 2, "{first:?}");
 
-    let refused = write(&to, Some(Format::Csv), None).await.unwrap_err().to_string();
+    let refused = write(&to, Some(SinkFormat::Csv), None).await.unwrap_err().to_string();
     assert!(
         refused.ends_with("there are files in it; --write append leaves them, --write replace removes them")
     );
-    write(&to, Some(Format::Csv), Some(Existing::Append)).await.unwrap();
+    write(&to, Some(SinkFormat::Csv), Some(IfExists::Append)).await.unwrap();
     assert_eq!(names(&to).len(), 3);
-    write(&to, Some(Format::Csv), Some(Existing::Replace)).await.unwrap();
+    write(&to, Some(SinkFormat::Csv), Some(IfExists::Replace)).await.unwrap();
     assert_eq!(names(&to).len(), 2);
     assert_ne!(names(&to), first);
 }
@@ -107,7 +107,7 @@ async fn a_folder_is_whole_when_its_last_file_says_so() {
 async fn a_delta_table_gets_all_rows_with_one_commit() {
     let folder = tempfile::tempdir().unwrap();
     let to = folder.path().join("scores");
-    write(&to, Some(Format::Delta), None).await.unwrap();
+    write(&to, Some(SinkFormat::Delta), None).await.unwrap();
     write(&to, None, None).await.unwrap();
     let open = || async {
         deltalake_core::open_table(deltalake_core::ensure_table_uri(to.display().to_string()).unwrap())
@@ -116,17 +116,17 @@ async fn a_delta_table_gets_all_rows_with_one_commit() {
     };
     let table = open().await;
     assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 2));
-    write(&to, None, Some(Existing::Replace)).await.unwrap();
+    write(&to, None, Some(IfExists::Replace)).await.unwrap();
     assert_eq!(open().await.get_file_uris().unwrap().count(), 1);
-    assert!(write(&to, None, Some(Existing::Refuse)).await.is_err());
+    assert!(write(&to, None, Some(IfExists::Refuse)).await.is_err());
 }
 
 #[test]
 fn a_target_says_what_it_is() {
-    let target = |to: &str| Target::parse(to, None, None);
-    assert_eq!(target("-").unwrap().format, Some(Format::Csv));
-    assert_eq!(target("a.jsonl.gz").unwrap().format, Some(Format::Ndjson));
-    assert_eq!(target("a.avro").unwrap().format, Some(Format::Avro));
+    let target = |to: &str| SinkTarget::parse(to, None, None);
+    assert_eq!(target("-").unwrap().format, Some(SinkFormat::Csv));
+    assert_eq!(target("a.jsonl.gz").unwrap().format, Some(SinkFormat::Ndjson));
+    assert_eq!(target("a.avro").unwrap().format, Some(SinkFormat::Avro));
     assert_eq!(target("scores/").unwrap().destination, Destination::Folder("scores/".into()));
     assert!(target("scores").unwrap_err().to_string().contains("a folder ends with /"));
     assert!(target("ftp://lake/scores/").unwrap_err().to_string().contains("files of this machine"));

@@ -20,19 +20,24 @@ use crate::written_numbers::WrittenNumbers;
 const SHARED_ROWS: usize = 1_024;
 
 pub(crate) struct TextFile {
-    lines: Lines,
+    lines: LineFormat,
     out: Packed,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Lines {
+pub(super) enum LineFormat {
     Csv { delimiter: u8 },
     Json,
 }
 
 impl TextFile {
     /// The ending of `name` selects the compression.
-    pub(super) fn new(lines: Lines, schema: &SchemaRef, name: &Path, out: Out) -> Result<Self, RowsError> {
+    pub(super) fn new(
+        lines: LineFormat,
+        schema: &SchemaRef,
+        name: &Path,
+        out: Out,
+    ) -> Result<Self, RowsError> {
         let mut file = Self { lines, out: Packed::new(name, out)? };
         // The column names are written even if no rows follow.
         file.out.write_all(&lines.formatted(&RecordBatch::new_empty(Arc::clone(schema)), true)?)?;
@@ -58,7 +63,7 @@ impl TextFile {
     }
 }
 
-impl Lines {
+impl LineFormat {
     fn formatted(self, rows: &RecordBatch, has_names: bool) -> Result<Vec<u8>, RowsError> {
         match self {
             Self::Csv { delimiter } => {
@@ -169,7 +174,7 @@ mod tests {
         let rows = RecordBatch::try_from_iter([("id", ids)]).unwrap();
         let out = Box::new(file.reopen().unwrap());
         let mut text =
-            TextFile::new(Lines::Csv { delimiter: b',' }, &rows.schema(), Path::new(""), out).unwrap();
+            TextFile::new(LineFormat::Csv { delimiter: b',' }, &rows.schema(), Path::new(""), out).unwrap();
         text.write(&rows).unwrap();
         text.write(&rows.slice(7, 1)).unwrap();
         text.finish().unwrap();

@@ -2,7 +2,7 @@
 //! it is smooth, and the points at which that density changes.
 
 use super::error::{BanditError, finite, positive};
-use super::quadrature::{RULE, Values};
+use super::quadrature::{PanelValues, RULE};
 
 /// Densities below this share of their peak are ignored: e^-46 is 1e-20.
 const LN_NEGLIGIBLE: f64 = -46.0;
@@ -36,7 +36,7 @@ pub enum Belief {
 /// Scale on which a density is smooth. For rates, this is the log-odds: on it, even Beta(1/2, 1/2), which is
 /// infinite at both ends, is a bell curve with exponential tails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scale {
+pub(crate) enum DensityScale {
     /// Log-odds of a rate.
     Logit,
     /// The mean itself.
@@ -54,7 +54,7 @@ pub(crate) struct ScalePoint {
     ln_rest: f64,
 }
 
-impl Scale {
+impl DensityScale {
     pub(crate) fn point(self, at: f64) -> ScalePoint {
         match self {
             Self::Identity => ScalePoint { value: at, slope: 1.0, ln_value: 0.0, ln_rest: 0.0 },
@@ -108,10 +108,10 @@ impl Belief {
         }
     }
 
-    pub(crate) fn scale(&self) -> Scale {
+    pub(crate) fn scale(&self) -> DensityScale {
         match self {
-            Self::Beta { .. } => Scale::Logit,
-            Self::Student { .. } => Scale::Identity,
+            Self::Beta { .. } => DensityScale::Logit,
+            Self::Student { .. } => DensityScale::Identity,
         }
     }
 
@@ -196,7 +196,7 @@ impl Density {
 
     fn mass(&self, low: f64, high: f64) -> f64 {
         let scale = self.belief.scale();
-        let values: Values = RULE.nodes(low, high).map(|at| self.at(&scale.point(at)));
+        let values: PanelValues = RULE.nodes(low, high).map(|at| self.at(&scale.point(at)));
         RULE.integral(high - low, &values)
     }
 }

@@ -24,7 +24,7 @@ const WEIGHT_BITS: u32 = 40;
 /// index is unsuitable, because it also grows with unrelated entries, and the discount applies once per
 /// batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Batch(pub u64);
+pub struct BatchNumber(pub u64);
 
 /// Weight of a batch by its age.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,12 +92,12 @@ fn product(one: u64, other: u64) -> u64 {
 /// Exact rewards of one arm, by the batch of their decisions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ArmRewards {
-    batches: BTreeMap<Batch, Moments>,
+    batches: BTreeMap<BatchNumber, Moments>,
 }
 
 impl ArmRewards {
     /// Adds rewards for decisions of `batch`, however late they are. Unchanged on error.
-    pub fn add(&mut self, batch: Batch, rewards: &Moments) -> Result<(), BanditError> {
+    pub fn add(&mut self, batch: BatchNumber, rewards: &Moments) -> Result<(), BanditError> {
         if rewards.count() == 0 {
             return Ok(());
         }
@@ -107,8 +107,7 @@ impl ArmRewards {
         Ok(())
     }
 
-    /// The batches with rewards, in order.
-    pub fn batches(&self) -> impl Iterator<Item = (Batch, &Moments)> {
+    pub fn batches(&self) -> impl Iterator<Item = (BatchNumber, &Moments)> {
         self.batches.iter().map(|(batch, sums)| (*batch, sums))
     }
 
@@ -119,7 +118,7 @@ impl ArmRewards {
     }
 
     /// All rewards, weighted for the batch `now`. Later batches have the full weight.
-    pub fn discounted(&self, discount: &Discount, now: Batch) -> Result<Discounted, BanditError> {
+    pub fn discounted(&self, discount: &Discount, now: BatchNumber) -> Result<Discounted, BanditError> {
         let overflow = || InferenceError::Overflow { what: "discounted rewards" };
         let (mut count, mut sum) = (0i128, 0i128);
         for (batch, sums) in &self.batches {
@@ -223,9 +222,9 @@ mod tests {
     fn a_small_spread_around_a_large_mean_is_not_lost() {
         let mut rewards = ArmRewards::default();
         for (batch, value) in [(0, 1e6 - 0.5), (0, 1e6 + 0.5), (1, 1e6 - 0.5), (2, 1e6 + 0.5)] {
-            rewards.add(Batch(batch), &reward(value)).unwrap();
+            rewards.add(BatchNumber(batch), &reward(value)).unwrap();
         }
-        let all = rewards.discounted(&Discount::NONE, Batch(2)).unwrap();
+        let all = rewards.discounted(&Discount::NONE, BatchNumber(2)).unwrap();
         assert_eq!((all.count(), all.sum(), all.mean()), (4.0, 4e6, Some(1e6)));
         assert!((all.squares_around_mean() - 1.0).abs() < 1e-9);
     }
@@ -240,7 +239,7 @@ mod tests {
             let discount = Discount::per_batch(gamma).unwrap();
             let mut in_order = ArmRewards::default();
             for (batch, value) in &kept {
-                in_order.add(Batch(*batch), &reward(*value)).unwrap();
+                in_order.add(BatchNumber(*batch), &reward(*value)).unwrap();
             }
 
             let mut shuffled: Vec<_> = kept.iter().collect();
@@ -249,13 +248,13 @@ mod tests {
             });
             let mut late = ArmRewards::default();
             for (batch, value) in shuffled {
-                late.add(Batch(*batch), &reward(*value)).unwrap();
+                late.add(BatchNumber(*batch), &reward(*value)).unwrap();
             }
 
             prop_assert_eq!(&late, &in_order);
             let (one, other) = (
-                late.discounted(&discount, Batch(30)).unwrap(),
-                in_order.discounted(&discount, Batch(30)).unwrap(),
+                late.discounted(&discount, BatchNumber(30)).unwrap(),
+                in_order.discounted(&discount, BatchNumber(30)).unwrap(),
             );
             prop_assert_eq!(one, other);
         }

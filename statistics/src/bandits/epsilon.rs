@@ -15,7 +15,6 @@ pub struct Epsilon {
 }
 
 impl Epsilon {
-    /// Constant share.
     pub fn constant(share_explored: f64) -> Result<Self, BanditError> {
         let initial = share("the share that is explored", share_explored)?;
         Ok(Self { initial, least: initial, halfway: None })

@@ -9,7 +9,6 @@ use crate::error::InferenceError;
 /// Reason why a policy or sums lead to no probabilities.
 #[derive(Debug, Clone, PartialEq, Error)]
 pub enum BanditError {
-    /// A number is outside of its range.
     #[error("{what} is {got}, but must be {expected}")]
     OutOfRange {
         what: &'static str,
@@ -59,7 +58,6 @@ pub enum BanditError {
     /// Some beliefs are about rates, and others about unbounded means.
     #[error("beliefs about rates and about means cannot be compared: use one model for all arms")]
     MixedBeliefs,
-    /// The sums are invalid.
     #[error(transparent)]
     Sums(#[from] InferenceError),
     /// The probabilities could not be converted to parts per million.
@@ -75,7 +73,6 @@ pub(crate) fn positive(what: &'static str, got: f64) -> Result<f64, BanditError>
     Err(BanditError::OutOfRange { what, got, expected: "a finite number above 0" })
 }
 
-/// Returns the number if it is finite.
 pub(crate) fn finite(what: &'static str, got: f64) -> Result<f64, BanditError> {
     if got.is_finite() {
         return Ok(got);

@@ -1,14 +1,14 @@
 //! Bandits send more traffic to the arms that perform better.
 //!
-//! A controller keeps [`ArmRewards`] for each arm, and regularly asks a [`Policy`] for a [`Publication`]. It
+//! A controller keeps [`ArmRewards`] for each arm, and regularly asks a [`Policy`] for a [`Allocation`]. It
 //! writes the new parts per million to the log if they [differ enough](should_publish) from the last ones,
-//! and ends the bandit when its [`StopRule`] names a winner. This module draws no random numbers. Decisions
+//! and ends the bandit when its [`StopCriteria`] names a winner. This module draws no random numbers. Decisions
 //! are drawn by a hash from the published probabilities, so every propensity is exact.
 //!
 //! - [`bounds`](Bounds): floor and ceiling for each arm.
 //! - [`epsilon`], [`ucb`]: the policies that need only means and counts.
 //! - [`thompson`]: the probability of being the best arm, by quadrature over [`Belief`]s.
-//! - [`prior`](RewardModel): computes beliefs from sums; [`outset`](Outset): the belief that a bandit begins
+//! - [`prior`](RewardModel): computes beliefs from sums; [`initial_prior`](InitialPrior): the belief that a bandit begins
 //!   with.
 //! - [`discount`]: weights rewards by their age. Late and retracted rewards lead to the same state in any
 //!   order.
@@ -18,7 +18,7 @@ mod discount;
 pub mod epsilon;
 mod error;
 mod floor;
-mod outset;
+mod initial_prior;
 mod policy;
 mod prior;
 mod quadrature;
@@ -29,13 +29,13 @@ pub mod ucb;
 use std::fmt;
 
 pub use belief::Belief;
-pub use discount::{ArmRewards, Batch, Discount, Discounted};
+pub use discount::{ArmRewards, BatchNumber, Discount, Discounted};
 pub use error::BanditError;
 pub use floor::Bounds;
-pub use outset::Outset;
-pub use policy::{ArmOutlook, Explore, Policy, Publication, should_publish};
+pub use initial_prior::InitialPrior;
+pub use policy::{Allocation, ArmEstimate, Explore, Policy, should_publish};
 pub use prior::{NormalInverseGamma, RewardModel};
-pub use stop::{StopRule, StopVerdict, Waiting};
+pub use stop::{StopCriteria, StopVerdict, UnmetCondition};
 
 /// Number of an arm, which is constant while the bandit runs. In a tie, the arm with the lowest number wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

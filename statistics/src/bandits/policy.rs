@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use super::ArmId;
 use super::belief::Belief;
-use super::discount::{ArmRewards, Batch, Discount, Discounted};
+use super::discount::{ArmRewards, BatchNumber, Discount, Discounted};
 use super::epsilon::{Epsilon, epsilon_greedy};
 use super::error::{BanditError, finite};
 use super::floor::Bounds;
 use super::prior::RewardModel;
 use super::thompson::{standings, top_two_led};
-use super::ucb::{Earned, highest_takes_all, ucb1};
+use super::ucb::{ArmTotals, highest_takes_all, ucb1};
 use crate::apportion::{PARTS_PER_MILLION, apportion};
 
 /// Change of a probability that justifies a new epoch: 1 %.
@@ -48,9 +48,8 @@ pub struct Policy {
     bounds: Bounds,
 }
 
-/// Estimated value of an arm, and its share of the traffic.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct ArmOutlook {
+pub struct ArmEstimate {
     pub arm: ArmId,
     /// Share of the traffic in parts per million.
     pub probability_ppm: u32,
@@ -67,11 +66,11 @@ pub struct ArmOutlook {
 
 /// All arms in order. Their parts per million sum to a million.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Publication {
-    pub arms: Vec<ArmOutlook>,
+pub struct Allocation {
+    pub arms: Vec<ArmEstimate>,
 }
 
-impl Publication {
+impl Allocation {
     pub fn probabilities_ppm(&self) -> impl Iterator<Item = (ArmId, u32)> {
         self.arms.iter().map(|outlook| (outlook.arm, outlook.probability_ppm))
     }
@@ -115,8 +114,8 @@ impl Policy {
         &self,
         rewards: &BTreeMap<ArmId, ArmRewards>,
         takes_part: impl Fn(ArmId) -> bool,
-        now: Batch,
-    ) -> Result<Publication, BanditError> {
+        now: BatchNumber,
+    ) -> Result<Allocation, BanditError> {
         let mut candidates = Vec::with_capacity(rewards.len());
         for (arm, rewards) in rewards {
             let discounted = rewards.discounted(&self.discount, now)?;
@@ -139,7 +138,7 @@ impl Policy {
         let mut of_those_taking_part = standings.into_iter().zip(parts);
         let arms = rewards.keys().zip(&candidates).map(|(arm, candidate)| {
             let own = if candidate.takes_part { of_those_taking_part.next() } else { None };
-            ArmOutlook {
+            ArmEstimate {
                 arm: *arm,
                 probability_ppm: own.map_or(0, |(_, parts)| parts),
                 posterior_mean: candidate.belief.mean(),
@@ -149,7 +148,7 @@ impl Policy {
                 samples: candidate.samples,
             }
         });
-        Ok(Publication { arms: arms.collect() })
+        Ok(Allocation { arms: arms.collect() })
     }
 
     fn spread(&self, arms: &[&Candidate], probabilities_best: &[f64]) -> Vec<f64> {
@@ -165,9 +164,9 @@ impl Policy {
                 epsilon_greedy(&means, epsilon.after(pulls))
             }
             Explore::Ucb1 { alpha } => {
-                let earned: Vec<Earned> = arms
+                let earned: Vec<ArmTotals> = arms
                     .iter()
-                    .map(|arm| Earned { count: arm.rewards.count(), sum: arm.rewards.sum() })
+                    .map(|arm| ArmTotals { count: arm.rewards.count(), sum: arm.rewards.sum() })
                     .collect();
                 highest_takes_all(&ucb1(&earned, alpha))
             }

@@ -87,7 +87,7 @@ impl RewardModel {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-    use super::super::discount::{ArmRewards, Batch, Discount};
+    use super::super::discount::{ArmRewards, BatchNumber, Discount};
     use super::*;
     use crate::sums::{Fixed, Moments};
 
@@ -96,9 +96,9 @@ mod tests {
         for value in values {
             let mut sums = Moments::default();
             sums.observe(Fixed::from_f64(*value).unwrap()).unwrap();
-            arm.add(Batch(0), &sums).unwrap();
+            arm.add(BatchNumber(0), &sums).unwrap();
         }
-        arm.discounted(&Discount::NONE, Batch(0)).unwrap()
+        arm.discounted(&Discount::NONE, BatchNumber(0)).unwrap()
     }
 
     #[test]

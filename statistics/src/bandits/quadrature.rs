@@ -10,21 +10,20 @@ pub(crate) const NODES: usize = 16;
 /// Number of steps after which Newton's method has always converged from its start.
 const NEWTON_STEPS: usize = 8;
 
-/// Values at the nodes of a panel.
-pub(crate) type Values = [f64; NODES];
+pub(crate) type PanelValues = [f64; NODES];
 
 /// Nodes and weights on [-1, 1].
-pub(crate) struct Rule {
-    nodes: Values,
-    weights: Values,
+pub(crate) struct GaussLegendre {
+    nodes: PanelValues,
+    weights: PanelValues,
     /// Row i integrates the interpolating polynomial from -1 to node i.
-    partial: [Values; NODES],
+    partial: [PanelValues; NODES],
 }
 
 /// The rule, which is computed once.
-pub(crate) static RULE: LazyLock<Rule> = LazyLock::new(Rule::new);
+pub(crate) static RULE: LazyLock<GaussLegendre> = LazyLock::new(GaussLegendre::new);
 
-impl Rule {
+impl GaussLegendre {
     fn new() -> Self {
         let (mut nodes, mut weights) = ([0.0; NODES], [0.0; NODES]);
         for (i, (node, weight)) in nodes.iter_mut().zip(&mut weights).enumerate() {
@@ -56,28 +55,28 @@ impl Rule {
     }
 
     /// The nodes of the panel between `low` and `high`.
-    pub(crate) fn nodes(&self, low: f64, high: f64) -> Values {
+    pub(crate) fn nodes(&self, low: f64, high: f64) -> PanelValues {
         let (middle, half) = (low + (high - low) / 2.0, (high - low) / 2.0);
         self.nodes.map(|node| middle + half * node)
     }
 
     /// The weights of a panel of this width.
-    pub(crate) fn weights(&self, width: f64) -> Values {
+    pub(crate) fn weights(&self, width: f64) -> PanelValues {
         self.weights.map(|weight| weight * width / 2.0)
     }
 
     /// The integral over a panel of this width.
-    pub(crate) fn integral(&self, width: f64, values: &Values) -> f64 {
+    pub(crate) fn integral(&self, width: f64, values: &PanelValues) -> f64 {
         dot(&self.weights, values) * width / 2.0
     }
 
     /// The integrals from the start of a panel of this width up to each node.
-    pub(crate) fn running(&self, width: f64, values: &Values) -> Values {
+    pub(crate) fn running(&self, width: f64, values: &PanelValues) -> PanelValues {
         self.partial.map(|row| dot(&row, values) * width / 2.0)
     }
 }
 
-fn dot(one: &Values, other: &Values) -> f64 {
+fn dot(one: &PanelValues, other: &PanelValues) -> f64 {
     one.iter().zip(other).map(|(one, other)| one * other).sum()
 }
 

@@ -5,11 +5,11 @@
 
 use super::ArmId;
 use super::error::{BanditError, finite, share};
-use super::policy::{ArmOutlook, Publication};
+use super::policy::{Allocation, ArmEstimate};
 
 /// Conditions for a winner, all of which must hold.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct StopRule {
+pub struct StopCriteria {
     probability_best: f64,
     expected_loss: f64,
     samples_min: u64,
@@ -18,14 +18,13 @@ pub struct StopRule {
 /// Result of the rule for a publication.
 #[derive(Debug, Clone, PartialEq)]
 pub enum StopVerdict {
-    Winner(ArmOutlook),
+    Winner(ArmEstimate),
     /// There is no winner yet, for these reasons.
-    Wait(Vec<Waiting>),
+    Wait(Vec<UnmetCondition>),
 }
 
-/// A condition that is not met yet.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Waiting {
+pub enum UnmetCondition {
     NoArms,
     /// This arm has too few rewards.
     Samples {
@@ -50,7 +49,7 @@ pub enum Waiting {
     },
 }
 
-impl StopRule {
+impl StopCriteria {
     /// `probability_best` is the required probability in 0 to 1, usually 0.95. `expected_loss` is the upper
     /// limit of the lost reward per decision. `samples_min` is the number of rewards that every arm taking
     /// part needs.
@@ -64,30 +63,30 @@ impl StopRule {
 
     /// Evaluates the arm that is most probably the best, or the first of them if several are equal.
     #[must_use]
-    pub fn judge(&self, publication: &Publication) -> StopVerdict {
+    pub fn judge(&self, publication: &Allocation) -> StopVerdict {
         let mut waiting = Vec::new();
-        let mut leading: Option<(&ArmOutlook, f64, f64)> = None;
+        let mut leading: Option<(&ArmEstimate, f64, f64)> = None;
         for outlook in &publication.arms {
             let (Some(best), Some(loss)) = (outlook.probability_best, outlook.expected_loss) else {
                 continue;
             };
             if outlook.samples < self.samples_min {
                 let (arm, have) = (outlook.arm, outlook.samples);
-                waiting.push(Waiting::Samples { arm, have, need: self.samples_min });
+                waiting.push(UnmetCondition::Samples { arm, have, need: self.samples_min });
             }
             if leading.is_none_or(|(_, highest, _)| best > highest) {
                 leading = Some((outlook, best, loss));
             }
         }
         let Some((leader, best, loss)) = leading else {
-            return StopVerdict::Wait(vec![Waiting::NoArms]);
+            return StopVerdict::Wait(vec![UnmetCondition::NoArms]);
         };
         let arm = leader.arm;
         if best < self.probability_best {
-            waiting.push(Waiting::ProbabilityBest { arm, have: best, need: self.probability_best });
+            waiting.push(UnmetCondition::ProbabilityBest { arm, have: best, need: self.probability_best });
         }
         if loss >= self.expected_loss {
-            waiting.push(Waiting::ExpectedLoss { arm, have: loss, below: self.expected_loss });
+            waiting.push(UnmetCondition::ExpectedLoss { arm, have: loss, below: self.expected_loss });
         }
         if waiting.is_empty() { StopVerdict::Winner(*leader) } else { StopVerdict::Wait(waiting) }
     }
@@ -98,8 +97,8 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
-    fn outlook(arm: u32, best: Option<f64>, loss: f64, samples: u64) -> ArmOutlook {
-        ArmOutlook {
+    fn outlook(arm: u32, best: Option<f64>, loss: f64, samples: u64) -> ArmEstimate {
+        ArmEstimate {
             arm: ArmId(arm),
             probability_ppm: 0,
             posterior_mean: 0.0,
@@ -112,26 +111,26 @@ mod tests {
 
     #[test]
     fn a_winner_is_sure_cheap_and_seen_often_enough() {
-        let rule = StopRule::new(0.95, 0.01, 100).unwrap();
+        let rule = StopCriteria::new(0.95, 0.01, 100).unwrap();
         let arms = vec![outlook(0, Some(0.03), 0.2, 100), outlook(1, Some(0.97), 0.001, 400)];
-        let StopVerdict::Winner(winner) = rule.judge(&Publication { arms }) else { panic!("arm 1 has won") };
+        let StopVerdict::Winner(winner) = rule.judge(&Allocation { arms }) else { panic!("arm 1 has won") };
         assert_eq!(winner.arm, ArmId(1));
     }
 
     #[test]
     fn whatever_is_missing_is_named() {
-        let rule = StopRule::new(0.95, 0.01, 100).unwrap();
+        let rule = StopCriteria::new(0.95, 0.01, 100).unwrap();
         let arms =
             vec![outlook(0, Some(0.6), 0.02, 400), outlook(1, Some(0.4), 0.03, 99), outlook(2, None, 0.0, 5)];
         assert_eq!(
-            rule.judge(&Publication { arms }),
+            rule.judge(&Allocation { arms }),
             StopVerdict::Wait(vec![
-                Waiting::Samples { arm: ArmId(1), have: 99, need: 100 },
-                Waiting::ProbabilityBest { arm: ArmId(0), have: 0.6, need: 0.95 },
-                Waiting::ExpectedLoss { arm: ArmId(0), have: 0.02, below: 0.01 },
+                UnmetCondition::Samples { arm: ArmId(1), have: 99, need: 100 },
+                UnmetCondition::ProbabilityBest { arm: ArmId(0), have: 0.6, need: 0.95 },
+                UnmetCondition::ExpectedLoss { arm: ArmId(0), have: 0.02, below: 0.01 },
             ])
         );
-        let nobody = Publication { arms: vec![outlook(2, None, 0.0, 5)] };
-        assert_eq!(rule.judge(&nobody), StopVerdict::Wait(vec![Waiting::NoArms]));
+        let nobody = Allocation { arms: vec![outlook(2, None, 0.0, 5)] };
+        assert_eq!(rule.judge(&nobody), StopVerdict::Wait(vec![UnmetCondition::NoArms]));
     }
 }

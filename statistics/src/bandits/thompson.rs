@@ -6,9 +6,9 @@
 //! distribution function of an arm is the running integral of its density on the same panels. Therefore the
 //! result is exact even for extreme cases, such as a million observations next to three, or Jeffreys' prior.
 
-use super::belief::{Belief, Density, Scale, panels};
+use super::belief::{Belief, Density, DensityScale, panels};
 use super::error::BanditError;
-use super::quadrature::{NODES, RULE, Values};
+use super::quadrature::{NODES, PanelValues, RULE};
 
 /// Largest number of arms, since the effort grows with its square.
 pub const ARMS_MAX: usize = 64;
@@ -104,12 +104,12 @@ impl Arm {
     }
 }
 
-fn add_panel(scale: Scale, low: f64, high: f64, arms: &mut [Arm], standings: &mut [Standing]) {
+fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standings: &mut [Standing]) {
     let width = high - low;
     let points = RULE.nodes(low, high).map(|at| scale.point(at));
     let weights = RULE.weights(width);
-    let mut densities: Vec<Values> = Vec::with_capacity(arms.len());
-    let mut distributions: Vec<Values> = Vec::with_capacity(arms.len());
+    let mut densities: Vec<PanelValues> = Vec::with_capacity(arms.len());
+    let mut distributions: Vec<PanelValues> = Vec::with_capacity(arms.len());
     for arm in arms.iter_mut() {
         if !arm.reaches(low, high) {
             densities.push([0.0; NODES]);
@@ -136,7 +136,7 @@ fn add_panel(scale: Scale, low: f64, high: f64, arms: &mut [Arm], standings: &mu
 }
 
 /// For each arm, the probability that all others lie below this node.
-fn products_of_others(distributions: &[Values], node: usize, products: &mut [f64]) {
+fn products_of_others(distributions: &[PanelValues], node: usize, products: &mut [f64]) {
     let mut before = 1.0;
     for (product, distribution) in products.iter_mut().zip(distributions) {
         *product = before;

@@ -7,21 +7,20 @@ use super::epsilon::first_highest;
 
 /// Rewards of one arm. They are discounted if the rewards change over time.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Earned {
+pub struct ArmTotals {
     /// Number of rewards.
     pub count: f64,
-    /// Sum of the rewards.
     pub sum: f64,
 }
 
 /// UCB1: `mean + alpha · √(2 ln N / n)`, where N is the number of pulls of all arms. The paper uses an
 /// `alpha` of 1, for rewards in 0 to 1. Infinite for an arm that was never chosen.
 #[must_use]
-pub fn ucb1(arms: &[Earned], alpha: f64) -> Vec<f64> {
+pub fn ucb1(arms: &[ArmTotals], alpha: f64) -> Vec<f64> {
     let pulls: f64 = arms.iter().map(|arm| arm.count).sum();
     // A discounted number of pulls may be below 1, where the logarithm is negative, so it counts as 1.
     let logarithm = pulls.max(1.0).ln();
-    let index = |arm: &Earned| match arm.count > 0.0 {
+    let index = |arm: &ArmTotals| match arm.count > 0.0 {
         true => arm.sum / arm.count + alpha * (2.0 * logarithm / arm.count).sqrt(),
         false => f64::INFINITY,
     };
@@ -45,8 +44,11 @@ pub fn highest_takes_all(indexes: &[f64]) -> Vec<f64> {
 mod tests {
     use super::*;
 
-    const ARMS: [Earned; 3] =
-        [Earned { count: 10.0, sum: 5.0 }, Earned { count: 5.0, sum: 3.0 }, Earned { count: 1.0, sum: 0.0 }];
+    const ARMS: [ArmTotals; 3] = [
+        ArmTotals { count: 10.0, sum: 5.0 },
+        ArmTotals { count: 5.0, sum: 3.0 },
+        ArmTotals { count: 1.0, sum: 0.0 },
+    ];
 
     #[test]
     fn less_played_arms_get_more_benefit_of_the_doubt() {
@@ -58,14 +60,14 @@ mod tests {
 
     #[test]
     fn arms_that_were_never_played_share_the_next_batch() {
-        let fresh = Earned { count: 0.0, sum: 0.0 };
+        let fresh = ArmTotals { count: 0.0, sum: 0.0 };
         assert_eq!(highest_takes_all(&ucb1(&[ARMS[0], fresh, fresh], 1.0)), [0.0, 0.5, 0.5]);
         assert_eq!(highest_takes_all(&[0.3, 0.3]), [1.0, 0.0]);
     }
 
     #[test]
     fn pulls_discounted_to_less_than_one_pad_nothing() {
-        let faint = [Earned { count: 0.25, sum: 0.125 }, Earned { count: 0.25, sum: 0.0 }];
+        let faint = [ArmTotals { count: 0.25, sum: 0.125 }, ArmTotals { count: 0.25, sum: 0.0 }];
         assert_eq!(ucb1(&faint, 1.0), [0.5, 0.0]);
     }
 }

@@ -5,7 +5,7 @@
 //! and ρ² = (-2 ln α + ln(1 - 2 ln α)) / N*, the half-width is √(s² · 2 (N ρ² + 1) / (N² ρ²) · ln(√(N ρ² + 1)
 //! / α)).
 
-use super::Look;
+use super::SequentialResult;
 use crate::error::{InferenceError, positive};
 use crate::quantity::{Alpha, Interval};
 use crate::sums::Effect;
@@ -33,8 +33,7 @@ impl AsymptoticSequence {
         Ok(Self { tuned_for: positive("the number of observations to tune for", tuned_for)? })
     }
 
-    /// Evaluates the current effect.
-    pub fn look(&self, effect: &Effect, alpha: Alpha) -> Result<Look, InferenceError> {
+    pub fn evaluate(&self, effect: &Effect, alpha: Alpha) -> Result<SequentialResult, InferenceError> {
         let n = positive("the number of observations", effect.count as f64)?;
         let log_threshold = alpha.log_threshold();
         let rho_squared = (2.0 * log_threshold + (1.0 + 2.0 * log_threshold).ln()) / self.tuned_for;
@@ -45,7 +44,7 @@ impl AsymptoticSequence {
             - 0.5 * spread.ln();
         let half_width =
             (effect.variance * 2.0 * spread / (n * rho_squared) * (0.5 * spread.ln() + log_threshold)).sqrt();
-        Ok(Look {
+        Ok(SequentialResult {
             p_value: (-log_evidence).exp().min(1.0),
             interval: Interval::around(effect.estimate, half_width)?,
         })

@@ -23,7 +23,7 @@ use crate::quantity::Interval;
 
 /// Result of an always-valid test at one look.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Look {
+pub struct SequentialResult {
     /// P-value of this look alone. The smallest p-value of all looks is valid too, see [`RunningPValue`].
     pub p_value: f64,
     /// Confidence interval of the effect.

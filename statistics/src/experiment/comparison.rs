@@ -105,9 +105,8 @@ pub enum Method {
     Asymptotic,
 }
 
-/// Comparison of an arm with the control.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Comparison {
+pub struct ArmComparison {
     /// Amount by which the arm is better, in the metric's unit. It is negative if the arm is worse, for
     /// either direction of the metric.
     pub advantage: f64,
@@ -133,7 +132,7 @@ pub fn compare(
     arm: &ArmSums,
     alpha: Alpha,
     sequence: &AsymptoticSequence,
-) -> Result<Comparison, InferenceError> {
+) -> Result<ArmComparison, InferenceError> {
     metric.check()?;
     let (control_total, arm_total) = shared_totals(control, arm)?;
     let repetition = Repetition::of(&[control, arm], metric.bounds().unwrap_or((0.0, 1.0)))?;
@@ -157,7 +156,11 @@ pub fn compare(
     if metric.direction() == Direction::HigherIsBetter {
         return Ok(comparison);
     }
-    Ok(Comparison { advantage: -comparison.advantage, interval: comparison.interval.negated(), ..comparison })
+    Ok(ArmComparison {
+        advantage: -comparison.advantage,
+        interval: comparison.interval.negated(),
+        ..comparison
+    })
 }
 
 /// Error for an unbounded metric with too few observations or units.
@@ -198,14 +201,14 @@ fn by_limit_theorem(
     alpha: Alpha,
     sequence: &AsymptoticSequence,
     units: u64,
-) -> Result<Comparison, InferenceError> {
+) -> Result<ArmComparison, InferenceError> {
     let share = 1.0 - SMALL_COUNT_SHARE;
     let effect = stratified_effect(control, arm)?;
-    let look = sequence.look(&effect, alpha.share(share))?;
+    let look = sequence.evaluate(&effect, alpha.share(share))?;
     // The evidence depends on the share of the level only through the tuning, so the p-value is divided by
     // the share.
     let p_value = (look.p_value / share).min(1.0);
-    Ok(Comparison {
+    Ok(ArmComparison {
         advantage: effect.estimate,
         interval: look.interval,
         p_value,
@@ -230,7 +233,7 @@ fn by_small_counts(
     arm: &ArmSums,
     alpha: Alpha,
     repetition: &Repetition,
-) -> Result<Comparison, InferenceError> {
+) -> Result<ArmComparison, InferenceError> {
     let (lower, upper) = bounds;
     let room = upper - lower;
     let of = |sums: &Moments| {
@@ -261,7 +264,7 @@ fn by_small_counts(
     let exact = alpha.share(SMALL_COUNT_SHARE);
     let interval = enclose(&pairs, total, exact)?;
     let p_value = smallest_level_without_zero(&pairs, total)? / SMALL_COUNT_SHARE;
-    Ok(Comparison {
+    Ok(ArmComparison {
         advantage: advantage * room,
         interval: Interval::new(interval.lower() * room, interval.upper() * room)?,
         p_value: RunningPValue::default().after(p_value).get(),

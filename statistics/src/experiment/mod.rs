@@ -12,35 +12,35 @@ mod comparison;
 use std::fmt;
 
 use comparison::shared_samples;
-pub use comparison::{Comparison, Direction, Method, Metric, compare};
+pub use comparison::{ArmComparison, Direction, Method, Metric, compare};
 
 use crate::confidence::{AsymptoticSequence, RunningPValue};
-use crate::correction::Correction;
+use crate::correction::CorrectionMethod;
 use crate::error::{InferenceError, finite};
 use crate::quantity::Alpha;
 use crate::sample_ratio::{Leak, SequentialSampleRatio, StratumCounts, leaks};
 use crate::sums::ArmSums;
-use crate::verdict::{Bar, Demand, Judgement, Verdict, non_inferior, superior};
+use crate::verdict::{Judgement, RequiredEvidence, Rigor, Verdict, non_inferior, superior};
 
 /// Question and error levels of an experiment.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
+pub struct Design {
     /// Metric that decides about the winner.
     pub primary: Metric,
     /// Chance of ever declaring a difference that does not exist, over all arms.
     pub alpha: Alpha,
     /// Method that divides the level among the arms.
-    pub correction: Correction,
+    pub correction: CorrectionMethod,
     /// Number of observations of each arm that a winner needs.
     pub samples_min: u64,
-    pub guardrails: Vec<Guardrail>,
+    pub guardrails: Vec<GuardrailSpec>,
     /// Chance of ever raising a false alarm about the sample ratio.
     pub sample_ratio_alpha: Alpha,
     /// Number of observations at which the intervals are tightest.
     pub sequence: AsymptoticSequence,
 }
 
-impl Plan {
+impl Design {
     /// Decides by `primary` at 5 % with Holm's correction, from 100 observations per arm on, without
     /// guardrails.
     #[must_use]
@@ -48,7 +48,7 @@ impl Plan {
         Self {
             primary,
             alpha: Alpha::FIVE_PERCENT,
-            correction: Correction::default(),
+            correction: CorrectionMethod::default(),
             samples_min: AsymptoticSequence::OBSERVATIONS_MIN,
             guardrails: Vec::new(),
             sample_ratio_alpha: Alpha::ONE_IN_A_THOUSAND,
@@ -59,7 +59,7 @@ impl Plan {
 
 /// A metric that must not get worse by more than a margin.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Guardrail {
+pub struct GuardrailSpec {
     pub metric: Metric,
     /// Largest accepted decline, in the metric's unit, 0 or more.
     pub margin: f64,
@@ -67,7 +67,7 @@ pub struct Guardrail {
     pub alpha: Alpha,
 }
 
-impl Guardrail {
+impl GuardrailSpec {
     /// Judges whether the arm is within the margin of the control. A canary's gate on the difference of a
     /// metric uses this too. The margin must be 0 or more.
     pub fn judge(
@@ -79,7 +79,7 @@ impl Guardrail {
     ) -> Result<Judgement, InferenceError> {
         self.check()?;
         let samples = shared_samples(control, arm)?;
-        let bar = Bar { alpha: self.alpha, samples_min, demand: Demand::Proven };
+        let bar = Rigor { alpha: self.alpha, samples_min, demand: RequiredEvidence::Proven };
         Ok(match compare(&self.metric, control, arm, self.alpha, sequence) {
             Ok(seen) => non_inferior(seen.advantage, seen.interval, self.margin, samples, &bar),
             Err(error) => Judgement::open(-self.margin, samples, error),
@@ -101,10 +101,8 @@ impl Guardrail {
     }
 }
 
-/// Data of one arm.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Arm<'sums> {
-    /// Sums of the primary metric.
+pub struct ArmData<'sums> {
     pub primary: &'sums ArmSums,
     /// Sums of each guardrail's metric, in the plan's order.
     pub guardrails: Vec<&'sums ArmSums>,
@@ -118,7 +116,7 @@ pub struct ArmResult {
     /// Index of the arm in the list. The control is 0.
     pub arm: usize,
     /// Difference to the control, or the reason why there is none yet.
-    pub comparison: Result<Comparison, InferenceError>,
+    pub comparison: Result<ArmComparison, InferenceError>,
     /// Smallest p-value of all looks, before the correction. The next look needs it.
     pub p_value: RunningPValue,
     /// Smallest p-value of all looks, after the correction.
@@ -156,15 +154,9 @@ pub enum Recommendation {
         leaks: Vec<Leak>,
     },
     /// Promote this arm. Other arms may still be harmful, which their results show.
-    Winner {
-        /// Index of the arm.
-        arm: usize,
-    },
+    Winner { arm: usize },
     /// Stop these arms. None of the others has won so far.
-    Harm {
-        /// Indexes of the arms.
-        arms: Vec<usize>,
-    },
+    Harm { arms: Vec<usize> },
     /// Continue the experiment.
     NoDifferenceYet,
 }
@@ -187,9 +179,8 @@ impl fmt::Display for Recommendation {
     }
 }
 
-/// Result of one look.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Outcome {
+pub struct ExperimentResult {
     pub recommendation: Recommendation,
     /// Results of all arms except the control.
     pub arms: Vec<ArmResult>,
@@ -205,13 +196,13 @@ pub struct Outcome {
 /// bounded metric has no room between its bounds. Too few samples are not an error; the arm's verdict reports
 /// them.
 pub fn decide(
-    plan: &Plan,
-    arms: &[Arm<'_>],
+    plan: &Design,
+    arms: &[ArmData<'_>],
     exposures: &[StratumCounts],
     ratio_before: RunningPValue,
-) -> Result<Outcome, InferenceError> {
+) -> Result<ExperimentResult, InferenceError> {
     check(plan, arms, exposures)?;
-    let sample_ratio = SequentialSampleRatio::DEFAULT.look(exposures, ratio_before);
+    let sample_ratio = SequentialSampleRatio::DEFAULT.evaluate(exposures, ratio_before);
     let mut results = compare_all(plan, arms)?;
     correct(plan, &mut results)?;
 
@@ -230,10 +221,10 @@ pub fn decide(
     } else {
         Recommendation::Harm { arms: harmful }
     };
-    Ok(Outcome { recommendation, arms: results, sample_ratio })
+    Ok(ExperimentResult { recommendation, arms: results, sample_ratio })
 }
 
-fn check(plan: &Plan, arms: &[Arm<'_>], exposures: &[StratumCounts]) -> Result<(), InferenceError> {
+fn check(plan: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Result<(), InferenceError> {
     if arms.len() < 2 {
         return Err(InferenceError::TooFew {
             what: "arms of an experiment",
@@ -266,9 +257,9 @@ fn check(plan: &Plan, arms: &[Arm<'_>], exposures: &[StratumCounts]) -> Result<(
     Ok(())
 }
 
-fn compare_all(plan: &Plan, arms: &[Arm<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
+fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
     let control = &arms[0];
-    let bar = Bar { alpha: plan.alpha, samples_min: plan.samples_min, demand: Demand::Proven };
+    let bar = Rigor { alpha: plan.alpha, samples_min: plan.samples_min, demand: RequiredEvidence::Proven };
     let mut results = Vec::with_capacity(arms.len() - 1);
     for (index, arm) in arms.iter().enumerate().skip(1) {
         let comparison = compare(&plan.primary, control.primary, arm.primary, plan.alpha, &plan.sequence);
@@ -290,7 +281,11 @@ fn compare_all(plan: &Plan, arms: &[Arm<'_>]) -> Result<Vec<ArmResult>, Inferenc
     Ok(results)
 }
 
-fn judge_guardrails(plan: &Plan, control: &Arm<'_>, arm: &Arm<'_>) -> Result<Vec<Judgement>, InferenceError> {
+fn judge_guardrails(
+    plan: &Design,
+    control: &ArmData<'_>,
+    arm: &ArmData<'_>,
+) -> Result<Vec<Judgement>, InferenceError> {
     let sums = control.guardrails.iter().zip(&arm.guardrails);
     plan.guardrails
         .iter()
@@ -302,7 +297,7 @@ fn judge_guardrails(plan: &Plan, control: &Arm<'_>, arm: &Arm<'_>) -> Result<Vec
 /// Withdraws verdicts on the primary metric that are not significant after the correction. The direction
 /// comes from the arm's current interval, so a small p-value from an earlier difference in the opposite
 /// direction decides nothing on its own.
-fn correct(plan: &Plan, results: &mut [ArmResult]) -> Result<(), InferenceError> {
+fn correct(plan: &Design, results: &mut [ArmResult]) -> Result<(), InferenceError> {
     let p_values: Vec<f64> = results.iter().map(|result| result.p_value.get()).collect();
     let adjusted = plan.correction.adjust(&p_values)?;
     for (result, p_adjusted) in results.iter_mut().zip(adjusted) {

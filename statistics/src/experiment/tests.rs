@@ -25,10 +25,10 @@ fn rates(cells: &[(u64, u64, u64)]) -> ArmSums {
     sums
 }
 
-fn look(plan: &Plan, sums: &[ArmSums], exposures: &[(&[u64], &[f64])]) -> Outcome {
-    let arms: Vec<Arm<'_>> = sums
+fn look(plan: &Design, sums: &[ArmSums], exposures: &[(&[u64], &[f64])]) -> ExperimentResult {
+    let arms: Vec<ArmData<'_>> = sums
         .iter()
-        .map(|primary| Arm { primary, guardrails: Vec::new(), before: RunningPValue::default() })
+        .map(|primary| ArmData { primary, guardrails: Vec::new(), before: RunningPValue::default() })
         .collect();
     let exposures: Vec<StratumCounts> = exposures
         .iter()
@@ -40,7 +40,7 @@ fn look(plan: &Plan, sums: &[ArmSums], exposures: &[(&[u64], &[f64])]) -> Outcom
 #[test]
 fn the_better_of_three_arms_wins() {
     let sums = [rates(&[(1, 1000, 10_000)]), rates(&[(1, 1200, 10_000)]), rates(&[(1, 1500, 10_000)])];
-    let outcome = look(&Plan::new(CONVERSIONS), &sums, &[(&[10_000, 10_000, 10_000], &[1.0, 1.0, 1.0])]);
+    let outcome = look(&Design::new(CONVERSIONS), &sums, &[(&[10_000, 10_000, 10_000], &[1.0, 1.0, 1.0])]);
     assert_eq!(outcome.recommendation, Recommendation::Winner { arm: 2 });
     let winner = outcome.arms[1].comparison.clone().unwrap();
     assert!((winner.advantage - 0.05).abs() < 1e-12);
@@ -52,15 +52,15 @@ fn the_better_of_three_arms_wins() {
 fn equal_arms_stay_open_and_worse_ones_do_harm() {
     let exposures: &[(&[u64], &[f64])] = &[(&[5000, 5000], &[1.0, 1.0])];
     let equal = [rates(&[(1, 500, 5000)]), rates(&[(1, 505, 5000)])];
-    let outcome = look(&Plan::new(CONVERSIONS), &equal, exposures);
+    let outcome = look(&Design::new(CONVERSIONS), &equal, exposures);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
     assert_eq!(outcome.arms[0].p_value.get(), 1.0);
 
     let worse = [rates(&[(1, 500, 5000)]), rates(&[(1, 250, 5000)])];
-    let outcome = look(&Plan::new(CONVERSIONS), &worse, exposures);
+    let outcome = look(&Design::new(CONVERSIONS), &worse, exposures);
     assert_eq!(outcome.recommendation, Recommendation::Harm { arms: vec![1] });
     // If fewer is better, the same numbers make a winner.
-    let outcome = look(&Plan::new(ERRORS), &worse, exposures);
+    let outcome = look(&Design::new(ERRORS), &worse, exposures);
     assert_eq!(outcome.recommendation, Recommendation::Winner { arm: 1 });
 }
 
@@ -70,7 +70,7 @@ fn a_ramp_with_a_rising_base_rate_has_no_winner() {
     // show a difference of 8 points.
     let sums = [rates(&[(1, 950, 9500), (2, 1500, 5000)]), rates(&[(1, 50, 500), (2, 1500, 5000)])];
     let exposures: &[(&[u64], &[f64])] = &[(&[9500, 500], &[95.0, 5.0]), (&[5000, 5000], &[1.0, 1.0])];
-    let outcome = look(&Plan::new(CONVERSIONS), &sums, exposures);
+    let outcome = look(&Design::new(CONVERSIONS), &sums, exposures);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
     assert!(outcome.arms[0].comparison.clone().unwrap().advantage.abs() < 1e-12);
     assert!(outcome.sample_ratio.get() > 0.9);
@@ -79,10 +79,10 @@ fn a_ramp_with_a_rising_base_rate_has_no_winner() {
 #[test]
 fn units_gone_astray_silence_every_comparison() {
     let sums = [rates(&[(1, 1000, 10_000)]), rates(&[(1, 1500, 9000)])];
-    let outcome = look(&Plan::new(CONVERSIONS), &sums, &[(&[10_000, 9000], &[1.0, 1.0])]);
+    let outcome = look(&Design::new(CONVERSIONS), &sums, &[(&[10_000, 9000], &[1.0, 1.0])]);
     assert!(matches!(outcome.recommendation, Recommendation::SampleRatioMismatch { .. }), "{outcome:?}");
     let outcome =
-        look(&Plan::new(CONVERSIONS), &sums, &[(&[9000, 9000], &[1.0, 1.0]), (&[1000, 3], &[1.0, 0.0])]);
+        look(&Design::new(CONVERSIONS), &sums, &[(&[9000, 9000], &[1.0, 1.0]), (&[1000, 3], &[1.0, 0.0])]);
     assert_eq!(outcome.recommendation.to_string(), "sample-ratio mismatch: 3 units in arms of weight 0");
 }
 
@@ -91,14 +91,14 @@ fn few_conversions_are_judged_exactly() {
     // With few units in each arm, a difference of all against none is clear, and a small one is not.
     let exposures: &[(&[u64], &[f64])] = &[(&[40, 40], &[1.0, 1.0])];
     let clear = [rates(&[(1, 40, 40)]), rates(&[(1, 0, 40)])];
-    let outcome = look(&Plan::new(CONVERSIONS), &clear, exposures);
+    let outcome = look(&Design::new(CONVERSIONS), &clear, exposures);
     assert_eq!(outcome.recommendation, Recommendation::Harm { arms: vec![1] });
     let comparison = outcome.arms[0].comparison.clone().unwrap();
     assert_eq!(comparison.method, Method::SmallCounts);
     assert!(comparison.p_value < 0.01 && comparison.interval.upper() < 0.0, "{comparison:?}");
 
     let unclear = [rates(&[(1, 4, 40)]), rates(&[(1, 8, 40)])];
-    let outcome = look(&Plan::new(CONVERSIONS), &unclear, exposures);
+    let outcome = look(&Design::new(CONVERSIONS), &unclear, exposures);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
     assert_eq!(outcome.arms[0].p_value.get(), 1.0);
 }
@@ -117,13 +117,13 @@ fn ten_units(always: u64) -> ArmSums {
 #[test]
 fn one_unit_that_always_converts_makes_no_winner() {
     let exposures: &[(&[u64], &[f64])] = &[(&[10, 10], &[1.0, 1.0])];
-    let outcome = look(&Plan::new(CONVERSIONS), &[ten_units(0), ten_units(1)], exposures);
+    let outcome = look(&Design::new(CONVERSIONS), &[ten_units(0), ten_units(1)], exposures);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
     let comparison = outcome.arms[0].comparison.clone().unwrap();
     assert_eq!((comparison.units, comparison.p_value), (10, 1.0));
     assert!((comparison.advantage - 0.1).abs() < 1e-12);
 
-    let unbounded = Plan::new(Metric::Unbounded { direction: Direction::HigherIsBetter });
+    let unbounded = Design::new(Metric::Unbounded { direction: Direction::HigherIsBetter });
     let outcome = look(&unbounded, &[ten_units(1), ten_units(9)], exposures);
     assert_eq!(outcome.arms[0].comparison, Err(InferenceError::TooFewUnits { have: 10, need: 50 }));
     assert_eq!(outcome.arms[0].better.verdict.to_string(), "inconclusive: samples of 10 units of 50");
@@ -131,7 +131,7 @@ fn one_unit_that_always_converts_makes_no_winner() {
 
 #[test]
 fn no_winner_before_the_minimum_of_samples() {
-    let plan = Plan { samples_min: 1000, ..Plan::new(CONVERSIONS) };
+    let plan = Design { samples_min: 1000, ..Design::new(CONVERSIONS) };
     let sums = [rates(&[(1, 200, 900)]), rates(&[(1, 700, 900)])];
     let outcome = look(&plan, &sums, &[(&[900, 900], &[1.0, 1.0])]);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
@@ -143,9 +143,9 @@ fn no_winner_before_the_minimum_of_samples() {
 
 #[test]
 fn a_failed_guardrail_outweighs_a_better_primary_metric() {
-    let plan = Plan {
-        guardrails: vec![Guardrail { metric: ERRORS, margin: 0.005, alpha: Alpha::FIVE_PERCENT }],
-        ..Plan::new(CONVERSIONS)
+    let plan = Design {
+        guardrails: vec![GuardrailSpec { metric: ERRORS, margin: 0.005, alpha: Alpha::FIVE_PERCENT }],
+        ..Design::new(CONVERSIONS)
     };
     let (control, better) = (rates(&[(1, 1000, 10_000)]), rates(&[(1, 1500, 10_000)]));
     let exposures = [StratumCounts::new(vec![10_000, 10_000], &[1.0, 1.0]).unwrap()];
@@ -158,8 +158,8 @@ fn a_failed_guardrail_outweighs_a_better_primary_metric() {
     ] {
         let errors = rates(&[(1, errors, 10_000)]);
         let arms = [
-            Arm { primary: &control, guardrails: vec![&few_errors], before: RunningPValue::default() },
-            Arm { primary: &better, guardrails: vec![&errors], before: RunningPValue::default() },
+            ArmData { primary: &control, guardrails: vec![&few_errors], before: RunningPValue::default() },
+            ArmData { primary: &better, guardrails: vec![&errors], before: RunningPValue::default() },
         ];
         let outcome = decide(&plan, &arms, &exposures, RunningPValue::default()).unwrap();
         assert_eq!(outcome.recommendation, expected, "{:?}", outcome.arms[0].guardrails);
@@ -170,12 +170,15 @@ fn a_failed_guardrail_outweighs_a_better_primary_metric() {
 fn one_of_many_arms_needs_more_evidence_than_the_only_one() {
     let control = rates(&[(1, 1000, 10_000)]);
     let lucky = rates(&[(1, 1155, 10_000)]);
-    let alone =
-        look(&Plan::new(CONVERSIONS), &[control.clone(), lucky.clone()], &[(&[10_000, 10_000], &[1.0, 1.0])]);
+    let alone = look(
+        &Design::new(CONVERSIONS),
+        &[control.clone(), lucky.clone()],
+        &[(&[10_000, 10_000], &[1.0, 1.0])],
+    );
     assert_eq!(alone.recommendation, Recommendation::Winner { arm: 1 });
     let mut many = vec![control; 10];
     many[4] = lucky;
-    let among_ten = look(&Plan::new(CONVERSIONS), &many, &[(&[10_000; 10], &[1.0; 10])]);
+    let among_ten = look(&Design::new(CONVERSIONS), &many, &[(&[10_000; 10], &[1.0; 10])]);
     assert_eq!(among_ten.recommendation, Recommendation::NoDifferenceYet);
     assert!(among_ten.arms[3].p_adjusted > among_ten.arms[3].p_value.get());
 }
@@ -190,7 +193,7 @@ fn means_without_bounds_wait_for_a_hundred_observations() {
         }
         sums
     };
-    let plan = Plan::new(Metric::Unbounded { direction: Direction::HigherIsBetter });
+    let plan = Design::new(Metric::Unbounded { direction: Direction::HigherIsBetter });
     let few = look(&plan, &[amounts(90, 20.0), amounts(90, 40.0)], &[(&[90, 90], &[1.0, 1.0])]);
     assert_eq!(few.recommendation, Recommendation::NoDifferenceYet);
     assert!(matches!(few.arms[0].comparison, Err(InferenceError::TooFew { have: 90, .. })));
@@ -209,7 +212,7 @@ fn bounded_means_are_judged_in_their_own_unit() {
         sums
     };
     let metric = Metric::Bounded { lower: 1.0, upper: 5.0, direction: Direction::HigherIsBetter };
-    let plan = Plan { samples_min: 50, ..Plan::new(metric) };
+    let plan = Design { samples_min: 50, ..Design::new(metric) };
     let outcome = look(&plan, &[stars(5), stars(55)], &[(&[60, 60], &[1.0, 1.0])]);
     assert_eq!(outcome.recommendation, Recommendation::Winner { arm: 1 });
     let comparison = outcome.arms[0].comparison.clone().unwrap();
@@ -224,7 +227,7 @@ fn what_one_arm_saw_alone_makes_no_comparison_large() {
     // stratum.
     let control = rates(&[(1, 5000, 10_000), (2, 3, 30)]);
     let arm = rates(&[(2, 500, 1000)]);
-    let outcome = look(&Plan::new(CONVERSIONS), &[control, arm], &[]);
+    let outcome = look(&Design::new(CONVERSIONS), &[control, arm], &[]);
     assert_eq!(outcome.arms[0].comparison.clone().unwrap().method, Method::SmallCounts);
     assert_eq!(outcome.arms[0].better.samples, 30);
 }
@@ -232,14 +235,14 @@ fn what_one_arm_saw_alone_makes_no_comparison_large() {
 #[test]
 fn lists_that_do_not_fit_together_are_refused() {
     let sums = rates(&[(1, 1, 2)]);
-    let arm = Arm { primary: &sums, guardrails: vec![], before: RunningPValue::default() };
-    let plan = Plan::new(CONVERSIONS);
+    let arm = ArmData { primary: &sums, guardrails: vec![], before: RunningPValue::default() };
+    let plan = Design::new(CONVERSIONS);
     let before = RunningPValue::default();
     assert!(decide(&plan, std::slice::from_ref(&arm), &[], before).is_err());
     let uneven = [StratumCounts::new(vec![1, 1, 1], &[1.0, 1.0, 1.0]).unwrap()];
     assert!(decide(&plan, &[arm.clone(), arm.clone()], &uneven, before).is_err());
-    let guarded = Plan {
-        guardrails: vec![Guardrail { metric: ERRORS, margin: 0.0, alpha: Alpha::FIVE_PERCENT }],
+    let guarded = Design {
+        guardrails: vec![GuardrailSpec { metric: ERRORS, margin: 0.0, alpha: Alpha::FIVE_PERCENT }],
         ..plan
     };
     assert!(decide(&guarded, &[arm.clone(), arm], &[], before).is_err());

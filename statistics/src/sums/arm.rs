@@ -53,7 +53,7 @@ impl ArmSums {
 
     /// Whether observations are assigned to clusters by their units. A bandit does not need that, and counts
     /// everything in cluster 0.
-    pub fn tells_units_apart(&self) -> bool {
+    pub fn is_clustered(&self) -> bool {
         self.cells.keys().any(|(_, cluster)| *cluster != 0)
     }
 

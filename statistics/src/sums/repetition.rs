@@ -51,7 +51,7 @@ impl Repetition {
         let counts: Vec<f64> =
             clusters.iter().map(|clusters| clusters.iter().map(|cluster| cluster.count).sum()).collect();
         let total: f64 = counts.iter().sum();
-        if total == 0.0 || !arms.iter().any(|sums| sums.tells_units_apart()) {
+        if total == 0.0 || !arms.iter().any(|sums| sums.is_clustered()) {
             return Ok(Self { units: counts.into_iter().fold(f64::INFINITY, f64::min), design_effect: 1.0 });
         }
         let per_unit: Vec<f64> = clusters

@@ -3,14 +3,14 @@
 //! Rates are judged by the beta-binomial sequence, which is exact from the first request on. It assumes
 //! independent requests. If few units send very many of them, count units instead, or use a smaller level.
 
-use super::{Bar, Judgement, Reason, Verdict};
+use super::{Judgement, Reason, Rigor, Verdict};
 use crate::confidence::BernoulliSequence;
 use crate::error::InferenceError;
 use crate::quantity::{Interval, Probability};
 
 /// Passes if at most `max` of the requests are errors.
 #[must_use]
-pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &Bar) -> Judgement {
+pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &Rigor) -> Judgement {
     let judged = rate(errors, requests, bar)
         .map(|(estimate, interval)| Judgement::at_most(max.get(), estimate, interval, requests, bar));
     judged.unwrap_or_else(|error| Judgement::open(max.get(), requests, error))
@@ -18,7 +18,7 @@ pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &Bar) -> Ju
 
 /// Passes if at least `min` of the compared answers agree.
 #[must_use]
-pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &Bar) -> Judgement {
+pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &Rigor) -> Judgement {
     let judged = rate(agreed, compared, bar)
         .map(|(estimate, interval)| Judgement::at_least(min.get(), estimate, interval, compared, bar));
     judged.unwrap_or_else(|error| Judgement::open(min.get(), compared, error))
@@ -28,9 +28,9 @@ pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &Bar) -> Jud
 /// (events, requests). The test is exact for few events, and uses half of the level for each side. Both
 /// counts must come from the same stratum.
 #[must_use]
-pub fn rate_difference(stable: (u64, u64), candidate: (u64, u64), margin: f64, bar: &Bar) -> Judgement {
+pub fn rate_difference(stable: (u64, u64), candidate: (u64, u64), margin: f64, bar: &Rigor) -> Judgement {
     let samples = stable.1.min(candidate.1);
-    let half = Bar { alpha: bar.alpha.share(0.5), ..*bar };
+    let half = Rigor { alpha: bar.alpha.share(0.5), ..*bar };
     let judged = || {
         let (stable_rate, stable) = rate(stable.0, stable.1, &half)?;
         let (candidate_rate, candidate) = rate(candidate.0, candidate.1, &half)?;
@@ -43,13 +43,19 @@ pub fn rate_difference(stable: (u64, u64), candidate: (u64, u64), margin: f64, b
 /// Passes if the candidate is at most `margin` worse. `difference` is candidate minus stable, for a metric of
 /// which more is better, and `interval` is a confidence sequence of it. `margin` must be 0 or more.
 #[must_use]
-pub fn non_inferior(difference: f64, interval: Interval, margin: f64, samples: u64, bar: &Bar) -> Judgement {
+pub fn non_inferior(
+    difference: f64,
+    interval: Interval,
+    margin: f64,
+    samples: u64,
+    bar: &Rigor,
+) -> Judgement {
     Judgement::at_least(-margin, difference, interval, samples, bar)
 }
 
 /// Passes if the candidate is better by more than `margin`. See [`non_inferior`].
 #[must_use]
-pub fn superior(difference: f64, interval: Interval, margin: f64, samples: u64, bar: &Bar) -> Judgement {
+pub fn superior(difference: f64, interval: Interval, margin: f64, samples: u64, bar: &Rigor) -> Judgement {
     let judgement = Judgement::at_least(margin, difference, interval, samples, bar);
     // A difference that equals the margin is not better.
     if judgement.verdict == Verdict::Pass && interval.lower() <= margin && difference <= margin {
@@ -58,7 +64,7 @@ pub fn superior(difference: f64, interval: Interval, margin: f64, samples: u64, 
     judgement
 }
 
-fn rate(events: u64, trials: u64, bar: &Bar) -> Result<(f64, Interval), InferenceError> {
+fn rate(events: u64, trials: u64, bar: &Rigor) -> Result<(f64, Interval), InferenceError> {
     if trials == 0 {
         return Err(InferenceError::TooFew { what: "requests", have: 0, need: bar.samples_min.max(1) });
     }
@@ -71,7 +77,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
     use crate::quantity::Alpha;
-    use crate::verdict::Demand;
+    use crate::verdict::RequiredEvidence;
 
     fn too_few(have: u64) -> Verdict {
         Verdict::Inconclusive(Reason::TooFew { have, need: 100 })
@@ -95,14 +101,14 @@ mod tests {
             (100, 3000, Verdict::Fail),
         ];
         for (errors, requests, expected) in table {
-            let judgement = error_rate(errors, requests, one_percent, &Bar::DEFAULT);
+            let judgement = error_rate(errors, requests, one_percent, &Rigor::DEFAULT);
             assert_eq!(judgement.verdict, expected, "{errors} of {requests}: {judgement}");
         }
     }
 
     #[test]
     fn what_is_only_plausible_passes_if_that_is_all_that_is_asked() {
-        let bar = Bar { demand: Demand::Plausible, ..Bar::DEFAULT };
+        let bar = Rigor { demand: RequiredEvidence::Plausible, ..Rigor::DEFAULT };
         let one_percent = Probability::new(0.01).unwrap();
         assert_eq!(error_rate(0, 99, one_percent, &bar).verdict, too_few(99));
         assert_eq!(error_rate(0, 100, one_percent, &bar).verdict, Verdict::Pass);
@@ -121,7 +127,7 @@ mod tests {
             (9500, 10_000, Verdict::Fail),
         ];
         for (agreed, compared, expected) in table {
-            let judgement = agreement(agreed, compared, min, &Bar::DEFAULT);
+            let judgement = agreement(agreed, compared, min, &Rigor::DEFAULT);
             assert_eq!(judgement.verdict, expected, "{agreed} of {compared}: {judgement}");
         }
     }
@@ -135,20 +141,20 @@ mod tests {
             ((100, 10_000), (100, 10_000), Verdict::Pass),
         ];
         for (stable, candidate, expected) in table {
-            let judgement = rate_difference(stable, candidate, 0.01, &Bar::DEFAULT);
+            let judgement = rate_difference(stable, candidate, 0.01, &Rigor::DEFAULT);
             assert_eq!(judgement.verdict, expected, "{stable:?} {candidate:?}: {judgement}");
         }
     }
 
     #[test]
     fn more_errors_than_requests_are_refused_and_not_judged() {
-        let judgement = error_rate(3, 2, Probability::new(0.5).unwrap(), &Bar::DEFAULT);
+        let judgement = error_rate(3, 2, Probability::new(0.5).unwrap(), &Rigor::DEFAULT);
         assert!(matches!(judgement.verdict, Verdict::Inconclusive(Reason::Refused(_))), "{judgement}");
     }
 
     #[test]
     fn differences_are_held_against_their_margin() {
-        let bar = Bar { alpha: Alpha::FIVE_PERCENT, ..Bar::DEFAULT };
+        let bar = Rigor { alpha: Alpha::FIVE_PERCENT, ..Rigor::DEFAULT };
         let around = |centre: f64, half: f64| Interval::around(centre, half).unwrap();
         let non_inferiority =
             [(0.0, 0.005, Verdict::Pass), (-0.005, 0.02, still_open()), (-0.05, 0.02, Verdict::Fail)];

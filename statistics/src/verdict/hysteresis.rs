@@ -33,9 +33,8 @@ pub struct Streak {
     pub failures: u32,
 }
 
-/// Decision that follows from the streak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Settled {
+pub enum StreakDecision {
     /// There are not enough equal verdicts in a row.
     NotYet,
     Pass,
@@ -48,18 +47,18 @@ impl Hysteresis {
     /// An inconclusive verdict resets the passes, since missing evidence must not promote a version. It keeps
     /// the failures, since missing evidence does not refute them either.
     #[must_use]
-    pub fn after(&self, streak: Streak, verdict: &Verdict) -> (Streak, Settled) {
+    pub fn after(&self, streak: Streak, verdict: &Verdict) -> (Streak, StreakDecision) {
         let streak = match verdict {
             Verdict::Pass => Streak { passes: streak.passes.saturating_add(1), failures: 0 },
             Verdict::Fail => Streak { passes: 0, failures: streak.failures.saturating_add(1) },
             Verdict::Inconclusive(_) => Streak { passes: 0, failures: streak.failures },
         };
         let settled = if streak.failures >= self.failures.get() {
-            Settled::Fail
+            StreakDecision::Fail
         } else if streak.passes >= self.passes.get() {
-            Settled::Pass
+            StreakDecision::Pass
         } else {
-            Settled::NotYet
+            StreakDecision::NotYet
         };
         (streak, settled)
     }
@@ -88,9 +87,9 @@ mod tests {
             let (next, settled) = hysteresis.after(streak, &verdict);
             streak = next;
             said.push(match settled {
-                Settled::Pass => 'P',
-                Settled::Fail => 'F',
-                Settled::NotYet => '.',
+                StreakDecision::Pass => 'P',
+                StreakDecision::Fail => 'F',
+                StreakDecision::NotYet => '.',
             });
         }
         said

@@ -6,9 +6,9 @@
 //! that is ten times slower fails after some hundred requests.
 //!
 //! Proving that a ratio of 99th percentiles is below 1.2 can take hundreds of thousands of requests. Use
-//! [`Demand::Plausible`](super::Demand::Plausible) in this case.
+//! [`Plausible`](super::RequiredEvidence::Plausible) in this case.
 
-use super::{Bar, Judgement, Reason};
+use super::{Judgement, Reason, Rigor};
 use crate::confidence::{largest_value_bounds_from, quantile_ranks};
 use crate::error::{InferenceError, positive};
 use crate::quantity::{Alpha, Interval, Probability};
@@ -26,7 +26,6 @@ pub trait OrderStatistics {
     fn relative_error(&self) -> f64;
 }
 
-/// Limit for latencies.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LatencyGate {
     /// Quantile strictly between 0 and 1, such as 0.99 for the p99.
@@ -41,7 +40,7 @@ pub fn latency_ratio(
     stable: &dyn OrderStatistics,
     candidate: &dyn OrderStatistics,
     gate: &LatencyGate,
-    bar: &Bar,
+    bar: &Rigor,
 ) -> Judgement {
     let samples = stable.count().min(candidate.count());
     if samples == 0 {
@@ -91,7 +90,7 @@ fn enclose(
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
-    use crate::verdict::{Demand, Verdict};
+    use crate::verdict::{RequiredEvidence, Verdict};
 
     struct Sorted(Vec<f64>);
 
@@ -114,42 +113,42 @@ mod tests {
         Sorted((0..count).map(|k| factor * (1.0 + (k as f64 + 0.5) / count as f64)).collect())
     }
 
-    fn p99(stable: &Sorted, candidate: &Sorted, demand: Demand) -> Judgement {
+    fn p99(stable: &Sorted, candidate: &Sorted, demand: RequiredEvidence) -> Judgement {
         let gate = LatencyGate { quantile: Probability::new(0.99).unwrap(), max_ratio: 1.2 };
-        latency_ratio(stable, candidate, &gate, &Bar { demand, ..Bar::DEFAULT })
+        latency_ratio(stable, candidate, &gate, &Rigor { demand, ..Rigor::DEFAULT })
     }
 
     #[test]
     fn ten_times_slower_fails_after_a_few_requests_if_stable_is_known() {
-        let judgement = p99(&latencies(600, 1.0), &latencies(30, 10.0), Demand::Plausible);
+        let judgement = p99(&latencies(600, 1.0), &latencies(30, 10.0), RequiredEvidence::Plausible);
         assert_eq!(judgement.verdict, Verdict::Fail, "{judgement}");
         // If the stable version has too few samples itself, nothing can be proven against it.
-        let judgement = p99(&latencies(60, 1.0), &latencies(300, 10.0), Demand::Plausible);
+        let judgement = p99(&latencies(60, 1.0), &latencies(300, 10.0), RequiredEvidence::Plausible);
         let too_few = Verdict::Inconclusive(Reason::TooFew { have: 60, need: 100 });
         assert_eq!(judgement.verdict, too_few, "{judgement}");
     }
 
     #[test]
     fn as_fast_passes_by_estimate_first_and_by_proof_later() {
-        let few = p99(&latencies(500, 1.0), &latencies(500, 1.0), Demand::Plausible);
+        let few = p99(&latencies(500, 1.0), &latencies(500, 1.0), RequiredEvidence::Plausible);
         assert_eq!(few.verdict, Verdict::Pass, "{few}");
-        let proof = p99(&latencies(20_000, 1.0), &latencies(20_000, 1.0), Demand::Proven);
+        let proof = p99(&latencies(20_000, 1.0), &latencies(20_000, 1.0), RequiredEvidence::Proven);
         assert_eq!(proof.verdict, Verdict::Pass, "{proof}");
-        let unknown = p99(&latencies(200, 1.0), &latencies(200, 1.0), Demand::Proven);
+        let unknown = p99(&latencies(200, 1.0), &latencies(200, 1.0), RequiredEvidence::Proven);
         assert_eq!(unknown.verdict, Verdict::Inconclusive(Reason::StillOpen), "{unknown}");
     }
 
     #[test]
     fn slower_than_allowed_does_not_pass_even_before_it_is_proven() {
-        let judgement = p99(&latencies(300, 1.0), &latencies(300, 1.3), Demand::Plausible);
+        let judgement = p99(&latencies(300, 1.0), &latencies(300, 1.3), RequiredEvidence::Plausible);
         assert_eq!(judgement.verdict, Verdict::Inconclusive(Reason::StillOpen), "{judgement}");
-        let judgement = p99(&latencies(50_000, 1.0), &latencies(50_000, 1.3), Demand::Plausible);
+        let judgement = p99(&latencies(50_000, 1.0), &latencies(50_000, 1.3), RequiredEvidence::Plausible);
         assert_eq!(judgement.verdict, Verdict::Fail, "{judgement}");
     }
 
     #[test]
     fn no_latencies_are_neither_fast_nor_slow() {
-        let judgement = p99(&latencies(500, 1.0), &latencies(0, 1.0), Demand::Plausible);
+        let judgement = p99(&latencies(500, 1.0), &latencies(0, 1.0), RequiredEvidence::Plausible);
         let too_few = Verdict::Inconclusive(Reason::TooFew { have: 0, need: 100 });
         assert_eq!(judgement.verdict, too_few);
     }

@@ -13,13 +13,12 @@ mod latency;
 use std::fmt;
 
 pub use gates::{agreement, error_rate, non_inferior, rate_difference, superior};
-pub use hysteresis::{Hysteresis, Settled, Streak};
+pub use hysteresis::{Hysteresis, Streak, StreakDecision};
 pub use latency::{LatencyGate, OrderStatistics, latency_ratio};
 
 use crate::error::InferenceError;
 use crate::quantity::{Alpha, Interval};
 
-/// Verdict of a gate.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Verdict {
     /// The condition holds.
@@ -33,7 +32,6 @@ pub enum Verdict {
 /// Reason for an inconclusive verdict.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reason {
-    /// There are too few samples.
     TooFew {
         /// Number of samples, in the arm that has fewer.
         have: u64,
@@ -106,7 +104,7 @@ impl Verdict {
 
 /// Evidence that a pass requires. A failure always requires proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Demand {
+pub enum RequiredEvidence {
     /// The whole interval must meet the threshold.
     #[default]
     Proven,
@@ -116,20 +114,20 @@ pub enum Demand {
     Plausible,
 }
 
-/// Strictness of a gate.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Bar {
+pub struct Rigor {
     /// Chance of ever failing a good candidate and, if proof is demanded, of ever passing a bad one.
     pub alpha: Alpha,
     /// Smallest number of samples in each arm for a pass. A failure that is proven earlier is reported at
     /// once.
     pub samples_min: u64,
-    pub demand: Demand,
+    pub demand: RequiredEvidence,
 }
 
-impl Bar {
+impl Rigor {
     /// Requires proof at 5 % and at least 100 samples.
-    pub const DEFAULT: Self = Self { alpha: Alpha::FIVE_PERCENT, samples_min: 100, demand: Demand::Proven };
+    pub const DEFAULT: Self =
+        Self { alpha: Alpha::FIVE_PERCENT, samples_min: 100, demand: RequiredEvidence::Proven };
 }
 
 /// A verdict with its numbers, which are written to the event that follows from it.
@@ -147,7 +145,6 @@ pub struct Judgement {
 }
 
 impl Judgement {
-    /// An inconclusive judgement with its reason.
     #[must_use]
     pub fn open(threshold: f64, samples: u64, reason: impl Into<Reason>) -> Self {
         Self {
@@ -160,10 +157,10 @@ impl Judgement {
     }
 
     /// Judges a quantity that should be at most `threshold`.
-    fn at_most(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &Bar) -> Self {
+    fn at_most(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &Rigor) -> Self {
         let good = match bar.demand {
-            Demand::Proven => interval.upper() <= threshold,
-            Demand::Plausible => estimate <= threshold,
+            RequiredEvidence::Proven => interval.upper() <= threshold,
+            RequiredEvidence::Plausible => estimate <= threshold,
         };
         let verdict = if interval.lower() > threshold {
             Verdict::Fail
@@ -178,7 +175,7 @@ impl Judgement {
     }
 
     /// Judges a quantity that should be at least `threshold`.
-    fn at_least(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &Bar) -> Self {
+    fn at_least(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &Rigor) -> Self {
         let mirrored = Self::at_most(-threshold, -estimate, interval.negated(), samples, bar);
         Self { estimate: Some(estimate), interval, threshold, ..mirrored }
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use starling_statistics::bandits::epsilon::Epsilon;
 use starling_statistics::bandits::{
-    ArmId, ArmRewards, BanditError, Batch, Bounds, Discount, Explore, NormalInverseGamma, Policy,
-    Publication, RewardModel, should_publish,
+    Allocation, ArmId, ArmRewards, BanditError, BatchNumber, Bounds, Discount, Explore, NormalInverseGamma,
+    Policy, RewardModel, should_publish,
 };
 use starling_statistics::sums::{Fixed, Moments};
 
@@ -18,7 +18,7 @@ fn successes(batch: u64, arms: &[(u64, u64)]) -> Rewards {
         let one = i128::from(Fixed::UNITS_PER_ONE);
         let sum = i128::from(*successes) * one;
         let mut arm_rewards = ArmRewards::default();
-        arm_rewards.add(Batch(batch), &Moments::from_parts(*count, sum, sum * one).unwrap()).unwrap();
+        arm_rewards.add(BatchNumber(batch), &Moments::from_parts(*count, sum, sum * one).unwrap()).unwrap();
         rewards.insert(ArmId(arm as u32), arm_rewards);
     }
     rewards
@@ -29,14 +29,14 @@ fn policy(explore: Explore, floor: f64) -> Policy {
     Policy::new(explore, model, Discount::NONE, Bounds::new(floor, 1.0).unwrap()).unwrap()
 }
 
-fn parts(publication: &Publication) -> Vec<u32> {
+fn parts(publication: &Allocation) -> Vec<u32> {
     publication.arms.iter().map(|outlook| outlook.probability_ppm).collect()
 }
 
 #[test]
 fn thompson_publishes_the_probability_of_being_best_with_a_floor() {
     let rewards = successes(1, &[(20, 100), (30, 100), (25, 100)]);
-    let publication = policy(Explore::Thompson, 0.05).publish(&rewards, |_| true, Batch(1)).unwrap();
+    let publication = policy(Explore::Thompson, 0.05).publish(&rewards, |_| true, BatchNumber(1)).unwrap();
     // The expected values are from thompson.json for Beta(21,81), (31,71), (26,76).
     assert_eq!(parts(&publication), [50_000, 747_728, 202_272]);
     let arm = publication.arms[1];
@@ -50,10 +50,10 @@ fn thompson_publishes_the_probability_of_being_best_with_a_floor() {
 fn epsilon_greedy_and_ucb_publish_the_favourite_and_the_floor() {
     let rewards = successes(1, &[(20, 100), (30, 100), (25, 100)]);
     let greedy = Explore::EpsilonGreedy(Epsilon::constant(0.15).unwrap());
-    let publication = policy(greedy, 0.0).publish(&rewards, |_| true, Batch(1)).unwrap();
+    let publication = policy(greedy, 0.0).publish(&rewards, |_| true, BatchNumber(1)).unwrap();
     assert_eq!(parts(&publication), [50_000, 900_000, 50_000]);
     let ucb = policy(Explore::Ucb1 { alpha: 1.0 }, 0.01);
-    let publication = ucb.publish(&rewards, |_| true, Batch(1)).unwrap();
+    let publication = ucb.publish(&rewards, |_| true, BatchNumber(1)).unwrap();
     assert_eq!(parts(&publication), [10_000, 980_000, 10_000]);
 }
 
@@ -66,7 +66,7 @@ fn before_the_first_reward_every_policy_is_even() {
         Explore::EpsilonGreedy(Epsilon::constant(0.1).unwrap()),
     ] {
         let rewards = successes(0, &[(0, 0); 3]);
-        let publication = policy(explore, 0.01).publish(&rewards, |_| true, Batch(0)).unwrap();
+        let publication = policy(explore, 0.01).publish(&rewards, |_| true, BatchNumber(0)).unwrap();
         assert_eq!(parts(&publication), [333_334, 333_333, 333_333], "{explore:?}");
     }
 }
@@ -76,13 +76,13 @@ fn an_added_arm_starts_from_the_prior_and_a_removed_one_leaves_the_rest() {
     let thompson = policy(Explore::Thompson, 0.05);
     let mut rewards = successes(1, &[(50, 100), (52, 100)]);
     rewards.insert(ArmId(9), ArmRewards::default());
-    let publication = thompson.publish(&rewards, |_| true, Batch(1)).unwrap();
+    let publication = thompson.publish(&rewards, |_| true, BatchNumber(1)).unwrap();
     let added = publication.arms[2];
     assert_eq!((added.arm, added.samples, added.posterior_mean), (ArmId(9), 0, 0.5));
     assert!(added.probability_ppm > 300_000, "{added:?}");
 
     rewards.remove(&ArmId(0));
-    let publication = thompson.publish(&rewards, |_| true, Batch(1)).unwrap();
+    let publication = thompson.publish(&rewards, |_| true, BatchNumber(1)).unwrap();
     let arms: Vec<_> = publication.arms.iter().map(|outlook| outlook.arm).collect();
     assert_eq!(arms, [ArmId(1), ArmId(9)]);
     assert_eq!(parts(&publication).iter().sum::<u32>(), 1_000_000);
@@ -92,13 +92,13 @@ fn an_added_arm_starts_from_the_prior_and_a_removed_one_leaves_the_rest() {
 fn a_quarantined_arm_gets_nothing_keeps_its_rewards_and_is_published_at_once() {
     let rewards = successes(1, &[(5, 500), (300, 500), (290, 500)]);
     let thompson = policy(Explore::Thompson, 0.005);
-    let before = thompson.publish(&rewards, |_| true, Batch(1)).unwrap();
-    let after = thompson.publish(&rewards, |arm| arm != ArmId(0), Batch(1)).unwrap();
+    let before = thompson.publish(&rewards, |_| true, BatchNumber(1)).unwrap();
+    let after = thompson.publish(&rewards, |arm| arm != ArmId(0), BatchNumber(1)).unwrap();
     assert_eq!((before.arms[0].probability_ppm, after.arms[0].probability_ppm), (5_000, 0));
     assert_eq!((after.arms[0].samples, after.arms[0].probability_best), (500, None));
-    let parts = |publication: &Publication| publication.probabilities_ppm().collect::<Vec<_>>();
+    let parts = |publication: &Allocation| publication.probabilities_ppm().collect::<Vec<_>>();
     assert!(should_publish(&parts(&before), &parts(&after)));
-    let nobody = thompson.publish(&rewards, |_| false, Batch(1));
+    let nobody = thompson.publish(&rewards, |_| false, BatchNumber(1));
     assert_eq!(nobody, Err(BanditError::NoArms));
 }
 
@@ -110,14 +110,14 @@ fn floors_and_ceilings_in_hundredths_are_met_to_the_part() {
         let share = f64::from(hundredths) / 100.0;
         let bounds = Bounds::new(share, 1.0).unwrap();
         let policy = Policy::new(Explore::Thompson, model, Discount::NONE, bounds).unwrap();
-        let publication = policy.publish(&rewards, |_| true, Batch(1)).unwrap();
+        let publication = policy.publish(&rewards, |_| true, BatchNumber(1)).unwrap();
         let lifted = hundredths * 10_000;
         assert_eq!(parts(&publication), [1_000_000 - 3 * lifted, lifted, lifted, lifted]);
     }
     for hundredths in 25..=99u32 {
         let bounds = Bounds::new(0.0, f64::from(hundredths) / 100.0).unwrap();
         let policy = Policy::new(Explore::Thompson, model, Discount::NONE, bounds).unwrap();
-        let publication = policy.publish(&rewards, |_| true, Batch(1)).unwrap();
+        let publication = policy.publish(&rewards, |_| true, BatchNumber(1)).unwrap();
         assert_eq!(publication.arms[0].probability_ppm, hundredths * 10_000);
     }
 }
@@ -125,7 +125,7 @@ fn floors_and_ceilings_in_hundredths_are_met_to_the_part() {
 #[test]
 fn a_floor_that_does_not_fit_is_refused() {
     let rewards = successes(1, &[(1, 2), (1, 2), (1, 2)]);
-    let refused = policy(Explore::Thompson, 0.4).publish(&rewards, |_| true, Batch(1));
+    let refused = policy(Explore::Thompson, 0.4).publish(&rewards, |_| true, BatchNumber(1));
     assert!(matches!(refused, Err(BanditError::FloorTooHigh { arms: 3, .. })));
 }
 
@@ -157,7 +157,7 @@ proptest! {
         for model in [RewardModel::Bernoulli, unknown] {
             let bounds = Bounds::new(floor, ceiling).unwrap();
             let policy = Policy::new(explore, model, Discount::NONE, bounds).unwrap();
-            let publication = policy.publish(&successes(0, &counts), takes_part, Batch(0)).unwrap();
+            let publication = policy.publish(&successes(0, &counts), takes_part, BatchNumber(0)).unwrap();
             prop_assert_eq!(parts(&publication).iter().sum::<u32>(), 1_000_000);
             for outlook in &publication.arms {
                 let share = f64::from(outlook.probability_ppm) / 1e6;

@@ -9,7 +9,8 @@ use rand::{Rng, SeedableRng};
 use serde::Deserialize;
 use starling_statistics::bandits::epsilon::Epsilon;
 use starling_statistics::bandits::{
-    ArmId, ArmRewards, Batch, Bounds, Discount, Explore, NormalInverseGamma, Outset, Policy, RewardModel,
+    ArmId, ArmRewards, BatchNumber, Bounds, Discount, Explore, InitialPrior, NormalInverseGamma, Policy,
+    RewardModel,
 };
 use starling_statistics::sums::{Fixed, Moments};
 
@@ -94,7 +95,7 @@ fn regrets(
         (0..arms).map(|arm| (ArmId(arm), ArmRewards::default())).collect();
     let mut pooled = Moments::default();
     let mut regrets = Vec::new();
-    for batch in (0..batches).map(Batch) {
+    for batch in (0..batches).map(BatchNumber) {
         let publication = policy_after(&pooled).publish(&rewards, |_| true, batch).unwrap();
         let parts: Vec<u32> = publication.probabilities_ppm().map(|(_, parts)| parts).collect();
         let means = means(batch.0);
@@ -121,13 +122,13 @@ enum Known {
 }
 
 fn policy_of(world: &World, known: Known, pooled: &Moments) -> Policy {
-    let Outset { model, width } = match (world.kind.as_str(), known) {
-        ("bernoulli", _) => Outset::CONVERSIONS,
-        ("gaussian", Known::AsRollouts) => Outset::from_all_arms(pooled),
+    let InitialPrior { model, width } = match (world.kind.as_str(), known) {
+        ("bernoulli", _) => InitialPrior::CONVERSIONS,
+        ("gaussian", Known::AsRollouts) => InitialPrior::from_all_arms(pooled),
         ("gaussian", Known::AsTheReference) => {
             // With the weight of so many observations, the noise of 1 is as good as known.
             let known = NormalInverseGamma { mean: 0.0, strength: 1.0, shape: 1e12, scale: 1e12 };
-            Outset { model: RewardModel::GaussianUnknownNoise(known), width: 1.0 }
+            InitialPrior { model: RewardModel::GaussianUnknownNoise(known), width: 1.0 }
         }
         (other, _) => panic!("no model for {other}"),
     };

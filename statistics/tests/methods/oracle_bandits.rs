@@ -9,9 +9,9 @@ use serde_json::Value;
 use starling_statistics::apportion::apportion;
 use starling_statistics::bandits::epsilon::first_highest;
 use starling_statistics::bandits::thompson::{standings, top_two_led};
-use starling_statistics::bandits::ucb::{Earned, ucb1};
+use starling_statistics::bandits::ucb::{ArmTotals, ucb1};
 use starling_statistics::bandits::{
-    ArmId, ArmRewards, Batch, Belief, Bounds, Discount, NormalInverseGamma, RewardModel,
+    ArmId, ArmRewards, BatchNumber, Belief, Bounds, Discount, NormalInverseGamma, RewardModel,
 };
 use starling_statistics::sums::{Fixed, Moments};
 
@@ -93,10 +93,10 @@ fn each_case(file: &str, cases: usize, check: impl Fn(&Case) -> bool) {
 }
 
 /// Rewards of each arm, in the order of their letters.
-fn earned<'a>(history: impl IntoIterator<Item = &'a (String, f64)>) -> BTreeMap<String, Earned> {
+fn earned<'a>(history: impl IntoIterator<Item = &'a (String, f64)>) -> BTreeMap<String, ArmTotals> {
     let mut arms = BTreeMap::new();
     for (arm, reward) in history {
-        let earned = arms.entry(arm.clone()).or_insert(Earned { count: 0.0, sum: 0.0 });
+        let earned = arms.entry(arm.clone()).or_insert(ArmTotals { count: 0.0, sum: 0.0 });
         earned.count += 1.0;
         earned.sum += reward;
     }
@@ -126,7 +126,7 @@ fn weights_become_buckets_by_largest_remainder() {
 #[test]
 fn simple_bandits_agree_with_mabwiser() {
     each_case("bandits_simple.json", 4, |case| {
-        let arms: Vec<Earned> = earned(&case.history()).into_values().collect();
+        let arms: Vec<ArmTotals> = earned(&case.history()).into_values().collect();
         if case.name.starts_with("ucb1") {
             let counts: Vec<f64> = arms.iter().map(|arm| arm.count).collect();
             let sums: Vec<f64> = arms.iter().map(|arm| arm.sum).collect();
@@ -139,7 +139,7 @@ fn simple_bandits_agree_with_mabwiser() {
         } else if case.name.starts_with("beta-bernoulli posterior") {
             let (mut successes, mut failures) = (Vec::new(), Vec::new());
             for rewards in rewards_of(&case.history(), usize::MAX).into_values() {
-                let (a, b) = shapes(&rewards, &Discount::NONE, Batch(0));
+                let (a, b) = shapes(&rewards, &Discount::NONE, BatchNumber(0));
                 successes.push(a);
                 failures.push(b);
             }
@@ -156,13 +156,13 @@ fn simple_bandits_agree_with_mabwiser() {
 fn rewards_of(history: &[(String, f64)], batch: usize) -> BTreeMap<String, ArmRewards> {
     let mut arms: BTreeMap<String, ArmRewards> = BTreeMap::new();
     for (position, (arm, reward)) in history.iter().enumerate() {
-        let batch = Batch((position / batch) as u64);
+        let batch = BatchNumber((position / batch) as u64);
         arms.entry(arm.clone()).or_default().add(batch, &moments(*reward)).unwrap();
     }
     arms
 }
 
-fn shapes(rewards: &ArmRewards, discount: &Discount, now: Batch) -> (f64, f64) {
+fn shapes(rewards: &ArmRewards, discount: &Discount, now: BatchNumber) -> (f64, f64) {
     let discounted = rewards.discounted(discount, now).unwrap();
     match RewardModel::Bernoulli.belief(ArmId(0), &discounted).unwrap() {
         Belief::Beta { a, b } => (a, b),
@@ -190,7 +190,7 @@ fn discounted_thompson(case: &Case, history: &[(String, f64)]) {
         beliefs.clear();
         assert_eq!(seen.len(), expected.as_object().unwrap().len());
         for (arm, rewards) in &seen {
-            let (a, b) = shapes(rewards, &discount, Batch(now as u64));
+            let (a, b) = shapes(rewards, &discount, BatchNumber(now as u64));
             case.close(&format!("successes of {arm} after batch {now}"), a, &expected[arm][0]);
             case.close(&format!("failures of {arm} after batch {now}"), b, &expected[arm][1]);
             beliefs.push(Belief::beta(a, b).unwrap());

@@ -3,24 +3,24 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use starling_statistics::drift::{Measure, Values, drift};
+use starling_statistics::drift::{ColumnValues, DriftMethod, drift};
 
-fn values(input: &Value, whose: &str) -> Values {
+fn values(input: &Value, whose: &str) -> ColumnValues {
     if let Some(numbers) = input[whose].as_array() {
-        return Values::Numbers(numbers.iter().map(|number| number.as_f64().unwrap()).collect());
+        return ColumnValues::Numbers(numbers.iter().map(|number| number.as_f64().unwrap()).collect());
     }
     let counts = input[format!("{whose}_counts")].as_object().unwrap();
     let counts: BTreeMap<String, u64> =
         counts.iter().map(|(word, count)| (word.clone(), count.as_u64().unwrap())).collect();
-    Values::Words(counts)
+    ColumnValues::Words(counts)
 }
 
-fn repeated(values: &Values, times: usize) -> Values {
+fn repeated(values: &ColumnValues, times: usize) -> ColumnValues {
     match values {
-        Values::Numbers(numbers) => Values::Numbers(numbers.repeat(times)),
-        Values::Words(words) => {
-            Values::Words(words.iter().map(|(word, count)| (word.clone(), count * times as u64)).collect())
-        }
+        ColumnValues::Numbers(numbers) => ColumnValues::Numbers(numbers.repeat(times)),
+        ColumnValues::Words(words) => ColumnValues::Words(
+            words.iter().map(|(word, count)| (word.clone(), count * times as u64)).collect(),
+        ),
     }
 }
 
@@ -35,11 +35,11 @@ fn scores_are_those_of_the_reference() {
         for times in [1, 3] {
             let found = drift(&repeated(&reference, times), &repeated(&current, times)).unwrap();
             let named = match found.measure {
-                Measure::KolmogorovSmirnov => "ks_p",
-                Measure::Wasserstein => "wasserstein_norm",
-                Measure::ChiSquared => "chisquare_p",
-                Measure::JensenShannon => "js_distance",
-                Measure::Proportions => continue,
+                DriftMethod::KolmogorovSmirnov => "ks_p",
+                DriftMethod::Wasserstein => "wasserstein_norm",
+                DriftMethod::ChiSquared => "chisquare_p",
+                DriftMethod::JensenShannon => "js_distance",
+                DriftMethod::Proportions => continue,
             };
             if found.measure.is_test() && times > 1 {
                 continue;

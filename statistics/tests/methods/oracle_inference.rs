@@ -6,7 +6,7 @@ use starling_statistics::Alpha;
 use starling_statistics::confidence::{
     AsymptoticSequence, BernoulliSequence, BetaBinomialMixture, RunningPValue,
 };
-use starling_statistics::correction::Correction;
+use starling_statistics::correction::CorrectionMethod;
 use starling_statistics::distribution::{chi_squared_upper_tail, normal_upper_tail};
 use starling_statistics::sample_ratio::{SequentialSampleRatio, StratumCounts};
 use starling_statistics::sums::{ArmSums, Effect, Fixed, Moments, Stratum, stratified_effect};
@@ -78,7 +78,7 @@ fn asymptotic(case: &Case) -> Known {
 
     let variance = variance_b / n_b + variance_a / n_a;
     let difference = Effect::new(mean_b - mean_a, variance, (n_a + n_b) as u64).unwrap();
-    let look = sequence.look(&difference, case.alpha("alpha")).unwrap();
+    let look = sequence.evaluate(&difference, case.alpha("alpha")).unwrap();
     case.expect("absolute.diff", difference.estimate);
     case.expect_interval("absolute.lo", "absolute.hi", look.interval);
     case.expect("absolute.p_always_valid", look.p_value);
@@ -98,7 +98,7 @@ fn sample_ratio_sequentially(case: &Case) -> Known {
             *total += more;
         }
         let strata = [StratumCounts::new(so_far.clone(), &weights).unwrap()];
-        p = test.look(&strata, p);
+        p = test.evaluate(&strata, p);
         case.expect(&format!("bayes_factor.{index}"), test.log_evidence(&strata).exp());
         case.expect(&format!("p_always_valid.{index}"), p.get());
     }
@@ -108,9 +108,9 @@ fn sample_ratio_sequentially(case: &Case) -> Known {
 fn correction(case: &Case) -> Known {
     let Some(method) = case.name.strip_prefix("multiple testing ") else { return false };
     let correction = match method.split(' ').next().unwrap() {
-        "bonferroni" => Correction::Bonferroni,
-        "holm" => Correction::Holm,
-        "fdr_bh" => Correction::BenjaminiHochberg,
+        "bonferroni" => CorrectionMethod::Bonferroni,
+        "holm" => CorrectionMethod::Holm,
+        "fdr_bh" => CorrectionMethod::BenjaminiHochberg,
         other => panic!("no such correction: {other}"),
     };
     let adjusted = correction.adjust(&case.numbers("p")).unwrap();

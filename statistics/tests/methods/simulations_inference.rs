@@ -4,7 +4,7 @@
 use starling_statistics::confidence::{
     AsymptoticSequence, BernoulliSequence, BetaBinomialMixture, RunningPValue, quantile_ranks,
 };
-use starling_statistics::experiment::{Arm, Direction, Metric, Plan, Recommendation, decide};
+use starling_statistics::experiment::{ArmData, Design, Direction, Metric, Recommendation, decide};
 use starling_statistics::sample_ratio::{SequentialSampleRatio, StratumCounts};
 use starling_statistics::sums::{ArmSums, Effect, Fixed, Stratum};
 use starling_statistics::{Alpha, Probability};
@@ -73,7 +73,7 @@ fn peeking_at_a_z_test_deceives_and_an_always_valid_test_does_not() {
             }
             let effect = difference([a, b], look * PER_LOOK);
             z_says |= effect.estimate.abs() > 1.959_964 * effect.variance.sqrt();
-            let look = sequence.look(&effect, ALPHA).unwrap();
+            let look = sequence.evaluate(&effect, ALPHA).unwrap();
             sequence_p = sequence_p.after(look.p_value);
             interval_says |= !look.interval.contains(0.0);
         }
@@ -116,7 +116,7 @@ fn watching_the_sample_ratio_raises_few_false_alarms() {
                     StratumCounts::new(counts.to_vec(), &[1.0 - weight, *weight]).unwrap()
                 })
                 .collect();
-            p = test.look(&seen, p);
+            p = test.evaluate(&seen, p);
         }
         by_chi_square += u64::from(chi_square_says);
         p.get() <= ALPHA.get()
@@ -191,7 +191,7 @@ fn differences_of_skewed_means_are_covered_from_a_hundred_observations_on() {
             let n = seen as f64;
             let [a, b] = sums.map(|(sum, squares)| (sum / n, (squares - sum * sum / n) / (n - 1.0) / n));
             let effect = Effect::new(b.0 - a.0, b.1 + a.1, 2 * seen).unwrap();
-            !AsymptoticSequence::DEFAULT.look(&effect, ALPHA).unwrap().interval.contains(0.2)
+            !AsymptoticSequence::DEFAULT.evaluate(&effect, ALPHA).unwrap().interval.contains(0.2)
         })
     });
     assert!(misses <= 0.05, "{misses}");
@@ -244,7 +244,7 @@ fn quantiles_lie_between_their_ranks_at_every_look() {
 /// Simulates an experiment with returning units, over a ramp with a rising base rate. Returns whether a
 /// difference was ever declared, and whether the sample ratio ever raised an alarm.
 fn ramp(mut random: Random, lift: f64) -> (bool, bool) {
-    let plan = Plan::new(Metric::Conversion { direction: Direction::HigherIsBetter });
+    let plan = Design::new(Metric::Conversion { direction: Direction::HigherIsBetter });
     let mut sums = [ArmSums::default(), ArmSums::default()];
     let mut exposures: Vec<([u64; 2], [f64; 2])> = Vec::new();
     let mut before = [RunningPValue::default(); 2];
@@ -264,10 +264,10 @@ fn ramp(mut random: Random, lift: f64) -> (bool, bool) {
                     sums[arm].observe(Stratum(stratum as u64), cluster, converts).unwrap();
                 }
             }
-            let arms: Vec<Arm<'_>> = sums
+            let arms: Vec<ArmData<'_>> = sums
                 .iter()
                 .zip(before)
-                .map(|(primary, before)| Arm { primary, guardrails: Vec::new(), before })
+                .map(|(primary, before)| ArmData { primary, guardrails: Vec::new(), before })
                 .collect();
             let strata: Vec<StratumCounts> = exposures
                 .iter()

@@ -5,7 +5,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
 use starling_statistics::confidence::{AsymptoticSequence, RunningPValue};
-use starling_statistics::experiment::{Arm, Direction, Guardrail, Metric, Plan, Recommendation, decide};
+use starling_statistics::experiment::{
+    ArmData, Design, Direction, GuardrailSpec, Metric, Recommendation, decide,
+};
 use starling_statistics::sums::{ArmSums, Fixed, Stratum};
 use starling_statistics::verdict::Verdict;
 
@@ -35,7 +37,7 @@ fn observe(sums: &mut ArmSums, random: &mut StdRng, value: f64) {
 /// Whether an arm that equals the control, and gets one of `of` requests, is ever found to differ.
 fn is_blamed(value: fn(&mut StdRng) -> f64, of: usize, seed: u64) -> bool {
     const OBSERVATIONS: usize = 1_000;
-    let guardrail = Guardrail { metric: UNBOUNDED, margin: 0.0, alpha: Alpha::FIVE_PERCENT };
+    let guardrail = GuardrailSpec { metric: UNBOUNDED, margin: 0.0, alpha: Alpha::FIVE_PERCENT };
     let mut random = StdRng::seed_from_u64(seed);
     let (mut control, mut arm) = (ArmSums::default(), ArmSums::default());
     let mut next_look = 100;
@@ -75,7 +77,7 @@ fn a_small_arm_that_is_like_the_others_is_not_blamed_for_the_tails_that_it_has_n
 fn four_arms_that_are_alike_have_no_winner() {
     const RUNS: u64 = 500;
     const LOOKS: usize = 100;
-    let plan = Plan::new(Metric::Conversion { direction: Direction::HigherIsBetter });
+    let plan = Design::new(Metric::Conversion { direction: Direction::HigherIsBetter });
     let finds_something = |seed: &u64| {
         let mut random = StdRng::seed_from_u64(*seed);
         let mut sums: [ArmSums; 4] = Default::default();
@@ -88,8 +90,8 @@ fn four_arms_that_are_alike_have_no_winner() {
                 }
             }
             let arms = sums.iter().zip(before);
-            let arms: Vec<Arm<'_>> =
-                arms.map(|(primary, before)| Arm { primary, guardrails: Vec::new(), before }).collect();
+            let arms: Vec<ArmData<'_>> =
+                arms.map(|(primary, before)| ArmData { primary, guardrails: Vec::new(), before }).collect();
             let outcome = decide(&plan, &arms, &[], RunningPValue::default()).unwrap();
             for result in &outcome.arms {
                 before[result.arm] = result.p_value;

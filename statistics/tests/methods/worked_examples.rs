@@ -45,7 +45,7 @@ fn latencies_of_blue_and_green() {
 fn sample_ratios_of_an_ab_test() {
     let p_value = |counts: [u64; 2]| {
         let units = [StratumCounts::new(counts.to_vec(), &[0.5, 0.5]).unwrap()];
-        SequentialSampleRatio::DEFAULT.look(&units, RunningPValue::default()).get()
+        SequentialSampleRatio::DEFAULT.evaluate(&units, RunningPValue::default()).get()
     };
     assert!((p_value([10_000, 9_600]) - 0.12).abs() < 0.005);
     assert!((p_value([10_000, 9_000]) - 6e-8).abs() < 0.5e-8);

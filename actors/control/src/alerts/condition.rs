@@ -1,13 +1,13 @@
-//! The condition of an alert: [`When`] as people write it, [`Condition`] as it is evaluated.
+//! The condition of an alert: [`When`] as people write it, [`AlertCondition`] as it is evaluated.
 
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::signal::{Per, Signal, Unit, window_in_words};
 use crate::duration::Lasting;
 use crate::resources::FieldError;
+use crate::signals::{Per, Signal, Unit, window_in_words};
 use starling_serving::traffic::windows::{LATENCY_WINDOW_MAX, WINDOWS};
 
 /// Shortest time for which a lower limit on a request signal must hold. A short pause in the requests fires
@@ -136,12 +136,12 @@ pub enum NoData {
 
 /// The checked form of [`When`], with all defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Condition {
+pub struct AlertCondition {
     pub signal: Signal,
     pub per: Per,
     /// Pattern for the names of the subjects, such as `digits-*`; `None` for all.
     pub only: Option<String>,
-    pub(super) test: Test,
+    pub(super) test: ConditionTest,
     pub(super) min_requests: u64,
     pub(super) held_for: Duration,
     /// Limit at which the alert is clear; `None` if it is clear as soon as the test does not hold.
@@ -151,7 +151,7 @@ pub struct Condition {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Test {
+pub(super) enum ConditionTest {
     Bound {
         over: Duration,
         bound: Bound,
@@ -199,7 +199,7 @@ impl Bound {
         matches!(self, Self::Below(_) | Self::AtMost(_))
     }
 
-    pub(super) fn in_words(self, unit: Unit) -> String {
+    pub(super) fn describe(self, unit: Unit) -> String {
         match self {
             Self::Above(limit) => format!("above {}", unit.show(limit)),
             Self::AtLeast(limit) => format!("at least {}", unit.show(limit)),
@@ -211,7 +211,7 @@ impl Bound {
 
 impl When {
     /// Checks the fields and fills in the defaults.
-    pub fn read(&self) -> Result<Condition, FieldError> {
+    pub fn read(&self) -> Result<AlertCondition, FieldError> {
         let wrong = |path: &str, problem: String| FieldError::new(format!("spec.when{path}"), problem);
         let limits =
             [&self.above, &self.at_least, &self.below, &self.at_most, &self.clear.above, &self.clear.below];
@@ -239,7 +239,7 @@ impl When {
             (Some(_), Some(_)) => return Err(wrong(".clear", "has two thresholds; set only one".to_owned())),
         };
         let mut held_for = self.held_for.0;
-        if let Test::Bound { bound, .. } = &test {
+        if let ConditionTest::Bound { bound, .. } = &test {
             if signal.is_of_requests() && bound.is_low() {
                 held_for = held_for.max(LOW_FOR_MIN);
             }
@@ -250,7 +250,7 @@ impl When {
         if held_for > HELD_FOR_MAX {
             return Err(wrong(".for", "must be 30 days or less".to_owned()));
         }
-        Ok(Condition {
+        Ok(AlertCondition {
             signal,
             per,
             only: self.only.clone(),
@@ -263,7 +263,7 @@ impl When {
         })
     }
 
-    fn bound(&self, signal: Signal) -> Result<Test, FieldError> {
+    fn bound(&self, signal: Signal) -> Result<ConditionTest, FieldError> {
         let over = match self.over {
             None => WINDOWS[0],
             Some(_) if !signal.is_of_requests() => {
@@ -300,7 +300,7 @@ impl When {
             (Some((name, text, make)), None) => make(amount(signal, name, text)?),
             _ => return Err(FieldError::new("spec.when", "needs one of above, atLeast, below, atMost")),
         };
-        Ok(Test::Bound { over, bound })
+        Ok(ConditionTest::Bound { over, bound })
     }
 }
 
@@ -311,7 +311,7 @@ fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> 
 impl Slo {
     /// Follows Google's SRE workbook: the alert fires if the error ratio is too high in a long window and in
     /// a short one of a twelfth of its length, so that the alert ends soon after the cause does.
-    fn read(&self) -> Result<Test, FieldError> {
+    fn read(&self) -> Result<ConditionTest, FieldError> {
         let wrong = |path: &str, problem: String| FieldError::new(format!("spec.when.slo.{path}"), problem);
         if !matches!(self.signal, Signal::ErrorRatio | Signal::TurnedAwayRatio) {
             return Err(wrong(
@@ -343,43 +343,43 @@ impl Slo {
             // fail.
             BurnRate { long, short, ratio: (times * (1.0 - objective)).min(0.999) }
         };
-        Ok(Test::Burn { rates: rates.into_iter().map(rate).collect() })
+        Ok(ConditionTest::Burn { rates: rates.into_iter().map(rate).collect() })
     }
 }
 
-impl Condition {
+impl AlertCondition {
     /// The limit as a number, if the signal is one. Of several it is the first.
     pub fn limit(&self) -> Option<f64> {
         match &self.test {
-            Test::Bound { .. } if self.signal.unit() == Unit::Fact => None,
-            Test::Bound { bound, .. } => Some(bound.limit()),
-            Test::Burn { rates } => rates.first().map(|rate| rate.ratio),
+            ConditionTest::Bound { .. } if self.signal.unit() == Unit::Fact => None,
+            ConditionTest::Bound { bound, .. } => Some(bound.limit()),
+            ConditionTest::Burn { rates } => rates.first().map(|rate| rate.ratio),
         }
     }
 
     /// Windows over which requests have to be counted; empty if the signal is not counted from requests.
     pub fn windows(&self) -> Vec<Duration> {
         match &self.test {
-            Test::Bound { over, .. } if self.signal.is_of_requests() => vec![*over],
-            Test::Bound { .. } => Vec::new(),
-            Test::Burn { rates } => rates.iter().flat_map(|rate| [rate.long, rate.short]).collect(),
+            ConditionTest::Bound { over, .. } if self.signal.is_of_requests() => vec![*over],
+            ConditionTest::Bound { .. } => Vec::new(),
+            ConditionTest::Burn { rates } => rates.iter().flat_map(|rate| [rate.long, rate.short]).collect(),
         }
     }
 
     /// Describes the condition, such as `errorRatio above 1% over 5m, for 2m`.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         let (name, unit) = (self.signal.name(), self.signal.unit());
         let test = match &self.test {
-            Test::Bound { .. } if unit == Unit::Fact => name.to_owned(),
-            Test::Bound { over, bound } => {
+            ConditionTest::Bound { .. } if unit == Unit::Fact => name.to_owned(),
+            ConditionTest::Bound { over, bound } => {
                 let over = if self.signal.is_of_requests() {
                     format!(" over {}", window_in_words(*over))
                 } else {
                     String::new()
                 };
-                format!("{name} {}{over}", bound.in_words(unit))
+                format!("{name} {}{over}", bound.describe(unit))
             }
-            Test::Burn { rates } => {
+            ConditionTest::Burn { rates } => {
                 let rates = rates
                     .iter()
                     .map(|rate| format!("{} over {}", unit.show(rate.ratio), window_in_words(rate.long)));
@@ -397,7 +397,7 @@ impl Condition {
 }
 
 #[cfg(test)]
-pub(super) fn read(yaml_like: serde_json::Value) -> Result<Condition, FieldError> {
+pub(super) fn read(yaml_like: serde_json::Value) -> Result<AlertCondition, FieldError> {
     serde_json::from_value::<When>(yaml_like)
         .map_err(|error| FieldError::new("json", error.to_string()))?
         .read()
@@ -441,7 +441,7 @@ mod tests {
                 "errorRatio above 0.1% over 3d",
             ),
         ] {
-            assert_eq!(read(when).unwrap().in_words(), words);
+            assert_eq!(read(when).unwrap().describe(), words);
         }
     }
 

@@ -3,23 +3,22 @@
 
 use starling_domain::Resource;
 
-use super::judge::{NO_LONGER_MET, Seen};
-use super::readings::Sight;
-use super::signal::Unit;
-use super::{Alert, Condition};
+use super::evaluator::{ConditionReadings, NO_LONGER_MET};
+use super::readings::EvaluationContext;
+use super::{Alert, AlertCondition};
 use crate::resources::document::spec_of;
+use crate::signals::Unit;
 
-/// The readings of one alert at this moment.
-pub struct Current {
-    pub(super) condition: Condition,
-    seen: Seen,
+pub struct CurrentValues {
+    pub(super) condition: AlertCondition,
+    seen: ConditionReadings,
 }
 
-impl Current {
+impl CurrentValues {
     /// Returns `None` if a newer binary has written the alert.
-    pub fn of(alert: &Resource, sight: &mut Sight<'_>) -> Option<Self> {
+    pub fn of(alert: &Resource, context: &mut EvaluationContext<'_>) -> Option<Self> {
         let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
-        Some(Self { seen: Seen::through(&condition, sight), condition })
+        Some(Self { seen: ConditionReadings::through(&condition, context), condition })
     }
 
     fn place(&self, about: &str) -> Option<usize> {
@@ -32,9 +31,9 @@ impl Current {
 
     /// Describes the current value of a subject such as `model digits`. If there is none, the text says so and
     /// quotes `recorded`, the description in the Raft log.
-    pub fn in_words(&self, about: &str, recorded: &str) -> String {
+    pub fn describe(&self, about: &str, recorded: &str) -> String {
         match self.place(about) {
-            Some(place) if self.value(about).is_some() => self.seen.in_words(&self.condition, place),
+            Some(place) if self.value(about).is_some() => self.seen.describe(&self.condition, place),
             None if self.condition.signal.unit() == Unit::Fact => {
                 format!("{NO_LONGER_MET} (earlier: {recorded})")
             }

@@ -13,7 +13,7 @@ use crate::contacts::message::Severity;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Episode {
-    pub state: Stage,
+    pub state: AlertState,
     /// Time at which the condition began to hold, in RFC 3339.
     pub since: String,
     /// The values or the reason that led to this state, in words.
@@ -27,7 +27,7 @@ pub struct Episode {
     pub runbook: Option<String>,
     /// The message that this log entry sends to the contacts; `None` for no message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tell: Option<Tell>,
+    pub tell: Option<AlertNotice>,
     /// The log entry that first told the contacts, if it was an earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<u64>,
@@ -39,7 +39,7 @@ pub struct Episode {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Stage {
+pub enum AlertState {
     /// The condition holds, but not yet for long enough.
     Pending,
     /// The condition has held for long enough.
@@ -49,10 +49,9 @@ pub enum Stage {
     Over,
 }
 
-/// The kind of message that contacts get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Tell {
+pub enum AlertNotice {
     /// The first message of an episode.
     Fires,
     /// A reminder, because the alert has not ended.
@@ -60,30 +59,27 @@ pub enum Tell {
     IsOver,
 }
 
-/// Durations that the alert sets.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
+pub(super) struct AlertTiming {
     pub held_for: Duration,
     pub clear_for: Duration,
     pub repeat: Duration,
 }
 
-/// Result of one evaluation for one subject.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Look {
+pub(super) struct Evaluation {
     /// `None` if nothing can be concluded.
     pub holds: Option<bool>,
     pub is_clear: bool,
     pub is_silenced: bool,
 }
 
-/// The change of an episode after a look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum Transition {
     Stay,
     /// Deletes the episode, which never fired.
     Forget,
-    Become(Stage, Option<Tell>),
+    Become(AlertState, Option<AlertNotice>),
 }
 
 impl Episode {
@@ -93,46 +89,54 @@ impl Episode {
     }
 
     /// The log entry that first told the contacts. Alerts that were reported together share it.
-    pub fn told_at(&self, index: LogIndex) -> Option<u64> {
-        self.told.or_else(|| (self.tell == Some(Tell::Fires)).then_some(index.get()))
+    pub fn notified_at(&self, index: LogIndex) -> Option<u64> {
+        self.told.or_else(|| (self.tell == Some(AlertNotice::Fires)).then_some(index.get()))
     }
 
     /// Time at which the contacts were last told, in microseconds of the log's time.
-    pub(super) fn told_last(&self, detail: &Detail) -> u64 {
+    pub(super) fn last_notified(&self, detail: &Detail) -> u64 {
         self.told_last.unwrap_or(detail.at.as_micros())
     }
 }
 
 /// `before` holds the stage, the time since the episode reached it, and the time since the contacts were last
 /// told.
-pub(super) fn next(before: Option<(Stage, Duration, Option<Duration>)>, look: Look, times: Times) -> Next {
+pub(super) fn next(
+    before: Option<(AlertState, Duration, Option<Duration>)>,
+    look: Evaluation,
+    times: AlertTiming,
+) -> Transition {
     let told = before.and_then(|(.., told)| told);
     // The message to send if the alert fires now.
     let fires = match told {
         _ if look.is_silenced => None,
-        None => Some(Tell::Fires),
-        Some(passed) => (passed >= times.repeat).then_some(Tell::StillFires),
+        None => Some(AlertNotice::Fires),
+        Some(passed) => (passed >= times.repeat).then_some(AlertNotice::StillFires),
     };
-    let is_over = Next::Become(Stage::Over, told.map(|_| Tell::IsOver));
+    let is_over = Transition::Become(AlertState::Over, told.map(|_| AlertNotice::IsOver));
     match before {
-        None | Some((Stage::Over, ..)) => match look.holds {
-            Some(true) if times.held_for.is_zero() => Next::Become(Stage::Firing, fires),
-            Some(true) => Next::Become(Stage::Pending, None),
-            _ => Next::Stay,
+        None | Some((AlertState::Over, ..)) => match look.holds {
+            Some(true) if times.held_for.is_zero() => Transition::Become(AlertState::Firing, fires),
+            Some(true) => Transition::Become(AlertState::Pending, None),
+            _ => Transition::Stay,
         },
-        Some((Stage::Pending, passed, _)) => match look.holds {
-            Some(true) if passed >= times.held_for => Next::Become(Stage::Firing, fires),
-            Some(false) => Next::Forget,
-            _ => Next::Stay,
+        Some((AlertState::Pending, passed, _)) => match look.holds {
+            Some(true) if passed >= times.held_for => Transition::Become(AlertState::Firing, fires),
+            Some(false) => Transition::Forget,
+            _ => Transition::Stay,
         },
-        Some((Stage::Firing | Stage::Clearing, ..)) if look.is_clear && times.clear_for.is_zero() => is_over,
-        Some((Stage::Firing, ..)) if look.is_clear => Next::Become(Stage::Clearing, None),
-        Some((Stage::Firing, ..)) if fires.is_some() => Next::Become(Stage::Firing, fires),
-        Some((Stage::Firing, ..)) => Next::Stay,
-        Some((Stage::Clearing, passed, _)) => match (look.is_clear, look.holds) {
+        Some((AlertState::Firing | AlertState::Clearing, ..))
+            if look.is_clear && times.clear_for.is_zero() =>
+        {
+            is_over
+        }
+        Some((AlertState::Firing, ..)) if look.is_clear => Transition::Become(AlertState::Clearing, None),
+        Some((AlertState::Firing, ..)) if fires.is_some() => Transition::Become(AlertState::Firing, fires),
+        Some((AlertState::Firing, ..)) => Transition::Stay,
+        Some((AlertState::Clearing, passed, _)) => match (look.is_clear, look.holds) {
             (true, _) if passed >= times.clear_for => is_over,
-            (false, Some(_)) => Next::Become(Stage::Firing, fires),
-            _ => Next::Stay,
+            (false, Some(_)) => Transition::Become(AlertState::Firing, fires),
+            _ => Transition::Stay,
         },
     }
 }
@@ -141,7 +145,7 @@ pub(super) fn next(before: Option<(Stage, Duration, Option<Duration>)>, look: Lo
 mod tests {
     use super::*;
 
-    const TIMES: Times = Times {
+    const TIMES: AlertTiming = AlertTiming {
         held_for: Duration::from_secs(60),
         clear_for: Duration::from_secs(30),
         repeat: Duration::from_hours(4),
@@ -149,13 +153,13 @@ mod tests {
 
     #[test]
     fn an_episode_begins_and_ends_once_whatever_comes_and_goes_in_between() {
-        use Next::{Become, Forget, Stay};
-        use Stage::{Clearing, Firing, Over, Pending};
-        let yes = Look { holds: Some(true), is_clear: false, is_silenced: false };
-        let no = Look { holds: Some(false), is_clear: true, is_silenced: false };
-        let between = Look { holds: Some(false), is_clear: false, is_silenced: false };
-        let unknown = Look { holds: None, is_clear: false, is_silenced: false };
-        let silenced = |look: Look| Look { is_silenced: true, ..look };
+        use AlertState::{Clearing, Firing, Over, Pending};
+        use Transition::{Become, Forget, Stay};
+        let yes = Evaluation { holds: Some(true), is_clear: false, is_silenced: false };
+        let no = Evaluation { holds: Some(false), is_clear: true, is_silenced: false };
+        let between = Evaluation { holds: Some(false), is_clear: false, is_silenced: false };
+        let unknown = Evaluation { holds: None, is_clear: false, is_silenced: false };
+        let silenced = |look: Evaluation| Evaluation { is_silenced: true, ..look };
         let after = |stage, seconds, told: bool| {
             let passed = Duration::from_secs(seconds);
             Some((stage, passed, told.then_some(passed)))
@@ -165,17 +169,17 @@ mod tests {
             (None, no, Stay),
             (None, unknown, Stay),
             (after(Pending, 59, false), yes, Stay),
-            (after(Pending, 60, false), yes, Become(Firing, Some(Tell::Fires))),
+            (after(Pending, 60, false), yes, Become(Firing, Some(AlertNotice::Fires))),
             (after(Pending, 60, false), silenced(yes), Become(Firing, None)),
             (after(Pending, 60, false), unknown, Stay),
             (after(Pending, 59, false), no, Forget),
             (after(Firing, 1, true), yes, Stay),
             (after(Firing, 1, true), between, Stay),
-            (after(Firing, 14_400, true), yes, Become(Firing, Some(Tell::StillFires))),
+            (after(Firing, 14_400, true), yes, Become(Firing, Some(AlertNotice::StillFires))),
             (after(Firing, 14_400, true), silenced(yes), Stay),
-            (after(Firing, 14_400, true), unknown, Become(Firing, Some(Tell::StillFires))),
+            (after(Firing, 14_400, true), unknown, Become(Firing, Some(AlertNotice::StillFires))),
             // The silence is over.
-            (after(Firing, 1, false), yes, Become(Firing, Some(Tell::Fires))),
+            (after(Firing, 1, false), yes, Become(Firing, Some(AlertNotice::Fires))),
             (after(Firing, 1, true), no, Become(Clearing, None)),
             (after(Clearing, 29, true), no, Stay),
             (after(Clearing, 29, true), yes, Become(Firing, None)),
@@ -183,17 +187,17 @@ mod tests {
             (
                 Some((Clearing, Duration::ZERO, Some(TIMES.repeat))),
                 yes,
-                Become(Firing, Some(Tell::StillFires)),
+                Become(Firing, Some(AlertNotice::StillFires)),
             ),
             (Some((Clearing, Duration::ZERO, Some(TIMES.repeat))), no, Stay),
-            (after(Clearing, 30, true), no, Become(Over, Some(Tell::IsOver))),
+            (after(Clearing, 30, true), no, Become(Over, Some(AlertNotice::IsOver))),
             (after(Clearing, 30, false), no, Become(Over, None)),
             (after(Clearing, 30, true), unknown, Stay),
         ] {
             assert_eq!(next(before, look, TIMES), expected, "{before:?} {look:?}");
         }
-        let at_once = Times { held_for: Duration::ZERO, clear_for: Duration::ZERO, ..TIMES };
-        assert_eq!(next(None, yes, at_once), Become(Firing, Some(Tell::Fires)));
-        assert_eq!(next(after(Firing, 1, true), no, at_once), Become(Over, Some(Tell::IsOver)));
+        let at_once = AlertTiming { held_for: Duration::ZERO, clear_for: Duration::ZERO, ..TIMES };
+        assert_eq!(next(None, yes, at_once), Become(Firing, Some(AlertNotice::Fires)));
+        assert_eq!(next(after(Firing, 1, true), no, at_once), Become(Over, Some(AlertNotice::IsOver)));
     }
 }

@@ -23,8 +23,7 @@ const ALERT: (&str, &str) = ("starling_alert", "1 for each alert that is pending
 /// The value of each signal for each subject.
 type Signals = Vec<(Signal, String, f64)>;
 
-/// Result of the last round.
-pub(super) struct Shown {
+pub(super) struct RoundResult {
     /// Computed only if they are scraped, because that takes a pass over all models.
     pub signals: LazyLock<Signals, Box<dyn FnOnce() -> Signals + Send>>,
     /// Name, subject, severity and state of each alert.
@@ -34,7 +33,7 @@ pub(super) struct Shown {
 /// Builds the series each time Prometheus reads them.
 #[derive(Clone)]
 pub(super) struct AlertMetrics {
-    shown: Arc<Mutex<Option<(Instant, Shown)>>>,
+    shown: Arc<Mutex<Option<(Instant, RoundResult)>>>,
     descriptions: Vec<Desc>,
 }
 
@@ -46,7 +45,7 @@ impl AlertMetrics {
         Ok(metrics)
     }
 
-    pub(super) fn show(&self, shown: Shown) {
+    pub(super) fn show(&self, shown: RoundResult) {
         *self.shown.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), shown));
     }
 }

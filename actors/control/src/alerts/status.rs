@@ -7,11 +7,11 @@ use starling_domain::Resource;
 use starling_domain::resources::StatusUpdate;
 
 use super::coverage::gap;
-use super::episode::{Episode, Stage};
-use super::judge::{Seen, Watched, listed, seconds};
-use super::readings::Sight;
-use super::signal::Unit;
+use super::episode::{AlertState, Episode};
+use super::evaluator::{ConditionReadings, ParsedAlert, seconds, short_list};
+use super::readings::EvaluationContext;
 use super::unreachable::{self, Contacts};
+use crate::signals::Unit;
 
 /// An alert that became `ok` less than this long ago does not change to `noData`. Otherwise a model with
 /// occasional requests would write to the Raft log every minute.
@@ -19,7 +19,7 @@ const OK_LASTS_MIN: SignedDuration = SignedDuration::from_mins(10);
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Status {
+pub(super) struct AlertStatus {
     /// `firing`, `pending`, `noMatch`, `noData`, `noContact` or `ok`.
     pub state: String,
     /// In RFC 3339.
@@ -31,7 +31,7 @@ pub(super) struct Status {
     pub problem: String,
 }
 
-impl Status {
+impl AlertStatus {
     pub(super) fn of(alert: &Resource) -> Self {
         alert.status.as_ref().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
@@ -40,8 +40,8 @@ impl Status {
 /// Returns the status of an alert if it has changed. `is_new_leader` is true while nodes may not yet have
 /// reported the windows that alerts need, so that missing data means nothing.
 pub(super) fn update(
-    watched: &Watched,
-    sight: &mut Sight<'_>,
+    watched: &ParsedAlert,
+    context: &mut EvaluationContext<'_>,
     contacts: &Contacts<'_>,
     (now, is_new_leader): (Timestamp, bool),
 ) -> Option<StatusUpdate> {
@@ -50,20 +50,20 @@ pub(super) fn update(
     for (about, detail) in &resource.details {
         let Some(episode) = Episode::read(detail) else { continue };
         let subjects: &mut Vec<&str> =
-            if episode.state == Stage::Pending { &mut pending } else { &mut firing };
+            if episode.state == AlertState::Pending { &mut pending } else { &mut firing };
         subjects.push(about);
         began = began.into_iter().chain([episode.since]).min();
     }
-    let known = Status::of(resource);
+    let known = AlertStatus::of(resource);
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
     let unreached = unreachable::problem(contacts, &names, 0);
-    let gap = gap(&policy.condition, sight.state);
+    let gap = gap(&policy.condition, context.state);
     let (state, why) = match (&gap, &unreached) {
-        _ if !firing.is_empty() => ("firing", Some(listed(&firing))),
-        _ if !pending.is_empty() => ("pending", Some(listed(&pending))),
+        _ if !firing.is_empty() => ("firing", Some(short_list(&firing))),
+        _ if !pending.is_empty() => ("pending", Some(short_list(&pending))),
         (Some(gap), _) => (gap.state, Some(gap.why.clone())),
         (None, Some(_)) => ("noContact", None),
-        (None, None) => match missing_data(watched, sight) {
+        (None, None) => match missing_data(watched, context) {
             Some(_) if known.state == "ok" && (is_new_leader || is_recent(&known.since, now)) => ("ok", None),
             Some(why) => ("noData", Some(why)),
             None => ("ok", None),
@@ -74,8 +74,12 @@ pub(super) fn update(
     if known.state == state && known.reason == reason && known.problem == problem {
         return None;
     }
-    let status =
-        Status { state: state.to_owned(), since: began.unwrap_or_else(|| seconds(now)), reason, problem };
+    let status = AlertStatus {
+        state: state.to_owned(),
+        since: began.unwrap_or_else(|| seconds(now)),
+        reason,
+        problem,
+    };
     let status = serde_json::to_string(&status).ok()?.into();
     Some(StatusUpdate { key: resource.key.clone(), uid: resource.uid, revision: resource.revision, status })
 }
@@ -85,14 +89,14 @@ fn is_recent(since: &str, now: Timestamp) -> bool {
 }
 
 /// Describes the missing data if the alert cannot be evaluated for any of its subjects.
-fn missing_data(watched: &Watched, sight: &mut Sight<'_>) -> Option<String> {
+fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> Option<String> {
     let condition = &watched.policy.condition;
     // Such a signal has a reading only while it is true.
     if condition.signal.unit() == Unit::Fact {
         return None;
     }
-    let seen = Seen::through(condition, sight);
-    if seen.places(condition).into_iter().any(|place| seen.verdict(condition, place).0.is_some()) {
+    let seen = ConditionReadings::through(condition, context);
+    if seen.indexes(condition).into_iter().any(|place| seen.verdict(condition, place).0.is_some()) {
         return None;
     }
     let signal = condition.signal.name();

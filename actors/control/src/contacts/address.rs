@@ -3,13 +3,13 @@
 
 use std::borrow::Cow;
 
-use hyper::Uri;
+use http::Uri;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::resources::{Secret, Unreadable};
+use crate::resources::{Secret, SecretError};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
@@ -21,7 +21,7 @@ pub enum Address {
 
 impl Address {
     /// Returns the whole address. May read a file.
-    pub(crate) fn read(&self) -> Result<String, Unreadable> {
+    pub(crate) fn read(&self) -> Result<String, SecretError> {
         match self {
             Self::Host(url) => Ok(url.clone()),
             Self::Secret(secret) => secret.read(),

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::address::Address;
-use super::message::{Condition, Message, MessageAlert};
+use super::message::{Message, MessageAlert, SubjectState};
 
 /// An alert ends after this time, even if no message says that it is over.
 const LASTS_MAX: Duration = Duration::from_hours(24);
@@ -29,10 +29,10 @@ pub(super) fn alerts(message: &Message) -> Value {
     let at = message.at.as_unix_micros();
     if message.alerts.is_empty() {
         let lasts = match message.condition {
-            Condition::Problem | Condition::StillProblem => LASTS_MAX,
-            Condition::Over => Duration::ZERO,
-            Condition::Notice => NOTICE_LASTS,
-            Condition::Test => TEST_LASTS,
+            SubjectState::Problem | SubjectState::StillProblem => LASTS_MAX,
+            SubjectState::Over => Duration::ZERO,
+            SubjectState::Notice => NOTICE_LASTS,
+            SubjectState::Test => TEST_LASTS,
         };
         let mut alert = alert(message, &whole(message));
         alert["endsAt"] = json!(rfc_3339(at + lasts.as_micros() as u64));
@@ -42,7 +42,7 @@ pub(super) fn alerts(message: &Message) -> Value {
     // nothing of it for five minutes.
     let of_listed = |listed: &MessageAlert| {
         let mut alert = alert(message, listed);
-        if message.condition == Condition::Over {
+        if message.condition == SubjectState::Over {
             alert["endsAt"] = json!(rfc_3339(at));
         }
         alert
@@ -79,7 +79,7 @@ fn alert(message: &Message, listed: &MessageAlert) -> Value {
         alert["generatorURL"] = json!(url);
     }
     // An alert that is over began earlier, and the Alertmanager knows when.
-    if message.condition != Condition::Over {
+    if message.condition != SubjectState::Over {
         alert["startsAt"] = json!(rfc_3339(message.at.as_unix_micros()));
     }
     alert
@@ -111,14 +111,14 @@ mod tests {
             "command": "starling rollout status digits-v2",
         });
         assert_eq!(
-            alerts(&example(Condition::Problem)),
+            alerts(&example(SubjectState::Problem)),
             json!([{
                 "labels": labels, "annotations": annotations,
                 "startsAt": "2023-11-14T22:13:20Z", "endsAt": "2023-11-15T22:13:20Z",
             }])
         );
         assert_eq!(
-            alerts(&example(Condition::Over)),
+            alerts(&example(SubjectState::Over)),
             json!([{ "labels": labels, "annotations": annotations, "endsAt": "2023-11-14T22:13:20Z" }])
         );
     }
@@ -129,10 +129,10 @@ mod tests {
             name: name.to_owned(),
             title: format!("Alert {name}"),
             runbook: runbook.map(str::to_owned),
-            ..whole(&example(Condition::Problem))
+            ..whole(&example(SubjectState::Problem))
         };
         let given = vec![listed("errors", Some("https://wiki.example/errors")), listed("full", None)];
-        let told = alerts(&Message { alerts: given, ..example(Condition::Problem) });
+        let told = alerts(&Message { alerts: given, ..example(SubjectState::Problem) });
         let annotations = |place: usize| told[place]["annotations"].clone();
         assert_eq!(annotations(0)["summary"], "Alert errors");
         assert_eq!(annotations(0)["runbook_url"], "https://wiki.example/errors");

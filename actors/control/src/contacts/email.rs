@@ -6,9 +6,9 @@ use lettre::transport::smtp::authentication::Credentials;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::delivery_error::{DeliveryError, Unreached};
 use super::message::{Message, shortened};
-use super::not_told::{Missed, NotTold};
-use super::smtp::Server;
+use super::smtp::SmtpServer;
 use crate::resources::{FieldError, Secret};
 
 const SUBJECT_MAX: usize = 200;
@@ -92,9 +92,9 @@ impl Email {
         message: &Message,
         cluster: &str,
         password: Option<String>,
-        missed: &Missed,
-    ) -> Result<(), NotTold> {
-        let wrong = |error: &dyn std::fmt::Display| NotTold::Address(error.to_string());
+        missed: &Unreached,
+    ) -> Result<(), DeliveryError> {
+        let wrong = |error: &dyn std::fmt::Display| DeliveryError::Address(error.to_string());
         let from = self.from.parse::<Mailbox>().map_err(|error| wrong(&error))?;
         let to: Result<Vec<Mailbox>, _> = self.to.iter().map(|to| to.parse()).collect();
         let mut to = to.map_err(|error| wrong(&error))?;
@@ -104,7 +104,7 @@ impl Email {
             .ok_or_else(|| wrong(&format_args!("'{}' is not a mail server", self.server)))?;
         let login =
             self.username.clone().zip(password).map(|(name, password)| Credentials::new(name, password));
-        let server = Server { host, port, tls: self.tls, login };
+        let server = SmtpServer { host, port, tls: self.tls, login };
         let mail = |to: &[Mailbox]| {
             let mail = self.mail(message, cluster, to).map_err(|error| wrong(&error))?;
             Ok(mail.formatted())
@@ -152,7 +152,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
-    use super::super::message::{Condition, example};
+    use super::super::message::{SubjectState, example};
     use super::*;
 
     fn email(change: serde_json::Value) -> Email {
@@ -176,7 +176,7 @@ mod tests {
             assert!(refused.starts_with(path), "{refused}");
         }
         let hostile =
-            Message { title: "held\r\nBcc: all@example.org".to_owned(), ..example(Condition::Problem) };
+            Message { title: "held\r\nBcc: all@example.org".to_owned(), ..example(SubjectState::Problem) };
         let to = ["ops@example.org".parse().unwrap()];
         let mail =
             String::from_utf8(email(json!({})).mail(&hostile, "c1", &to).unwrap().formatted()).unwrap();
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn all_mails_of_a_cluster_about_one_thing_are_one_thread_and_a_repeat_has_the_same_id() {
         let to = ["ops@example.org".parse().unwrap()];
-        let mail = email(json!({})).mail(&example(Condition::Problem), "c1", &to).unwrap().formatted();
+        let mail = email(json!({})).mail(&example(SubjectState::Problem), "c1", &to).unwrap().formatted();
         let mail = String::from_utf8(mail).unwrap();
         for header in [
             "Subject: Rollout digits-v2 of model digits is held\r\n",

@@ -96,7 +96,7 @@ pub(crate) fn check_repository(repository: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::{Condition, example};
+    use super::super::message::{SubjectState, example};
     use super::*;
 
     fn contact(repository: &str, event: Option<&str>) -> GitHub {
@@ -108,7 +108,7 @@ mod tests {
     fn a_workflow_gets_the_message_in_fewer_fields_than_github_allows() {
         let repository = contact("acme/churn", None);
         assert_eq!(repository.path(), "/repos/acme/churn/dispatches");
-        let body = repository.body(&example(Condition::Problem));
+        let body = repository.body(&example(SubjectState::Problem));
         assert_eq!(body["event_type"], "starling");
         let payload = &body["client_payload"];
         assert_eq!(payload["labels"], json!({ "model": "digits", "rollout": "digits-v2" }));

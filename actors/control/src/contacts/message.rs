@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_domain::WallTime;
 
-/// The state of a message's subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum SubjectState {
     /// The subject needs attention.
     Problem,
     /// The subject still needs attention, as an earlier message has said.
@@ -72,7 +71,7 @@ pub struct Message {
     pub entry: Option<u64>,
     /// Thread of the message. All messages about one subject share it.
     pub about: String,
-    pub condition: Condition,
+    pub condition: SubjectState,
     pub severity: Severity,
     /// One sentence.
     pub title: String,
@@ -99,13 +98,12 @@ impl Message {
         self.details["url"].as_str()
     }
 
-    /// Creates a message that tests a contact.
     pub fn test(id: String, contact: &str, at: WallTime) -> Self {
         let title = format!("This is a test of contact {contact} of Starling");
         Self {
             details: serde_json::json!({ "text": title, "id": id, "event": "test", "unixMicros": at }),
             about: format!("test/{contact}"),
-            condition: Condition::Test,
+            condition: SubjectState::Test,
             severity: Severity::Info,
             runbook: None,
             alerts: Vec::new(),
@@ -129,13 +127,13 @@ pub(crate) fn shortened(text: &str, max: usize) -> String {
 }
 
 #[cfg(test)]
-pub(super) fn example(condition: Condition) -> Message {
+pub(super) fn example(condition: SubjectState) -> Message {
     Message {
         id: "17-0".to_owned(),
         entry: Some(17),
         about: "rollout/digits-v2".to_owned(),
         condition,
-        severity: if condition == Condition::Test { Severity::Info } else { Severity::Warning },
+        severity: if condition == SubjectState::Test { Severity::Info } else { Severity::Warning },
         runbook: None,
         alerts: Vec::new(),
         title: "Rollout digits-v2 of model digits is held".to_owned(),

@@ -2,22 +2,22 @@
 
 pub(crate) mod address;
 mod alertmanager;
+pub mod cluster_link;
 pub mod contact_status;
+pub mod delivery_error;
+pub mod dispatcher;
 mod email;
 pub(crate) mod github;
-pub mod heard;
+pub mod last_delivery;
 pub mod message;
-pub mod not_told;
 pub mod outbox;
 mod pagerduty;
 pub mod post;
 pub(crate) mod signature;
 pub mod slack;
 mod smtp;
-pub mod speaker;
 pub(crate) mod target;
 pub mod teams;
-pub mod teller;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -25,16 +25,16 @@ use starling_domain::FeatureLevel;
 use starling_domain::resources::RESOURCES_SINCE;
 
 pub use alertmanager::Alertmanager;
+pub use dispatcher::NotificationDispatcher;
 pub use email::Email;
 pub use github::GitHub;
 pub use message::Message;
 pub use pagerduty::PagerDuty;
 pub use signature::Webhook;
 pub use slack::Slack;
-pub use teller::Teller;
 
 use self::address::Address;
-use crate::resources::{FieldError, Kind, Secret, Unreadable};
+use crate::resources::{FieldError, Kind, Secret, SecretError};
 
 /// A notification channel. Exactly one type must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -82,7 +82,7 @@ impl Kind for Contact {
 
 impl Contact {
     /// Checks that this node can read all secrets of the contact. Reads files.
-    fn require_secrets(&self) -> Result<(), Unreadable> {
+    fn require_secrets(&self) -> Result<(), SecretError> {
         let secrets: Vec<&Secret> = match self {
             Self::Slack(Slack { url }) => vec![url],
             Self::Webhook(Webhook { url, secret }) => url.secret().into_iter().chain(secret).collect(),

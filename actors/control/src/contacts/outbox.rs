@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::message::{Condition, Message};
-use super::not_told::{Missed, NotTold};
+use super::delivery_error::{DeliveryError, Unreached};
+use super::message::{Message, SubjectState};
 use starling_serving::backoff::Backoff;
-use starling_serving::node_reports::notified::Owed;
+use starling_serving::node_reports::notified::UnsentNotification;
 
 /// Most notifications that wait for one receiver, and for all of them.
 const WAITING_FOR_ONE_MAX: usize = 100;
@@ -29,7 +29,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 #[derive(Debug, Clone, PartialEq)]
 pub struct Notification {
     /// The event, and the position of this receiver among all that are told of it.
-    pub owed: Owed,
+    pub owed: UnsentNotification,
     /// The URL of a webhook, or [`CONTACT`] and a name.
     pub to: String,
     pub message: Message,
@@ -54,22 +54,20 @@ struct Queue {
     /// Number of times that the first notification has arrived without an answer.
     unanswered: u32,
     /// Mailboxes that the first notification has not reached, although it has reached others.
-    missed: Missed,
+    missed: Unreached,
 }
 
-/// A notification that has to be sent.
 #[derive(Debug)]
-pub struct Due {
+pub struct DueNotice {
     pub notification: Arc<Notification>,
     /// Time to wait before the notification is sent.
     pub wait: Duration,
     /// Mailboxes that earlier tries have not reached.
-    pub missed: Missed,
+    pub missed: Unreached,
 }
 
-/// Result of one try.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum SendOutcome {
     Delivered,
     /// The notification will be tried again.
     Retried,
@@ -83,7 +81,7 @@ impl Queue {
     /// Number of notifications at the front that somebody may have heard of. It is 1 if the first one is
     /// being sent, has arrived without an answer, or has reached some mailboxes.
     fn may_be_heard(&self) -> usize {
-        usize::from(self.is_under_way || self.unanswered > 0 || self.missed != Missed::default())
+        usize::from(self.is_under_way || self.unanswered > 0 || self.missed != Unreached::default())
     }
 
     /// From this index on, drops alerts that nobody has heard of and whose end is also waiting, because an
@@ -91,12 +89,12 @@ impl Queue {
     /// notifications.
     fn forget_what_is_over(&mut self, from: usize) -> usize {
         let ends = |notification: &Notification| {
-            notification.message.condition == Condition::Over && !notification.message.alerts.is_empty()
+            notification.message.condition == SubjectState::Over && !notification.message.alerts.is_empty()
         };
         // Reminders do not count as a beginning, because their receivers have heard of the real one.
         let begun = self.notifications.iter().skip(from).map(|(notification, _)| &notification.message);
         let begun: Vec<&String> =
-            begun.filter(|told| told.condition == Condition::Problem).map(|told| &told.about).collect();
+            begun.filter(|told| told.condition == SubjectState::Problem).map(|told| &told.about).collect();
         let ended = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
         let ended = ended.map(|(notification, _)| &notification.message.about);
         let ended: Vec<String> = ended.filter(|about| begun.contains(about)).cloned().collect();
@@ -115,7 +113,7 @@ impl Outbox {
         let known = self.by_receiver.get(&notification.to);
         let ahead = known.map_or(0, |queue| queue.notifications.len());
         // An end is accepted even if the queue is full. Otherwise the alert would seem to fire for ever.
-        let is_end = notification.message.condition == Condition::Over;
+        let is_end = notification.message.condition == SubjectState::Over;
         if !is_end && (ahead >= WAITING_FOR_ONE_MAX || self.waiting >= WAITING_MAX) {
             return false;
         }
@@ -125,7 +123,7 @@ impl Outbox {
             wait: Duration::ZERO,
             is_under_way: false,
             unanswered: 0,
-            missed: Missed::default(),
+            missed: Unreached::default(),
         });
         queue.notifications.push_back((Arc::new(notification), now));
         self.waiting += 1;
@@ -135,30 +133,34 @@ impl Outbox {
 
     /// Returns the first notification of each receiver. The receiver gets no other one until
     /// [`Outbox::ended`] is called.
-    pub fn take_due(&mut self) -> Vec<Due> {
+    pub fn take_due(&mut self) -> Vec<DueNotice> {
         let idle = self.by_receiver.values_mut().filter(|queue| !queue.is_under_way);
         idle.filter_map(|queue| {
             let (first, _) = queue.notifications.front()?;
             queue.is_under_way = true;
-            Some(Due { notification: Arc::clone(first), wait: queue.wait, missed: queue.missed.clone() })
+            Some(DueNotice {
+                notification: Arc::clone(first),
+                wait: queue.wait,
+                missed: queue.missed.clone(),
+            })
         })
         .collect()
     }
 
     /// Decides what follows from the result of a try.
-    pub fn ended(&mut self, to: &str, answer: &Result<(), NotTold>, now: Instant) -> Outcome {
-        let Some(queue) = self.by_receiver.get_mut(to) else { return Outcome::GivenUp };
+    pub fn ended(&mut self, to: &str, answer: &Result<(), DeliveryError>, now: Instant) -> SendOutcome {
+        let Some(queue) = self.by_receiver.get_mut(to) else { return SendOutcome::GivenUp };
         queue.is_under_way = false;
         let added = queue.notifications.front().map_or(now, |(_, added)| *added);
         let outcome = match answer {
-            Ok(()) => Outcome::Delivered,
-            Err(error) if error.is_worth_another_try() => {
+            Ok(()) => SendOutcome::Delivered,
+            Err(error) if error.is_retryable() => {
                 let asked_for = error.retry_after().unwrap_or_default().min(RETRY_AFTER_MAX);
                 queue.wait = queue.backoff.next_wait().max(asked_for);
-                if let NotTold::Partly(missed) = error {
+                if let DeliveryError::Partly(missed) = error {
                     queue.missed = missed.clone();
                 }
-                if let NotTold::Unanswered(_) = error {
+                if let DeliveryError::Unanswered(_) = error {
                     queue.unanswered += 1;
                     queue.wait = queue.wait.max(UNANSWERED_WAIT_MIN);
                 }
@@ -168,20 +170,20 @@ impl Outbox {
                     if queue.notifications.is_empty() {
                         self.by_receiver.remove(to);
                     }
-                    return Outcome::Obsolete;
+                    return SendOutcome::Obsolete;
                 }
                 let is_over = queue.unanswered >= UNANSWERED_TRIES_MAX;
                 match now.saturating_duration_since(added) < TRIED_FOR && !is_over {
-                    true => return Outcome::Retried,
-                    false => Outcome::GivenUp,
+                    true => return SendOutcome::Retried,
+                    false => SendOutcome::GivenUp,
                 }
             }
-            Err(error) if error.has_reached_somebody() => Outcome::Delivered,
-            Err(_) => Outcome::GivenUp,
+            Err(error) if error.is_partial() => SendOutcome::Delivered,
+            Err(_) => SendOutcome::GivenUp,
         };
         let is_reached = queue.unanswered >= UNANSWERED_TRIES_MAX
-            || !answer.as_ref().is_err_and(NotTold::is_worth_another_try);
-        (queue.unanswered, queue.missed) = (0, Missed::default());
+            || !answer.as_ref().is_err_and(DeliveryError::is_retryable);
+        (queue.unanswered, queue.missed) = (0, Unreached::default());
         if is_reached {
             queue.backoff.reset();
             queue.wait = Duration::ZERO;
@@ -195,9 +197,9 @@ impl Outbox {
     }
 
     /// Returns the waiting notifications in the order of the log.
-    pub fn owed(&self) -> Vec<Owed> {
+    pub fn unsent(&self) -> Vec<UnsentNotification> {
         let waiting = self.by_receiver.values().flat_map(|queue| &queue.notifications);
-        let mut owed: Vec<Owed> = waiting.map(|(notification, _)| notification.owed).collect();
+        let mut owed: Vec<UnsentNotification> = waiting.map(|(notification, _)| notification.owed).collect();
         owed.sort_unstable();
         owed
     }
@@ -207,7 +209,7 @@ impl Outbox {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-    use hyper::StatusCode;
+    use http::StatusCode;
 
     use super::super::message::{MessageAlert, Severity, example};
     use super::*;
@@ -217,14 +219,18 @@ mod tests {
 
     fn notification(index: u64, url: &str) -> Notification {
         Notification {
-            owed: Owed { index, place: 0 },
+            owed: UnsentNotification { index, place: 0 },
             to: url.to_owned(),
-            message: example(Condition::Problem),
+            message: example(SubjectState::Problem),
         }
     }
 
-    fn busy(retry_after: Option<Duration>) -> Result<(), NotTold> {
-        Err(NotTold::Refused { status: StatusCode::TOO_MANY_REQUESTS, said: String::new(), retry_after })
+    fn busy(retry_after: Option<Duration>) -> Result<(), DeliveryError> {
+        Err(DeliveryError::Refused {
+            status: StatusCode::TOO_MANY_REQUESTS,
+            said: String::new(),
+            retry_after,
+        })
     }
 
     fn next(outbox: &mut Outbox) -> Vec<(u64, Duration)> {
@@ -236,7 +242,7 @@ mod tests {
         let (mut outbox, now) = (Outbox::default(), Instant::now());
         let waits = (0..WAITING_FOR_ONE_MAX as u64).all(|index| outbox.add(notification(index, SLOW), now));
         assert!(waits && !outbox.add(notification(1_000, SLOW), now));
-        let end = Notification { message: example(Condition::Over), ..notification(1_001, SLOW) };
+        let end = Notification { message: example(SubjectState::Over), ..notification(1_001, SLOW) };
         assert!(outbox.add(end, now));
     }
 
@@ -247,14 +253,17 @@ mod tests {
             assert!(outbox.add(notification(index, url), now));
         }
         assert_eq!(next(&mut outbox), [(1, Duration::ZERO), (3, Duration::ZERO)]);
-        assert_eq!(outbox.ended(WELL, &Ok(()), now), Outcome::Delivered);
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::TimedOut(Duration::ZERO)), now), Outcome::Retried);
+        assert_eq!(outbox.ended(WELL, &Ok(()), now), SendOutcome::Delivered);
+        assert_eq!(
+            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            SendOutcome::Retried
+        );
         let again = next(&mut outbox);
         assert_eq!((again[0].0, again[1]), (1, (4, Duration::ZERO)));
         assert!((RETRY_WAIT_MIN / 2..=RETRY_WAIT_MIN).contains(&again[0].1), "{again:?}");
-        assert_eq!(outbox.ended(SLOW, &Ok(()), now), Outcome::Delivered);
+        assert_eq!(outbox.ended(SLOW, &Ok(()), now), SendOutcome::Delivered);
         assert_eq!(next(&mut outbox), [(2, Duration::ZERO)]);
-        assert_eq!(outbox.owed().iter().map(|owed| owed.index).collect::<Vec<_>>(), [2, 4]);
+        assert_eq!(outbox.unsent().iter().map(|owed| owed.index).collect::<Vec<_>>(), [2, 4]);
     }
 
     #[test]
@@ -265,7 +274,7 @@ mod tests {
             next(&mut outbox);
             assert_eq!(
                 outbox.ended(SLOW, &busy(Some(Duration::from_secs(asked_for))), now),
-                Outcome::Retried
+                SendOutcome::Retried
             );
             assert_eq!(outbox.by_receiver[SLOW].wait, Duration::from_secs(wait));
         }
@@ -279,12 +288,13 @@ mod tests {
         }
         next(&mut outbox);
         let nearly = now + TRIED_FOR - Duration::from_secs(1);
-        assert_eq!(outbox.ended(SLOW, &busy(None), nearly), Outcome::Retried);
+        assert_eq!(outbox.ended(SLOW, &busy(None), nearly), SendOutcome::Retried);
         next(&mut outbox);
-        assert_eq!(outbox.ended(SLOW, &busy(None), now + TRIED_FOR), Outcome::GivenUp);
+        assert_eq!(outbox.ended(SLOW, &busy(None), now + TRIED_FOR), SendOutcome::GivenUp);
         next(&mut outbox);
-        let gone = Err(NotTold::Refused { status: StatusCode::GONE, said: String::new(), retry_after: None });
-        assert_eq!(outbox.ended(SLOW, &gone, now), Outcome::GivenUp);
+        let gone =
+            Err(DeliveryError::Refused { status: StatusCode::GONE, said: String::new(), retry_after: None });
+        assert_eq!(outbox.ended(SLOW, &gone, now), SendOutcome::GivenUp);
         assert_eq!(next(&mut outbox), [(3, Duration::ZERO)]);
     }
 
@@ -293,17 +303,17 @@ mod tests {
         let (mut outbox, now) = (Outbox::default(), Instant::now());
         outbox.add(notification(1, SLOW), now);
         outbox.add(notification(2, SLOW), now);
-        let slow = Err(NotTold::Unanswered(Duration::ZERO));
+        let slow = Err(DeliveryError::Unanswered(Duration::ZERO));
         for (wait, outcome) in [
-            (Duration::ZERO, Outcome::Retried),
-            (UNANSWERED_WAIT_MIN, Outcome::Retried),
-            (UNANSWERED_WAIT_MIN, Outcome::GivenUp),
+            (Duration::ZERO, SendOutcome::Retried),
+            (UNANSWERED_WAIT_MIN, SendOutcome::Retried),
+            (UNANSWERED_WAIT_MIN, SendOutcome::GivenUp),
         ] {
             assert_eq!(next(&mut outbox), [(1, wait)]);
             assert_eq!(outbox.ended(SLOW, &slow, now), outcome);
         }
         assert_eq!(next(&mut outbox), [(2, Duration::ZERO)]);
-        assert_eq!(outbox.ended(SLOW, &slow, now), Outcome::Retried);
+        assert_eq!(outbox.ended(SLOW, &slow, now), SendOutcome::Retried);
     }
 
     #[test]
@@ -312,16 +322,22 @@ mod tests {
         outbox.add(notification(1, SLOW), now);
         outbox.add(notification(2, SLOW), now);
         let of = |name: &str| [(name.to_owned(), "no".to_owned())].into();
-        let missed = Missed { later: of("slow@example.org"), never: of("gone@example.org") };
-        assert_eq!(outbox.take_due()[0].missed, Missed::default());
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::Partly(missed.clone())), now), Outcome::Retried);
+        let missed = Unreached { later: of("slow@example.org"), never: of("gone@example.org") };
+        assert_eq!(outbox.take_due()[0].missed, Unreached::default());
+        assert_eq!(
+            outbox.ended(SLOW, &Err(DeliveryError::Partly(missed.clone())), now),
+            SendOutcome::Retried
+        );
         assert_eq!(outbox.take_due()[0].missed, missed);
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::TimedOut(Duration::ZERO)), now), Outcome::Retried);
+        assert_eq!(
+            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            SendOutcome::Retried
+        );
         assert_eq!(outbox.take_due()[0].missed, missed);
-        let gone = Missed { later: Default::default(), ..missed };
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::Partly(gone)), now), Outcome::Delivered);
+        let gone = Unreached { later: Default::default(), ..missed };
+        assert_eq!(outbox.ended(SLOW, &Err(DeliveryError::Partly(gone)), now), SendOutcome::Delivered);
         let next = outbox.take_due();
-        assert_eq!((next[0].notification.owed.index, &next[0].missed), (2, &Missed::default()));
+        assert_eq!((next[0].notification.owed.index, &next[0].missed), (2, &Unreached::default()));
     }
 
     #[test]
@@ -340,34 +356,43 @@ mod tests {
             Notification { message, ..notification(index, SLOW) }
         };
         let (mut outbox, now) = (Outbox::default(), Instant::now());
-        outbox.add(alert(1, "alert/1", Condition::Problem), now);
-        outbox.add(alert(2, "alert/2", Condition::Problem), now);
+        outbox.add(alert(1, "alert/1", SubjectState::Problem), now);
+        outbox.add(alert(2, "alert/2", SubjectState::Problem), now);
         assert_eq!(next(&mut outbox).len(), 1);
-        outbox.add(alert(3, "alert/2", Condition::Over), now);
-        outbox.add(alert(4, "alert/1", Condition::Over), now);
-        let waiting = |outbox: &Outbox| outbox.owed().iter().map(|owed| owed.index).collect::<Vec<_>>();
+        outbox.add(alert(3, "alert/2", SubjectState::Over), now);
+        outbox.add(alert(4, "alert/1", SubjectState::Over), now);
+        let waiting = |outbox: &Outbox| outbox.unsent().iter().map(|owed| owed.index).collect::<Vec<_>>();
         assert_eq!(waiting(&outbox), [1, 4], "the first may be arriving just now");
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::TimedOut(Duration::ZERO)), now), Outcome::Obsolete);
+        assert_eq!(
+            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            SendOutcome::Obsolete
+        );
         assert_eq!((waiting(&outbox), outbox.waiting), (vec![], 0));
 
-        outbox.add(alert(8, "alert/8", Condition::Problem), now);
+        outbox.add(alert(8, "alert/8", SubjectState::Problem), now);
         next(&mut outbox);
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::Unanswered(Duration::ZERO)), now), Outcome::Retried);
-        outbox.add(alert(9, "alert/8", Condition::Over), now);
+        assert_eq!(
+            outbox.ended(SLOW, &Err(DeliveryError::Unanswered(Duration::ZERO)), now),
+            SendOutcome::Retried
+        );
+        outbox.add(alert(9, "alert/8", SubjectState::Over), now);
         assert_eq!(waiting(&outbox), [8, 9], "most likely somebody has heard of it");
         for _ in 0..2 {
             next(&mut outbox);
             outbox.ended(SLOW, &Ok(()), now);
         }
 
-        outbox.add(alert(5, "alert/5", Condition::Problem), now);
+        outbox.add(alert(5, "alert/5", SubjectState::Problem), now);
         next(&mut outbox);
-        assert_eq!(outbox.ended(SLOW, &Ok(()), now), Outcome::Delivered);
+        assert_eq!(outbox.ended(SLOW, &Ok(()), now), SendOutcome::Delivered);
         // If only a reminder waits, the end of the alert is still sent.
-        outbox.add(alert(6, "alert/5", Condition::StillProblem), now);
+        outbox.add(alert(6, "alert/5", SubjectState::StillProblem), now);
         next(&mut outbox);
-        outbox.add(alert(7, "alert/5", Condition::Over), now);
-        assert_eq!(outbox.ended(SLOW, &Err(NotTold::TimedOut(Duration::ZERO)), now), Outcome::Retried);
+        outbox.add(alert(7, "alert/5", SubjectState::Over), now);
+        assert_eq!(
+            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            SendOutcome::Retried
+        );
         assert_eq!(waiting(&outbox), [6, 7]);
     }
 

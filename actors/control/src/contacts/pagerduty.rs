@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::address::Address;
-use super::message::{Condition, Message, shortened};
+use super::message::{Message, SubjectState, shortened};
 use crate::resources::Secret;
 
 const HOST: &str = "https://events.pagerduty.com";
@@ -34,10 +34,10 @@ impl PagerDuty {
 pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<Value> {
     let dedup_key = shortened(&format!("starling/{source}/{}", message.about), DEDUP_KEY_MAX);
     let resolve = json!({ "routing_key": routing_key, "event_action": "resolve", "dedup_key": dedup_key });
-    if message.condition == Condition::Over {
+    if message.condition == SubjectState::Over {
         return vec![resolve];
     }
-    let is_test = message.condition == Condition::Test;
+    let is_test = message.condition == SubjectState::Test;
     let summary = match message.why.as_str() {
         "" => message.title.clone(),
         why => format!("{}: {why}", message.title),
@@ -90,11 +90,11 @@ mod tests {
                 },
             })
         };
-        assert_eq!(events(&example(Condition::Problem), "R1", "c1"), [trigger("warning")]);
-        assert_eq!(events(&example(Condition::Over), "R1", "c1"), std::slice::from_ref(&resolve));
-        assert_eq!(events(&example(Condition::Test), "R1", "c1"), [trigger("info"), resolve]);
+        assert_eq!(events(&example(SubjectState::Problem), "R1", "c1"), [trigger("warning")]);
+        assert_eq!(events(&example(SubjectState::Over), "R1", "c1"), std::slice::from_ref(&resolve));
+        assert_eq!(events(&example(SubjectState::Test), "R1", "c1"), [trigger("info"), resolve]);
         let runbook = Some("https://wiki.example/errors".to_owned());
-        let urgent = Message { severity: Severity::Critical, runbook, ..example(Condition::Problem) };
+        let urgent = Message { severity: Severity::Critical, runbook, ..example(SubjectState::Problem) };
         let event = &events(&urgent, "R1", "c1")[0];
         assert_eq!(event["payload"]["severity"], "critical");
         assert_eq!(event["links"][0]["href"], "https://wiki.example/errors");

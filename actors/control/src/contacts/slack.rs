@@ -52,14 +52,14 @@ pub fn escaped(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::{Condition, example};
+    use super::super::message::{SubjectState, example};
     use super::*;
 
     #[test]
     fn a_channel_reads_what_happened_why_and_the_command_that_shows_more() {
         let why = "p99 of v2 &gt; 1 s &amp; &lt;!channel&gt;";
         assert_eq!(
-            body(&example(Condition::Problem)),
+            body(&example(SubjectState::Problem)),
             json!({
                 "text": format!("Rollout digits-v2 of model digits is held: {why}"),
                 "blocks": [

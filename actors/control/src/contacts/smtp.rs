@@ -10,9 +10,9 @@ use lettre::transport::smtp::client::{AsyncSmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
 
+use super::delivery_error::{DeliveryError, Unreached};
 use super::email::TlsMode;
 use super::message::shortened;
-use super::not_told::{Missed, NotTold};
 
 /// Time limit up to the text of the mail.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,8 +24,7 @@ const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 const REASON_MAX: usize = 300;
 const MECHANISMS: [Mechanism; 2] = [Mechanism::Plain, Mechanism::Login];
 
-/// A mail server, and how to connect to it.
-pub(super) struct Server<'a> {
+pub(super) struct SmtpServer<'a> {
     pub host: &'a str,
     pub port: u16,
     pub tls: TlsMode,
@@ -36,26 +35,26 @@ pub(super) struct Server<'a> {
 struct Begun {
     connection: AsyncSmtpConnection,
     mail: Vec<u8>,
-    missed: Missed,
+    missed: Unreached,
     /// Whether the server has accepted at least one mailbox.
     reaches_somebody: bool,
 }
 
-impl Server<'_> {
+impl SmtpServer<'_> {
     /// Sends the mail that `mail` writes for the mailboxes that the server can address. Returns the mailboxes
     /// that were missed, and whether anybody got the mail.
     pub async fn send(
         &self,
         from: &Address,
         to: Vec<Mailbox>,
-        mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, NotTold>,
-    ) -> Result<(Missed, bool), NotTold> {
+        mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
+    ) -> Result<(Unreached, bool), DeliveryError> {
         let begun = tokio::time::timeout(TIMEOUT, self.begin(from, to, mail)).await;
         let Begun { mut connection, mail, missed, reaches_somebody } =
-            begun.map_err(|_| NotTold::TimedOut(TIMEOUT))??;
+            begun.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
         if reaches_somebody {
             let taken = tokio::time::timeout(TAKEN_WITHIN, connection.message(&mail)).await;
-            taken.map_err(|_| NotTold::Unanswered(TAKEN_WITHIN))?.map_err(|error| refused(&error))?;
+            taken.map_err(|_| DeliveryError::Unanswered(TAKEN_WITHIN))?.map_err(|error| refused(&error))?;
         }
         let _ = tokio::time::timeout(GOODBYE_TIMEOUT, connection.quit()).await;
         Ok((missed, reaches_somebody))
@@ -65,10 +64,10 @@ impl Server<'_> {
         &self,
         from: &Address,
         to: Vec<Mailbox>,
-        mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, NotTold>,
-    ) -> Result<Begun, NotTold> {
+        mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
+    ) -> Result<Begun, DeliveryError> {
         let mut connection = self.connect(from.domain()).await?;
-        let mut missed = Missed::default();
+        let mut missed = Unreached::default();
         let speaks = |extension| connection.server_info().supports_feature(extension);
         let (speaks_utf_8, speaks_8_bit) = (speaks(Extension::SmtpUtfEight), speaks(Extension::EightBitMime));
         let (to, unwritable): (Vec<Mailbox>, Vec<Mailbox>) =
@@ -106,11 +105,11 @@ impl Server<'_> {
         Ok(Begun { connection, mail, missed, reaches_somebody: reached > 0 })
     }
 
-    async fn connect(&self, domain: &str) -> Result<AsyncSmtpConnection, NotTold> {
+    async fn connect(&self, domain: &str) -> Result<AsyncSmtpConnection, DeliveryError> {
         let greeting = greeting(rustix::system::uname().nodename().to_str().unwrap_or_default(), domain);
         let tls = || {
             let parameters = TlsParameters::new(self.host.to_owned());
-            parameters.map_err(|error| NotTold::NothingTrusted(error.to_string()))
+            parameters.map_err(|error| DeliveryError::NothingTrusted(error.to_string()))
         };
         let from_the_beginning = if self.tls == TlsMode::Implicit { Some(tls()?) } else { None };
         let server = (self.host, self.port);
@@ -131,9 +130,9 @@ fn is_ascii(address: &Address) -> bool {
     address.user().is_ascii() && address.domain().is_ascii()
 }
 
-fn refused(error: &Error) -> NotTold {
+fn refused(error: &Error) -> DeliveryError {
     let is_final = error.is_permanent() || error.is_client();
-    NotTold::Mail { is_final, reason: shortened(&error.to_string(), REASON_MAX) }
+    DeliveryError::Mail { is_final, reason: shortened(&error.to_string(), REASON_MAX) }
 }
 
 /// Name by which this node greets the server. Strict servers refuse a name without a dot, such as containers

@@ -1,7 +1,7 @@
 //! Flows of Microsoft Teams that accept a webhook. They answer every request with 202, and post the cards in
 //! `attachments`.
 
-use hyper::Uri;
+use http::Uri;
 use serde_json::{Value, json};
 
 use super::message::{Message, shortened};
@@ -53,7 +53,7 @@ fn card(message: &Message) -> Value {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::message::{Condition, example};
+    use super::super::message::{SubjectState, example};
     use super::*;
 
     #[test]
@@ -63,11 +63,11 @@ mod tests {
             ("https://default1.2.environment.api.powerplatform.com/powerautomate/a", true),
             ("https://hooks.slack.example/logic.azure.com", false),
         ] {
-            let body: Value = serde_json::from_str(&body(&example(Condition::Problem), url)).unwrap();
+            let body: Value = serde_json::from_str(&body(&example(SubjectState::Problem), url)).unwrap();
             assert_eq!(body["event"], "held");
             assert_eq!(body.get("attachments").is_some(), is_flow, "{url}");
         }
-        let card = card(&example(Condition::Problem));
+        let card = card(&example(SubjectState::Problem));
         assert_eq!(card["body"][0]["text"], "Rollout digits-v2 of model digits is held");
         assert_eq!(card["body"][2]["facts"][0], json!({ "title": "model", "value": "digits" }));
     }

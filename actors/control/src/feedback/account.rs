@@ -6,14 +6,14 @@ use starling_domain::decision::DecisionNumber;
 
 use super::credit_records::{StoredAccount, decision_number};
 use super::decision_times::DecisionTimes;
-use super::disk::Disk;
-use super::rewarded::Rewarded;
+use super::disk::FileStore;
+use super::reward_index::RewardIndex;
 
 /// Folder of the bitmaps for this node's own decisions. Those of other nodes have folders with longer names.
 pub(super) const REWARDED: &str = "rewarded";
 
-pub(super) struct Account {
-    pub(super) rewarded: Rewarded,
+pub(super) struct RewardAccount {
+    pub(super) rewarded: RewardIndex,
     /// Times of the decisions that are counted by arm.
     pub(super) times: DecisionTimes,
     /// No later decision has been credited.
@@ -22,21 +22,25 @@ pub(super) struct Account {
     pub(super) told: DecisionNumber,
 }
 
-impl Account {
+impl RewardAccount {
     /// Account of this node. An older version of the program may have credited decisions up to `before`
     /// without naming them in the log.
-    pub(super) fn own(disk: &impl Disk, before: DecisionNumber, stored: &StoredAccount) -> io::Result<Self> {
+    pub(super) fn own(
+        disk: &impl FileStore,
+        before: DecisionNumber,
+        stored: &StoredAccount,
+    ) -> io::Result<Self> {
         let mut account = Self::open(disk, REWARDED.to_owned(), stored)?;
         account.newest = account.newest.max(before);
         account.told = account.told.max(before);
         Ok(account)
     }
 
-    pub(super) fn open(disk: &impl Disk, folder: String, stored: &StoredAccount) -> io::Result<Self> {
+    pub(super) fn open(disk: &impl FileStore, folder: String, stored: &StoredAccount) -> io::Result<Self> {
         let mut times = DecisionTimes::default();
         stored.marks.iter().for_each(|mark| times.mark(mark.into()));
         let (newest, told) = (decision_number(stored.newest), decision_number(stored.told));
-        Ok(Self { rewarded: Rewarded::open(disk, folder)?, times, newest, told })
+        Ok(Self { rewarded: RewardIndex::open(disk, folder)?, times, newest, told })
     }
 
     pub(super) fn stored(&self) -> StoredAccount {

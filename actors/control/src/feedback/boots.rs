@@ -11,7 +11,6 @@ use super::records::{StoredBoots, StoredLife};
 
 /// After a crash, the node may have made up to this many decisions since the last mark.
 pub const DECISIONS_AFTER_MARK_MAX: u64 = 1 << 22;
-/// Number of marks that are kept per horizon.
 const MARKS_PER_HORIZON: u32 = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -185,10 +184,10 @@ impl From<StoredLife> for Life {
 
 /// Reason for a decision that is older than the horizon.
 pub(super) fn too_late(horizon: Duration) -> String {
-    format!("it was decided more than {} ago (config key `feedback_horizon`)", in_words(horizon))
+    format!("it was decided more than {} ago (config key `feedback_horizon`)", format_age(horizon))
 }
 
-pub(super) fn in_words(duration: Duration) -> String {
+pub(super) fn format_age(duration: Duration) -> String {
     match duration.as_secs() {
         seconds if seconds >= 172_800 => format!("{} days", seconds / 86_400),
         seconds if seconds >= 7_200 => format!("{} hours", seconds / 3_600),

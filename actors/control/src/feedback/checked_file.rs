@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::disk::Disk;
+use super::disk::FileStore;
 use super::segments::LaneError;
 
 pub(super) fn checked(message: &impl Message) -> Vec<u8> {
@@ -14,7 +14,7 @@ pub(super) fn checked(message: &impl Message) -> Vec<u8> {
 
 /// Returns `None` if there is no such file.
 pub(super) fn read_checked<M: Message + Default>(
-    disk: &impl Disk,
+    disk: &impl FileStore,
     name: &str,
 ) -> Result<Option<M>, LaneError> {
     let bytes = match disk.read(name) {

@@ -1,4 +1,4 @@
-//! Implements [`Replicated`] with the Raft log of this node's cluster.
+//! Implements [`ReplicatedLog`] with the Raft log of this node's cluster.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -8,12 +8,14 @@ use starling_domain::{
     Command, Event, EventClass, LogIndex, NodeId, Principal, Rejection, RequestId, RolloutCommand,
     RolloutEvent, State,
 };
+use starling_raft::cluster_node::EventReader;
 use starling_raft::consensus::{Consensus, ProposeError};
-use starling_raft::flock::EventReader;
 use uuid::Uuid;
 
-use super::learnt::Sealed;
-use super::replicated::{DeltasPage, Judge, NotTaken, PastDelta, Predecessor, Replicated, View};
+use super::journal_state::SealedDelta;
+use super::replicated::{
+    DecisionOwner, DeltaError, DeltasPage, FeedbackView, PastDelta, Predecessor, ReplicatedLog,
+};
 use super::state_ledger::StateLedger;
 
 /// Longest time for which a view is reused. Rewards are told apart by the second at most.
@@ -26,7 +28,7 @@ pub struct ConsensusLog {
     consensus: Consensus,
     events: EventReader,
     /// The last view, kept because many rewards are judged by the same state.
-    view: Mutex<Option<View>>,
+    view: Mutex<Option<FeedbackView>>,
 }
 
 impl ConsensusLog {
@@ -36,13 +38,14 @@ impl ConsensusLog {
 }
 
 #[tonic::async_trait]
-impl Replicated for ConsensusLog {
-    fn view(&self) -> View {
+impl ReplicatedLog for ConsensusLog {
+    fn view(&self) -> FeedbackView {
         let applied = self.consensus.applied();
         let now = self.consensus.log_time_now();
         let mut newest = self.view.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new =
-            |view: &&View| view.applied == applied.index && now < view.log_time.plus_micros(VIEW_AGE_MAX_US);
+        let is_new = |view: &&FeedbackView| {
+            view.applied == applied.index && now < view.log_time.plus_micros(VIEW_AGE_MAX_US)
+        };
         match newest.as_ref().filter(is_new) {
             Some(view) => view.clone(),
             None => {
@@ -50,7 +53,7 @@ impl Replicated for ConsensusLog {
                 let mut state = State::clone(&applied.state);
                 state.cluster.log_time = now;
                 let ledger = Arc::new(StateLedger::new(Arc::new(state)));
-                newest.insert(View { ledger, log_time: now, applied: applied.index }).clone()
+                newest.insert(FeedbackView { ledger, log_time: now, applied: applied.index }).clone()
             }
         }
     }
@@ -59,20 +62,20 @@ impl Replicated for ConsensusLog {
         self.consensus.applied().state.rollouts.feedback_mark(self.consensus.node_id())
     }
 
-    fn judge_of(&self, node: NodeId) -> Judge {
+    fn judge_of(&self, node: NodeId) -> DecisionOwner {
         let this_node = self.consensus.node_id();
         let state = self.consensus.applied().state;
         let successor = || state.successor_of(node);
         if node == this_node || successor() == Some(this_node) {
-            Judge::Here
+            DecisionOwner::Here
         } else if state.members.get(node).is_some() {
-            Judge::At(node)
+            DecisionOwner::At(node)
         } else if let Some(successor) = successor() {
-            Judge::At(successor)
+            DecisionOwner::At(successor)
         } else if state.members.was_removed(node) {
-            Judge::Gone
+            DecisionOwner::Gone
         } else {
-            Judge::Stranger
+            DecisionOwner::Stranger
         }
     }
 
@@ -110,9 +113,9 @@ impl Replicated for ConsensusLog {
         self.consensus.linearize(timeout).await.map(drop).map_err(|error| error.to_string())
     }
 
-    async fn propose(&self, sealed: &Sealed, timeout: Duration) -> Result<(), NotTaken> {
+    async fn propose(&self, sealed: &SealedDelta, timeout: Duration) -> Result<(), DeltaError> {
         let node = self.consensus.node_id();
-        let mut delta = delta_of(node, sealed).map_err(NotTaken::Never)?;
+        let mut delta = delta_of(node, sealed).map_err(DeltaError::Never)?;
         if self.consensus.applied().state.cluster.feature_level < SUCCESSORS_SINCE {
             delta.credits.clear();
         }
@@ -122,9 +125,9 @@ impl Replicated for ConsensusLog {
             Ok(_) => Ok(()),
             Err(ProposeError::Rejected(
                 rejection @ (Rejection::FeatureNotEnabled { .. } | Rejection::UnknownNode(_)),
-            )) => Err(NotTaken::NotNow(rejection.to_string())),
-            Err(ProposeError::Rejected(rejection)) => Err(NotTaken::Never(rejection.to_string())),
-            Err(error) => Err(NotTaken::NotNow(error.to_string())),
+            )) => Err(DeltaError::NotNow(rejection.to_string())),
+            Err(ProposeError::Rejected(rejection)) => Err(DeltaError::Never(rejection.to_string())),
+            Err(error) => Err(DeltaError::NotNow(error.to_string())),
         }
     }
 }
@@ -134,7 +137,7 @@ fn request_id(node: NodeId, number: u64) -> RequestId {
     RequestId::new(Uuid::from_u64_pair(node.get(), number))
 }
 
-fn delta_of(node: NodeId, sealed: &Sealed) -> Result<FeedbackDelta, String> {
+fn delta_of(node: NodeId, sealed: &SealedDelta) -> Result<FeedbackDelta, String> {
     let mut sums = Vec::new();
     for (cell, totals) in sealed.delta.cells() {
         sums.push(RewardSum {

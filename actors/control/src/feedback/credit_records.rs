@@ -1,14 +1,14 @@
 //! File formats for the credited decisions of this node and of others. See `records.rs`.
 
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{Credits, CreditsOfLife, Runs};
+use starling_domain::rollouts::credits::{Credits, CreditsOfLife, RangeSet};
 use starling_domain::{LogTime, NodeId};
 
 use super::records::{StoredMark, metric};
 
 /// Credits that deltas in the log gave to the decisions of another node, in order.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Heard {
+pub(super) struct FollowedCredits {
     #[prost(uint64, tag = "1")]
     pub(super) home: u64,
     /// Earlier credits may have been missed.
@@ -23,7 +23,7 @@ pub(super) struct Heard {
 
 /// From this record on, this node answers for a removed one.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Succeeded {
+pub(super) struct Takeover {
     #[prost(uint64, tag = "1")]
     pub(super) home: u64,
     /// No later decision had been credited, according to the replicated state.
@@ -117,7 +117,7 @@ pub(super) fn decision_number(stored: Option<StoredNumber>) -> DecisionNumber {
 
 impl From<&Credits> for StoredCredits {
     fn from(live: &Credits) -> Self {
-        let runs = |runs: &Runs| runs.iter().flat_map(|(first, last)| [first, last]).collect();
+        let runs = |runs: &RangeSet| runs.iter().flat_map(|(first, last)| [first, last]).collect();
         let lives = live.lives.iter().map(|life| StoredRuns {
             boot: life.boot,
             metric: life.metric.as_ref().map(ToString::to_string),
@@ -137,7 +137,7 @@ impl From<&Credits> for StoredCredits {
 impl From<&StoredCredits> for Credits {
     fn from(stored: &StoredCredits) -> Self {
         let runs = |ends: &[u64]| {
-            let mut runs = Runs::default();
+            let mut runs = RangeSet::default();
             for ends in ends.chunks_exact(2) {
                 runs.push(ends[0], ends[1]);
             }

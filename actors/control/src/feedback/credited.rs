@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use roaring::RoaringTreemap;
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{CountedUntil, Credits, CreditsOfLife, Runs};
+use starling_domain::rollouts::credits::{CountedUntil, Credits, CreditsOfLife, RangeSet};
 use starling_domain::{MetricName, NodeId};
 
 use super::deltas::Sign;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Credited {
+pub struct CreditedDecisions {
     by_life: BTreeMap<(u32, Option<MetricName>), Numbers>,
     /// When the decisions were counted, the oldest first.
     pub times: Vec<CountedUntil>,
@@ -27,7 +27,7 @@ struct Numbers {
     retracted: RoaringTreemap,
 }
 
-impl Credited {
+impl CreditedDecisions {
     /// Names a decision that has its reward, or whose reward does not count.
     pub fn add(&mut self, decision: DecisionNumber, metric: Option<MetricName>, sign: Sign) {
         let numbers = self.by_life.entry((decision.boot, metric)).or_default();
@@ -61,7 +61,7 @@ impl Credited {
     }
 }
 
-impl From<&Credits> for Credited {
+impl From<&Credits> for CreditedDecisions {
     fn from(credits: &Credits) -> Self {
         let numbers = |life: &CreditsOfLife| Numbers {
             rewarded: life.rewarded.iter().flat_map(|(first, last)| first..=last).collect(),
@@ -77,6 +77,6 @@ impl From<&Credits> for Credited {
     }
 }
 
-fn runs(numbers: &RoaringTreemap) -> Runs {
+fn runs(numbers: &RoaringTreemap) -> RangeSet {
     numbers.iter().collect()
 }

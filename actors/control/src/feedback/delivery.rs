@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use starling_domain::NodeId;
 
 use super::FeedbackError;
-use super::intake::{Intake, gone};
-use super::item::Verdict;
-use super::outbox::Parcel;
-use super::replicated::Judge;
+use super::intake::{Intake, removed_reason};
+use super::item::Disposition;
+use super::outbox::OutboxBatch;
+use super::replicated::DecisionOwner;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-pub(super) const ITEMS_PER_PARCEL: usize = 5_000;
+pub(super) const ITEMS_PER_BATCH: usize = 5_000;
 const CARRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between updates of the size metrics.
 const SIZES_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub(super) async fn run(intake: Arc<Intake>) {
 /// Delivers until the outbox has nothing left for this home, or a delivery fails.
 async fn deliver(intake: &Intake, home: NodeId) {
     loop {
-        let parcel = match intake.store.first(home, ITEMS_PER_PARCEL).await {
+        let parcel = match intake.store.first(home, ITEMS_PER_BATCH).await {
             Ok(Some(parcel)) => parcel,
             Ok(None) => return,
             Err(error) => return tracing::debug!(%error, "nothing more is delivered"),
@@ -57,20 +57,20 @@ async fn deliver(intake: &Intake, home: NodeId) {
     }
 }
 
-async fn hand_over(intake: &Intake, home: NodeId, parcel: Parcel) -> Result<(), FeedbackError> {
+async fn hand_over(intake: &Intake, home: NodeId, parcel: OutboxBatch) -> Result<(), FeedbackError> {
     let items = parcel.items;
     match intake.replicated.judge_of(home) {
-        Judge::Here => {
+        DecisionOwner::Here => {
             let deadline = Instant::now() + CARRY_TIMEOUT;
-            intake.record_here(items, false, deadline).await.map(drop)
+            intake.record_local(items, false, deadline).await.map(drop)
         }
-        Judge::At(judge) => {
-            let carried = intake.carrier.carry(judge, items, false, CARRY_TIMEOUT).await;
+        DecisionOwner::At(judge) => {
+            let carried = intake.forwarder.carry(judge, items, false, CARRY_TIMEOUT).await;
             carried.map(drop).map_err(FeedbackError::Unavailable)
         }
-        Judge::Gone => intake.keep_aside(items, Verdict::Late, &gone(home)).await.map(drop),
+        DecisionOwner::Gone => intake.park(items, Disposition::Late, &removed_reason(home)).await.map(drop),
         // The home was known when the feedback was put into the outbox, so this node must be behind.
-        Judge::Stranger => Err(FeedbackError::Behind),
+        DecisionOwner::Stranger => Err(FeedbackError::Behind),
     }
 }
 

@@ -8,16 +8,16 @@ use starling_domain::rollouts::learning::SUMS_PER_DELTA_MAX;
 use starling_domain::{Epoch, LogIndex, NodeId, Ordinal};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::credited::Credited;
+use super::credited::CreditedDecisions;
 use super::item::Feedback;
-use super::rewarded::RewardKey;
+use super::reward_index::RewardKey;
 
 /// Most cells in one delta. This keeps an entry of the log at about a megabyte.
 pub const CELLS_MAX: usize = SUMS_PER_DELTA_MAX;
 
 /// Rewards with the same cell are summed up together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cell {
+pub struct DeltaCell {
     pub rollout: Arc<str>,
     /// Log entry at which this run of the rollout started.
     pub started_at: LogIndex,
@@ -45,9 +45,9 @@ pub struct Sums {
 /// Everything that one node has credited since its last delta.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Delta {
-    cells: BTreeMap<Cell, Sums>,
+    cells: BTreeMap<DeltaCell, Sums>,
     /// The credited decisions, by the node that made them.
-    credited: BTreeMap<NodeId, Credited>,
+    credited: BTreeMap<NodeId, CreditedDecisions>,
     /// Number of rewards and retractions in `credited`.
     named: usize,
 }
@@ -61,7 +61,7 @@ pub enum Sign {
 
 impl Delta {
     /// Adds or takes back one reward, given in units of 2⁻²⁴.
-    pub fn add(&mut self, cell: Cell, units: i64, sign: Sign) {
+    pub fn add(&mut self, cell: DeltaCell, units: i64, sign: Sign) {
         let sums = self.cells.entry(cell).or_default();
         let units = i128::from(units);
         match sign {
@@ -92,37 +92,37 @@ impl Delta {
 
     /// Returns what the delta says about the decisions of `home`. A new entry goes into the log even if it
     /// stays empty.
-    pub fn credited_of(&mut self, home: NodeId) -> &mut Credited {
+    pub fn credited_of(&mut self, home: NodeId) -> &mut CreditedDecisions {
         self.credited.entry(home).or_default()
     }
 
     /// Used to set how far each node was credited.
-    pub fn credited_mut(&mut self) -> impl Iterator<Item = (NodeId, &mut Credited)> {
+    pub fn credited_mut(&mut self) -> impl Iterator<Item = (NodeId, &mut CreditedDecisions)> {
         self.credited.iter_mut().map(|(home, credited)| (*home, credited))
     }
 
-    pub fn insert_credited(&mut self, home: NodeId, credited: Credited) {
+    pub fn insert_credited(&mut self, home: NodeId, credited: CreditedDecisions) {
         self.named += credited.named();
         self.credited.insert(home, credited);
     }
 
     /// The credited decisions, by the node that made them.
-    pub fn credited(&self) -> impl Iterator<Item = (NodeId, &Credited)> {
+    pub fn credited(&self) -> impl Iterator<Item = (NodeId, &CreditedDecisions)> {
         self.credited.iter().map(|(home, credited)| (*home, credited))
     }
 
     /// Adds to the count of a cell and leaves its sums alone.
-    pub fn count(&mut self, cell: Cell, count: u64) {
+    pub fn count(&mut self, cell: DeltaCell, count: u64) {
         let sums = self.cells.entry(cell).or_default();
         sums.count = sums.count.saturating_add_unsigned(count);
     }
 
-    pub fn insert(&mut self, cell: Cell, sums: Sums) {
+    pub fn insert(&mut self, cell: DeltaCell, sums: Sums) {
         self.cells.insert(cell, sums);
     }
 
     /// The cells in order. Cells whose rewards cancel each other out are included.
-    pub fn cells(&self) -> impl Iterator<Item = (&Cell, &Sums)> {
+    pub fn cells(&self) -> impl Iterator<Item = (&DeltaCell, &Sums)> {
         self.cells.iter()
     }
 
@@ -155,8 +155,8 @@ mod tests {
     use super::super::testing::{decision, feedback};
     use super::*;
 
-    fn cell(cluster: u8) -> Cell {
-        Cell {
+    fn cell(cluster: u8) -> DeltaCell {
+        DeltaCell {
             rollout: "r".into(),
             started_at: LogIndex::new(7),
             arm: Ordinal::new(2),

@@ -10,7 +10,7 @@ const ASIDE: &str = ".tmp";
 
 /// Named files that only grow or are replaced as a whole. A name may have one `/`. A disk has one owner at a
 /// time. After an error it is unknown what was written.
-pub trait Disk: Send {
+pub trait FileStore: Send {
     /// Names of all files, in order.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Length of a file.
@@ -30,14 +30,14 @@ pub trait Disk: Send {
 
 /// A folder whose files are flushed by `fdatasync`.
 #[derive(Debug)]
-pub struct FolderDisk {
+pub struct FolderStore {
     folder: PathBuf,
     /// Files that are being appended to. The flag is true while the file's name is not durable.
     open: HashMap<String, (File, bool)>,
     is_durable: bool,
 }
 
-impl FolderDisk {
+impl FolderStore {
     /// Creates the folder if needed. With `is_durable`, synced data survives a power loss; without it, only a
     /// crash of the process.
     pub fn open(folder: &Path, is_durable: bool) -> io::Result<Self> {
@@ -82,7 +82,7 @@ impl FolderDisk {
     }
 }
 
-impl Disk for FolderDisk {
+impl FileStore for FolderStore {
     fn list(&self) -> io::Result<Vec<String>> {
         self.names()
     }

@@ -7,56 +7,59 @@ use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
 
-use super::credit_records::{Heard, Succeeded};
-use super::disk::Disk;
+use super::credit_records::{FollowedCredits, Takeover};
+use super::disk::FileStore;
 use super::records::Content;
 use super::reward_journal::RewardJournal;
 use super::segments::LaneError;
 
 /// The nodes whose credits a home follows, and how far it has read them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Following {
+pub struct FollowedNodes {
     /// All credits before this log entry have been read.
     pub until: LogIndex,
-    /// Nodes that are followed.
     pub nodes: BTreeSet<NodeId>,
     /// Removed nodes that this one answers for.
     pub answered: BTreeSet<NodeId>,
 }
 
-impl<D: Disk> RewardJournal<D> {
+impl<D: FileStore> RewardJournal<D> {
     /// Whether this node judges feedback about the decisions of `node`.
     pub fn answers_for(&self, node: NodeId) -> bool {
-        self.learnt.answers_for(node)
+        self.journal_state.answers_for(node)
     }
 
-    pub fn following(&self) -> Following {
-        self.learnt.following()
+    pub fn following(&self) -> FollowedNodes {
+        self.journal_state.following()
     }
 
     /// Takes in the next credits for a node's decisions, each with its log time.
-    pub fn hear(&mut self, node: NodeId, said: &[(LogTime, Credits)]) -> Result<(), LaneError> {
+    pub fn apply_credits(&mut self, node: NodeId, said: &[(LogTime, Credits)]) -> Result<(), LaneError> {
         let at = said.last().map_or(0, |(at, _)| at.as_micros());
         let credits = said.iter().map(|(_, credits)| credits.into()).collect();
-        self.write(Content::Heard(Heard { home: node.get(), has_missed: false, credits, at }))?;
+        self.write(Content::Heard(FollowedCredits { home: node.get(), has_missed: false, credits, at }))?;
         self.sync()?;
         self.checkpoint_if_due()
     }
 
     /// Notes that some credits for a node's decisions may be missing for good.
-    pub fn miss(&mut self, node: NodeId) -> Result<(), LaneError> {
-        self.write(Content::Heard(Heard { home: node.get(), has_missed: true, ..Heard::default() }))
+    pub fn mark_gap(&mut self, node: NodeId) -> Result<(), LaneError> {
+        self.write(Content::Heard(FollowedCredits {
+            home: node.get(),
+            has_missed: true,
+            ..FollowedCredits::default()
+        }))
     }
 
     /// Notes that all credits before this log entry were read, for every node that any were read of.
-    pub fn heard_until(&mut self, until: LogIndex) -> Result<(), LaneError> {
+    pub fn mark_read(&mut self, until: LogIndex) -> Result<(), LaneError> {
         self.write(Content::HeardUntil(until.get()))
     }
 
     /// Begins to answer for a removed node, after all its credits were read. According to the replicated
     /// state, no decision after `newest` has been credited.
-    pub fn succeed(&mut self, node: NodeId, newest: DecisionNumber, now: LogTime) -> Result<(), LaneError> {
+    pub fn take_over(&mut self, node: NodeId, newest: DecisionNumber, now: LogTime) -> Result<(), LaneError> {
         let newest = Some(newest.into());
-        self.write(Content::Succeeded(Succeeded { home: node.get(), newest, since: now.as_micros() }))
+        self.write(Content::Succeeded(Takeover { home: node.get(), newest, since: now.as_micros() }))
     }
 }

@@ -8,15 +8,15 @@ use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogTime, NodeId};
 
-use super::account::{Account, REWARDED};
+use super::account::{REWARDED, RewardAccount};
 use super::ages::Ages;
-use super::boots::{Age, in_words, too_late};
+use super::boots::{Age, format_age, too_late};
 use super::credit_records::{StoredAccount, decision_number};
-use super::disk::Disk;
-use super::rewarded::{RewardKey, RewardState};
+use super::disk::FileStore;
+use super::reward_index::{RewardKey, RewardState};
 
-pub(super) struct Inheritance {
-    pub(super) account: Account,
+pub(super) struct InheritedAccount {
+    pub(super) account: RewardAccount,
     ages: Ages,
     /// Decisions up to this one may have been credited without this node knowing.
     unknown_until: DecisionNumber,
@@ -26,14 +26,14 @@ pub(super) struct Inheritance {
     pub(super) since: Option<LogTime>,
 }
 
-impl Inheritance {
-    pub(super) fn open(disk: &impl Disk, home: NodeId, stored: &StoredAccount) -> io::Result<Self> {
+impl InheritedAccount {
+    pub(super) fn open(disk: &impl FileStore, home: NodeId, stored: &StoredAccount) -> io::Result<Self> {
         let ages = stored.ages.iter().map(|mark| {
             let until = DecisionNumber { boot: mark.boot, sequence: mark.until };
             (until, LogTime::from_micros(mark.at))
         });
         Ok(Self {
-            account: Account::open(disk, format!("{REWARDED}-of-{home}"), stored)?,
+            account: RewardAccount::open(disk, format!("{REWARDED}-of-{home}"), stored)?,
             ages: ages.collect(),
             unknown_until: decision_number(stored.unknown_until),
             is_followed: stored.is_followed,
@@ -54,12 +54,12 @@ impl Inheritance {
 
     /// Notes that credits may have been missed. Known credits stay; the next delta tells how far the unknown
     /// ones go.
-    pub(super) fn miss(&mut self) {
+    pub(super) fn mark_gap(&mut self) {
         self.account.newest = DecisionNumber::NONE;
     }
 
     /// Takes in the next credits from the log.
-    pub(super) fn hear(&mut self, disk: &impl Disk, credits: &Credits) -> io::Result<()> {
+    pub(super) fn apply_credits(&mut self, disk: &impl FileStore, credits: &Credits) -> io::Result<()> {
         self.should_know_until(credits.before);
         for life in &credits.lives {
             self.account.rewarded.set_all(disk, life)?;
@@ -78,7 +78,7 @@ impl Inheritance {
 
     /// Begins to answer for the decisions. `newest` is the last credited decision according to the replicated
     /// state.
-    pub(super) fn succeed(&mut self, newest: DecisionNumber, since: LogTime) {
+    pub(super) fn take_over(&mut self, newest: DecisionNumber, since: LogTime) {
         self.should_know_until(newest);
         self.account.told = self.account.newest;
         self.since = Some(since);
@@ -106,14 +106,14 @@ impl Inheritance {
         if self.is_over(now, horizon) {
             return Age::Late(format!(
                 "node {home}, which decided, left the cluster more than {} ago (config key `feedback_horizon`)",
-                in_words(horizon)
+                format_age(horizon)
             ));
         }
         if self.ages.made_by(before(now, horizon)).is_some_and(|last| key.decision <= last) {
             return Age::Late(too_late(horizon));
         }
         let is_numbered = key.decision.boot > 0 && key.decision.sequence > 0;
-        if !is_numbered || !self.account.rewarded.has_room_for(key) {
+        if !is_numbered || !self.account.rewarded.has_capacity(key) {
             return Age::Never(format!("node {home} cannot have decided so often"));
         }
         if key.decision <= self.unknown_until && reward_state == RewardState::default() {
@@ -128,7 +128,7 @@ impl Inheritance {
     /// Drops the credits of decisions that are too old to be rewarded.
     pub(super) fn forget_old(
         &mut self,
-        disk: &mut impl Disk,
+        disk: &mut impl FileStore,
         now: LogTime,
         horizon: Duration,
     ) -> io::Result<()> {

@@ -11,10 +11,10 @@ use starling_domain::members::NODE_ID_OFFSET;
 use tokio::sync::watch;
 
 use super::FeedbackError;
-use super::item::{Answer, Feedback, ITEMS_MAX, Verdict};
+use super::item::{Disposition, Feedback, ITEMS_MAX, Receipt};
 use super::metrics::FeedbackMetrics;
-use super::replicated::{Carrier, Judge, Replicated};
-use super::reward_journal::Taken;
+use super::replicated::{DecisionOwner, FeedbackForwarder, ReplicatedLog};
+use super::reward_journal::PendingReceipt;
 use super::store::Store;
 
 /// Longest wait for another node. After that, its feedback is kept here.
@@ -26,8 +26,8 @@ const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct Intake {
     pub(super) store: Store,
-    pub(super) replicated: Arc<dyn Replicated>,
-    pub(super) carrier: Arc<dyn Carrier>,
+    pub(super) replicated: Arc<dyn ReplicatedLog>,
+    pub(super) forwarder: Arc<dyn FeedbackForwarder>,
     pub(super) committed: watch::Receiver<u64>,
     pub(super) metrics: FeedbackMetrics,
     pub(super) silent: Mutex<HashMap<NodeId, Instant>>,
@@ -47,17 +47,17 @@ impl Intake {
     /// the credited rewards are committed, or until the deadline.
     pub(super) async fn record(
         &self,
-        items: Vec<Result<Feedback, Answer>>,
+        items: Vec<Result<Feedback, Receipt>>,
         wait_counted: bool,
         deadline: Instant,
-    ) -> Result<Vec<Answer>, FeedbackError> {
+    ) -> Result<Vec<Receipt>, FeedbackError> {
         if items.len() > ITEMS_MAX {
             return Err(FeedbackError::InvalidArgument(format!(
                 "{} pieces of feedback in one request; send at most {ITEMS_MAX}",
                 items.len()
             )));
         }
-        let mut answers = vec![Answer::plain(Verdict::Invalid); items.len()];
+        let mut answers = vec![Receipt::plain(Disposition::Invalid); items.len()];
         let mut shares: BTreeMap<NodeId, Share> = BTreeMap::new();
         for (place, item) in items.into_iter().enumerate() {
             match item {
@@ -98,17 +98,17 @@ impl Intake {
         items: Vec<Feedback>,
         wait_counted: bool,
         deadline: Instant,
-    ) -> Result<Vec<Answer>, FeedbackError> {
+    ) -> Result<Vec<Receipt>, FeedbackError> {
         match self.settled_judge(home).await? {
-            Judge::Here => match self.record_here(items.clone(), wait_counted, deadline).await {
+            DecisionOwner::Here => match self.record_local(items.clone(), wait_counted, deadline).await {
                 Err(FeedbackError::Behind) => self.keep_for(home, items).await,
                 other => other,
             },
-            Judge::At(judge) => self.send_or_keep(home, judge, items, wait_counted, deadline).await,
-            Judge::Gone => self.keep_aside(items, Verdict::Late, &gone(home)).await,
-            Judge::Stranger => {
+            DecisionOwner::At(judge) => self.send_or_keep(home, judge, items, wait_counted, deadline).await,
+            DecisionOwner::Gone => self.park(items, Disposition::Late, &removed_reason(home)).await,
+            DecisionOwner::Stranger => {
                 let reason = format!("there never was a node {home} in this cluster");
-                self.keep_aside(items, Verdict::Unknown, &reason).await
+                self.park(items, Disposition::Unknown, &reason).await
             }
         }
     }
@@ -116,12 +116,12 @@ impl Intake {
     /// Judges feedback about decisions that this node answers for. Returns [`FeedbackError::Behind`] if this
     /// node has not yet applied the state that the decisions were made by, or has not yet taken over from a
     /// removed node.
-    pub(super) async fn record_here(
+    pub(super) async fn record_local(
         &self,
         items: Vec<Feedback>,
         wait_counted: bool,
         deadline: Instant,
-    ) -> Result<Vec<Answer>, FeedbackError> {
+    ) -> Result<Vec<Receipt>, FeedbackError> {
         let newest = items.iter().map(|item| item.decision.epoch.get()).max().unwrap_or_default();
         if newest > self.replicated.view().applied.get() {
             // If an epoch is still in the future after that, it never existed.
@@ -132,7 +132,7 @@ impl Intake {
         self.metrics.keep_seconds.observe(began.elapsed().as_secs_f64());
         self.metrics.count_answers(taken.iter().map(|taken| &taken.answer));
         let committed = if wait_counted { self.wait_committed(&taken, deadline).await } else { 0 };
-        let answers = taken.into_iter().map(|Taken { answer, delta }| Answer {
+        let answers = taken.into_iter().map(|PendingReceipt { answer, delta }| Receipt {
             counted: delta.is_some_and(|delta| delta <= committed),
             ..answer
         });
@@ -141,7 +141,7 @@ impl Intake {
 
     /// Waits until the deltas of all these rewards are committed, or until the deadline. Returns the last
     /// committed delta.
-    async fn wait_committed(&self, taken: &[Taken], deadline: Instant) -> u64 {
+    async fn wait_committed(&self, taken: &[PendingReceipt], deadline: Instant) -> u64 {
         let mut committed = self.committed.clone();
         let last = taken.iter().filter_map(|taken| taken.delta).max().unwrap_or_default();
         let all = committed.wait_for(|committed| *committed >= last);
@@ -156,13 +156,13 @@ impl Intake {
         items: Vec<Feedback>,
         wait_counted: bool,
         deadline: Instant,
-    ) -> Result<Vec<Answer>, FeedbackError> {
+    ) -> Result<Vec<Receipt>, FeedbackError> {
         if self.is_silent(judge) {
             return self.keep_for(home, items).await;
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout = if wait_counted { remaining } else { remaining.min(CARRY_TIMEOUT) };
-        match self.carrier.carry(judge, items.clone(), wait_counted, timeout).await {
+        match self.forwarder.carry(judge, items.clone(), wait_counted, timeout).await {
             Ok(answers) => Ok(answers),
             Err(reason) => {
                 tracing::debug!(%judge, reason, "feedback is kept until the node that judges it can be reached");
@@ -172,38 +172,38 @@ impl Intake {
         }
     }
 
-    async fn keep_for(&self, home: NodeId, items: Vec<Feedback>) -> Result<Vec<Answer>, FeedbackError> {
+    async fn keep_for(&self, home: NodeId, items: Vec<Feedback>) -> Result<Vec<Receipt>, FeedbackError> {
         let count = items.len();
         self.store.put(home, items).await?;
-        self.metrics.count(Verdict::Stored, count as u64);
+        self.metrics.count(Disposition::Stored, count as u64);
         let reason = match self.replicated.judge_of(home) {
-            Judge::Here => "this node will judge it once it has caught up with the log".to_owned(),
-            Judge::At(judge) if judge != home => {
+            DecisionOwner::Here => "this node will judge it once it has caught up with the log".to_owned(),
+            DecisionOwner::At(judge) if judge != home => {
                 format!("node {judge}, which answers for node {home}, will judge it once it can")
             }
             _ => format!("node {home}, which decided, will judge it once it can"),
         };
-        Ok(vec![Answer::because(Verdict::Stored, reason); count])
+        Ok(vec![Receipt::because(Disposition::Stored, reason); count])
     }
 
-    pub(super) async fn keep_aside(
+    pub(super) async fn park(
         &self,
         items: Vec<Feedback>,
-        verdict: Verdict,
+        verdict: Disposition,
         reason: &str,
-    ) -> Result<Vec<Answer>, FeedbackError> {
-        let answers = vec![Answer::because(verdict, reason); items.len()];
-        self.store.keep_aside(items.into_iter().map(|item| (item, verdict)).collect()).await?;
+    ) -> Result<Vec<Receipt>, FeedbackError> {
+        let answers = vec![Receipt::because(verdict, reason); items.len()];
+        self.store.park(items.into_iter().map(|item| (item, verdict)).collect()).await?;
         self.metrics.count_answers(&answers);
         Ok(answers)
     }
 
     /// If the node may have joined only a moment ago, waits until this node has caught up with the log.
-    async fn settled_judge(&self, node: NodeId) -> Result<Judge, FeedbackError> {
+    async fn settled_judge(&self, node: NodeId) -> Result<DecisionOwner, FeedbackError> {
         let judge = self.replicated.judge_of(node);
         let joined_at = node.get().checked_sub(NODE_ID_OFFSET);
         let may_be_new = joined_at.is_some_and(|index| index > self.replicated.view().applied.get());
-        if judge != Judge::Stranger || !may_be_new {
+        if judge != DecisionOwner::Stranger || !may_be_new {
             return Ok(judge);
         }
         match self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
@@ -229,12 +229,12 @@ impl Intake {
     /// yet.
     pub(super) async fn judges(&self, items: &[Feedback]) -> bool {
         let all_here =
-            || items.iter().all(|item| self.replicated.judge_of(item.decision.node) == Judge::Here);
+            || items.iter().all(|item| self.replicated.judge_of(item.decision.node) == DecisionOwner::Here);
         all_here() || (self.replicated.catch_up(CATCH_UP_TIMEOUT).await.is_ok() && all_here())
     }
 }
 
 /// Reason why feedback about the decisions of a removed node is not judged.
-pub(super) fn gone(home: NodeId) -> String {
+pub(super) fn removed_reason(home: NodeId) -> String {
     format!("node {home}, which decided, left the cluster before another could answer for it")
 }

@@ -13,13 +13,16 @@ use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
 
-use super::item::{Answer, Feedback, Verdict};
-use super::learnt::Sealed;
-use super::ledger::Ledger;
-use super::replicated::{Carrier, DeltasPage, Judge, NotTaken, PastDelta, Predecessor, Replicated, View};
+use super::item::{Disposition, Feedback, Receipt};
+use super::journal_state::SealedDelta;
+use super::ledger::ArmLookup;
+use super::replicated::{
+    DecisionOwner, DeltaError, DeltasPage, FeedbackForwarder, FeedbackView, PastDelta, Predecessor,
+    ReplicatedLog,
+};
 use super::testing::{HOME, OneRollout, feedback};
 use super::{
-    FLUSH_INTERVAL_MIN, FeedbackConfig, FeedbackDesk, FeedbackError, NodeCounts, PeerFeedbackService,
+    FLUSH_INTERVAL_MIN, FeedbackConfig, FeedbackError, FeedbackHandle, NodeCounts, PeerFeedbackService,
 };
 use starling_serving::traffic::stage_traffic::Traffic;
 
@@ -35,7 +38,7 @@ struct World {
     count: AtomicU64,
     entries: AtomicU64,
     has_no_quorum: AtomicBool,
-    desks: Mutex<HashMap<NodeId, FeedbackDesk>>,
+    desks: Mutex<HashMap<NodeId, FeedbackHandle>>,
     /// The successor of each removed node.
     successors: Mutex<HashMap<NodeId, NodeId>>,
     /// The node that each node follows.
@@ -57,23 +60,23 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[tonic::async_trait]
-impl Replicated for Seat {
-    fn view(&self) -> View {
-        let ledger: Arc<dyn Ledger> = Arc::new(OneRollout::default());
-        View { ledger, log_time: LogTime::from_micros(1_000_000), applied: LogIndex::new(100) }
+impl ReplicatedLog for Seat {
+    fn view(&self) -> FeedbackView {
+        let ledger: Arc<dyn ArmLookup> = Arc::new(OneRollout::default());
+        FeedbackView { ledger, log_time: LogTime::from_micros(1_000_000), applied: LogIndex::new(100) }
     }
 
     fn confirmed(&self) -> u64 {
         locked(&self.world.marks).get(&self.node).copied().unwrap_or_default()
     }
 
-    fn judge_of(&self, node: NodeId) -> Judge {
+    fn judge_of(&self, node: NodeId) -> DecisionOwner {
         let successor = locked(&self.world.successors).get(&node).copied();
         match successor.unwrap_or(node) {
-            judge if judge == self.node => Judge::Here,
-            judge if judge == HOME || OTHERS.contains(&judge) => Judge::At(judge),
-            GONE => Judge::Gone,
-            _ => Judge::Stranger,
+            judge if judge == self.node => DecisionOwner::Here,
+            judge if judge == HOME || OTHERS.contains(&judge) => DecisionOwner::At(judge),
+            GONE => DecisionOwner::Gone,
+            _ => DecisionOwner::Stranger,
         }
     }
 
@@ -111,9 +114,9 @@ impl Replicated for Seat {
         }
     }
 
-    async fn propose(&self, sealed: &Sealed, _timeout: Duration) -> Result<(), NotTaken> {
+    async fn propose(&self, sealed: &SealedDelta, _timeout: Duration) -> Result<(), DeltaError> {
         if self.world.has_no_quorum.load(Ordering::SeqCst) {
-            return Err(NotTaken::NotNow("no quorum".to_owned()));
+            return Err(DeltaError::NotNow("no quorum".to_owned()));
         }
         self.world.entries.fetch_add(1, Ordering::SeqCst);
         let mut marks = locked(&self.world.marks);
@@ -133,22 +136,22 @@ impl Replicated for Seat {
 }
 
 #[tonic::async_trait]
-impl Carrier for Seat {
+impl FeedbackForwarder for Seat {
     async fn carry(
         &self,
         home: NodeId,
         items: Vec<Feedback>,
         wait_counted: bool,
         timeout: Duration,
-    ) -> Result<Vec<Answer>, String> {
+    ) -> Result<Vec<Receipt>, String> {
         let desk = locked(&self.world.desks).get(&home).cloned().ok_or("nobody is there")?;
-        let answers = desk.intake.record_here(items, wait_counted, Instant::now() + timeout).await;
+        let answers = desk.intake.record_local(items, wait_counted, Instant::now() + timeout).await;
         answers.map_err(|error| error.to_string())
     }
 }
 
 impl World {
-    fn start_with(self: &Arc<Self>, node: NodeId, folder: &Path, outbox_bytes_max: u64) -> FeedbackDesk {
+    fn start_with(self: &Arc<Self>, node: NodeId, folder: &Path, outbox_bytes_max: u64) -> FeedbackHandle {
         let seat = Arc::new(Seat { node, world: Arc::clone(self) });
         let config = FeedbackConfig {
             folder: folder.join(node.to_string()),
@@ -160,13 +163,14 @@ impl World {
         };
         let (service, registry) = (PeerFeedbackService::default(), prometheus::Registry::new());
         let counts = NodeCounts { decided: Arc::new(|| 1_000_000), answered: Arc::new(Traffic::default) };
-        let desk = FeedbackDesk::start_with(node, 1, seat.clone(), seat, &service, counts, config, &registry)
-            .unwrap();
+        let desk =
+            FeedbackHandle::start_with(node, 1, seat.clone(), seat, &service, counts, config, &registry)
+                .unwrap();
         locked(&self.desks).insert(node, desk.clone());
         desk
     }
 
-    fn start(self: &Arc<Self>, node: NodeId, folder: &Path) -> FeedbackDesk {
+    fn start(self: &Arc<Self>, node: NodeId, folder: &Path) -> FeedbackHandle {
         self.start_with(node, folder, 1 << 20)
     }
 
@@ -191,15 +195,15 @@ impl World {
 }
 
 async fn tell(
-    desk: &FeedbackDesk,
+    desk: &FeedbackHandle,
     items: &[Feedback],
     wait_counted: bool,
-) -> Result<Vec<Answer>, FeedbackError> {
+) -> Result<Vec<Receipt>, FeedbackError> {
     let items = items.iter().cloned().map(Ok).collect();
     desk.record(items, wait_counted, Instant::now() + WAIT_MAX).await
 }
 
-fn verdicts(answers: &[Answer]) -> Vec<Verdict> {
+fn verdicts(answers: &[Receipt]) -> Vec<Disposition> {
     answers.iter().map(|answer| answer.verdict).collect()
 }
 
@@ -216,12 +220,12 @@ async fn the_same_feedback_to_all_nodes_counts_once() {
         tell(&others[1], &items, false),
     );
     let answers = [one.unwrap(), two.unwrap(), three.unwrap()].concat();
-    let recorded = answers.iter().filter(|answer| answer.verdict == Verdict::Recorded).count();
-    let duplicates = answers.iter().filter(|answer| answer.verdict == Verdict::Duplicate).count();
+    let recorded = answers.iter().filter(|answer| answer.verdict == Disposition::Recorded).count();
+    let duplicates = answers.iter().filter(|answer| answer.verdict == Disposition::Duplicate).count();
     assert_eq!((recorded, duplicates), (50, 100));
     world.wait_for_count(50).await;
     let again = tell(&others[1], &items, true).await.unwrap();
-    assert!(again.iter().all(|answer| answer.verdict == Verdict::Duplicate && answer.counted));
+    assert!(again.iter().all(|answer| answer.verdict == Disposition::Duplicate && answer.counted));
     assert_eq!(world.count(), 50);
 }
 
@@ -245,7 +249,7 @@ async fn feedback_waits_for_a_home_that_cannot_be_reached_and_then_counts_once()
     let items: Vec<_> = (1..=20).map(feedback).collect();
     for _ in 0..2 {
         let answers = tell(&other, &items, false).await.unwrap();
-        assert_eq!(verdicts(&answers), vec![Verdict::Stored; 20]);
+        assert_eq!(verdicts(&answers), vec![Disposition::Stored; 20]);
         assert!(answers[0].reason.contains("node 1000"), "{}", answers[0].reason);
     }
     // The node that received the feedback is restarted as well.
@@ -255,7 +259,7 @@ async fn feedback_waits_for_a_home_that_cannot_be_reached_and_then_counts_once()
     assert_eq!(world.count(), 0);
     let home = world.start(HOME, folder.path());
     world.wait_for_count(20).await;
-    assert_eq!(verdicts(&tell(&home, &items[..1], true).await.unwrap()), [Verdict::Duplicate]);
+    assert_eq!(verdicts(&tell(&home, &items[..1], true).await.unwrap()), [Disposition::Duplicate]);
     assert_eq!(world.count(), 20);
 }
 
@@ -282,7 +286,7 @@ async fn homes_that_are_gone_or_never_were_are_told_apart() {
         item
     };
     let answers = tell(&home, &[of(GONE), of(NEVER), of(HOME)], false).await.unwrap();
-    assert_eq!(verdicts(&answers), [Verdict::Late, Verdict::Unknown, Verdict::Recorded]);
+    assert_eq!(verdicts(&answers), [Disposition::Late, Disposition::Unknown, Disposition::Recorded]);
     assert_eq!(
         answers[0].reason,
         "node 1002, which decided, left the cluster before another could answer for it"
@@ -297,11 +301,11 @@ async fn a_minority_keeps_rewards_until_it_heals_and_they_count_once() {
     let home = world.start(HOME, folder.path());
     tell(&home, &[feedback(1)], true).await.unwrap();
     world.has_no_quorum.store(true, Ordering::SeqCst);
-    assert_eq!(verdicts(&tell(&home, &[feedback(2)], false).await.unwrap()), [Verdict::Recorded]);
+    assert_eq!(verdicts(&tell(&home, &[feedback(2)], false).await.unwrap()), [Disposition::Recorded]);
     world.leave(HOME).await;
     drop(home);
     let home = world.start(HOME, folder.path());
-    assert_eq!(verdicts(&tell(&home, &[feedback(2)], false).await.unwrap()), [Verdict::Duplicate]);
+    assert_eq!(verdicts(&tell(&home, &[feedback(2)], false).await.unwrap()), [Disposition::Duplicate]);
     assert_eq!(world.count(), 1);
     world.has_no_quorum.store(false, Ordering::SeqCst);
     world.wait_for_count(2).await;
@@ -319,10 +323,10 @@ async fn a_decision_of_the_future_waits_for_the_log_and_is_unknown_once_it_has_c
     let mut item = feedback(1);
     item.decision.epoch = starling_domain::Epoch::new(101);
     world.has_no_quorum.store(true, Ordering::SeqCst);
-    assert_eq!(verdicts(&tell(&home, &[item.clone()], false).await.unwrap()), [Verdict::Stored]);
+    assert_eq!(verdicts(&tell(&home, &[item.clone()], false).await.unwrap()), [Disposition::Stored]);
     world.has_no_quorum.store(false, Ordering::SeqCst);
     let answers = tell(&home, &[item], false).await.unwrap();
-    assert_eq!(verdicts(&answers), [Verdict::Unknown]);
+    assert_eq!(verdicts(&answers), [Disposition::Unknown]);
     assert_eq!(answers[0].reason, "its epoch 101 has not come yet");
 }
 
@@ -366,15 +370,15 @@ async fn another_node_answers_for_a_removed_home_and_every_reward_counts_once() 
     let [successor, other] = OTHERS;
     let other = world.start(other, folder.path());
     // No other node can be reached, so the feedback waits. Its home is removed meanwhile.
-    assert_eq!(verdicts(&tell(&other, &items[..40], false).await.unwrap()), vec![Verdict::Stored; 40]);
+    assert_eq!(verdicts(&tell(&other, &items[..40], false).await.unwrap()), vec![Disposition::Stored; 40]);
     locked(&world.successors).insert(HOME, successor);
     let answers = tell(&other, &items[..1], false).await.unwrap();
     assert_eq!(answers[0].reason, "node 1003, which answers for node 1000, will judge it once it can");
     let successor = world.start(successor, folder.path());
     world.wait_for_count(40).await;
     let again = tell(&successor, &items, true).await.unwrap();
-    assert_eq!(verdicts(&again[..40]), vec![Verdict::Duplicate; 40]);
-    assert_eq!(verdicts(&again[40..]), vec![Verdict::Recorded; 20]);
+    assert_eq!(verdicts(&again[..40]), vec![Disposition::Duplicate; 40]);
+    assert_eq!(verdicts(&again[40..]), vec![Disposition::Recorded; 20]);
     assert!(again.iter().all(|answer| answer.counted));
     assert_eq!(world.count(), 60);
 }
@@ -403,15 +407,15 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
     // sixth was not.
     locked(&world.successors).insert(HOME, stranger);
     let stranger = world.start(stranger, folder.path());
-    let judged = |answers: Vec<Answer>| answers.iter().all(|answer| answer.verdict != Verdict::Stored);
-    let takes_over = async |desk: &FeedbackDesk| {
+    let judged = |answers: Vec<Receipt>| answers.iter().all(|answer| answer.verdict != Disposition::Stored);
+    let takes_over = async |desk: &FeedbackHandle| {
         while !judged(tell(desk, &items[..1], false).await.unwrap()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::time::timeout(WAIT_MAX, takes_over(&stranger)).await.unwrap();
     let answers = tell(&stranger, &items[4..12], false).await.unwrap();
-    use Verdict::{Duplicate, Late, Recorded};
+    use Disposition::{Duplicate, Late, Recorded};
     assert_eq!(verdicts(&answers), [Late, Late, Late, Late, Late, Late, Recorded, Recorded]);
     assert!(answers[0].reason.contains("did not go back far enough"), "{}", answers[0].reason);
 

@@ -14,7 +14,7 @@ pub struct Feedback {
     pub decision: Decision,
     /// `None` for the metric that decides.
     pub metric: Option<MetricName>,
-    pub said: Said,
+    pub said: RewardInput,
     /// The unit whose behaviour was observed, if it is not the routing key.
     pub unit: Option<String>,
     /// Takes the decision's reward back.
@@ -23,9 +23,8 @@ pub struct Feedback {
     pub observed_unix_micros: Option<u64>,
 }
 
-/// A reward, or a value that the rollout turns into one.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Said {
+pub enum RewardInput {
     /// Allowed only in a retraction.
     Nothing,
     /// Must be finite.
@@ -37,7 +36,7 @@ pub enum Said {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Verdict {
+pub enum Disposition {
     /// The reward was credited and is on the home's disk.
     Recorded,
     /// The feedback is in the outbox; the home judges it later.
@@ -58,7 +57,7 @@ pub enum Verdict {
     Invalid,
 }
 
-impl Verdict {
+impl Disposition {
     pub const ALL: [Self; 9] = [
         Self::Recorded,
         Self::Stored,
@@ -88,20 +87,20 @@ impl Verdict {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    pub verdict: Verdict,
+pub struct Receipt {
+    pub verdict: Disposition,
     /// Empty if the verdict says everything.
     pub reason: String,
     /// The reward was committed by a majority, so it survives the loss of the home.
     pub counted: bool,
 }
 
-impl Answer {
-    pub fn plain(verdict: Verdict) -> Self {
+impl Receipt {
+    pub fn plain(verdict: Disposition) -> Self {
         Self::because(verdict, String::new())
     }
 
-    pub fn because(verdict: Verdict, reason: impl Into<String>) -> Self {
+    pub fn because(verdict: Disposition, reason: impl Into<String>) -> Self {
         Self { verdict, reason: reason.into(), counted: false }
     }
 }

@@ -8,10 +8,9 @@ use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, Ordinal};
 use starling_statistics::sums::Fixed;
 
-use super::item::Said;
+use super::item::RewardInput;
 
-/// Looks up rollouts in one applied state.
-pub trait Ledger: Send + Sync {
+pub trait ArmLookup: Send + Sync {
     /// Returns the arm that gets a decision's reward, with the rule for rewards. `metric` is `None` for the
     /// metric that decides. `counted` is the last time before the decision at which its arm was counted, if
     /// that is known.
@@ -59,7 +58,6 @@ pub struct Credit {
     pub rule: Arc<RewardRule>,
 }
 
-/// Reason why no arm is credited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NoCredit {
     /// No rollout learns from the decision.
@@ -96,25 +94,25 @@ pub enum NoReward {
 
 impl NoReward {
     /// For feedback without value, label or flag.
-    pub fn nothing_said() -> Self {
+    pub fn empty() -> Self {
         Self::Invalid("there is no value, label or flag".to_owned())
     }
 }
 
 impl RewardRule {
-    pub fn reward(&self, said: &Said) -> Result<Fixed, NoReward> {
+    pub fn reward(&self, said: &RewardInput) -> Result<Fixed, NoReward> {
         let reward = match said {
-            Said::Nothing => return Err(NoReward::nothing_said()),
-            Said::Flag(flag) => Fixed::from_bool(*flag),
-            Said::Label(label) => {
+            RewardInput::Nothing => return Err(NoReward::empty()),
+            RewardInput::Flag(flag) => Fixed::from_bool(*flag),
+            RewardInput::Label(label) => {
                 let reward = self.of_label(label)?;
                 let worth = |error| format!("label '{label}' counts for {reward}: {error}");
                 return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(worth(error)));
             }
-            Said::Number(number) if !number.is_finite() => {
+            RewardInput::Number(number) if !number.is_finite() => {
                 return Err(NoReward::Invalid(format!("{number} is no finite number")));
             }
-            Said::Number(number) => {
+            RewardInput::Number(number) => {
                 Fixed::from_f64(*number).map_err(|error| NoReward::OutOfRange(error.to_string()))?
             }
         };
@@ -170,33 +168,39 @@ mod tests {
     fn numbers_flags_and_labels_become_rewards() {
         let rule = rule(0.0, 10.0, false);
         let reward = |said| rule.reward(&said).unwrap().to_f64();
-        assert_eq!(reward(Said::Number(2.5)), 2.5);
-        assert_eq!(reward(Said::Number(-0.0)), 0.0);
-        assert_eq!((reward(Said::Flag(true)), reward(Said::Flag(false))), (1.0, 0.0));
-        assert_eq!((reward(Said::Label("cat".into())), reward(Said::Label("dog".into()))), (1.0, 0.25));
+        assert_eq!(reward(RewardInput::Number(2.5)), 2.5);
+        assert_eq!(reward(RewardInput::Number(-0.0)), 0.0);
+        assert_eq!((reward(RewardInput::Flag(true)), reward(RewardInput::Flag(false))), (1.0, 0.0));
+        assert_eq!(
+            (reward(RewardInput::Label("cat".into())), reward(RewardInput::Label("dog".into()))),
+            (1.0, 0.25)
+        );
     }
 
     #[test]
     fn what_is_no_reward_is_refused_with_the_reason() {
         let bounded = rule(0.0, 10.0, false);
         let refused = |said| bounded.reward(&said).unwrap_err().to_string();
-        assert_eq!(refused(Said::Number(f64::NAN)), "NaN is no finite number");
-        assert_eq!(refused(Said::Number(f64::NEG_INFINITY)), "-inf is no finite number");
-        assert_eq!(refused(Said::Number(10.5)), "10.5 is not within 0 to 10, which this rollout takes");
-        assert!(refused(Said::Number(1e300)).contains("must lie in"));
-        assert_eq!(refused(Said::Nothing), "there is no value, label or flag");
+        assert_eq!(refused(RewardInput::Number(f64::NAN)), "NaN is no finite number");
+        assert_eq!(refused(RewardInput::Number(f64::NEG_INFINITY)), "-inf is no finite number");
         assert_eq!(
-            refused(Said::Label("cow".into())),
+            refused(RewardInput::Number(10.5)),
+            "10.5 is not within 0 to 10, which this rollout takes"
+        );
+        assert!(refused(RewardInput::Number(1e300)).contains("must lie in"));
+        assert_eq!(refused(RewardInput::Nothing), "there is no value, label or flag");
+        assert_eq!(
+            refused(RewardInput::Label("cow".into())),
             "label 'cow' is none of those that this rollout names: cat, dog"
         );
         let conversion = rule(0.0, 1.0, true);
         assert_eq!(
-            conversion.reward(&Said::Number(0.5)).unwrap_err().to_string(),
+            conversion.reward(&RewardInput::Number(0.5)).unwrap_err().to_string(),
             "0.5 is neither 0 nor 1, and this rollout takes nothing between"
         );
-        assert!(matches!(conversion.reward(&Said::Number(f64::NAN)), Err(NoReward::Invalid(_))));
+        assert!(matches!(conversion.reward(&RewardInput::Number(f64::NAN)), Err(NoReward::Invalid(_))));
         assert_eq!(
-            conversion.reward(&Said::Label("dog".into())).unwrap_err().to_string(),
+            conversion.reward(&RewardInput::Label("dog".into())).unwrap_err().to_string(),
             "label 'dog' counts for 0.25: 0.25 is neither 0 nor 1, and this rollout takes nothing between"
         );
     }

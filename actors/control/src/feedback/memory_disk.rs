@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::disk::Disk;
+use super::disk::FileStore;
 
 #[derive(Debug, Clone, Default)]
 struct Content {
@@ -22,11 +22,11 @@ struct Inner {
 
 /// Clones share the files.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct MemoryDisk {
+pub(crate) struct MemoryStore {
     inner: Arc<Mutex<Inner>>,
 }
 
-impl MemoryDisk {
+impl MemoryStore {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -61,7 +61,7 @@ impl MemoryDisk {
     }
 }
 
-impl Disk for MemoryDisk {
+impl FileStore for MemoryStore {
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.inner().files.keys().cloned().collect())
     }

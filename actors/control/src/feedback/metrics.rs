@@ -2,7 +2,7 @@
 
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
-use super::item::{Answer, Verdict};
+use super::item::{Disposition, Receipt};
 
 const SECONDS_BUCKETS: [f64; 12] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
@@ -76,25 +76,25 @@ impl FeedbackMetrics {
         for gauge in [&metrics.store_bytes, &metrics.outbox_bytes] {
             registry.register(Box::new(gauge.clone()))?;
         }
-        for verdict in Verdict::ALL {
+        for verdict in Disposition::ALL {
             metrics.results.with_label_values(&[verdict.name()]);
         }
         Ok(metrics)
     }
 
-    pub(super) fn count(&self, verdict: Verdict, items: u64) {
+    pub(super) fn count(&self, verdict: Disposition, items: u64) {
         self.results.with_label_values(&[verdict.name()]).inc_by(items);
     }
 
-    pub(super) fn count_answers<'a>(&self, answers: impl IntoIterator<Item = &'a Answer>) {
-        let mut counts = [0_u64; Verdict::ALL.len()];
+    pub(super) fn count_answers<'a>(&self, answers: impl IntoIterator<Item = &'a Receipt>) {
+        let mut counts = [0_u64; Disposition::ALL.len()];
         for answer in answers {
-            let place = Verdict::ALL.iter().position(|verdict| *verdict == answer.verdict);
+            let place = Disposition::ALL.iter().position(|verdict| *verdict == answer.verdict);
             if let Some(count) = place.and_then(|place| counts.get_mut(place)) {
                 *count += 1;
             }
         }
-        for (verdict, count) in Verdict::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
+        for (verdict, count) in Disposition::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
             self.count(verdict, count);
         }
     }

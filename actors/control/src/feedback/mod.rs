@@ -27,7 +27,7 @@ mod intake;
 #[cfg(test)]
 mod intake_tests;
 pub mod item;
-mod learnt;
+mod journal_state;
 pub mod ledger;
 #[cfg(test)]
 mod memory_disk;
@@ -36,10 +36,10 @@ pub mod outbox;
 mod peer_service;
 mod records;
 pub mod replicated;
+pub mod reward_index;
 pub mod reward_journal;
 #[cfg(test)]
 mod reward_journal_tests;
-pub mod rewarded;
 pub mod segments;
 mod sender;
 mod state_ledger;
@@ -58,22 +58,22 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
-use starling_raft::flock::Flock;
+use starling_raft::cluster_node::ClusterNode;
 use tokio::sync::watch;
 
 use self::consensus_log::ConsensusLog;
 use self::intake::Intake;
-use self::item::{Answer, Feedback};
+use self::item::{Feedback, Receipt};
 use self::metrics::FeedbackMetrics;
-use self::peer_service::PeerCarrier;
-use self::replicated::{Carrier, Replicated};
+use self::peer_service::PeerForwarder;
+use self::replicated::{FeedbackForwarder, ReplicatedLog};
 use self::reward_journal::JournalLimits;
 use self::sender::Sender;
 use self::store::{Store, StoreConfig};
 use crate::peer_health::custodian;
-use starling_serving::task_keeper::TaskKeeper;
+use starling_serving::task_supervisor::TaskSupervisor;
 
-pub use self::learnt::Sealed;
+pub use self::journal_state::SealedDelta;
 pub use self::peer_service::PeerFeedbackService;
 pub use self::sender::FLUSH_INTERVAL_MIN;
 pub use self::store::NodeCounts;
@@ -124,27 +124,27 @@ pub enum FeedbackError {
 
 /// Takes feedback on one node. Cheap to clone.
 #[derive(Clone)]
-pub struct FeedbackDesk {
+pub struct FeedbackHandle {
     intake: Arc<Intake>,
     sender: Sender,
-    tasks: Arc<TaskKeeper>,
+    tasks: Arc<TaskSupervisor>,
 }
 
-impl FeedbackDesk {
+impl FeedbackHandle {
     /// Starts feedback on a node of this cluster. The tasks run on the runtime of the caller. Blocks while
     /// the files are read.
     pub fn start(
-        flock: &Flock,
+        cluster: &ClusterNode,
         peer_service: &PeerFeedbackService,
         counts: NodeCounts,
         config: FeedbackConfig,
         registry: &prometheus::Registry,
     ) -> Result<Self, FeedbackError> {
-        let consensus = flock.consensus.clone();
+        let consensus = cluster.consensus.clone();
         let (this_node, boot) = (consensus.node_id(), consensus.boot());
-        let replicated = Arc::new(ConsensusLog::new(consensus, flock.events()));
-        let carrier = Arc::new(PeerCarrier { peers: flock.peers.clone() });
-        Self::start_with(this_node, boot, replicated, carrier, peer_service, counts, config, registry)
+        let replicated = Arc::new(ConsensusLog::new(consensus, cluster.events()));
+        let forwarder = Arc::new(PeerForwarder { peers: cluster.peers.clone() });
+        Self::start_with(this_node, boot, replicated, forwarder, peer_service, counts, config, registry)
     }
 
     /// Opens the files and starts the tasks: they take feedback from other nodes, deliver the feedback in the
@@ -153,8 +153,8 @@ impl FeedbackDesk {
     fn start_with(
         this_node: NodeId,
         boot: u32,
-        replicated: Arc<dyn Replicated>,
-        carrier: Arc<dyn Carrier>,
+        replicated: Arc<dyn ReplicatedLog>,
+        forwarder: Arc<dyn FeedbackForwarder>,
         peer_service: &PeerFeedbackService,
         counts: NodeCounts,
         config: FeedbackConfig,
@@ -171,7 +171,7 @@ impl FeedbackDesk {
                 horizon: config.horizon,
                 segment_bytes: SEGMENT_BYTES,
                 journal_bytes: config.journal_bytes_max,
-                aside_bytes: ASIDE_BYTES_MAX,
+                parked_bytes: ASIDE_BYTES_MAX,
             },
             outbox_bytes_max: config.outbox_bytes_max,
         };
@@ -181,7 +181,7 @@ impl FeedbackDesk {
         let intake = Arc::new(Intake {
             store: store.clone(),
             replicated: Arc::clone(&replicated),
-            carrier,
+            forwarder,
             committed: committed_receiver,
             metrics: metrics.clone(),
             silent: Mutex::new(HashMap::new()),
@@ -196,12 +196,12 @@ impl FeedbackDesk {
             metrics,
             flush_interval: config.flush_interval,
         };
-        let tasks = TaskKeeper::default();
+        let tasks = TaskSupervisor::default();
         let sending = sender.clone();
-        tasks.keep("feedback sender", move || sending.clone().run());
+        tasks.supervise("feedback sender", move || sending.clone().run());
         let delivering = Arc::clone(&intake);
-        tasks.keep("feedback delivery", move || delivery::run(Arc::clone(&delivering)));
-        tasks.keep("feedback succession", move || {
+        tasks.supervise("feedback delivery", move || delivery::run(Arc::clone(&delivering)));
+        tasks.supervise("feedback succession", move || {
             succession::run(store.clone(), Arc::clone(&replicated), found_place.clone())
         });
         Ok(Self { intake, sender, tasks: Arc::new(tasks) })
@@ -212,28 +212,28 @@ impl FeedbackDesk {
     /// are committed, or until the deadline. If the call is cancelled, feedback that was taken stays taken.
     pub async fn record(
         &self,
-        items: Vec<Result<Feedback, Answer>>,
+        items: Vec<Result<Feedback, Receipt>>,
         wait_counted: bool,
         deadline: Instant,
-    ) -> Result<Vec<Answer>, FeedbackError> {
+    ) -> Result<Vec<Receipt>, FeedbackError> {
         self.intake.record(items, wait_counted, deadline).await
     }
 
     /// Prepares the removal of this node, which must have closed its ports to clients. From now on other nodes
     /// keep their feedback for its successor. After a success, the log has all its rewards and an ordinary node
     /// has its outbox. May be repeated and cancelled. Waits for a quorum without a limit.
-    pub async fn hand_over(&self, flock: &Flock) -> Result<(), FeedbackError> {
+    pub async fn hand_over(&self, cluster: &ClusterNode) -> Result<(), FeedbackError> {
         let store = &self.intake.store;
         self.tasks.stop();
         store.close().await?;
         self.sender.send_all().await?;
         for home in store.waiting().await? {
-            while let Some(parcel) = store.first(home, delivery::ITEMS_PER_PARCEL).await? {
+            while let Some(parcel) = store.first(home, delivery::ITEMS_PER_BATCH).await? {
                 let (state, health) =
-                    (flock.consensus.applied().state, flock.peers.health().borrow().clone());
-                let to = custodian(&state, &health, flock.consensus.node_id());
+                    (cluster.consensus.applied().state, cluster.peers.health().borrow().clone());
+                let to = custodian(&state, &health, cluster.consensus.node_id());
                 let to = to.map_err(FeedbackError::Unavailable)?;
-                let kept = peer_service::keep_at(&flock.peers, to, home, parcel.items).await;
+                let kept = peer_service::enqueue_at(&cluster.peers, to, home, parcel.items).await;
                 kept.map_err(|why| FeedbackError::Unavailable(format!("node {to} has not taken it: {why}")))?;
                 store.delivered(home, parcel.until).await?;
             }

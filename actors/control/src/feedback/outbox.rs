@@ -8,9 +8,9 @@ use std::collections::btree_map::Entry;
 use prost::Message;
 use starling_domain::NodeId;
 
-use super::disk::Disk;
-use super::item::{Feedback, Verdict};
-use super::records::Kept;
+use super::disk::FileStore;
+use super::item::{Disposition, Feedback};
+use super::records::StoredFeedback;
 use super::segments::{LaneError, Position, Segments, record_bytes};
 
 const LANE: &str = "for-";
@@ -22,7 +22,7 @@ const SEGMENT_BYTES_MAX: u64 = 4 << 20;
     "{bytes} bytes of feedback wait for nodes that cannot be reached, and {bytes_max} may \
      (config key `feedback_outbox_bytes_max`); send it again once they are back"
 )]
-pub struct Full {
+pub struct OutboxFull {
     /// Size of the waiting feedback.
     pub bytes: u64,
     pub bytes_max: u64,
@@ -30,7 +30,7 @@ pub struct Full {
 
 /// The oldest items for one home.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Parcel {
+pub struct OutboxBatch {
     /// The items in the order of their arrival.
     pub items: Vec<Feedback>,
     /// Position after the last item.
@@ -42,13 +42,13 @@ struct Lane {
     delivered: Position,
 }
 
-pub struct Outbox<D> {
+pub struct FeedbackOutbox<D> {
     disk: D,
     bytes_max: u64,
     lanes: BTreeMap<NodeId, Lane>,
 }
 
-impl<D: Disk> Outbox<D> {
+impl<D: FileStore> FeedbackOutbox<D> {
     /// Finds the feedback that waits on disk.
     pub fn open(mut disk: D, bytes_max: u64) -> Result<Self, LaneError> {
         let mut lanes = BTreeMap::new();
@@ -73,18 +73,20 @@ impl<D: Disk> Outbox<D> {
         self.lanes.values().map(|lane| lane.segments.bytes()).sum()
     }
 
-    /// Takes all items or none. They are durable after [`Outbox::sync`].
+    /// Takes all items or none. They are durable after [`FeedbackOutbox::sync`].
     pub fn put(
         &mut self,
         home: NodeId,
         items: &[Feedback],
         unix_micros: u64,
-    ) -> Result<Result<(), Full>, LaneError> {
-        let records: Vec<Vec<u8>> =
-            items.iter().map(|item| Kept::new(item, Verdict::Stored, unix_micros).encode_to_vec()).collect();
+    ) -> Result<Result<(), OutboxFull>, LaneError> {
+        let records: Vec<Vec<u8>> = items
+            .iter()
+            .map(|item| StoredFeedback::new(item, Disposition::Stored, unix_micros).encode_to_vec())
+            .collect();
         let (bytes, more) = (self.bytes(), records.iter().map(|record| record_bytes(record)).sum::<u64>());
         if bytes + more > self.bytes_max {
-            return Ok(Err(Full { bytes, bytes_max: self.bytes_max }));
+            return Ok(Err(OutboxFull { bytes, bytes_max: self.bytes_max }));
         }
         if !self.lanes.contains_key(&home) {
             self.lanes.insert(home, Lane::open(&mut self.disk, home)?);
@@ -106,11 +108,11 @@ impl<D: Disk> Outbox<D> {
     }
 
     /// Returns the oldest items for a home, at most `items_max`. All items must be synced.
-    pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<Parcel>, LaneError> {
+    pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<OutboxBatch>, LaneError> {
         let Some(lane) = self.lanes.get(&home) else { return Ok(None) };
-        let mut parcel = Parcel { items: Vec::new(), until: lane.delivered };
+        let mut parcel = OutboxBatch { items: Vec::new(), until: lane.delivered };
         lane.segments.scan(&self.disk, lane.delivered, u64::MAX, |record, next| {
-            if let Ok(kept) = Kept::decode(record) {
+            if let Ok(kept) = StoredFeedback::decode(record) {
                 parcel.items.push(kept.feedback());
             }
             parcel.until = next;
@@ -132,7 +134,7 @@ impl<D: Disk> Outbox<D> {
 }
 
 impl Lane {
-    fn open(disk: &mut impl Disk, home: NodeId) -> Result<Self, LaneError> {
+    fn open(disk: &mut impl FileStore, home: NodeId) -> Result<Self, LaneError> {
         let segments = Segments::open(disk, &format!("{LANE}{home}"), SEGMENT_BYTES_MAX)?;
         let delivered = Position { segment: segments.first_segment(), byte: 0 };
         Ok(Self { segments, delivered })
@@ -142,27 +144,27 @@ impl Lane {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-    use super::super::memory_disk::MemoryDisk;
+    use super::super::memory_disk::MemoryStore;
     use super::super::testing::feedback;
     use super::*;
 
     const HOME: NodeId = NodeId::new(1_007);
     const OTHER: NodeId = NodeId::new(1_009);
 
-    fn sequences(parcel: &Parcel) -> Vec<u64> {
+    fn sequences(parcel: &OutboxBatch) -> Vec<u64> {
         parcel.items.iter().map(|item| item.decision.sequence).collect()
     }
 
     #[test]
     fn items_wait_for_their_home_in_order_across_a_crash() {
-        let disk = MemoryDisk::default();
-        let mut outbox = Outbox::open(disk.clone(), 1 << 20).unwrap();
+        let disk = MemoryStore::default();
+        let mut outbox = FeedbackOutbox::open(disk.clone(), 1 << 20).unwrap();
         outbox.put(HOME, &[feedback(1), feedback(2), feedback(3)], 9).unwrap().unwrap();
         outbox.put(OTHER, &[feedback(4)], 9).unwrap().unwrap();
         outbox.sync().unwrap();
         outbox.put(HOME, &[feedback(5)], 9).unwrap().unwrap();
 
-        let mut outbox = Outbox::open(disk.after_crash(0), 1 << 20).unwrap();
+        let mut outbox = FeedbackOutbox::open(disk.after_crash(0), 1 << 20).unwrap();
         assert_eq!(outbox.homes(), [HOME, OTHER]);
         let parcel = outbox.first(HOME, 2).unwrap().unwrap();
         assert_eq!(sequences(&parcel), [1, 2]);
@@ -181,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_full_outbox_refuses_and_has_room_again_once_it_was_delivered() {
-        let mut outbox = Outbox::open(MemoryDisk::default(), 1_000).unwrap();
+        let mut outbox = FeedbackOutbox::open(MemoryStore::default(), 1_000).unwrap();
         let items: Vec<_> = (1..=20).map(feedback).collect();
         outbox.put(HOME, &items, 9).unwrap().unwrap();
         let full = outbox.put(OTHER, &items, 9).unwrap().unwrap_err();

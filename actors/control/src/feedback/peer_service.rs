@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status};
 
 use super::FeedbackError;
 use super::intake::Intake;
-use super::item::{Answer, Feedback, ITEMS_MAX};
-use super::replicated::Carrier;
+use super::item::{Feedback, ITEMS_MAX, Receipt};
+use super::replicated::FeedbackForwarder;
 use super::wire::{answer_from_wire, answer_to_wire, from_wire, to_wire};
 use crate::peer_health::while_healthy;
 
@@ -23,7 +23,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Used if the caller sets no timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The peer service `PeerFeedback`. It is passed to `Flock::start` before there is a [`super::FeedbackDesk`],
+/// The peer service `PeerFeedback`. It is passed to `ClusterNode::start` before there is a [`super::FeedbackHandle`],
 /// and answers UNAVAILABLE until then.
 #[derive(Clone, Default)]
 pub struct PeerFeedbackService {
@@ -63,12 +63,12 @@ impl PeerFeedback for PeerFeedbackService {
             )));
         }
         let timeout = if timeout_us == 0 { TIMEOUT_DEFAULT } else { Duration::from_micros(timeout_us) };
-        let items: Result<Vec<Feedback>, Answer> = items.into_iter().map(from_wire).collect();
+        let items: Result<Vec<Feedback>, Receipt> = items.into_iter().map(from_wire).collect();
         let items = items.map_err(|answer| Status::invalid_argument(answer.reason))?;
         if !intake.judges(&items).await {
             return Err(Status::invalid_argument("feedback about decisions of another node"));
         }
-        let answers = intake.record_here(items, wait_counted, Instant::now() + timeout).await;
+        let answers = intake.record_local(items, wait_counted, Instant::now() + timeout).await;
         let answers = answers.map_err(|error| status(&error))?;
         Ok(Response::new(RecordResponse { results: answers.into_iter().map(answer_to_wire).collect() }))
     }
@@ -76,7 +76,7 @@ impl PeerFeedback for PeerFeedbackService {
     async fn keep_for(&self, request: Request<KeepForRequest>) -> Result<Response<KeepForResponse>, Status> {
         let intake = self.intake().map_err(|error| status(&error))?;
         let KeepForRequest { home, items } = request.into_inner();
-        let items: Result<Vec<Feedback>, Answer> = items.into_iter().map(from_wire).collect();
+        let items: Result<Vec<Feedback>, Receipt> = items.into_iter().map(from_wire).collect();
         let items = items.map_err(|answer| Status::invalid_argument(answer.reason))?;
         intake.store.put(NodeId::new(home), items).await.map_err(|error| status(&error))?;
         Ok(Response::new(KeepForResponse {}))
@@ -98,7 +98,7 @@ fn client(peers: &Peers, node: NodeId) -> Result<PeerFeedbackClient<PeerChannel>
 }
 
 /// Puts feedback about the decisions of `home` into the outbox of the node `to`.
-pub(super) async fn keep_at(
+pub(super) async fn enqueue_at(
     peers: &Peers,
     to: NodeId,
     home: NodeId,
@@ -112,20 +112,19 @@ pub(super) async fn keep_at(
     answer.map(drop).map_err(|status| status.message().to_owned())
 }
 
-/// Carries feedback over the channels between nodes.
-pub(super) struct PeerCarrier {
+pub(super) struct PeerForwarder {
     pub(super) peers: Peers,
 }
 
 #[tonic::async_trait]
-impl Carrier for PeerCarrier {
+impl FeedbackForwarder for PeerForwarder {
     async fn carry(
         &self,
         judge: NodeId,
         items: Vec<Feedback>,
         wait_counted: bool,
         timeout: Duration,
-    ) -> Result<Vec<Answer>, String> {
+    ) -> Result<Vec<Receipt>, String> {
         let mut client = client(&self.peers, judge)?;
         let count = items.len();
         let request = RecordHereRequest {
@@ -139,7 +138,7 @@ impl Carrier for PeerCarrier {
         let answer = while_healthy(&self.peers, judge, Box::pin(call)).await?;
         let answer = answer.map_err(|_| format!("no answer within {timeout:?}"))?;
         let results = answer.map_err(|status| status.message().to_owned())?.into_inner().results;
-        let answers: Vec<Answer> = results.into_iter().filter_map(answer_from_wire).collect();
+        let answers: Vec<Receipt> = results.into_iter().filter_map(answer_from_wire).collect();
         match answers.len() == count {
             true => Ok(answers),
             false => Err(format!("{} answers to {count} pieces of feedback", answers.len())),

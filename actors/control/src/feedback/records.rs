@@ -6,15 +6,14 @@ use starling_domain::decision::{Decision, DecisionNumber, Drawn};
 use starling_domain::rollouts::credits::{CountedUntil, Credits};
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, NodeId, Ordinal};
 
-use super::credit_records::{Heard, StoredAccount, StoredCredits, Succeeded};
-use super::credited::Credited as CreditedDecisions;
-use super::deltas::{Cell, Delta, Sums};
-use super::item::{Feedback, Said, Verdict};
-use super::rewarded::RewardKey;
+use super::credit_records::{FollowedCredits, StoredAccount, StoredCredits, Takeover};
+use super::credited::CreditedDecisions;
+use super::deltas::{Delta, DeltaCell, Sums};
+use super::item::{Disposition, Feedback, RewardInput};
+use super::reward_index::RewardKey;
 
-/// One record of the journal.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Entry {
+pub(super) struct JournalEntry {
     #[prost(oneof = "Content", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub(super) content: Option<Content>,
 }
@@ -23,7 +22,7 @@ pub(super) struct Entry {
 pub(super) enum Content {
     /// Feedback that was taken.
     #[prost(message, tag = "1")]
-    Kept(Kept),
+    Kept(StoredFeedback),
     /// Closes a delta: all credits since the previous such mark belong to the delta with this number.
     #[prost(uint64, tag = "2")]
     Sealed(u64),
@@ -32,21 +31,21 @@ pub(super) enum Content {
     Committed(u64),
     /// Answers of arms since their last count.
     #[prost(message, tag = "4")]
-    Counted(Counted),
+    Counted(ArmCounts),
     /// Credits that the log gave to the decisions of another node.
     #[prost(message, tag = "5")]
-    Heard(Heard),
+    Heard(FollowedCredits),
     /// All credits before this log entry are included, for every known node.
     #[prost(uint64, tag = "6")]
     HeardUntil(u64),
     /// This node answers for a removed one from now on.
     #[prost(message, tag = "7")]
-    Succeeded(Succeeded),
+    Succeeded(Takeover),
 }
 
 /// Number of answers by arm, and the last decision that is included.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Counted {
+pub(super) struct ArmCounts {
     #[prost(message, optional, tag = "1")]
     pub(super) mark: Option<StoredMark>,
     #[prost(message, repeated, tag = "2")]
@@ -56,7 +55,7 @@ pub(super) struct Counted {
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct CountedAnswers {
     #[prost(message, optional, tag = "1")]
-    pub(super) cell: Option<Credited>,
+    pub(super) cell: Option<CreditedCell>,
     #[prost(uint64, tag = "2")]
     pub(super) count: u64,
 }
@@ -73,9 +72,8 @@ pub(super) struct StoredMark {
     pub(super) at: u64,
 }
 
-/// Feedback as it was taken, with its verdict.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Kept {
+pub(super) struct StoredFeedback {
     #[prost(uint64, tag = "1")]
     pub(super) node: u64,
     #[prost(uint32, tag = "2")]
@@ -106,11 +104,11 @@ pub(super) struct Kept {
     pub(super) observed_unix_micros: Option<u64>,
     #[prost(uint64, tag = "15")]
     pub(super) taken_unix_micros: u64,
-    /// Index in [`Verdict::ALL`], plus 1.
+    /// Index in [`Disposition::ALL`], plus 1.
     #[prost(uint32, tag = "16")]
     pub(super) verdict: u32,
     #[prost(message, optional, tag = "17")]
-    pub(super) credit: Option<Credited>,
+    pub(super) credit: Option<CreditedCell>,
     /// Absent for the metric that decides.
     #[prost(string, optional, tag = "18")]
     pub(super) metric: Option<String>,
@@ -124,7 +122,7 @@ pub(super) struct Kept {
 
 /// The cell that a reward was credited to or taken back from.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Credited {
+pub(super) struct CreditedCell {
     #[prost(string, tag = "1")]
     pub(super) rollout: String,
     #[prost(uint64, tag = "2")]
@@ -161,7 +159,6 @@ pub(super) struct Checkpoint {
     /// Marks of this node's counted decisions, the oldest first.
     #[prost(message, repeated, tag = "5")]
     pub(super) marks: Vec<StoredMark>,
-    /// The account of this node.
     #[prost(message, optional, tag = "6")]
     pub(super) own: Option<StoredAccount>,
     /// The accounts of other nodes.
@@ -201,7 +198,7 @@ pub(super) struct StoredDelta {
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredCell {
     #[prost(message, optional, tag = "1")]
-    pub(super) cell: Option<Credited>,
+    pub(super) cell: Option<CreditedCell>,
     #[prost(sint64, tag = "2")]
     pub(super) count: i64,
     #[prost(bytes = "vec", tag = "3")]
@@ -243,10 +240,10 @@ pub(super) struct StoredLife {
     pub(super) began: Option<u64>,
 }
 
-impl Kept {
-    pub(super) fn new(feedback: &Feedback, verdict: Verdict, taken_unix_micros: u64) -> Self {
+impl StoredFeedback {
+    pub(super) fn new(feedback: &Feedback, verdict: Disposition, taken_unix_micros: u64) -> Self {
         let Feedback { decision, metric, said, unit, retract, observed_unix_micros } = feedback;
-        let place = Verdict::ALL.iter().position(|other| *other == verdict);
+        let place = Disposition::ALL.iter().position(|other| *other == verdict);
         Self {
             node: decision.node.get(),
             boot: decision.boot,
@@ -257,15 +254,15 @@ impl Kept {
             enrolment_after: decision.enrolment.map_or(0, |bucket| bucket.get() + 1),
             arm_after: decision.arm.map_or(0, |bucket| bucket.get() + 1),
             number: match said {
-                Said::Number(number) => Some(*number),
+                RewardInput::Number(number) => Some(*number),
                 _ => None,
             },
             flag: match said {
-                Said::Flag(flag) => Some(*flag),
+                RewardInput::Flag(flag) => Some(*flag),
                 _ => None,
             },
             label: match said {
-                Said::Label(label) => Some(label.clone()),
+                RewardInput::Label(label) => Some(label.clone()),
                 _ => None,
             },
             unit: unit.clone(),
@@ -289,10 +286,10 @@ impl Kept {
     pub(super) fn feedback(self) -> Feedback {
         let bucket = |after: u32| after.checked_sub(1).and_then(Bucket::new);
         let said = match (self.number, self.flag, self.label) {
-            (Some(number), _, _) => Said::Number(number),
-            (None, Some(flag), _) => Said::Flag(flag),
-            (None, None, Some(label)) => Said::Label(label),
-            (None, None, None) => Said::Nothing,
+            (Some(number), _, _) => RewardInput::Number(number),
+            (None, Some(flag), _) => RewardInput::Flag(flag),
+            (None, None, Some(label)) => RewardInput::Label(label),
+            (None, None, None) => RewardInput::Nothing,
         };
         Feedback {
             decision: Decision {
@@ -335,8 +332,8 @@ impl From<&StoredMark> for CountedUntil {
     }
 }
 
-impl Credited {
-    pub(super) fn new(cell: &Cell, units: i64) -> Self {
+impl CreditedCell {
+    pub(super) fn new(cell: &DeltaCell, units: i64) -> Self {
         Self {
             rollout: cell.rollout.to_string(),
             started_at: cell.started_at.get(),
@@ -349,8 +346,8 @@ impl Credited {
         }
     }
 
-    pub(super) fn cell(&self) -> Cell {
-        Cell {
+    pub(super) fn cell(&self) -> DeltaCell {
+        DeltaCell {
             rollout: self.rollout.as_str().into(),
             started_at: LogIndex::new(self.started_at),
             arm: Ordinal::new(self.arm),
@@ -365,7 +362,7 @@ impl Credited {
 impl StoredDelta {
     pub(super) fn new(number: u64, delta: &Delta) -> Self {
         let cells = delta.cells().map(|(cell, sums)| StoredCell {
-            cell: Some(Credited::new(cell, 0)),
+            cell: Some(CreditedCell::new(cell, 0)),
             count: sums.count,
             sum: sums.sum.to_le_bytes().to_vec(),
             squares: sums.sum_of_squares.to_le_bytes().to_vec(),

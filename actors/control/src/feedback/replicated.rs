@@ -8,13 +8,13 @@ use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
 
-use super::item::{Answer, Feedback};
-use super::learnt::Sealed;
-use super::ledger::Ledger;
+use super::item::{Feedback, Receipt};
+use super::journal_state::SealedDelta;
+use super::ledger::ArmLookup;
 
 #[derive(Clone)]
-pub struct View {
-    pub ledger: Arc<dyn Ledger>,
+pub struct FeedbackView {
+    pub ledger: Arc<dyn ArmLookup>,
     /// Log time at which the view was taken.
     pub log_time: LogTime,
     /// Last log entry in the state.
@@ -23,7 +23,7 @@ pub struct View {
 
 /// The node that judges feedback about the decisions of another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Judge {
+pub enum DecisionOwner {
     /// This node made the decisions, or answers for the node that did.
     Here,
     /// Another node made the decisions, or answers for the node that did.
@@ -46,9 +46,7 @@ pub struct Predecessor {
 /// A delta of any node, read from the event history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PastDelta {
-    /// Log entry of the delta.
     pub index: LogIndex,
-    /// Log time of the delta.
     pub at: LogTime,
     /// Log entry of the previous delta, which the history may have dropped.
     pub previous: Option<LogIndex>,
@@ -64,9 +62,8 @@ pub struct DeltasPage {
     pub next: LogIndex,
 }
 
-/// Reason why the log did not take a delta.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotTaken {
+pub enum DeltaError {
     /// The delta may be proposed again.
     #[error("{0}")]
     NotNow(String),
@@ -75,15 +72,14 @@ pub enum NotTaken {
     Never(String),
 }
 
-/// The replicated log, as feedback sees it.
 #[tonic::async_trait]
-pub trait Replicated: Send + Sync + 'static {
+pub trait ReplicatedLog: Send + Sync + 'static {
     /// Returns the state that this node has applied.
-    fn view(&self) -> View;
+    fn view(&self) -> FeedbackView;
     /// Number of this node's last delta that has been applied here.
     fn confirmed(&self) -> u64;
     /// Finds the node that judges feedback about the decisions of `node`, according to the applied state.
-    fn judge_of(&self, node: NodeId) -> Judge;
+    fn judge_of(&self, node: NodeId) -> DecisionOwner;
     /// Removed nodes that this one answers for, according to the applied state.
     fn predecessors(&self) -> Vec<Predecessor>;
     /// Nodes that this one would answer for if one other node was removed.
@@ -97,12 +93,11 @@ pub trait Replicated: Send + Sync + 'static {
     /// that cannot be confirmed now.
     async fn catch_up(&self, timeout: Duration) -> Result<(), String>;
     /// Puts a delta of this node into the log. A delta that is proposed again counts once.
-    async fn propose(&self, sealed: &Sealed, timeout: Duration) -> Result<(), NotTaken>;
+    async fn propose(&self, sealed: &SealedDelta, timeout: Duration) -> Result<(), DeltaError>;
 }
 
-/// Brings feedback to the node that judges it.
 #[tonic::async_trait]
-pub trait Carrier: Send + Sync + 'static {
+pub trait FeedbackForwarder: Send + Sync + 'static {
     /// Returns one answer per item. After an error it is unknown whether the feedback was taken.
     async fn carry(
         &self,
@@ -110,5 +105,5 @@ pub trait Carrier: Send + Sync + 'static {
         items: Vec<Feedback>,
         wait_counted: bool,
         timeout: Duration,
-    ) -> Result<Vec<Answer>, String>;
+    ) -> Result<Vec<Receipt>, String>;
 }

@@ -20,13 +20,15 @@ use starling_domain::{LogIndex, LogTime, NodeId, Ordinal};
 
 use super::boots::{Age, Boots};
 use super::checked_file::{checked, damaged, read_checked};
-use super::deltas::{Cell, cluster_of};
-use super::disk::Disk;
-use super::item::{Answer, Feedback, Verdict};
-use super::learnt::{Learnt, Sealed};
-use super::ledger::{CountedArm, Credit, Ledger};
-use super::records::{Checkpoint, Content, Counted, CountedAnswers, Credited, Entry, Kept, StoredBoots};
-use super::rewarded::{RewardKey, RewardState};
+use super::deltas::{DeltaCell, cluster_of};
+use super::disk::FileStore;
+use super::item::{Disposition, Feedback, Receipt};
+use super::journal_state::{JournalState, SealedDelta};
+use super::ledger::{ArmLookup, CountedArm, Credit};
+use super::records::{
+    ArmCounts, Checkpoint, Content, CountedAnswers, CreditedCell, JournalEntry, StoredBoots, StoredFeedback,
+};
+use super::reward_index::{RewardKey, RewardState};
 use super::segments::{LaneError, Position, Segments};
 use super::verdict::{Ruling, judge};
 
@@ -47,14 +49,13 @@ pub struct JournalLimits {
     /// retracted any more.
     pub journal_bytes: u64,
     /// Size of the feedback that was kept without being credited. Beyond this, the oldest is removed.
-    pub aside_bytes: u64,
+    pub parked_bytes: u64,
 }
 
-/// The state and the time by which feedback is judged.
 #[derive(Clone, Copy)]
-pub struct Moment<'a> {
+pub struct JournalContext<'a> {
     /// The newest applied state.
-    pub ledger: &'a dyn Ledger,
+    pub ledger: &'a dyn ArmLookup,
     pub log_time: LogTime,
     /// Last log entry in the state.
     pub applied: LogIndex,
@@ -66,9 +67,9 @@ pub struct Moment<'a> {
 
 /// An answer, and the delta that has to be committed before the reward counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Taken {
+pub struct PendingReceipt {
     /// May be sent only after [`RewardJournal::sync`].
-    pub answer: Answer,
+    pub answer: Receipt,
     /// `None` if nothing was credited.
     pub delta: Option<u64>,
 }
@@ -78,7 +79,7 @@ pub struct RewardJournal<D> {
     limits: JournalLimits,
     journal: Segments,
     aside: Segments,
-    pub(super) learnt: Learnt,
+    pub(super) journal_state: JournalState,
     boots: Boots,
     /// Number of this start of the node.
     boot: u32,
@@ -92,7 +93,7 @@ pub struct RewardJournal<D> {
     checkpoint_due: bool,
 }
 
-impl<D: Disk> RewardJournal<D> {
+impl<D: FileStore> RewardJournal<D> {
     /// Reads the files. `boot` is the number of this node's starts.
     pub fn open(mut disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, LaneError> {
         let mut journal = Segments::open(&mut disk, JOURNAL, limits.segment_bytes)?;
@@ -105,14 +106,14 @@ impl<D: Disk> RewardJournal<D> {
         while journal.last_segment() < checkpoint.from_segment {
             journal.begin_segment();
         }
-        let learnt = Learnt::at(&checkpoint, &disk, node, boots.last_unnamed())?;
-        let mut learnt = learnt.ok_or_else(|| damaged(CHECKPOINT))?;
+        let journal_state = JournalState::at(&checkpoint, &disk, node, boots.last_unnamed())?;
+        let mut journal_state = journal_state.ok_or_else(|| damaged(CHECKPOINT))?;
         let from = Position { segment: checkpoint.from_segment, byte: 0 };
         let mut failed = None;
         journal.scan(&disk, from, u64::MAX, |record, next| {
-            let folded = match Entry::decode(record) {
-                Ok(Entry { content: Some(content) }) => {
-                    learnt.fold(&disk, next.segment, &content).map_err(LaneError::Io)
+            let folded = match JournalEntry::decode(record) {
+                Ok(JournalEntry { content: Some(content) }) => {
+                    journal_state.fold(&disk, next.segment, &content).map_err(LaneError::Io)
                 }
                 _ => Err(damaged(JOURNAL)),
             };
@@ -128,7 +129,7 @@ impl<D: Disk> RewardJournal<D> {
             limits,
             journal,
             aside,
-            learnt,
+            journal_state,
             boots,
             boot,
             answered: HashMap::new(),
@@ -138,14 +139,14 @@ impl<D: Disk> RewardJournal<D> {
         })
     }
 
-    /// If true, nothing may be taken before [`RewardJournal::go_on_after`] has set the number of the next delta.
+    /// If true, nothing may be taken before [`RewardJournal::resume_after`] has set the number of the next delta.
     pub fn has_lost_its_place(&self) -> bool {
         self.has_lost_its_place
     }
 
     /// Tells the home that the log has this node's deltas up to `number`. Only a home that has lost its files
     /// goes on from there; others know their own number.
-    pub fn go_on_after(&mut self, number: u64) -> Result<(), LaneError> {
+    pub fn resume_after(&mut self, number: u64) -> Result<(), LaneError> {
         if self.has_lost_its_place {
             self.write(Content::Committed(number))?;
             self.has_lost_its_place = false;
@@ -155,11 +156,15 @@ impl<D: Disk> RewardJournal<D> {
 
     /// Whether feedback must be refused until the log has confirmed some deltas.
     pub fn is_full(&self) -> bool {
-        self.learnt.sealed.len() >= DELTAS_WAITING_MAX
+        self.journal_state.sealed.len() >= DELTAS_WAITING_MAX
     }
 
     /// Judges feedback about decisions that this node answers for, in order, and takes it.
-    pub fn take(&mut self, items: &[Feedback], moment: Moment<'_>) -> Result<Vec<Taken>, LaneError> {
+    pub fn take(
+        &mut self,
+        items: &[Feedback],
+        moment: JournalContext<'_>,
+    ) -> Result<Vec<PendingReceipt>, LaneError> {
         let mut credited = self.credited_to_be_taken_back(items, moment)?;
         let mut taken = Vec::with_capacity(items.len());
         for feedback in items {
@@ -169,8 +174,8 @@ impl<D: Disk> RewardJournal<D> {
     }
 
     /// Keeps feedback without crediting it, such as feedback about decisions that no node can judge.
-    pub fn keep_aside(&mut self, feedback: &Feedback, verdict: Verdict, unix_micros: u64) {
-        self.aside.append(&Kept::new(feedback, verdict, unix_micros).encode_to_vec());
+    pub fn park(&mut self, feedback: &Feedback, verdict: Disposition, unix_micros: u64) {
+        self.aside.append(&StoredFeedback::new(feedback, verdict, unix_micros).encode_to_vec());
     }
 
     /// Makes everything that was taken durable.
@@ -180,24 +185,24 @@ impl<D: Disk> RewardJournal<D> {
         }
         if self.aside.has_unsynced() && self.aside.sync(&mut self.disk)? {
             self.aside.begin_segment();
-            self.aside.keep_within(&mut self.disk, self.limits.aside_bytes, u64::MAX)?;
+            self.aside.trim_to(&mut self.disk, self.limits.parked_bytes, u64::MAX)?;
         }
         Ok(())
     }
 
     /// Makes everything durable, and returns the first delta that the log has not confirmed. If none waits,
     /// closes the open one, provided that it has any credits. After a crash the same delta is made again.
-    pub fn seal(&mut self) -> Result<Option<&Sealed>, LaneError> {
-        if self.learnt.sealed.is_empty() && !self.learnt.open.is_empty() {
+    pub fn seal(&mut self) -> Result<Option<&SealedDelta>, LaneError> {
+        if self.journal_state.sealed.is_empty() && !self.journal_state.open.is_empty() {
             self.close_delta()?;
         }
         self.sync()?;
-        Ok(self.learnt.sealed.front())
+        Ok(self.journal_state.sealed.front())
     }
 
     /// Notes that the log has confirmed all deltas up to this one.
     pub fn committed(&mut self, number: u64) -> Result<(), LaneError> {
-        if self.learnt.sealed.front().is_some_and(|first| first.number <= number) {
+        if self.journal_state.sealed.front().is_some_and(|first| first.number <= number) {
             // The next sync makes this durable. After an earlier crash the delta is proposed again.
             self.write(Content::Committed(number))?;
         }
@@ -230,7 +235,7 @@ impl<D: Disk> RewardJournal<D> {
             let count = answered.saturating_sub(self.answered.get(&key).copied().unwrap_or(0));
             known.insert(key, answered);
             if count > 0 {
-                more.push(CountedAnswers { cell: Some(Credited::new(&counted_cell(arm), 0)), count });
+                more.push(CountedAnswers { cell: Some(CreditedCell::new(&counted_cell(arm), 0)), count });
             }
         }
         self.answered = known;
@@ -239,22 +244,22 @@ impl<D: Disk> RewardJournal<D> {
         }
         let until = DecisionNumber { boot: self.boot, sequence: decided };
         let mark = CountedUntil { until, since };
-        self.write(Content::Counted(Counted { mark: Some((&mark).into()), arms: more }))?;
+        self.write(Content::Counted(ArmCounts { mark: Some((&mark).into()), arms: more }))?;
         self.close_if_full()
     }
 
     /// Marks the time, makes a checkpoint if one is due, and drops what is too old. Called every few seconds.
-    pub fn keep_house(&mut self, log_time: LogTime, decided: u64) -> Result<(), LaneError> {
+    pub fn maintain(&mut self, log_time: LogTime, decided: u64) -> Result<(), LaneError> {
         self.sync()?;
         if self.boots.mark(log_time, decided) {
             self.disk.replace(BOOTS, &checked(&self.boots.stored()))?;
         }
         self.checkpoint_if_due()?;
         for (boot, last) in self.boots.forget(log_time) {
-            self.learnt.own.rewarded.forget_up_to(&mut self.disk, boot, last)?;
+            self.journal_state.own.rewarded.forget_up_to(&mut self.disk, boot, last)?;
         }
         let horizon = self.limits.horizon;
-        for inheritance in self.learnt.inherited.values_mut() {
+        for inheritance in self.journal_state.inherited.values_mut() {
             inheritance.forget_old(&mut self.disk, log_time, horizon)?;
         }
         Ok(())
@@ -275,37 +280,41 @@ impl<D: Disk> RewardJournal<D> {
     fn take_one(
         &mut self,
         feedback: &Feedback,
-        moment: Moment<'_>,
-        credited: &mut HashMap<RewardKey, Option<Option<Credited>>>,
-    ) -> Result<Taken, LaneError> {
+        moment: JournalContext<'_>,
+        credited: &mut HashMap<RewardKey, Option<Option<CreditedCell>>>,
+    ) -> Result<PendingReceipt, LaneError> {
         let key = key_of(feedback);
         let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
-        let kept = |verdict| Kept::new(feedback, verdict, moment.unix_micros);
-        let without_delta = |answer| Ok(Taken { answer, delta: None });
+        let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros);
+        let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
         let (kept, answer) = match judge(feedback, age, counted, reward_state, moment.ledger) {
             Ruling::Refuse(answer) => return without_delta(answer),
             Ruling::Duplicate => {
-                let answer = Answer::plain(Verdict::Duplicate);
-                return Ok(Taken { answer, delta: Some(self.last_delta()) });
+                let answer = Receipt::plain(Disposition::Duplicate);
+                return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
             }
             Ruling::Aside(answer) => {
-                self.keep_aside(feedback, answer.verdict, moment.unix_micros);
+                self.park(feedback, answer.verdict, moment.unix_micros);
                 return without_delta(answer);
             }
             Ruling::Credit(credit, reward) => {
-                let credit = Some(Credited::new(&cell_of(credit, feedback), reward.units()));
-                (Kept { credit, ..kept(Verdict::Recorded) }, Answer::plain(Verdict::Recorded))
+                let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
+                (
+                    StoredFeedback { credit, ..kept(Disposition::Recorded) },
+                    Receipt::plain(Disposition::Recorded),
+                )
             }
             Ruling::Uncredited(answer) => (kept(answer.verdict), answer),
-            Ruling::NeverCredit => (kept(Verdict::Retracted), Answer::plain(Verdict::Retracted)),
+            Ruling::NeverCredit => (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted)),
             Ruling::TakeBack => match credited.get(&key).cloned().flatten() {
-                Some(credit) => {
-                    (Kept { credit, ..kept(Verdict::Retracted) }, Answer::plain(Verdict::Retracted))
-                }
+                Some(credit) => (
+                    StoredFeedback { credit, ..kept(Disposition::Retracted) },
+                    Receipt::plain(Disposition::Retracted),
+                ),
                 None => {
-                    self.keep_aside(feedback, Verdict::Late, moment.unix_micros);
+                    self.park(feedback, Disposition::Late, moment.unix_micros);
                     let reason = "what its reward was credited to is not kept any more";
-                    return without_delta(Answer::because(Verdict::Late, reason));
+                    return without_delta(Receipt::because(Disposition::Late, reason));
                 }
             },
         };
@@ -314,10 +323,10 @@ impl<D: Disk> RewardJournal<D> {
         {
             *wanted = Some(kept.credit.clone());
         }
-        let delta = kept.credit.as_ref().map(|_| self.learnt.next_delta);
+        let delta = kept.credit.as_ref().map(|_| self.journal_state.next_delta);
         self.write(Content::Kept(kept))?;
         self.close_if_full()?;
-        Ok(Taken { answer, delta })
+        Ok(PendingReceipt { answer, delta })
     }
 
     /// Returns the age of a decision, the last count of its arm before it, and the state of its reward.
@@ -325,7 +334,7 @@ impl<D: Disk> RewardJournal<D> {
         &mut self,
         feedback: &Feedback,
         key: &RewardKey,
-        moment: Moment<'_>,
+        moment: JournalContext<'_>,
     ) -> Result<(Age, Option<LogTime>, RewardState), LaneError> {
         let epoch = feedback.decision.epoch;
         if epoch.get() > moment.applied.get() {
@@ -333,7 +342,7 @@ impl<D: Disk> RewardJournal<D> {
             return Ok((Age::Never(reason), None, RewardState::default()));
         }
         let is_looked_at = is_looked_at(feedback, moment.ledger);
-        if let Some(inheritance) = self.learnt.inherited.get_mut(&key.home) {
+        if let Some(inheritance) = self.journal_state.inherited.get_mut(&key.home) {
             let reward_state = match is_looked_at {
                 true => inheritance.account.rewarded.state(&self.disk, key)?,
                 false => RewardState::default(),
@@ -343,7 +352,7 @@ impl<D: Disk> RewardJournal<D> {
             let age = inheritance.age(moment.log_time, self.limits.horizon, key, reward_state);
             return Ok((age, counted, reward_state));
         }
-        let own = &mut self.learnt.own;
+        let own = &mut self.journal_state.own;
         let age = self.boots.age(moment.log_time, moment.decided, key.decision);
         let reward_state = match age {
             Age::Young if is_looked_at => own.rewarded.state(&self.disk, key)?,
@@ -354,24 +363,24 @@ impl<D: Disk> RewardJournal<D> {
 
     pub(super) fn write(&mut self, content: Content) -> Result<(), LaneError> {
         let segment = self.journal.last_segment();
-        self.learnt.fold(&self.disk, segment, &content)?;
-        self.journal.append(&Entry { content: Some(content) }.encode_to_vec());
+        self.journal_state.fold(&self.disk, segment, &content)?;
+        self.journal.append(&JournalEntry { content: Some(content) }.encode_to_vec());
         Ok(())
     }
 
     fn close_if_full(&mut self) -> Result<(), LaneError> {
-        if self.learnt.open.is_full() { self.close_delta() } else { Ok(()) }
+        if self.journal_state.open.is_full() { self.close_delta() } else { Ok(()) }
     }
 
     fn close_delta(&mut self) -> Result<(), LaneError> {
-        self.write(Content::Sealed(self.learnt.next_delta))
+        self.write(Content::Sealed(self.journal_state.next_delta))
     }
 
     /// Number of the delta with which all rewards so far are committed; 0 if they already are.
     fn last_delta(&self) -> u64 {
-        match self.learnt.open.is_empty() {
-            false => self.learnt.next_delta,
-            true => self.learnt.sealed.back().map_or(0, |sealed| sealed.number),
+        match self.journal_state.open.is_empty() {
+            false => self.journal_state.next_delta,
+            true => self.journal_state.sealed.back().map_or(0, |sealed| sealed.number),
         }
     }
 
@@ -381,11 +390,11 @@ impl<D: Disk> RewardJournal<D> {
     fn credited_to_be_taken_back(
         &mut self,
         items: &[Feedback],
-        moment: Moment<'_>,
-    ) -> Result<HashMap<RewardKey, Option<Option<Credited>>>, LaneError> {
+        moment: JournalContext<'_>,
+    ) -> Result<HashMap<RewardKey, Option<Option<CreditedCell>>>, LaneError> {
         let retractions = items.iter().filter(|feedback| feedback.retract);
         let retractions = retractions.filter(|feedback| is_looked_at(feedback, moment.ledger));
-        let mut found: HashMap<RewardKey, Option<Option<Credited>>> =
+        let mut found: HashMap<RewardKey, Option<Option<CreditedCell>>> =
             retractions.map(|feedback| (key_of(feedback), None)).collect();
         if found.is_empty() {
             return Ok(found);
@@ -393,15 +402,16 @@ impl<D: Disk> RewardJournal<D> {
         let mut missing = 0;
         let mut rewarded: Vec<DecisionNumber> = Vec::new();
         for key in found.keys() {
-            if self.learnt.account(&self.disk, key.home)?.rewarded.state(&self.disk, key)?.rewarded {
+            if self.journal_state.account(&self.disk, key.home)?.rewarded.state(&self.disk, key)?.rewarded {
                 rewarded.push(key.decision);
                 missing += 1;
             }
         }
         self.journal.flush(&mut self.disk)?;
-        for segment in self.learnt.segments_with(&rewarded) {
+        for segment in self.journal_state.segments_with(&rewarded) {
             self.journal.scan(&self.disk, Position { segment, byte: 0 }, segment, |record, _| {
-                let Ok(Entry { content: Some(Content::Kept(kept)) }) = Entry::decode(record) else {
+                let Ok(JournalEntry { content: Some(Content::Kept(kept)) }) = JournalEntry::decode(record)
+                else {
                     return true;
                 };
                 if !kept.retract
@@ -425,19 +435,19 @@ impl<D: Disk> RewardJournal<D> {
 
     /// Called when the last segment is full. Sums up everything until now and begins a new segment.
     fn checkpoint(&mut self) -> Result<(), LaneError> {
-        self.learnt.save(&mut self.disk)?;
+        self.journal_state.save(&mut self.disk)?;
         let from_segment = self.journal.last_segment() + 1;
-        self.disk.replace(CHECKPOINT, &checked(&self.learnt.checkpoint(from_segment)))?;
+        self.disk.replace(CHECKPOINT, &checked(&self.journal_state.checkpoint(from_segment)))?;
         self.journal.begin_segment();
-        self.journal.keep_within(&mut self.disk, self.limits.journal_bytes, from_segment)?;
-        self.learnt.forget_segments_before(self.journal.first_segment());
+        self.journal.trim_to(&mut self.disk, self.limits.journal_bytes, from_segment)?;
+        self.journal_state.forget_segments_before(self.journal.first_segment());
         self.checkpoint_due = false;
         Ok(())
     }
 }
 
-fn cell_of(credit: Credit, feedback: &Feedback) -> Cell {
-    Cell {
+fn cell_of(credit: Credit, feedback: &Feedback) -> DeltaCell {
+    DeltaCell {
         rollout: credit.rollout,
         started_at: credit.started_at,
         arm: credit.arm,
@@ -454,12 +464,12 @@ fn key_of(feedback: &Feedback) -> RewardKey {
 }
 
 /// Whether a rollout uses the metric. For other metrics nothing is read from disk or kept in memory.
-fn is_looked_at(feedback: &Feedback, ledger: &dyn Ledger) -> bool {
+fn is_looked_at(feedback: &Feedback, ledger: &dyn ArmLookup) -> bool {
     let metric = feedback.metric.as_ref();
     metric.is_none() || ledger.credit_to(&feedback.decision, metric, None).is_ok()
 }
 
-fn counted_cell(arm: CountedArm) -> Cell {
+fn counted_cell(arm: CountedArm) -> DeltaCell {
     let CountedArm { rollout, started_at, model_id: _, arm, epoch, slice } = arm;
-    Cell { rollout, started_at, arm, epoch, slice, cluster: 0, metric: DECISIONS }
+    DeltaCell { rollout, started_at, arm, epoch, slice, cluster: 0, metric: DECISIONS }
 }

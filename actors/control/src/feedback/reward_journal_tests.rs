@@ -10,38 +10,38 @@ use proptest::prelude::*;
 use starling_domain::rollouts::learning::{DECISIONS, PRIMARY};
 use starling_domain::{LogIndex, LogTime};
 
-use super::deltas::{Cell, Sums};
-use super::disk::FolderDisk;
-use super::item::{Feedback, Said, Verdict};
-use super::learnt::Sealed;
-use super::ledger::{Ledger, NoCredit};
-use super::memory_disk::MemoryDisk;
-use super::reward_journal::{JournalLimits, Moment, RewardJournal};
+use super::deltas::{DeltaCell, Sums};
+use super::disk::FolderStore;
+use super::item::{Disposition, Feedback, RewardInput};
+use super::journal_state::SealedDelta;
+use super::ledger::{ArmLookup, NoCredit};
+use super::memory_disk::MemoryStore;
+use super::reward_journal::{JournalContext, JournalLimits, RewardJournal};
 use super::testing::{HOME, OneRollout, feedback};
 
 const LIMITS: JournalLimits = JournalLimits {
     horizon: Duration::from_secs(3_600),
     segment_bytes: 600,
     journal_bytes: 1 << 30,
-    aside_bytes: 1 << 20,
+    parked_bytes: 1 << 20,
 };
 const ROLLOUT: OneRollout = OneRollout { instead: None, by_decision: false };
 const DECIDED: u64 = 1_000_000;
 
-fn moment(ledger: &OneRollout) -> Moment<'_> {
+fn moment(ledger: &OneRollout) -> JournalContext<'_> {
     let log_time = LogTime::from_micros(1_000_000);
-    Moment { ledger, log_time, applied: LogIndex::new(100), unix_micros: 1, decided: DECIDED }
+    JournalContext { ledger, log_time, applied: LogIndex::new(100), unix_micros: 1, decided: DECIDED }
 }
 
 /// The sums that the log has after applying the deltas.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Log {
     mark: u64,
-    sums: BTreeMap<Cell, Sums>,
+    sums: BTreeMap<DeltaCell, Sums>,
 }
 
 impl Log {
-    fn apply(&mut self, sealed: &Sealed) {
+    fn apply(&mut self, sealed: &SealedDelta) {
         if sealed.number <= self.mark {
             return;
         }
@@ -58,16 +58,16 @@ impl Log {
 }
 
 fn retraction(sequence: u64) -> Feedback {
-    Feedback { retract: true, said: Said::Nothing, ..feedback(sequence) }
+    Feedback { retract: true, said: RewardInput::Nothing, ..feedback(sequence) }
 }
 
-fn take<D: super::disk::Disk>(home: &mut RewardJournal<D>, items: &[Feedback]) -> Vec<Verdict> {
+fn take<D: super::disk::FileStore>(home: &mut RewardJournal<D>, items: &[Feedback]) -> Vec<Disposition> {
     let taken = home.take(items, moment(&ROLLOUT)).unwrap();
     home.sync().unwrap();
     taken.iter().map(|taken| taken.answer.verdict).collect()
 }
 
-fn drain<D: super::disk::Disk>(home: &mut RewardJournal<D>, log: &mut Log) {
+fn drain<D: super::disk::FileStore>(home: &mut RewardJournal<D>, log: &mut Log) {
     while let Some(sealed) = home.seal().unwrap().cloned() {
         log.apply(&sealed);
         home.committed(sealed.number).unwrap();
@@ -94,14 +94,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn item(sequence: u64, retract: bool, quarters: i8) -> Feedback {
     match retract {
         true => retraction(sequence),
-        false => Feedback { said: Said::Number(f64::from(quarters) / 4.0), ..feedback(sequence) },
+        false => Feedback { said: RewardInput::Number(f64::from(quarters) / 4.0), ..feedback(sequence) },
     }
 }
 
 /// Carries out the steps. Returns true if the disk failed on the way. Adds all feedback that was sent to
 /// `said`.
 fn live(
-    home: &mut RewardJournal<MemoryDisk>,
+    home: &mut RewardJournal<MemoryStore>,
     steps: &mut std::vec::IntoIter<Step>,
     log: &mut Log,
     said: &mut Vec<Vec<Feedback>>,
@@ -122,7 +122,7 @@ fn live(
                 log.apply(&sealed);
                 if is_answered { home.committed(sealed.number) } else { Ok(()) }
             }),
-            Step::KeepHouse => home.keep_house(LogTime::from_micros(1_000_000), DECIDED),
+            Step::KeepHouse => home.maintain(LogTime::from_micros(1_000_000), DECIDED),
         };
         if outcome.is_err() {
             return true;
@@ -142,7 +142,7 @@ proptest! {
         steps in steps(),
         crashes in prop::collection::vec((1_u32..40, any::<u8>()), 0..6),
     ) {
-        let mut disk = MemoryDisk::default();
+        let mut disk = MemoryStore::default();
         let mut log = Log::default();
         let mut said = Vec::new();
         let mut steps = steps.into_iter();
@@ -191,7 +191,7 @@ proptest! {
             rewards.iter().map(|(sequence, value)| item(*sequence, false, *value)).collect();
         items.extend(retracted.iter().map(|sequence| retraction(*sequence)));
         let learn = |items: &[Feedback]| {
-            let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+            let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
             let mut log = Log::default();
             for some in items.chunks(7) {
                 take(&mut home, some);
@@ -209,15 +209,18 @@ proptest! {
 
 #[test]
 fn a_second_reward_is_a_duplicate_also_after_a_crash_and_through_checkpoints() {
-    let disk = MemoryDisk::default();
+    let disk = MemoryStore::default();
     let mut home = RewardJournal::open(disk.clone(), HOME, 1, LIMITS).unwrap();
     for sequence in 1..=100 {
-        assert_eq!(take(&mut home, &[feedback(sequence)]), [Verdict::Recorded]);
-        home.keep_house(LogTime::from_micros(1_000_000), DECIDED).unwrap();
+        assert_eq!(take(&mut home, &[feedback(sequence)]), [Disposition::Recorded]);
+        home.maintain(LogTime::from_micros(1_000_000), DECIDED).unwrap();
     }
     let mut home = RewardJournal::open(disk.after_crash(0), HOME, 1, LIMITS).unwrap();
-    let other_value = Feedback { said: Said::Flag(false), ..feedback(3) };
-    assert_eq!(take(&mut home, &[feedback(3), other_value]), [Verdict::Duplicate, Verdict::Duplicate]);
+    let other_value = Feedback { said: RewardInput::Flag(false), ..feedback(3) };
+    assert_eq!(
+        take(&mut home, &[feedback(3), other_value]),
+        [Disposition::Duplicate, Disposition::Duplicate]
+    );
     let mut log = Log::default();
     drain(&mut home, &mut log);
     assert_eq!(log.sums.values().map(|sums| sums.count).sum::<i64>(), 100);
@@ -225,17 +228,20 @@ fn a_second_reward_is_a_duplicate_also_after_a_crash_and_through_checkpoints() {
 
 #[test]
 fn a_retraction_takes_back_what_was_credited_however_long_ago_and_only_once() {
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     let mut log = Log::default();
-    let half = Feedback { said: Said::Number(0.5), ..feedback(1) };
+    let half = Feedback { said: RewardInput::Number(0.5), ..feedback(1) };
     take(&mut home, &[half]);
     for sequence in 2..=60 {
         take(&mut home, &[feedback(sequence)]);
-        home.keep_house(LogTime::from_micros(1_000_000), DECIDED).unwrap();
+        home.maintain(LogTime::from_micros(1_000_000), DECIDED).unwrap();
     }
     drain(&mut home, &mut log);
     let verdicts = take(&mut home, &[retraction(1), retraction(1), retraction(60), feedback(1)]);
-    assert_eq!(verdicts, [Verdict::Retracted, Verdict::Duplicate, Verdict::Retracted, Verdict::Duplicate]);
+    assert_eq!(
+        verdicts,
+        [Disposition::Retracted, Disposition::Duplicate, Disposition::Retracted, Disposition::Duplicate]
+    );
     drain(&mut home, &mut log);
     assert_eq!(log.sums.values().map(|sums| sums.count).sum::<i64>(), 58);
     assert_eq!(log.sums.values().map(|sums| sums.sum).sum::<i128>(), 58 << 24);
@@ -243,9 +249,12 @@ fn a_retraction_takes_back_what_was_credited_however_long_ago_and_only_once() {
 
 #[test]
 fn a_reward_and_its_retraction_in_one_request_come_to_nothing() {
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     let verdicts = take(&mut home, &[feedback(1), retraction(1), retraction(2), feedback(2)]);
-    assert_eq!(verdicts, [Verdict::Recorded, Verdict::Retracted, Verdict::Retracted, Verdict::Retracted]);
+    assert_eq!(
+        verdicts,
+        [Disposition::Recorded, Disposition::Retracted, Disposition::Retracted, Disposition::Retracted]
+    );
     let mut log = Log::default();
     drain(&mut home, &mut log);
     assert_eq!(log.sums, BTreeMap::new());
@@ -253,59 +262,67 @@ fn a_reward_and_its_retraction_in_one_request_come_to_nothing() {
 
 #[test]
 fn nonsense_leaves_the_sums_untouched_and_can_be_corrected() {
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     let said = |said| Feedback { said, ..feedback(1) };
-    let items = [said(Said::Number(f64::NAN)), said(Said::Number(1.5)), said(Said::Nothing), feedback(1)];
+    let items = [
+        said(RewardInput::Number(f64::NAN)),
+        said(RewardInput::Number(1.5)),
+        said(RewardInput::Nothing),
+        feedback(1),
+    ];
     assert_eq!(
         take(&mut home, &items),
-        [Verdict::Invalid, Verdict::OutOfRange, Verdict::Invalid, Verdict::Recorded]
+        [Disposition::Invalid, Disposition::OutOfRange, Disposition::Invalid, Disposition::Recorded]
     );
     let mut never_made = feedback(DECIDED + 1);
-    assert_eq!(take(&mut home, &[never_made.clone()]), [Verdict::Unknown]);
+    assert_eq!(take(&mut home, &[never_made.clone()]), [Disposition::Unknown]);
     never_made.decision.boot = 9;
-    assert_eq!(take(&mut home, &[never_made]), [Verdict::Unknown]);
+    assert_eq!(take(&mut home, &[never_made]), [Disposition::Unknown]);
 }
 
 #[test]
 fn late_rewards_are_kept_and_not_credited_and_their_bits_are_forgotten() {
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     take(&mut home, &[feedback(1)]);
-    home.keep_house(LogTime::from_micros(1_000_000), 1_048_575).unwrap();
+    home.maintain(LogTime::from_micros(1_000_000), 1_048_575).unwrap();
     let late = LogTime::from_micros(2 * 3_600_000_000);
     let kept = home.bytes();
-    let moment = Moment { log_time: late, decided: 1_048_580, ..moment(&ROLLOUT) };
+    let moment = JournalContext { log_time: late, decided: 1_048_580, ..moment(&ROLLOUT) };
     let taken = home.take(&[feedback(2), feedback(1_048_576)], moment).unwrap();
-    assert_eq!(taken[0].answer.verdict, Verdict::Late);
+    assert_eq!(taken[0].answer.verdict, Disposition::Late);
     assert!(taken[0].answer.reason.contains("feedback_horizon"), "{}", taken[0].answer.reason);
-    assert_eq!(taken[1].answer.verdict, Verdict::Recorded);
-    home.keep_house(late, 1_048_580).unwrap();
+    assert_eq!(taken[1].answer.verdict, Disposition::Recorded);
+    home.maintain(late, 1_048_580).unwrap();
     assert!(home.bytes() > kept);
 }
 
 #[test]
 fn feedback_without_a_rollout_is_kept_once() {
     let none = OneRollout { instead: Some(NoCredit::NotInExperiment("no rollout".into())), ..ROLLOUT };
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     let taken = home.take(&[feedback(1), feedback(1)], moment(&none)).unwrap();
-    assert_eq!(taken[0].answer.verdict, Verdict::NotInExperiment);
-    assert_eq!(taken[1].answer.verdict, Verdict::Duplicate);
+    assert_eq!(taken[0].answer.verdict, Disposition::NotInExperiment);
+    assert_eq!(taken[1].answer.verdict, Disposition::Duplicate);
     assert!(home.seal().unwrap().is_none());
-    assert_eq!(take(&mut home, &[retraction(1)]), [Verdict::Retracted]);
+    assert_eq!(take(&mut home, &[retraction(1)]), [Disposition::Retracted]);
 }
 
 #[test]
 fn a_reward_stands_at_the_time_at_which_its_decision_is_counted_whichever_comes_first() {
     let second = |second: u64| LogTime::from_micros(second * 1_000_000);
     let ledger = OneRollout { by_decision: true, ..ROLLOUT };
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
-    let count = |home: &mut RewardJournal<MemoryDisk>, at: u64, answered: u64| {
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
+    let count = |home: &mut RewardJournal<MemoryStore>, at: u64, answered: u64| {
         let arms = ledger.counted_arms(home.counted_at().unwrap_or_else(|| second(at)));
         let arms = arms.into_iter().map(|arm| (arm, answered)).collect();
         home.count_arms(arms, second(at), answered).unwrap();
     };
-    let reward = |home: &mut RewardJournal<MemoryDisk>, at: u64, sequence: u64| {
-        let moment = Moment { log_time: second(at), ..moment(&ledger) };
-        assert_eq!(home.take(&[feedback(sequence)], moment).unwrap()[0].answer.verdict, Verdict::Recorded);
+    let reward = |home: &mut RewardJournal<MemoryStore>, at: u64, sequence: u64| {
+        let moment = JournalContext { log_time: second(at), ..moment(&ledger) };
+        assert_eq!(
+            home.take(&[feedback(sequence)], moment).unwrap()[0].answer.verdict,
+            Disposition::Recorded
+        );
     };
     count(&mut home, 10, 0);
     reward(&mut home, 11, 2);
@@ -328,15 +345,15 @@ fn a_reward_stands_at_the_time_at_which_its_decision_is_counted_whichever_comes_
 
 #[test]
 fn a_home_that_has_lost_its_files_goes_on_where_the_log_is() {
-    let disk = MemoryDisk::default();
+    let disk = MemoryStore::default();
     let mut home = RewardJournal::open(disk.clone(), HOME, 2, LIMITS).unwrap();
     assert!(home.has_lost_its_place());
-    home.go_on_after(57).unwrap();
+    home.resume_after(57).unwrap();
     assert!(!home.has_lost_its_place());
     let of_before = feedback(1);
     let mut of_now = feedback(1);
     of_now.decision.boot = 2;
-    assert_eq!(take(&mut home, &[of_before, of_now]), [Verdict::Late, Verdict::Recorded]);
+    assert_eq!(take(&mut home, &[of_before, of_now]), [Disposition::Late, Disposition::Recorded]);
     // The place is also kept if the node dies before its first delta.
     let mut home = RewardJournal::open(disk.after_crash(0), HOME, 3, LIMITS).unwrap();
     assert!(!home.has_lost_its_place());
@@ -346,12 +363,12 @@ fn a_home_that_has_lost_its_files_goes_on_where_the_log_is() {
 #[test]
 fn a_folder_is_a_disk_like_the_one_in_memory() {
     let folder = tempfile::tempdir().unwrap();
-    let disk = || FolderDisk::open(&folder.path().join("feedback"), true).unwrap();
+    let disk = || FolderStore::open(&folder.path().join("feedback"), true).unwrap();
     let mut log = Log::default();
     let mut home = RewardJournal::open(disk(), HOME, 1, LIMITS).unwrap();
     for sequence in 1..=50 {
-        assert_eq!(take(&mut home, &[feedback(sequence)]), [Verdict::Recorded]);
-        home.keep_house(LogTime::from_micros(1_000_000), DECIDED).unwrap();
+        assert_eq!(take(&mut home, &[feedback(sequence)]), [Disposition::Recorded]);
+        home.maintain(LogTime::from_micros(1_000_000), DECIDED).unwrap();
     }
     drop(home);
     let mut home = RewardJournal::open(disk(), HOME, 2, LIMITS).unwrap();
@@ -359,7 +376,7 @@ fn a_folder_is_a_disk_like_the_one_in_memory() {
     let items = [feedback(1), feedback(50), retraction(50), feedback(51)];
     assert_eq!(
         take(&mut home, &items),
-        [Verdict::Duplicate, Verdict::Duplicate, Verdict::Retracted, Verdict::Recorded]
+        [Disposition::Duplicate, Disposition::Duplicate, Disposition::Retracted, Disposition::Recorded]
     );
     drain(&mut home, &mut log);
     assert_eq!(log.sums.values().map(|sums| sums.count).sum::<i64>(), 50);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::disk::Disk;
+use super::disk::FileStore;
 use crate::frames::{self, HEAD_BYTES};
 
 /// The segment of a record and the byte at which it begins.
@@ -49,7 +49,7 @@ pub struct Segments {
 
 impl Segments {
     /// Finds the segments, and cuts off an incomplete end.
-    pub fn open(disk: &mut impl Disk, name: &str, segment_bytes_max: u64) -> Result<Self, LaneError> {
+    pub fn open(disk: &mut impl FileStore, name: &str, segment_bytes_max: u64) -> Result<Self, LaneError> {
         let mut lane = Self {
             name: name.to_owned(),
             segment_bytes_max,
@@ -81,7 +81,6 @@ impl Segments {
         self.bytes() == 0
     }
 
-    /// Size of all segments.
     pub fn bytes(&self) -> u64 {
         self.segments.values().sum::<u64>() + self.buffer.len() as u64
     }
@@ -114,7 +113,7 @@ impl Segments {
     }
 
     /// Writes the appended records to the disk, so that they can be read back.
-    pub fn flush(&mut self, disk: &mut impl Disk) -> io::Result<()> {
+    pub fn flush(&mut self, disk: &mut impl FileStore) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -126,7 +125,7 @@ impl Segments {
     }
 
     /// Makes the appended records durable. Returns true if the segment is full.
-    pub fn sync(&mut self, disk: &mut impl Disk) -> io::Result<bool> {
+    pub fn sync(&mut self, disk: &mut impl FileStore) -> io::Result<bool> {
         self.flush(disk)?;
         let (segment, bytes) = (self.last_segment(), self.end().byte);
         disk.sync(&self.file(segment))?;
@@ -140,7 +139,7 @@ impl Segments {
     }
 
     /// Removes the segments before this one, but never the last.
-    pub fn remove_before(&mut self, disk: &mut impl Disk, segment: u64) -> io::Result<()> {
+    pub fn remove_before(&mut self, disk: &mut impl FileStore, segment: u64) -> io::Result<()> {
         let last = self.last_segment();
         while let Some((&first, _)) = self.segments.first_key_value().filter(|(n, _)| **n < segment.min(last))
         {
@@ -151,7 +150,7 @@ impl Segments {
     }
 
     /// Removes the oldest segments before `before` until at most `bytes_max` bytes are left.
-    pub fn keep_within(&mut self, disk: &mut impl Disk, bytes_max: u64, before: u64) -> io::Result<()> {
+    pub fn trim_to(&mut self, disk: &mut impl FileStore, bytes_max: u64, before: u64) -> io::Result<()> {
         let mut left = self.bytes();
         let mut first_kept = self.first_segment();
         for (&number, &bytes) in self.segments.range(..before) {
@@ -168,7 +167,7 @@ impl Segments {
     /// `through`, until `look` returns false. Appended records must have been flushed.
     pub fn scan(
         &self,
-        disk: &impl Disk,
+        disk: &impl FileStore,
         from: Position,
         through: u64,
         mut look: impl FnMut(&[u8], Position) -> bool,
@@ -215,10 +214,10 @@ fn whole_bytes(content: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-    use super::super::memory_disk::MemoryDisk;
+    use super::super::memory_disk::MemoryStore;
     use super::*;
 
-    fn read(lane: &Segments, disk: &MemoryDisk) -> Vec<String> {
+    fn read(lane: &Segments, disk: &MemoryStore) -> Vec<String> {
         let mut records = Vec::new();
         let look = |record: &[u8], _| {
             records.push(String::from_utf8(record.to_vec()).unwrap());
@@ -230,7 +229,7 @@ mod tests {
 
     #[test]
     fn what_was_synced_is_read_back_and_what_was_torn_is_not() {
-        let mut disk = MemoryDisk::default();
+        let mut disk = MemoryStore::default();
         let mut lane = Segments::open(&mut disk, "lane", 1 << 20).unwrap();
         lane.append(b"one");
         lane.append(b"two");
@@ -251,7 +250,7 @@ mod tests {
 
     #[test]
     fn full_segments_are_left_behind_and_removed_from_the_front() {
-        let mut disk = MemoryDisk::default();
+        let mut disk = MemoryStore::default();
         let mut lane = Segments::open(&mut disk, "lane", 20).unwrap();
         for record in [b"first", b"other"] {
             lane.append(record);
@@ -271,7 +270,7 @@ mod tests {
 
     #[test]
     fn damage_in_a_sealed_segment_is_named() {
-        let mut disk = MemoryDisk::default();
+        let mut disk = MemoryStore::default();
         let mut lane = Segments::open(&mut disk, "lane", 1).unwrap();
         lane.append(b"first");
         lane.sync(&mut disk).unwrap();

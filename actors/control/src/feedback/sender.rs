@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::FeedbackError;
 use super::metrics::FeedbackMetrics;
-use super::replicated::{NotTaken, Replicated};
+use super::replicated::{DeltaError, ReplicatedLog};
 use super::store::Store;
 
 /// Shortest time between two deltas of one node.
@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(super) struct Sender {
     pub(super) store: Store,
-    pub(super) replicated: Arc<dyn Replicated>,
+    pub(super) replicated: Arc<dyn ReplicatedLog>,
     /// True once this node has caught up with the log and knows which of its deltas the log has. Nothing may
     /// be sent before, because an old state would lead to an old format.
     pub(super) has_place: Arc<watch::Sender<bool>>,
@@ -78,7 +78,7 @@ impl Sender {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let confirmed = self.replicated.confirmed();
-        let _ = self.store.go_on_after(confirmed).await;
+        let _ = self.store.resume_after(confirmed).await;
         self.confirm(confirmed).await;
         self.has_place.send_replace(true);
     }
@@ -98,11 +98,11 @@ impl Sender {
                 self.metrics.commit_seconds.observe(began.elapsed().as_secs_f64());
                 self.confirm(sealed.number).await;
             }
-            Err(NotTaken::NotNow(reason)) => {
+            Err(DeltaError::NotNow(reason)) => {
                 tracing::debug!(reason, number = sealed.number, "rewards wait for the log");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(NotTaken::Never(reason)) => {
+            Err(DeltaError::Never(reason)) => {
                 tracing::error!(
                     reason,
                     number = sealed.number,

@@ -13,7 +13,7 @@ use starling_domain::rollouts::spec::{Gate, GateTest, Guardrail, Reward, RewardK
 use starling_domain::{Epoch, LogTime, MetricName, Ordinal, Rollout, State};
 use starling_statistics::sums::Fixed;
 
-use super::ledger::{CountedArm, Credit, Ledger, NoCredit, RewardRule};
+use super::ledger::{ArmLookup, CountedArm, Credit, NoCredit, RewardRule};
 use crate::rollout::reward_scale::fixed;
 
 pub struct StateLedger {
@@ -47,7 +47,7 @@ impl StateLedger {
     }
 }
 
-impl Ledger for StateLedger {
+impl ArmLookup for StateLedger {
     fn credit_to(
         &self,
         decision: &Decision,
@@ -91,7 +91,7 @@ impl Ledger for StateLedger {
             epoch,
             slice: learner.slice_of(decision, counted),
             metric,
-            clustered: learner.rollout.tells_clusters_apart(),
+            clustered: learner.rollout.is_clustered(),
             rule: Arc::clone(rule),
         })
     }

@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
-use starling_raft::artefacts::check_room;
+use starling_raft::artefacts::check_space;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
 
 use super::FeedbackError;
-use super::disk::{Disk, FolderDisk};
-use super::following::Following;
-use super::item::{Feedback, Verdict};
-use super::learnt::Sealed;
+use super::disk::{FileStore, FolderStore};
+use super::following::FollowedNodes;
+use super::item::{Disposition, Feedback};
+use super::journal_state::SealedDelta;
 use super::ledger::CountedArm;
-use super::outbox::{Full, Outbox, Parcel};
-use super::replicated::Replicated;
-use super::reward_journal::{JournalLimits, Moment, RewardJournal, Taken};
+use super::outbox::{FeedbackOutbox, OutboxBatch, OutboxFull};
+use super::replicated::ReplicatedLog;
+use super::reward_journal::{JournalContext, JournalLimits, PendingReceipt, RewardJournal};
 use super::segments::{LaneError, Position};
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::Traffic;
@@ -30,7 +30,7 @@ const ITEMS_WAITING_MAX: usize = 100_000;
 const ORDERS_WAITING_MAX: usize = 4_096;
 /// Most items that are written with one flush.
 const ITEMS_PER_FLUSH_MAX: usize = 50_000;
-/// Time between two calls of [`RewardJournal::keep_house`].
+/// Time between two calls of [`RewardJournal::maintain`].
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two counts of the answers of each arm, for rollouts in which decisions without a reward
 /// count.
@@ -64,17 +64,17 @@ pub(super) struct Sizes {
     pub(super) outbox_bytes: u64,
 }
 
-enum Order {
-    Take { items: Vec<Feedback>, reply: oneshot::Sender<Result<Vec<Taken>, FeedbackError>> },
-    KeepAside { items: Vec<(Feedback, Verdict)>, reply: oneshot::Sender<()> },
-    Put { home: NodeId, items: Vec<Feedback>, reply: oneshot::Sender<Result<(), Full>> },
+enum StoreRequest {
+    Take { items: Vec<Feedback>, reply: oneshot::Sender<Result<Vec<PendingReceipt>, FeedbackError>> },
+    KeepAside { items: Vec<(Feedback, Disposition)>, reply: oneshot::Sender<()> },
+    Put { home: NodeId, items: Vec<Feedback>, reply: oneshot::Sender<Result<(), OutboxFull>> },
     Waiting { reply: oneshot::Sender<Vec<NodeId>> },
-    First { home: NodeId, items_max: usize, reply: oneshot::Sender<Option<Parcel>> },
+    First { home: NodeId, items_max: usize, reply: oneshot::Sender<Option<OutboxBatch>> },
     Delivered { home: NodeId, until: Position },
     GoOnAfter { number: u64 },
-    Seal { reply: oneshot::Sender<Option<Sealed>> },
+    Seal { reply: oneshot::Sender<Option<SealedDelta>> },
     Committed { number: u64 },
-    Following { reply: oneshot::Sender<Following> },
+    Following { reply: oneshot::Sender<FollowedNodes> },
     Hear { node: NodeId, said: Vec<(LogTime, Credits)>, reply: oneshot::Sender<()> },
     Miss { node: NodeId },
     HeardUntil { until: LogIndex },
@@ -87,7 +87,7 @@ enum Order {
 /// Sends orders to the thread. Cheap to clone; the thread ends with the last clone.
 #[derive(Clone)]
 pub(super) struct Store {
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<StoreRequest>,
     folder: Arc<Path>,
     room: Arc<Semaphore>,
     failure: Arc<OnceLock<String>>,
@@ -97,12 +97,12 @@ impl Store {
     /// Opens the files, and starts the thread.
     pub(super) fn start(
         config: StoreConfig,
-        replicated: Arc<dyn Replicated>,
+        replicated: Arc<dyn ReplicatedLog>,
         counts: NodeCounts,
     ) -> Result<Self, LaneError> {
         let disk = |name: &str| folder(&config.folder.join(name), config.is_durable);
         let home = RewardJournal::open(disk("home")?, config.node, config.boot, config.home)?;
-        let outbox = Outbox::open(disk("outbox")?, config.outbox_bytes_max)?;
+        let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
         let (orders, receiver) = mpsc::channel(ORDERS_WAITING_MAX);
         let failure = Arc::new(OnceLock::new());
         let writer = Writer { home, outbox, replicated, counts, is_closed: false };
@@ -120,21 +120,21 @@ impl Store {
     /// Judges feedback about decisions that this node answers for. The answers are returned after the
     /// feedback is on disk. Returns [`FeedbackError::Behind`] if this node does not answer for all of the
     /// decisions yet.
-    pub(super) async fn take(&self, items: Vec<Feedback>) -> Result<Vec<Taken>, FeedbackError> {
+    pub(super) async fn take(&self, items: Vec<Feedback>) -> Result<Vec<PendingReceipt>, FeedbackError> {
         let _room = self.room_for(items.len())?;
-        self.ask(|reply| Order::Take { items, reply }).await?
+        self.ask(|reply| StoreRequest::Take { items, reply }).await?
     }
 
     /// Keeps feedback that no home can judge.
-    pub(super) async fn keep_aside(&self, items: Vec<(Feedback, Verdict)>) -> Result<(), FeedbackError> {
+    pub(super) async fn park(&self, items: Vec<(Feedback, Disposition)>) -> Result<(), FeedbackError> {
         let _room = self.room_for(items.len())?;
-        self.ask(|reply| Order::KeepAside { items, reply }).await
+        self.ask(|reply| StoreRequest::KeepAside { items, reply }).await
     }
 
     /// Keeps all items for their home, or none.
     pub(super) async fn put(&self, home: NodeId, items: Vec<Feedback>) -> Result<(), FeedbackError> {
         let _room = self.room_for(items.len())?;
-        let put = self.ask(|reply| Order::Put { home, items, reply }).await?;
+        let put = self.ask(|reply| StoreRequest::Put { home, items, reply }).await?;
         put.map_err(|full| FeedbackError::Overloaded {
             text: full.to_string(),
             retry_after: RETRY_AFTER_ROOM,
@@ -143,7 +143,7 @@ impl Store {
 
     /// Homes with feedback in the outbox.
     pub(super) async fn waiting(&self) -> Result<Vec<NodeId>, FeedbackError> {
-        self.ask(|reply| Order::Waiting { reply }).await
+        self.ask(|reply| StoreRequest::Waiting { reply }).await
     }
 
     /// Returns the oldest feedback for a home.
@@ -151,79 +151,74 @@ impl Store {
         &self,
         home: NodeId,
         items_max: usize,
-    ) -> Result<Option<Parcel>, FeedbackError> {
-        self.ask(|reply| Order::First { home, items_max, reply }).await
+    ) -> Result<Option<OutboxBatch>, FeedbackError> {
+        self.ask(|reply| StoreRequest::First { home, items_max, reply }).await
     }
 
     /// Notes that the home has received everything before `until`.
     pub(super) async fn delivered(&self, home: NodeId, until: Position) -> Result<(), FeedbackError> {
-        self.tell(Order::Delivered { home, until }).await
+        self.tell(StoreRequest::Delivered { home, until }).await
     }
 
-    /// See [`RewardJournal::go_on_after`].
-    pub(super) async fn go_on_after(&self, number: u64) -> Result<(), FeedbackError> {
-        self.tell(Order::GoOnAfter { number }).await
+    pub(super) async fn resume_after(&self, number: u64) -> Result<(), FeedbackError> {
+        self.tell(StoreRequest::GoOnAfter { number }).await
     }
 
     /// See [`RewardJournal::seal`].
-    pub(super) async fn seal(&self) -> Result<Option<Sealed>, FeedbackError> {
-        self.ask(|reply| Order::Seal { reply }).await
+    pub(super) async fn seal(&self) -> Result<Option<SealedDelta>, FeedbackError> {
+        self.ask(|reply| StoreRequest::Seal { reply }).await
     }
 
     /// See [`RewardJournal::committed`].
     pub(super) async fn committed(&self, number: u64) -> Result<(), FeedbackError> {
-        self.tell(Order::Committed { number }).await
+        self.tell(StoreRequest::Committed { number }).await
     }
 
     /// See [`RewardJournal::following`].
-    pub(super) async fn following(&self) -> Result<Following, FeedbackError> {
-        self.ask(|reply| Order::Following { reply }).await
+    pub(super) async fn following(&self) -> Result<FollowedNodes, FeedbackError> {
+        self.ask(|reply| StoreRequest::Following { reply }).await
     }
 
-    /// See [`RewardJournal::hear`].
-    pub(super) async fn hear(
+    pub(super) async fn apply_credits(
         &self,
         node: NodeId,
         said: Vec<(LogTime, Credits)>,
     ) -> Result<(), FeedbackError> {
-        self.ask(|reply| Order::Hear { node, said, reply }).await
+        self.ask(|reply| StoreRequest::Hear { node, said, reply }).await
     }
 
-    /// See [`RewardJournal::miss`].
-    pub(super) async fn miss(&self, node: NodeId) -> Result<(), FeedbackError> {
-        self.tell(Order::Miss { node }).await
+    pub(super) async fn mark_gap(&self, node: NodeId) -> Result<(), FeedbackError> {
+        self.tell(StoreRequest::Miss { node }).await
     }
 
-    /// See [`RewardJournal::heard_until`].
-    pub(super) async fn heard_until(&self, until: LogIndex) -> Result<(), FeedbackError> {
-        self.tell(Order::HeardUntil { until }).await
+    pub(super) async fn mark_read(&self, until: LogIndex) -> Result<(), FeedbackError> {
+        self.tell(StoreRequest::HeardUntil { until }).await
     }
 
-    /// See [`RewardJournal::succeed`].
-    pub(super) async fn succeed(&self, node: NodeId, newest: DecisionNumber) -> Result<(), FeedbackError> {
-        self.ask(|reply| Order::Succeed { node, newest, reply }).await
+    pub(super) async fn take_over(&self, node: NodeId, newest: DecisionNumber) -> Result<(), FeedbackError> {
+        self.ask(|reply| StoreRequest::Succeed { node, newest, reply }).await
     }
 
     pub(super) async fn sizes(&self) -> Result<Sizes, FeedbackError> {
-        self.ask(|reply| Order::Sizes { reply }).await
+        self.ask(|reply| StoreRequest::Sizes { reply }).await
     }
 
     /// Counts the last decisions, and refuses all later calls of [`Store::take`]. Once the remaining deltas
     /// are confirmed, the log has every reward that this node has acknowledged.
     pub(super) async fn close(&self) -> Result<(), FeedbackError> {
-        self.ask(|reply| Order::Close { reply }).await
+        self.ask(|reply| StoreRequest::Close { reply }).await
     }
 
     /// Called when this node makes no more decisions. Marks the end on disk and ends the thread.
     pub(super) async fn end(&self) -> Result<(), FeedbackError> {
-        self.ask(|reply| Order::End { reply }).await
+        self.ask(|reply| StoreRequest::End { reply }).await
     }
 
     /// Checks that there is room on the disk and in the queue. Feedback leaves some disk space to the log, as
     /// models do.
     fn room_for(&self, items: usize) -> Result<tokio::sync::OwnedSemaphorePermit, FeedbackError> {
         // If the free space is unknown, a full disk shows when it is written to.
-        if let Ok(Err(full)) = check_room(&self.folder, 0) {
+        if let Ok(Err(full)) = check_space(&self.folder, 0) {
             return Err(FeedbackError::Overloaded { text: full.to_string(), retry_after: RETRY_AFTER_ROOM });
         }
         let items = u32::try_from(items).unwrap_or(u32::MAX);
@@ -236,11 +231,14 @@ impl Store {
         }
     }
 
-    async fn tell(&self, order: Order) -> Result<(), FeedbackError> {
+    async fn tell(&self, order: StoreRequest) -> Result<(), FeedbackError> {
         self.orders.send(order).await.map_err(|_| self.why_gone())
     }
 
-    async fn ask<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Result<T, FeedbackError> {
+    async fn ask<T>(
+        &self,
+        order: impl FnOnce(oneshot::Sender<T>) -> StoreRequest,
+    ) -> Result<T, FeedbackError> {
         let (reply, answer) = oneshot::channel();
         self.tell(order(reply)).await?;
         answer.await.map_err(|_| self.why_gone())
@@ -252,36 +250,36 @@ impl Store {
     }
 }
 
-fn folder(path: &Path, is_durable: bool) -> io::Result<FolderDisk> {
-    FolderDisk::open(path, is_durable)
+fn folder(path: &Path, is_durable: bool) -> io::Result<FolderStore> {
+    FolderStore::open(path, is_durable)
 }
 
 struct Writer<D> {
     home: RewardJournal<D>,
-    outbox: Outbox<D>,
-    replicated: Arc<dyn Replicated>,
+    outbox: FeedbackOutbox<D>,
+    replicated: Arc<dyn ReplicatedLog>,
     counts: NodeCounts,
     /// Whether the node is leaving the cluster, and judges no more feedback.
     is_closed: bool,
 }
 
 /// Sends an answer after the flush.
-type Answering = Box<dyn FnOnce() + Send>;
+type DeferredReply = Box<dyn FnOnce() + Send>;
 
-impl<D: Disk> Writer<D> {
+impl<D: FileStore> Writer<D> {
     /// Runs until the end, or until an error, after which the state of the files is unknown.
-    fn run(mut self, mut orders: mpsc::Receiver<Order>) -> Result<(), LaneError> {
+    fn run(mut self, mut orders: mpsc::Receiver<StoreRequest>) -> Result<(), LaneError> {
         let (mut last_housekeeping, mut last_counting) = (Instant::now(), Instant::now());
         self.keep_house()?;
         while let Some(order) = orders.blocking_recv() {
-            let mut answers: Vec<Answering> = Vec::new();
+            let mut answers: Vec<DeferredReply> = Vec::new();
             let mut ending = None;
             let mut items = 0;
             let mut next = Some(order);
             while let Some(order) = next.take() {
                 items += order.items();
                 match order {
-                    Order::End { reply } => ending = Some(reply),
+                    StoreRequest::End { reply } => ending = Some(reply),
                     order => answers.extend(self.carry_out(order)?),
                 }
                 if items < ITEMS_PER_FLUSH_MAX && ending.is_none() {
@@ -324,74 +322,74 @@ impl<D: Disk> Writer<D> {
     }
 
     fn keep_house(&mut self) -> Result<(), LaneError> {
-        self.home.keep_house(self.replicated.view().log_time, (self.counts.decided)())
+        self.home.maintain(self.replicated.view().log_time, (self.counts.decided)())
     }
 
     /// If the caller has gone, its answer is dropped; that is no error.
-    fn carry_out(&mut self, order: Order) -> Result<Option<Answering>, LaneError> {
-        fn later<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<Answering> {
+    fn carry_out(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, LaneError> {
+        fn later<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<DeferredReply> {
             Some(Box::new(move || drop(reply.send(answer))))
         }
         Ok(match order {
-            Order::Take { items, reply } => later(reply, self.take(&items)?),
-            Order::KeepAside { items, reply } => {
+            StoreRequest::Take { items, reply } => later(reply, self.take(&items)?),
+            StoreRequest::KeepAside { items, reply } => {
                 let now = unix_micros();
-                items.iter().for_each(|(feedback, verdict)| self.home.keep_aside(feedback, *verdict, now));
+                items.iter().for_each(|(feedback, verdict)| self.home.park(feedback, *verdict, now));
                 later(reply, ())
             }
-            Order::Put { home, items, reply } => {
+            StoreRequest::Put { home, items, reply } => {
                 let put = self.outbox.put(home, &items, unix_micros())?;
                 later(reply, put)
             }
-            Order::Waiting { reply } => later(reply, self.outbox.homes()),
-            Order::First { home, items_max, reply } => {
+            StoreRequest::Waiting { reply } => later(reply, self.outbox.homes()),
+            StoreRequest::First { home, items_max, reply } => {
                 self.outbox.sync()?;
                 later(reply, self.outbox.first(home, items_max)?)
             }
-            Order::Delivered { home, until } => {
+            StoreRequest::Delivered { home, until } => {
                 self.outbox.delivered(home, until)?;
                 None
             }
-            Order::GoOnAfter { number } => {
-                self.home.go_on_after(number)?;
+            StoreRequest::GoOnAfter { number } => {
+                self.home.resume_after(number)?;
                 None
             }
-            Order::Seal { reply } => later(reply, self.home.seal()?.cloned()),
-            Order::Committed { number } => {
+            StoreRequest::Seal { reply } => later(reply, self.home.seal()?.cloned()),
+            StoreRequest::Committed { number } => {
                 self.home.committed(number)?;
                 None
             }
-            Order::Following { reply } => later(reply, self.home.following()),
-            Order::Hear { node, said, reply } => {
-                self.home.hear(node, &said)?;
+            StoreRequest::Following { reply } => later(reply, self.home.following()),
+            StoreRequest::Hear { node, said, reply } => {
+                self.home.apply_credits(node, &said)?;
                 later(reply, ())
             }
-            Order::Miss { node } => {
-                self.home.miss(node)?;
+            StoreRequest::Miss { node } => {
+                self.home.mark_gap(node)?;
                 None
             }
-            Order::HeardUntil { until } => {
-                self.home.heard_until(until)?;
+            StoreRequest::HeardUntil { until } => {
+                self.home.mark_read(until)?;
                 None
             }
-            Order::Succeed { node, newest, reply } => {
-                self.home.succeed(node, newest, self.replicated.view().log_time)?;
+            StoreRequest::Succeed { node, newest, reply } => {
+                self.home.take_over(node, newest, self.replicated.view().log_time)?;
                 later(reply, ())
             }
-            Order::Sizes { reply } => {
+            StoreRequest::Sizes { reply } => {
                 let sizes = Sizes { store_bytes: self.home.bytes(), outbox_bytes: self.outbox.bytes() };
                 later(reply, sizes)
             }
-            Order::Close { reply } => {
+            StoreRequest::Close { reply } => {
                 self.is_closed = true;
                 self.count_arms()?;
                 later(reply, ())
             }
-            Order::End { .. } => None,
+            StoreRequest::End { .. } => None,
         })
     }
 
-    fn take(&mut self, items: &[Feedback]) -> Result<Result<Vec<Taken>, FeedbackError>, LaneError> {
+    fn take(&mut self, items: &[Feedback]) -> Result<Result<Vec<PendingReceipt>, FeedbackError>, LaneError> {
         if self.is_closed {
             return Ok(Err(FeedbackError::Unavailable("this node is leaving the cluster".to_owned())));
         }
@@ -411,7 +409,7 @@ impl<D: Disk> Writer<D> {
             }));
         }
         let view = self.replicated.view();
-        let moment = Moment {
+        let moment = JournalContext {
             ledger: &*view.ledger,
             log_time: view.log_time,
             applied: view.applied,
@@ -422,7 +420,7 @@ impl<D: Disk> Writer<D> {
     }
 }
 
-impl Order {
+impl StoreRequest {
     fn items(&self) -> usize {
         match self {
             Self::Take { items, .. } | Self::Put { items, .. } => items.len(),

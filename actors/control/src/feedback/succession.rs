@@ -14,8 +14,8 @@ use starling_domain::{LogIndex, LogTime, NodeId};
 use tokio::sync::watch;
 
 use super::FeedbackError;
-use super::following::Following;
-use super::replicated::{Predecessor, Replicated};
+use super::following::FollowedNodes;
+use super::replicated::{Predecessor, ReplicatedLog};
 use super::store::Store;
 
 /// Time between checks for removed nodes.
@@ -39,7 +39,11 @@ impl From<FeedbackError> for NotHeard {
 
 /// Runs until the store has ended. Begins when `has_place` is true, because a home that has lost its journal
 /// must not write before it knows the number of its next delta.
-pub(super) async fn run(store: Store, replicated: Arc<dyn Replicated>, mut has_place: watch::Receiver<bool>) {
+pub(super) async fn run(
+    store: Store,
+    replicated: Arc<dyn ReplicatedLog>,
+    mut has_place: watch::Receiver<bool>,
+) {
     if has_place.wait_for(|has_place| *has_place).await.is_err() {
         return;
     }
@@ -75,15 +79,15 @@ pub(super) async fn run(store: Store, replicated: Arc<dyn Replicated>, mut has_p
 /// Reads all new credits, then answers for the removed nodes.
 async fn take_over(
     store: &Store,
-    replicated: &dyn Replicated,
-    following: &mut Following,
+    replicated: &dyn ReplicatedLog,
+    following: &mut FollowedNodes,
     removed: &[Predecessor],
 ) -> Result<(), NotHeard> {
     let nodes = replicated.followed().into_iter().chain(removed.iter().map(|removed| removed.node));
     let nodes = nodes.filter(|node| !following.answered.contains(node)).collect();
     listen(store, replicated, following, nodes).await?;
     for Predecessor { node, newest } in removed {
-        store.succeed(*node, *newest).await?;
+        store.take_over(*node, *newest).await?;
         following.answered.insert(*node);
         tracing::info!(%node, "this node answers for the decisions of a removed one");
     }
@@ -94,8 +98,8 @@ async fn take_over(
 /// followed, all of them for the others.
 async fn listen(
     store: &Store,
-    replicated: &dyn Replicated,
-    following: &mut Following,
+    replicated: &dyn ReplicatedLog,
+    following: &mut FollowedNodes,
     nodes: BTreeSet<NodeId>,
 ) -> Result<(), NotHeard> {
     let known = following.clone();
@@ -113,7 +117,7 @@ async fn listen(
         nodes.iter().filter(is_missing).copied().collect::<Vec<_>>()
     };
     for node in nodes.difference(&known.nodes) {
-        store.miss(*node).await?;
+        store.mark_gap(*node).await?;
     }
     // Searching the history for the next entry takes longer than seeing that there is no new delta.
     let is_behind = |next: LogIndex| newest_delta.is_some_and(|newest| newest >= next);
@@ -124,7 +128,7 @@ async fn listen(
         for delta in page.deltas {
             for node in have_missed(delta.previous, next) {
                 tell(store, &mut heard).await?;
-                store.miss(node).await?;
+                store.mark_gap(node).await?;
             }
             next = LogIndex::new(delta.index.get() + 1);
             for credits in delta.credits {
@@ -137,12 +141,12 @@ async fn listen(
         next = next.max(page.next);
     }
     for node in have_missed(newest_delta, next) {
-        store.miss(node).await?;
+        store.mark_gap(node).await?;
     }
     if next > known.until || !nodes.is_subset(&known.nodes) {
         following.until = known.until.max(next);
         following.nodes.extend(nodes.iter().copied());
-        store.heard_until(following.until).await?;
+        store.mark_read(following.until).await?;
     }
     Ok(())
 }
@@ -153,7 +157,7 @@ async fn tell(
 ) -> Result<(), FeedbackError> {
     for (node, credits) in std::mem::take(heard) {
         for some in credits.chunks(CREDITS_AT_ONCE) {
-            store.hear(node, some.to_vec()).await?;
+            store.apply_credits(node, some.to_vec()).await?;
         }
     }
     Ok(())

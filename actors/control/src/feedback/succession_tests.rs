@@ -14,11 +14,11 @@ use starling_domain::rollouts::credits::CreditsOfLife;
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::{LogIndex, LogTime, NodeId};
 
-use super::following::Following;
-use super::item::{Feedback, Said, Verdict};
-use super::ledger::Ledger;
-use super::memory_disk::MemoryDisk;
-use super::reward_journal::{JournalLimits, Moment, RewardJournal};
+use super::following::FollowedNodes;
+use super::item::{Disposition, Feedback, RewardInput};
+use super::ledger::ArmLookup;
+use super::memory_disk::MemoryStore;
+use super::reward_journal::{JournalContext, JournalLimits, RewardJournal};
 use super::testing::{HOME, OneRollout, feedback};
 
 const SUCCESSORS: [NodeId; 2] = [NodeId::new(1_003), NodeId::new(1_004)];
@@ -26,7 +26,7 @@ const LIMITS: JournalLimits = JournalLimits {
     horizon: Duration::from_secs(3_600),
     segment_bytes: 600,
     journal_bytes: 1 << 30,
-    aside_bytes: 1 << 20,
+    parked_bytes: 1 << 20,
 };
 const HEARS_ALL: bool = true;
 const NOW: LogTime = LogTime::from_micros(1_000_000);
@@ -44,7 +44,7 @@ struct Log {
 
 impl Log {
     /// Takes all deltas of a home.
-    fn drain(&mut self, home: &mut RewardJournal<MemoryDisk>) {
+    fn drain(&mut self, home: &mut RewardJournal<MemoryStore>) {
         while let Some(sealed) = home.seal().unwrap().cloned() {
             for (cell, sums) in sealed.delta.cells().filter(|(cell, _)| cell.metric == PRIMARY) {
                 self.count += sums.count;
@@ -60,29 +60,29 @@ impl Log {
     }
 
     /// Returns a node that answers for `HOME` and has missed some deltas.
-    fn successor(&self, node: NodeId, missed: Range<usize>) -> RewardJournal<MemoryDisk> {
-        let mut successor = RewardJournal::open(MemoryDisk::default(), node, 1, LIMITS).unwrap();
+    fn successor(&self, node: NodeId, missed: Range<usize>) -> RewardJournal<MemoryStore> {
+        let mut successor = RewardJournal::open(MemoryStore::default(), node, 1, LIMITS).unwrap();
         let missed = missed.start.min(self.history.len())..missed.end.min(self.history.len());
         for place in 0..=self.history.len() {
             if place == missed.end && !missed.is_empty() {
-                successor.miss(HOME).unwrap();
+                successor.mark_gap(HOME).unwrap();
             }
             if let Some(delta) = self.history.get(place).filter(|_| !missed.contains(&place)) {
                 let of_home = delta.iter().filter(|credits| credits.home == HOME);
                 let said: Vec<_> = of_home.map(|credits| (NOW, credits.clone())).collect();
-                successor.hear(HOME, &said).unwrap();
+                successor.apply_credits(HOME, &said).unwrap();
             }
         }
-        successor.succeed(HOME, self.newest.get(&HOME).copied().unwrap_or_default(), NOW).unwrap();
+        successor.take_over(HOME, self.newest.get(&HOME).copied().unwrap_or_default(), NOW).unwrap();
         successor
     }
 }
 
-fn moment(ledger: &OneRollout, log_time: LogTime) -> Moment<'_> {
-    Moment { ledger, log_time, applied: LogIndex::new(100), unix_micros: 1, decided: 1_000 }
+fn moment(ledger: &OneRollout, log_time: LogTime) -> JournalContext<'_> {
+    JournalContext { ledger, log_time, applied: LogIndex::new(100), unix_micros: 1, decided: 1_000 }
 }
 
-fn take(home: &mut RewardJournal<MemoryDisk>, items: &[Feedback]) -> Vec<Verdict> {
+fn take(home: &mut RewardJournal<MemoryStore>, items: &[Feedback]) -> Vec<Disposition> {
     let taken = home.take(items, moment(&OneRollout::default(), NOW)).unwrap();
     home.sync().unwrap();
     taken.iter().map(|taken| taken.answer.verdict).collect()
@@ -90,11 +90,11 @@ fn take(home: &mut RewardJournal<MemoryDisk>, items: &[Feedback]) -> Vec<Verdict
 
 /// Gives each decision a bit of the sum of its own.
 fn reward(sequence: u64) -> Feedback {
-    Feedback { said: Said::Number(0.5_f64.powi(sequence as i32)), ..feedback(sequence) }
+    Feedback { said: RewardInput::Number(0.5_f64.powi(sequence as i32)), ..feedback(sequence) }
 }
 
 fn retraction(sequence: u64) -> Feedback {
-    Feedback { retract: true, said: Said::Nothing, ..feedback(sequence) }
+    Feedback { retract: true, said: RewardInput::Nothing, ..feedback(sequence) }
 }
 
 /// The rewards that come to one node. The flag tells whether the log takes the deltas after that reward.
@@ -115,7 +115,7 @@ fn turn() -> impl Strategy<Value = Turn> {
 /// last node again, twice.
 fn live(turns: &[Turn], hears_all: bool) -> Log {
     let mut log = Log::default();
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     for (number, turn) in turns.iter().enumerate() {
         if let Some(node) = number.checked_sub(1).and_then(|number| SUCCESSORS.get(number)) {
             home = log.successor(*node, if hears_all { 0..0 } else { turn.missed.clone() });
@@ -157,14 +157,14 @@ proptest! {
 #[test]
 fn what_was_credited_is_a_duplicate_and_what_was_not_is_credited() {
     let mut log = Log::default();
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     take(&mut home, &[reward(1), reward(5), retraction(7)]);
     log.drain(&mut home);
-    assert_eq!(take(&mut home, &[reward(2)]), [Verdict::Recorded], "and then it is lost");
+    assert_eq!(take(&mut home, &[reward(2)]), [Disposition::Recorded], "and then it is lost");
     let mut successor = log.successor(SUCCESSORS[0], 0..0);
     assert!(successor.answers_for(HOME) && !successor.answers_for(SUCCESSORS[1]));
     let again = take(&mut successor, &[reward(1), reward(2), reward(3), reward(5), reward(7), reward(9)]);
-    use Verdict::{Duplicate, Late, Recorded, Retracted};
+    use Disposition::{Duplicate, Late, Recorded, Retracted};
     assert_eq!(again, [Duplicate, Recorded, Recorded, Duplicate, Retracted, Recorded]);
     // The successor can take back its own credits, but does not know those of other nodes.
     assert_eq!(take(&mut successor, &[retraction(3), retraction(5)]), [Retracted, Late]);
@@ -179,7 +179,10 @@ fn decisions_of_a_successor_and_of_its_predecessor_are_told_apart() {
     let mut own = reward(1);
     own.decision.node = SUCCESSORS[0];
     let verdicts = take(&mut successor, &[reward(1), own.clone(), reward(1), own]);
-    assert_eq!(verdicts, [Verdict::Recorded, Verdict::Recorded, Verdict::Duplicate, Verdict::Duplicate]);
+    assert_eq!(
+        verdicts,
+        [Disposition::Recorded, Disposition::Recorded, Disposition::Duplicate, Disposition::Duplicate]
+    );
     log.drain(&mut successor);
     assert_eq!(log.count, 2);
     let known: Vec<NodeId> = log.history[0].iter().map(|credits| credits.home).collect();
@@ -191,7 +194,7 @@ fn a_reward_stands_at_the_time_of_its_decision_also_at_a_successor() {
     let second = |second: u64| LogTime::from_micros(second * 1_000_000);
     let ledger = OneRollout { by_decision: true, ..OneRollout::default() };
     let mut log = Log::default();
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     for (at, answered) in [(10, 0), (12, 4), (20, 4), (22, 7)] {
         let arms = ledger.counted_arms(home.counted_at().unwrap_or_else(|| second(at)));
         let arms = arms.into_iter().map(|arm| (arm, answered)).collect();
@@ -202,7 +205,7 @@ fn a_reward_stands_at_the_time_of_its_decision_also_at_a_successor() {
     // The last decision was made after the last count that is in the log.
     let rewards = [reward(2), reward(4), reward(6), reward(9)];
     let taken = successor.take(&rewards, moment(&ledger, second(50))).unwrap();
-    assert!(taken.iter().all(|taken| taken.answer.verdict == Verdict::Recorded));
+    assert!(taken.iter().all(|taken| taken.answer.verdict == Disposition::Recorded));
     log.drain(&mut successor);
     assert_eq!(log.rewards, BTreeMap::from([(10, 2), (20, 2)]));
 }
@@ -210,14 +213,14 @@ fn a_reward_stands_at_the_time_of_its_decision_also_at_a_successor() {
 #[test]
 fn what_the_history_has_forgotten_is_late_and_says_why() {
     let mut log = Log::default();
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     for rewarded in [5, 3, 8] {
         take(&mut home, &[reward(rewarded)]);
         log.drain(&mut home);
     }
     let mut successor = log.successor(SUCCESSORS[0], 0..1);
     let verdicts = take(&mut successor, &[reward(3), reward(4), reward(5), reward(6), reward(8)]);
-    use Verdict::{Duplicate, Late, Recorded};
+    use Disposition::{Duplicate, Late, Recorded};
     assert_eq!(verdicts, [Duplicate, Late, Late, Recorded, Duplicate]);
     // If the history is empty, the state still says how far the node was credited.
     let mut successor = log.successor(SUCCESSORS[0], 0..3);
@@ -226,7 +229,7 @@ fn what_the_history_has_forgotten_is_late_and_says_why() {
 
 #[test]
 fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
-    let disk = MemoryDisk::default();
+    let disk = MemoryStore::default();
     let credits = |rewarded: &[u64]| Credits {
         home: HOME,
         before: DecisionNumber::NONE,
@@ -241,34 +244,34 @@ fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
     };
     let open = |boot| RewardJournal::open(disk.clone(), SUCCESSORS[0], boot, LIMITS).unwrap();
     let mut successor = open(1);
-    successor.hear(HOME, &[(NOW, credits(&[1, 9]))]).unwrap();
+    successor.apply_credits(HOME, &[(NOW, credits(&[1, 9]))]).unwrap();
     drop(successor);
     // The home has not read all credits yet.
     let mut successor = open(2);
-    assert_eq!(successor.following(), Following::default());
-    successor.hear(HOME, &[(NOW, credits(&[1, 9])), (NOW, credits(&[4]))]).unwrap();
-    successor.heard_until(LogIndex::new(50)).unwrap();
-    let follows = Following { until: LogIndex::new(50), nodes: [HOME].into(), answered: [].into() };
+    assert_eq!(successor.following(), FollowedNodes::default());
+    successor.apply_credits(HOME, &[(NOW, credits(&[1, 9])), (NOW, credits(&[4]))]).unwrap();
+    successor.mark_read(LogIndex::new(50)).unwrap();
+    let follows = FollowedNodes { until: LogIndex::new(50), nodes: [HOME].into(), answered: [].into() };
     assert_eq!(successor.following(), follows);
-    successor.succeed(HOME, DecisionNumber { boot: 1, sequence: 9 }, NOW).unwrap();
-    assert_eq!(take(&mut successor, &[reward(2)]), [Verdict::Recorded]);
+    successor.take_over(HOME, DecisionNumber { boot: 1, sequence: 9 }, NOW).unwrap();
+    assert_eq!(take(&mut successor, &[reward(2)]), [Disposition::Recorded]);
     for sequence in 10..24 {
         // Takes the home through some checkpoints.
         take(&mut successor, &[reward(sequence)]);
-        successor.keep_house(NOW, 1_000).unwrap();
+        successor.maintain(NOW, 1_000).unwrap();
     }
     drop(successor);
     let mut successor = open(3);
-    assert_eq!(successor.following(), Following { answered: [HOME].into(), ..follows });
+    assert_eq!(successor.following(), FollowedNodes { answered: [HOME].into(), ..follows });
     let verdicts = take(&mut successor, &[reward(1), reward(2), reward(4), reward(10), reward(5)]);
-    use Verdict::{Duplicate, Recorded};
+    use Disposition::{Duplicate, Recorded};
     assert_eq!(verdicts, [Duplicate, Duplicate, Duplicate, Duplicate, Recorded]);
 
     let later = LogTime::from_micros(2 * 3_600_000_000);
-    successor.keep_house(later, 1_000).unwrap();
+    successor.maintain(later, 1_000).unwrap();
     let answer =
         successor.take(&[reward(6)], moment(&OneRollout::default(), later)).unwrap().remove(0).answer;
-    assert_eq!(answer.verdict, Verdict::Late);
+    assert_eq!(answer.verdict, Disposition::Late);
     assert_eq!(
         answer.reason,
         "node 1000, which decided, left the cluster more than 3600 seconds ago (config key `feedback_horizon`)"
@@ -278,21 +281,21 @@ fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
 #[test]
 fn decisions_of_another_node_grow_old_as_well() {
     let hour = |hours: u64| LogTime::from_micros(hours * 3_600_000_000);
-    let mut home = RewardJournal::open(MemoryDisk::default(), HOME, 1, LIMITS).unwrap();
-    let mut successor = RewardJournal::open(MemoryDisk::default(), SUCCESSORS[0], 1, LIMITS).unwrap();
+    let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
+    let mut successor = RewardJournal::open(MemoryStore::default(), SUCCESSORS[0], 1, LIMITS).unwrap();
     let mut log = Log::default();
     for (at, rewarded) in [(1, 5), (3, 9)] {
         take(&mut home, &[reward(rewarded)]);
         log.drain(&mut home);
         let said = log.history.last().unwrap()[0].clone();
-        successor.hear(HOME, &[(hour(at), said)]).unwrap();
+        successor.apply_credits(HOME, &[(hour(at), said)]).unwrap();
     }
-    successor.succeed(HOME, log.newest[&HOME], hour(3)).unwrap();
-    successor.keep_house(hour(3), 1_000).unwrap();
+    successor.take_over(HOME, log.newest[&HOME], hour(3)).unwrap();
+    successor.maintain(hour(3), 1_000).unwrap();
     let rewards = [reward(4), reward(5), reward(7), reward(9)];
     let taken = successor.take(&rewards, moment(&OneRollout::default(), hour(3))).unwrap();
-    let verdicts: Vec<Verdict> = taken.iter().map(|taken| taken.answer.verdict).collect();
-    use Verdict::{Duplicate, Late, Recorded};
+    let verdicts: Vec<Disposition> = taken.iter().map(|taken| taken.answer.verdict).collect();
+    use Disposition::{Duplicate, Late, Recorded};
     assert_eq!(verdicts, [Late, Late, Recorded, Duplicate]);
     assert_eq!(
         taken[0].answer.reason,

@@ -8,8 +8,8 @@ use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, NodeId, Ordinal};
 use starling_statistics::sums::Fixed;
 
-use super::item::{Feedback, Said};
-use super::ledger::{CountedArm, Credit, Ledger, NoCredit, RewardRule};
+use super::item::{Feedback, RewardInput};
+use super::ledger::{ArmLookup, CountedArm, Credit, NoCredit, RewardRule};
 
 pub(super) const HOME: NodeId = NodeId::new(1_000);
 
@@ -33,7 +33,7 @@ pub(super) fn feedback(sequence: u64) -> Feedback {
     Feedback {
         decision: decision(sequence),
         metric: None,
-        said: Said::Number(1.0),
+        said: RewardInput::Number(1.0),
         unit: None,
         retract: false,
         observed_unix_micros: None,
@@ -49,7 +49,7 @@ pub(super) struct OneRollout {
     pub(super) by_decision: bool,
 }
 
-impl Ledger for OneRollout {
+impl ArmLookup for OneRollout {
     fn credit_to(
         &self,
         decision: &Decision,

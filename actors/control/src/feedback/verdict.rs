@@ -4,22 +4,22 @@ use starling_domain::LogTime;
 use starling_statistics::sums::Fixed;
 
 use super::boots::Age;
-use super::item::{Answer, Feedback, Said, Verdict};
-use super::ledger::{Credit, Ledger, NoCredit, NoReward};
-use super::rewarded::RewardState;
+use super::item::{Disposition, Feedback, Receipt, RewardInput};
+use super::ledger::{ArmLookup, Credit, NoCredit, NoReward};
+use super::reward_index::RewardState;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Ruling {
     /// Keep nothing.
-    Refuse(Answer),
+    Refuse(Receipt),
     /// Keep nothing, because the decision already has its reward or its retraction.
     Duplicate,
     /// Keep the feedback, without any effect on rewards.
-    Aside(Answer),
+    Aside(Receipt),
     /// Keep it as the decision's reward, and credit an arm.
     Credit(Credit, Fixed),
     /// Keep it as the decision's reward, but credit no arm.
-    Uncredited(Answer),
+    Uncredited(Receipt),
     /// Take back the credit of the decision's reward.
     TakeBack,
     /// Remember that the reward must not count if it comes later.
@@ -27,23 +27,26 @@ pub enum Ruling {
 }
 
 /// Judges feedback by the age of the decision and the state of its reward. `counted` is that of
-/// [`Ledger::credit_to`].
+/// [`ArmLookup::credit_to`].
 pub fn judge(
     feedback: &Feedback,
     age: Age,
     counted: Option<LogTime>,
     reward_state: RewardState,
-    ledger: &dyn Ledger,
+    ledger: &dyn ArmLookup,
 ) -> Ruling {
-    if let Said::Number(number) = feedback.said
+    if let RewardInput::Number(number) = feedback.said
         && !number.is_finite()
     {
-        return Ruling::Refuse(Answer::because(Verdict::Invalid, format!("{number} is no finite number")));
+        return Ruling::Refuse(Receipt::because(
+            Disposition::Invalid,
+            format!("{number} is no finite number"),
+        ));
     }
     match age {
         Age::Young => {}
-        Age::Late(reason) => return Ruling::Aside(Answer::because(Verdict::Late, reason)),
-        Age::Never(reason) => return Ruling::Aside(Answer::because(Verdict::Unknown, reason)),
+        Age::Late(reason) => return Ruling::Aside(Receipt::because(Disposition::Late, reason)),
+        Age::Never(reason) => return Ruling::Aside(Receipt::because(Disposition::Unknown, reason)),
     }
     // Nothing is remembered for metrics that no rollout uses, because anybody can invent one.
     let credit = || ledger.credit_to(&feedback.decision, feedback.metric.as_ref(), counted);
@@ -64,41 +67,47 @@ pub fn judge(
     }
     let credit = match credit() {
         Ok(credit) => credit,
-        Err(NoCredit::Unknown(reason)) => return Ruling::Aside(Answer::because(Verdict::Unknown, reason)),
-        Err(NoCredit::Late(reason)) => return Ruling::Aside(Answer::because(Verdict::Late, reason)),
-        Err(NoCredit::NoSuchMetric(reason)) => {
-            return Ruling::Refuse(Answer::because(Verdict::OutOfRange, reason));
+        Err(NoCredit::Unknown(reason)) => {
+            return Ruling::Aside(Receipt::because(Disposition::Unknown, reason));
         }
-        Err(NoCredit::NotInExperiment(_)) if feedback.said == Said::Nothing => return nothing_said(),
+        Err(NoCredit::Late(reason)) => return Ruling::Aside(Receipt::because(Disposition::Late, reason)),
+        Err(NoCredit::NoSuchMetric(reason)) => {
+            return Ruling::Refuse(Receipt::because(Disposition::OutOfRange, reason));
+        }
+        Err(NoCredit::NotInExperiment(_)) if feedback.said == RewardInput::Nothing => return nothing_said(),
         Err(NoCredit::NotInExperiment(reason)) => {
-            return Ruling::Uncredited(Answer::because(Verdict::NotInExperiment, reason));
+            return Ruling::Uncredited(Receipt::because(Disposition::NotInExperiment, reason));
         }
     };
     let reward = match credit.rule.reward(&feedback.said) {
         Ok(reward) => reward,
-        Err(NoReward::Invalid(reason)) => return Ruling::Refuse(Answer::because(Verdict::Invalid, reason)),
+        Err(NoReward::Invalid(reason)) => {
+            return Ruling::Refuse(Receipt::because(Disposition::Invalid, reason));
+        }
         Err(NoReward::OutOfRange(reason)) => {
-            return Ruling::Refuse(Answer::because(Verdict::OutOfRange, reason));
+            return Ruling::Refuse(Receipt::because(Disposition::OutOfRange, reason));
         }
     };
     if reward_state.retracted {
         let reason = "it had been retracted before it came";
-        return Ruling::Uncredited(Answer::because(Verdict::Retracted, reason));
+        return Ruling::Uncredited(Receipt::because(Disposition::Retracted, reason));
     }
     Ruling::Credit(credit, reward)
 }
 
 fn without_metric(nobody: NoCredit) -> Ruling {
     match nobody {
-        NoCredit::NotInExperiment(reason) => Ruling::Aside(Answer::because(Verdict::NotInExperiment, reason)),
-        NoCredit::Unknown(reason) => Ruling::Aside(Answer::because(Verdict::Unknown, reason)),
-        NoCredit::Late(reason) => Ruling::Aside(Answer::because(Verdict::Late, reason)),
-        NoCredit::NoSuchMetric(reason) => Ruling::Refuse(Answer::because(Verdict::OutOfRange, reason)),
+        NoCredit::NotInExperiment(reason) => {
+            Ruling::Aside(Receipt::because(Disposition::NotInExperiment, reason))
+        }
+        NoCredit::Unknown(reason) => Ruling::Aside(Receipt::because(Disposition::Unknown, reason)),
+        NoCredit::Late(reason) => Ruling::Aside(Receipt::because(Disposition::Late, reason)),
+        NoCredit::NoSuchMetric(reason) => Ruling::Refuse(Receipt::because(Disposition::OutOfRange, reason)),
     }
 }
 
 fn nothing_said() -> Ruling {
-    Ruling::Refuse(Answer::because(Verdict::Invalid, NoReward::nothing_said().to_string()))
+    Ruling::Refuse(Receipt::because(Disposition::Invalid, NoReward::empty().to_string()))
 }
 
 #[cfg(test)]
@@ -115,16 +124,16 @@ mod tests {
         judge(feedback, Age::Young, None, reward_state, &OneRollout::default())
     }
 
-    fn said(said: Said) -> Feedback {
+    fn said(said: RewardInput) -> Feedback {
         Feedback { said, ..feedback(1) }
     }
 
-    fn verdict(ruling: Ruling) -> Verdict {
+    fn verdict(ruling: Ruling) -> Disposition {
         match ruling {
             Ruling::Refuse(answer) | Ruling::Aside(answer) | Ruling::Uncredited(answer) => answer.verdict,
-            Ruling::Duplicate => Verdict::Duplicate,
-            Ruling::Credit(..) => Verdict::Recorded,
-            Ruling::TakeBack | Ruling::NeverCredit => Verdict::Retracted,
+            Ruling::Duplicate => Disposition::Duplicate,
+            Ruling::Credit(..) => Disposition::Recorded,
+            Ruling::TakeBack | Ruling::NeverCredit => Disposition::Retracted,
         }
     }
 
@@ -132,31 +141,31 @@ mod tests {
     fn the_first_reward_counts_and_no_other_whatever_its_value() {
         assert!(matches!(ruling(&feedback(1), NEW), Ruling::Credit(_, Fixed::ONE)));
         assert_eq!(ruling(&feedback(1), REWARDED), Ruling::Duplicate);
-        assert_eq!(ruling(&said(Said::Number(0.5)), REWARDED), Ruling::Duplicate);
+        assert_eq!(ruling(&said(RewardInput::Number(0.5)), REWARDED), Ruling::Duplicate);
     }
 
     #[test]
     fn a_retraction_counts_once_and_may_come_first() {
-        let retraction = Feedback { retract: true, ..said(Said::Nothing) };
+        let retraction = Feedback { retract: true, ..said(RewardInput::Nothing) };
         assert_eq!(ruling(&retraction, REWARDED), Ruling::TakeBack);
         assert_eq!(ruling(&retraction, RewardState { rewarded: true, retracted: true }), Ruling::Duplicate);
         assert_eq!(ruling(&retraction, NEW), Ruling::NeverCredit);
         assert_eq!(ruling(&retraction, RETRACTED), Ruling::Duplicate);
         let Ruling::Uncredited(answer) = ruling(&feedback(1), RETRACTED) else { panic!("it must not count") };
-        assert_eq!(answer.verdict, Verdict::Retracted);
+        assert_eq!(answer.verdict, Disposition::Retracted);
     }
 
     #[test]
     fn nonsense_is_refused_before_anything_is_known_of_the_decision() {
-        let nan = said(Said::Number(f64::NAN));
+        let nan = said(RewardInput::Number(f64::NAN));
         assert_eq!(
             verdict(judge(&nan, Age::Late("".into()), None, REWARDED, &OneRollout::default())),
-            Verdict::Invalid
+            Disposition::Invalid
         );
-        assert_eq!(verdict(ruling(&said(Said::Number(f64::INFINITY)), NEW)), Verdict::Invalid);
-        assert_eq!(verdict(ruling(&said(Said::Nothing), NEW)), Verdict::Invalid);
-        assert_eq!(verdict(ruling(&said(Said::Number(7.0)), NEW)), Verdict::OutOfRange);
-        assert_eq!(verdict(ruling(&said(Said::Label("cow".into())), NEW)), Verdict::OutOfRange);
+        assert_eq!(verdict(ruling(&said(RewardInput::Number(f64::INFINITY)), NEW)), Disposition::Invalid);
+        assert_eq!(verdict(ruling(&said(RewardInput::Nothing), NEW)), Disposition::Invalid);
+        assert_eq!(verdict(ruling(&said(RewardInput::Number(7.0)), NEW)), Disposition::OutOfRange);
+        assert_eq!(verdict(ruling(&said(RewardInput::Label("cow".into())), NEW)), Disposition::OutOfRange);
     }
 
     #[test]
@@ -165,12 +174,15 @@ mod tests {
         let of = |answer: NoCredit| judge(&feedback(1), Age::Young, None, NEW, &instead(answer));
         let reason = || "because".to_owned();
         assert!(matches!(of(NoCredit::NotInExperiment(reason())), Ruling::Uncredited(_)));
-        assert_eq!(verdict(of(NoCredit::NotInExperiment(reason()))), Verdict::NotInExperiment);
-        assert_eq!(verdict(of(NoCredit::Unknown(reason()))), Verdict::Unknown);
-        assert_eq!(verdict(of(NoCredit::Late(reason()))), Verdict::Late);
+        assert_eq!(verdict(of(NoCredit::NotInExperiment(reason()))), Disposition::NotInExperiment);
+        assert_eq!(verdict(of(NoCredit::Unknown(reason()))), Disposition::Unknown);
+        assert_eq!(verdict(of(NoCredit::Late(reason()))), Disposition::Late);
         let ledger = OneRollout::default();
-        assert_eq!(verdict(judge(&feedback(1), Age::Late(reason()), None, NEW, &ledger)), Verdict::Late);
-        assert_eq!(verdict(judge(&feedback(1), Age::Never(reason()), None, NEW, &ledger)), Verdict::Unknown);
+        assert_eq!(verdict(judge(&feedback(1), Age::Late(reason()), None, NEW, &ledger)), Disposition::Late);
+        assert_eq!(
+            verdict(judge(&feedback(1), Age::Never(reason()), None, NEW, &ledger)),
+            Disposition::Unknown
+        );
     }
     #[test]
     fn a_metric_that_nobody_looks_at_leaves_no_trace_of_its_own() {
@@ -182,7 +194,7 @@ mod tests {
         assert!(matches!(of("basket", false, &known), Ruling::Credit(Credit { metric: 1, .. }, _)));
         assert_eq!(of("basket", true, &known), Ruling::NeverCredit);
         for retract in [false, true] {
-            assert_eq!(verdict(of("invented", retract, &known)), Verdict::OutOfRange);
+            assert_eq!(verdict(of("invented", retract, &known)), Disposition::OutOfRange);
             let nobody = OneRollout { instead: Some(NoCredit::NotInExperiment("".into())), ..known.clone() };
             assert!(matches!(of("basket", retract, &nobody), Ruling::Aside(_)));
         }

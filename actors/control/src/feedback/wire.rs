@@ -3,21 +3,21 @@
 use starling_proto::feedback as wire;
 use starling_proto::feedback::feedback_item::Said as SaidWire;
 
-use super::item::{Answer, Feedback, Said, Verdict, WORD_BYTES_MAX};
+use super::item::{Disposition, Feedback, Receipt, RewardInput, WORD_BYTES_MAX};
 
 /// Returns an answer with the reason if the message is not valid.
-pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Answer> {
-    let invalid = |reason: String| Answer::because(Verdict::Invalid, reason);
+pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
+    let invalid = |reason: String| Receipt::because(Disposition::Invalid, reason);
     let decision = item.decision.parse().map_err(|error| invalid(format!("{error}")))?;
     let said = match item.said {
         None if !item.retract => return Err(invalid("there is no value, label or flag".to_owned())),
-        None => Said::Nothing,
+        None => RewardInput::Nothing,
         Some(SaidWire::Value(number)) if !number.is_finite() => {
             return Err(invalid(format!("{number} is no finite number")));
         }
-        Some(SaidWire::Value(number)) => Said::Number(number),
-        Some(SaidWire::Flag(flag)) => Said::Flag(flag),
-        Some(SaidWire::Label(label)) => Said::Label(word("label", label)?),
+        Some(SaidWire::Value(number)) => RewardInput::Number(number),
+        Some(SaidWire::Flag(flag)) => RewardInput::Flag(flag),
+        Some(SaidWire::Label(label)) => RewardInput::Label(word("label", label)?),
     };
     let metric = match item.metric.as_str() {
         "" => None,
@@ -38,10 +38,10 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
         decision: feedback.decision.to_string(),
         metric: feedback.metric.map(|metric| metric.to_string()).unwrap_or_default(),
         said: match feedback.said {
-            Said::Nothing => None,
-            Said::Number(number) => Some(SaidWire::Value(number)),
-            Said::Flag(flag) => Some(SaidWire::Flag(flag)),
-            Said::Label(label) => Some(SaidWire::Label(label)),
+            RewardInput::Nothing => None,
+            RewardInput::Number(number) => Some(SaidWire::Value(number)),
+            RewardInput::Flag(flag) => Some(SaidWire::Flag(flag)),
+            RewardInput::Label(label) => Some(SaidWire::Label(label)),
         },
         unit: feedback.unit.unwrap_or_default(),
         retract: feedback.retract,
@@ -49,44 +49,44 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
     }
 }
 
-pub fn answer_to_wire(answer: Answer) -> wire::FeedbackResult {
+pub fn answer_to_wire(answer: Receipt) -> wire::FeedbackResult {
     let verdict = match answer.verdict {
-        Verdict::Recorded => wire::FeedbackVerdict::Recorded,
-        Verdict::Stored => wire::FeedbackVerdict::Stored,
-        Verdict::Duplicate => wire::FeedbackVerdict::Duplicate,
-        Verdict::Retracted => wire::FeedbackVerdict::Retracted,
-        Verdict::NotInExperiment => wire::FeedbackVerdict::NotInExperiment,
-        Verdict::Late => wire::FeedbackVerdict::Late,
-        Verdict::OutOfRange => wire::FeedbackVerdict::OutOfRange,
-        Verdict::Unknown => wire::FeedbackVerdict::Unknown,
-        Verdict::Invalid => wire::FeedbackVerdict::Invalid,
+        Disposition::Recorded => wire::FeedbackVerdict::Recorded,
+        Disposition::Stored => wire::FeedbackVerdict::Stored,
+        Disposition::Duplicate => wire::FeedbackVerdict::Duplicate,
+        Disposition::Retracted => wire::FeedbackVerdict::Retracted,
+        Disposition::NotInExperiment => wire::FeedbackVerdict::NotInExperiment,
+        Disposition::Late => wire::FeedbackVerdict::Late,
+        Disposition::OutOfRange => wire::FeedbackVerdict::OutOfRange,
+        Disposition::Unknown => wire::FeedbackVerdict::Unknown,
+        Disposition::Invalid => wire::FeedbackVerdict::Invalid,
     };
     wire::FeedbackResult { verdict: verdict.into(), reason: answer.reason, counted: answer.counted }
 }
 
 /// Returns `None` for a verdict that this version of the program does not know.
-pub fn answer_from_wire(result: wire::FeedbackResult) -> Option<Answer> {
+pub fn answer_from_wire(result: wire::FeedbackResult) -> Option<Receipt> {
     let verdict = match result.verdict() {
         wire::FeedbackVerdict::Unspecified => return None,
-        wire::FeedbackVerdict::Recorded => Verdict::Recorded,
-        wire::FeedbackVerdict::Stored => Verdict::Stored,
-        wire::FeedbackVerdict::Duplicate => Verdict::Duplicate,
-        wire::FeedbackVerdict::Retracted => Verdict::Retracted,
-        wire::FeedbackVerdict::NotInExperiment => Verdict::NotInExperiment,
-        wire::FeedbackVerdict::Late => Verdict::Late,
-        wire::FeedbackVerdict::OutOfRange => Verdict::OutOfRange,
-        wire::FeedbackVerdict::Unknown => Verdict::Unknown,
-        wire::FeedbackVerdict::Invalid => Verdict::Invalid,
+        wire::FeedbackVerdict::Recorded => Disposition::Recorded,
+        wire::FeedbackVerdict::Stored => Disposition::Stored,
+        wire::FeedbackVerdict::Duplicate => Disposition::Duplicate,
+        wire::FeedbackVerdict::Retracted => Disposition::Retracted,
+        wire::FeedbackVerdict::NotInExperiment => Disposition::NotInExperiment,
+        wire::FeedbackVerdict::Late => Disposition::Late,
+        wire::FeedbackVerdict::OutOfRange => Disposition::OutOfRange,
+        wire::FeedbackVerdict::Unknown => Disposition::Unknown,
+        wire::FeedbackVerdict::Invalid => Disposition::Invalid,
     };
-    Some(Answer { verdict, reason: result.reason, counted: result.counted })
+    Some(Receipt { verdict, reason: result.reason, counted: result.counted })
 }
 
-fn word(what: &str, word: String) -> Result<String, Answer> {
+fn word(what: &str, word: String) -> Result<String, Receipt> {
     if word.len() <= WORD_BYTES_MAX {
         return Ok(word);
     }
     let reason = format!("the {what} has {} bytes, and {WORD_BYTES_MAX} are allowed", word.len());
-    Err(Answer::because(Verdict::Invalid, reason))
+    Err(Receipt::because(Disposition::Invalid, reason))
 }
 
 #[cfg(test)]
@@ -97,16 +97,16 @@ mod tests {
 
     #[test]
     fn feedback_comes_back_as_it_was_sent() {
-        let saids = [Said::Number(-2.5), Said::Flag(true), Said::Label("cat".into())];
+        let saids = [RewardInput::Number(-2.5), RewardInput::Flag(true), RewardInput::Label("cat".into())];
         for said in saids {
             let (unit, metric) = (Some("u".into()), Some("basket".parse().unwrap()));
             let sent = Feedback { said, unit, metric, observed_unix_micros: Some(7), ..feedback(3) };
             assert_eq!(from_wire(to_wire(sent.clone())), Ok(sent));
         }
-        let retraction = Feedback { said: Said::Nothing, retract: true, ..feedback(3) };
+        let retraction = Feedback { said: RewardInput::Nothing, retract: true, ..feedback(3) };
         assert_eq!(from_wire(to_wire(retraction.clone())), Ok(retraction));
-        for verdict in Verdict::ALL {
-            let answer = Answer { counted: true, ..Answer::because(verdict, "why") };
+        for verdict in Disposition::ALL {
+            let answer = Receipt { counted: true, ..Receipt::because(verdict, "why") };
             assert_eq!(answer_from_wire(answer_to_wire(answer.clone())), Some(answer));
         }
     }
@@ -117,7 +117,7 @@ mod tests {
             let mut item = to_wire(feedback(3));
             change(&mut item);
             let answer = from_wire(item).unwrap_err();
-            assert_eq!(answer.verdict, Verdict::Invalid);
+            assert_eq!(answer.verdict, Disposition::Invalid);
             answer.reason
         };
         assert_eq!(reason(|item| item.said = None), "there is no value, label or flag");

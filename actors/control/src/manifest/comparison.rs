@@ -7,8 +7,8 @@ use serde::Deserialize;
 use starling_domain::PartsPerMillion;
 use starling_domain::routes::shadows::{Agreement, Comparison};
 
+use super::envelope::or_word;
 use super::values::{Nano, Portion};
-use super::whole::or_word;
 
 /// Conditions under which two answers count as the same.
 #[derive(Debug, Deserialize, JsonSchema)]

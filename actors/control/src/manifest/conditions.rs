@@ -5,7 +5,7 @@ use serde::Deserialize;
 use starling_domain::routes::rules::{Attribute, Condition, Test};
 use starling_serving::routing::rule_matching::compile_pattern;
 
-use super::reader::Read;
+use super::reader::Parsed;
 use super::values::{Text, each};
 use crate::resources::FieldError;
 
@@ -22,11 +22,11 @@ pub struct ConditionForm {
 }
 
 /// Converts a list of conditions, all of which must hold.
-pub fn conditions(forms: Option<Vec<ConditionForm>>) -> Read<Vec<Condition>> {
+pub fn conditions(forms: Option<Vec<ConditionForm>>) -> Parsed<Vec<Condition>> {
     each(forms, condition)
 }
 
-fn condition(form: ConditionForm) -> Read<Condition> {
+fn condition(form: ConditionForm) -> Parsed<Condition> {
     const SUCH_AS: &str = "such as { parameter: country, equals: DE }";
     let wrong = |needs: &str| FieldError::new("", format!("needs one of {needs}, {SUCH_AS}"));
     let attribute = match (form.parameter, form.metadata) {
@@ -46,7 +46,7 @@ fn condition(form: ConditionForm) -> Read<Condition> {
     Ok(Condition { attribute, test })
 }
 
-fn name_of_metadata(name: &str) -> Read<String> {
+fn name_of_metadata(name: &str) -> Parsed<String> {
     let name = name.to_lowercase();
     match http::HeaderName::from_bytes(name.as_bytes()) {
         Ok(_) => Ok(name),

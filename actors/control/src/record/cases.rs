@@ -11,9 +11,9 @@ use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Cases;
 use tempfile::TempDir;
 
-use super::keeper::{Question, Record, RecordError, RecordKeeper, captures, work};
+use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, RecordQuery, captures, work};
 use super::names;
-use super::order::{Input, Order, Which};
+use super::worker_protocol::{ModelInput, RecordRequest, RowFilter};
 
 /// Whole rows of a model's record. Dropping them deletes the file.
 pub struct RecordedRows {
@@ -21,20 +21,20 @@ pub struct RecordedRows {
     _folder: TempDir,
 }
 
-impl RecordKeeper {
+impl InferenceLog {
     /// Returns the rows of this model that the query gives. It must begin with `SELECT *`.
     pub async fn rows(&self, model: &str, sql: String) -> Result<RecordedRows, RecordError> {
         self.record.rows(model, sql).await
     }
 }
 
-impl Record {
+impl InferenceLogInner {
     pub(super) async fn rows(&self, model: &str, sql: String) -> Result<RecordedRows, RecordError> {
         // Other users of this machine must not read the predictions.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let out = folder.path().join("rows");
         let format = AnswerFormat::Parquet;
-        let question = Question { sql, format, out: out.clone(), sees_all: false, events: None };
+        let question = RecordQuery { sql, format, out: out.clone(), sees_all: false, events: None };
         self.query(question, |name| name == model).await?;
         Ok(RecordedRows { file: out, _folder: folder })
     }
@@ -42,7 +42,7 @@ impl Record {
 
 impl RecordedRows {
     /// Returns the rows that fit these inputs, which may be none.
-    pub async fn cases(&self, inputs: Vec<Input>) -> Result<Cases, RecordError> {
+    pub async fn cases(&self, inputs: Vec<ModelInput>) -> Result<Cases, RecordError> {
         take(&self.file, None, inputs).await
     }
 }
@@ -50,21 +50,21 @@ impl RecordedRows {
 /// `left_out` selects rows that are left out.
 pub(super) async fn take(
     rows: &Path,
-    left_out: Option<Which>,
-    inputs: Vec<Input>,
+    left_out: Option<RowFilter>,
+    inputs: Vec<ModelInput>,
 ) -> Result<Cases, RecordError> {
     let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
     let out = folder.path().join("cases");
-    work(&Order::TakeCases { rows: rows.to_owned(), left_out, inputs, out: out.clone() }).await?;
+    work(&RecordRequest::TakeCases { rows: rows.to_owned(), left_out, inputs, out: out.clone() }).await?;
     let cases = tokio::fs::read(out).await?;
     Cases::decode(&*cases).map_err(|error| RecordError::Failed(error.to_string()))
 }
 
 /// Inputs of a version whose values the record has.
-pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<Input> {
-    let kept_out = kept_out(state, model, version);
+pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<ModelInput> {
+    let kept_out = redacted_inputs(state, model, version);
     let specs = version.signature.inputs.iter().filter(|spec| !kept_out.contains(spec.name.as_str()));
-    let input = specs.map(|spec| Input {
+    let input = specs.map(|spec| ModelInput {
         name: spec.name.clone(),
         datatype: spec.data_type.name().to_owned(),
         shape: spec.shape.clone(),
@@ -74,9 +74,9 @@ pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<Inp
 }
 
 /// Inputs of a version that the model's capture drops, or of which it keeps a hash only.
-pub(super) fn kept_out<'a>(state: &State, model: &str, version: &'a Version) -> HashSet<&'a str> {
+pub(super) fn redacted_inputs<'a>(state: &State, model: &str, version: &'a Version) -> HashSet<&'a str> {
     let inputs = version.signature.inputs.iter().map(|spec| spec.name.as_str());
     let Some((_, capture)) = captures(state).find(|(name, _)| name == model) else { return HashSet::new() };
     let declared = [capture.drop, capture.hash].concat();
-    names::meant(&declared, inputs)
+    names::matching(&declared, inputs)
 }

@@ -16,12 +16,12 @@ use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Reward, Shadow, Tensor as WireTensor};
 
 use super::names;
-use crate::feedback::item::{Feedback, Said};
-use starling_serving::capturing::{CaptureRules, Captured, CapturedShadow, KeptKey, Noted};
+use crate::feedback::item::{Feedback, RewardInput};
+use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture};
 use starling_serving::engine::tensor::bytes_elements;
 use starling_serving::engine::tensor::data_type::element_bytes;
 use starling_serving::error::bounded;
-use starling_serving::message_tensors::{Tensor, inputs, outputs};
+use starling_serving::message_tensors::{MessageTensor, inputs, outputs};
 
 const HASH_BYTES: usize = 16;
 /// Parameters that only say how to answer, and contain nothing about the case.
@@ -45,11 +45,11 @@ impl Hasher {
     }
 }
 
-pub(super) fn entry(noted: Noted, hasher: &Hasher) -> Entry {
+pub(super) fn entry(noted: CaptureEntry, hasher: &Hasher) -> Entry {
     let entry = match noted {
-        Noted::Prediction(captured) => OneOf::Prediction(prediction(*captured, hasher)),
-        Noted::Shadow(captured) => OneOf::Shadow(shadow(*captured, hasher)),
-        Noted::Reward(reward) => OneOf::Reward(*reward),
+        CaptureEntry::Prediction(captured) => OneOf::Prediction(prediction(*captured, hasher)),
+        CaptureEntry::Shadow(captured) => OneOf::Shadow(shadow(*captured, hasher)),
+        CaptureEntry::Reward(reward) => OneOf::Reward(*reward),
     };
     Entry { entry: Some(entry) }
 }
@@ -57,7 +57,7 @@ pub(super) fn entry(noted: Noted, hasher: &Hasher) -> Entry {
 fn shadow(captured: CapturedShadow, hasher: &Hasher) -> Shadow {
     let CapturedShadow { rules, decision, shadow, live, response, difference, latency } = captured;
     let signature = &shadow.version.signature;
-    let kept = Kept { rules: &rules, hasher, signature };
+    let kept = Redactor { rules: &rules, hasher, signature };
     let tensors = outputs(&response);
     let first = tensors.values().next().and_then(|tensor| tensor.shape.first().copied());
     let rows = first.filter(|_| has_rows(signature)).and_then(|rows| u32::try_from(rows).ok());
@@ -77,10 +77,10 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher) -> Shadow {
 /// Builds the record of feedback about a decision of this model.
 pub fn reward(model: &str, feedback: &Feedback) -> Reward {
     let (value, label) = match &feedback.said {
-        Said::Nothing => (None, String::new()),
-        Said::Number(number) => (Some(*number), String::new()),
-        Said::Flag(flag) => (Some(f64::from(u8::from(*flag))), flag.to_string()),
-        Said::Label(label) => (None, label.clone()),
+        RewardInput::Nothing => (None, String::new()),
+        RewardInput::Number(number) => (Some(*number), String::new()),
+        RewardInput::Flag(flag) => (Some(f64::from(u8::from(*flag))), flag.to_string()),
+        RewardInput::Label(label) => (None, label.clone()),
     };
     Reward {
         model: model.to_owned(),
@@ -102,7 +102,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let Captured { rules, request, response, decision, version, rollout, .. } = &captured;
     let signature = &version.version.signature;
     let tensors = inputs(request);
-    let axis = |(_, tensor): &(&str, Tensor<'_>)| tensor.shape.first().copied();
+    let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
     let first = tensors.first().and_then(axis);
     let answered = response.as_ref().map(outputs).unwrap_or_default();
     let is_batch = has_rows(signature)
@@ -113,7 +113,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default();
     let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
     let rows = rows.filter(is_there).unwrap_or(1);
-    let kept = Kept { rules, hasher, signature };
+    let kept = Redactor { rules, hasher, signature };
     let parameters = request.parameters.iter().filter(|(name, _)| !OF_THE_PROTOCOL.contains(&name.as_str()));
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {
@@ -130,8 +130,8 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
         request_id: bounded(request.id.clone()),
         principal: captured.principal.as_str().to_owned(),
         key: match (&captured.key, rules.key) {
-            (Some(key), KeptKey::Plain) => key.clone(),
-            (Some(key), KeptKey::Hash) => hasher.hash(key.as_bytes()),
+            (Some(key), KeyCapture::Plain) => key.clone(),
+            (Some(key), KeyCapture::Hash) => hasher.hash(key.as_bytes()),
             _ => String::new(),
         },
         latency_us: u64::try_from(captured.latency.as_micros()).unwrap_or(u64::MAX),
@@ -151,32 +151,32 @@ fn has_rows(signature: &Signature) -> bool {
     signature.batchable || all.all(|spec| spec.shape.first() == Some(&-1))
 }
 
-struct Kept<'a> {
+struct Redactor<'a> {
     rules: &'a CaptureRules,
     hasher: &'a Hasher,
     signature: &'a Signature,
 }
 
-impl Kept<'_> {
+impl Redactor<'_> {
     /// Leaves out the tensors that are dropped.
     fn all<'a>(
         &self,
-        tensors: impl IntoIterator<Item = (&'a str, Tensor<'a>)>,
+        tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,
         specs: &[TensorSpec],
     ) -> Vec<WireTensor> {
         let known = specs.iter().map(|spec| spec.name.as_str());
-        let dropped = names::meant(&self.rules.drop, known.clone());
-        let hashed = names::meant(&self.rules.hash, known);
+        let dropped = names::matching(&self.rules.drop, known.clone());
+        let hashed = names::matching(&self.rules.hash, known);
         let kept = tensors.into_iter().filter(|(name, _)| !dropped.contains(name));
         kept.filter_map(|(name, tensor)| self.tensor(name, tensor, specs, hashed.contains(name))).collect()
     }
 
     fn parameter(&self, name: &str, value: &InferParameter) -> Option<(String, InferParameter)> {
-        if names::is_meant(&self.rules.drop, name) {
+        if names::is_match(&self.rules.drop, name) {
             return None;
         }
         let mut value = value.clone();
-        if names::is_meant(&self.rules.hash, name) {
+        if names::is_match(&self.rules.hash, name) {
             let text = match value.parameter_choice? {
                 ParameterChoice::StringParam(text) => text,
                 ParameterChoice::BoolParam(value) => value.to_string(),
@@ -194,7 +194,7 @@ impl Kept<'_> {
     fn tensor(
         &self,
         name: &str,
-        tensor: Tensor<'_>,
+        tensor: MessageTensor<'_>,
         specs: &[TensorSpec],
         is_hashed: bool,
     ) -> Option<WireTensor> {
@@ -281,13 +281,13 @@ mod tests {
             is_required: false,
             drop: vec!["SSN".to_owned()],
             hash: vec!["CustomerId".to_owned()],
-            key: KeptKey::Nothing,
+            key: KeyCapture::Nothing,
         };
         let hasher = Hasher::new(b"key").unwrap();
-        let kept = Kept { rules: &rules, hasher: &hasher, signature: &signature };
+        let kept = Redactor { rules: &rules, hasher: &hasher, signature: &signature };
         let seven = |name| {
             let raw = Some(Bytes::copy_from_slice(&7_i64.to_le_bytes()));
-            (name, Tensor { datatype: "INT64", shape: &[1], raw })
+            (name, MessageTensor { datatype: "INT64", shape: &[1], raw })
         };
         let tensors = kept.all(["ssn", "customer_id", "age"].map(seven), &signature.inputs);
         let found: Vec<(&str, &str)> =

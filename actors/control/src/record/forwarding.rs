@@ -10,8 +10,8 @@ use starling_proto::peer::StoreSegmentRequest;
 use tokio::io::AsyncWriteExt;
 use tonic::{Code, Status, Streaming};
 
+use super::inference_log::{InferenceLogInner, RecordError};
 use super::journal;
-use super::keeper::{Record, RecordError};
 use super::peers::{CHUNK_BYTES, client};
 use crate::peer_health::{custodian, while_healthy};
 
@@ -19,7 +19,7 @@ const STORED_WITHIN: Duration = Duration::from_mins(5);
 /// More than a file of the journal can have: it is finished at 64 MiB, and as much again may be in the queue.
 const SEGMENT_BYTES_MAX: u64 = 512 << 20;
 
-impl Record {
+impl InferenceLogInner {
     /// Whether this node keeps no tables, and has its journal written by another node.
     pub(super) fn forwards_journal(&self) -> bool {
         self.config.is_non_voting && self.config.place.is_none()

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use prost::Message;
 use starling_proto::record::Entry;
-use starling_raft::artefacts::check_room;
+use starling_raft::artefacts::check_space;
 use tokio::sync::oneshot;
 
 use super::entry::{Hasher, entry};
 use crate::frames::{self, RECORD_BYTES_MAX};
-use starling_serving::capturing::{CaptureSink, Noted};
+use starling_serving::capturing::{CaptureEntry, CaptureSink};
 
 /// Most bytes of requests and answers that may wait in the queue.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
@@ -54,7 +54,7 @@ pub(super) struct Journal {
 
 #[derive(Default)]
 struct Waiting {
-    entries: Vec<(Noted, Option<Told>)>,
+    entries: Vec<(CaptureEntry, Option<Ack>)>,
     bytes: u64,
     /// Whether a caller waits until its entry is on disk.
     is_urgent: bool,
@@ -65,7 +65,7 @@ struct Waiting {
     has_ended: bool,
 }
 
-type Told = oneshot::Sender<Result<(), String>>;
+type Ack = oneshot::Sender<Result<(), String>>;
 
 impl Journal {
     /// `boot` is part of the names of the files. Files that an earlier start has left open are finished.
@@ -118,7 +118,7 @@ impl Journal {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn put(&self, noted: Noted, told: Option<Told>) {
+    fn put(&self, noted: CaptureEntry, told: Option<Ack>) {
         let bytes = noted.bytes();
         let mut waiting = self.lock();
         let why = match waiting {
@@ -188,7 +188,7 @@ impl Journal {
 
     /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
     /// stays on disk so that the cause can be found.
-    pub(super) fn put_aside(&self, piece: &Path, why: &impl std::fmt::Display) -> io::Result<()> {
+    pub(super) fn quarantine(&self, piece: &Path, why: &impl std::fmt::Display) -> io::Result<()> {
         let count = read(&fs::read(piece)?).count() as u64;
         let aside = piece.with_extension(ASIDE);
         fs::rename(piece, &aside)?;
@@ -241,11 +241,11 @@ impl Journal {
 }
 
 impl CaptureSink for Journal {
-    fn take(&self, noted: Noted) {
+    fn take(&self, noted: CaptureEntry) {
         self.put(noted, None);
     }
 
-    fn take_surely(&self, noted: Noted) -> oneshot::Receiver<Result<(), String>> {
+    fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
         let (told, receiver) = oneshot::channel();
         self.put(noted, Some(told));
         receiver
@@ -274,17 +274,17 @@ impl Writer {
     fn run(mut self) {
         while let Some(waiting) = self.journal.next() {
             let (mut content, mut told, mut count) = (Vec::new(), Vec::new(), 0);
-            for (noted, teller) in waiting.entries {
+            for (noted, waiter) in waiting.entries {
                 let record = entry(noted, &self.hasher).encode_to_vec();
                 if record.len() > RECORD_BYTES_MAX {
                     self.journal.dropped.with_label_values(&["too_large"]).inc();
-                    if let Some(teller) = teller {
-                        let _ = teller.send(Err(format!("it is larger than {} MiB", RECORD_BYTES_MAX >> 20)));
+                    if let Some(waiter) = waiter {
+                        let _ = waiter.send(Err(format!("it is larger than {} MiB", RECORD_BYTES_MAX >> 20)));
                     }
                     continue;
                 }
                 frames::push(&mut content, &record);
-                told.extend(teller);
+                told.extend(waiter);
                 count += 1;
             }
             let written = self.write(&content, !told.is_empty()).map_err(|error| error.to_string());
@@ -295,8 +295,8 @@ impl Writer {
                     self.journal.dropped.with_label_values(&["disk"]).inc_by(count);
                 }
             }
-            for teller in told {
-                let _ = teller.send(written.clone());
+            for waiter in told {
+                let _ = waiter.send(written.clone());
             }
             if !waiting.seal.is_empty()
                 || self.piece.as_ref().is_some_and(|piece| piece.bytes >= PIECE_BYTES_MAX)
@@ -325,7 +325,7 @@ impl Writer {
     fn try_to_write(&mut self, content: &[u8], is_urgent: bool) -> io::Result<()> {
         if !content.is_empty() {
             let folder = &self.journal.folder;
-            check_room(folder, content.len() as u64)?
+            check_space(folder, content.len() as u64)?
                 .map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
             if self.piece.is_none() {
                 if journal_bytes(folder)? > JOURNAL_BYTES_MAX {
@@ -379,7 +379,7 @@ pub fn read(content: &[u8]) -> impl Iterator<Item = Entry> + '_ {
 
 /// Deletes entries from a file of the journal, and everything in it that cannot be read. Returns the number
 /// of deleted entries.
-pub fn take_out(piece: &Path, is_meant: impl Fn(&Entry) -> bool) -> io::Result<u64> {
+pub fn erase(piece: &Path, is_meant: impl Fn(&Entry) -> bool) -> io::Result<u64> {
     let content = fs::read(piece)?;
     let (mut kept, mut gone) = (Vec::new(), 0);
     for record in frames::all(&content) {
@@ -441,11 +441,11 @@ mod tests {
         }
         content.extend_from_slice(b"torn");
         fs::write(&piece, content).unwrap();
-        assert_eq!(take_out(&piece, |entry| *entry == of("A")).unwrap(), 2);
+        assert_eq!(erase(&piece, |entry| *entry == of("A")).unwrap(), 2);
         let left = fs::read(&piece).unwrap();
         assert_eq!(read(&left).collect::<Vec<_>>(), [of("B")]);
         assert_eq!(left.len(), frames::HEAD_BYTES + of("B").encoded_len());
-        assert_eq!(take_out(&piece, |_| true).unwrap(), 1);
+        assert_eq!(erase(&piece, |_| true).unwrap(), 1);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }

@@ -5,35 +5,35 @@
 //! request ──► capturing ──► journal ──► pieces ──► starling record-work ──► Delta tables ──► SQL
 //! ```
 
+mod background_sampler;
 mod backgrounds;
 mod cases;
 pub(crate) mod drift;
 mod entry;
-mod forgetting;
+mod erasure;
 mod forwarding;
-mod freezing;
+pub mod inference_log;
 pub mod journal;
-pub mod keeper;
 pub mod names;
-pub mod order;
 mod peers;
-mod writing;
+mod table_writer;
+pub mod worker_protocol;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, PartsPerMillion};
 
-use crate::alerts::signal::Unit;
 use crate::duration::Lasting;
-use crate::manifest::aliases::with_aliases;
+use crate::resources::aliases::with_aliases;
 use crate::resources::{FieldError, Kind};
-use starling_serving::capturing::{CaptureRules, KeptKey};
+use crate::signals::Unit;
+use starling_serving::capturing::{CaptureRules, KeyCapture};
 
 pub use backgrounds::VersionBackground;
 pub use cases::{RecordedRows, recorded_inputs};
 pub use entry::{Hasher, reward};
-pub use keeper::{RecordConfig, RecordKeeper};
+pub use inference_log::{InferenceLog, RecordConfig};
 pub use peers::PeerRecordService;
 
 /// Inference logging: which predictions of a model are logged. The resource has the name of its model.
@@ -100,9 +100,9 @@ impl Capture {
             drop: self.drop.clone(),
             hash: self.hash.clone(),
             key: match self.key {
-                None => KeptKey::Nothing,
-                Some(Key::Plain) => KeptKey::Plain,
-                Some(Key::Hash) => KeptKey::Hash,
+                None => KeyCapture::Nothing,
+                Some(Key::Plain) => KeyCapture::Plain,
+                Some(Key::Hash) => KeyCapture::Hash,
             },
         }
     }

@@ -18,7 +18,7 @@ enum Likeness {
 }
 
 /// Returns the names of a version's inputs or outputs that are meant.
-pub fn meant<'a>(declared: &[String], names: impl Iterator<Item = &'a str> + Clone) -> HashSet<&'a str> {
+pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str> + Clone) -> HashSet<&'a str> {
     let mut meant = HashSet::new();
     for declared in declared {
         let nearest = names.clone().filter_map(|name| likeness(declared, name)).max();
@@ -30,7 +30,7 @@ pub fn meant<'a>(declared: &[String], names: impl Iterator<Item = &'a str> + Clo
 }
 
 /// Whether a single name is meant, such as that of a parameter, which each caller may spell differently.
-pub fn is_meant(declared: &[String], name: &str) -> bool {
+pub fn is_match(declared: &[String], name: &str) -> bool {
     declared.iter().any(|declared| likeness(declared, name).is_some())
 }
 
@@ -68,12 +68,12 @@ mod tests {
         ];
         for (declared, names, expected) in cases {
             let declared = [declared.to_owned()];
-            let mut found: Vec<&str> = meant(&declared, names.iter().copied()).into_iter().collect();
+            let mut found: Vec<&str> = matching(&declared, names.iter().copied()).into_iter().collect();
             found.sort_unstable();
             assert_eq!(found, expected, "{declared:?} among {names:?}");
         }
         let declared = ["ssn".to_owned()];
-        let found = ["ssn", "SSN", "s-s-n", "ssn2"].map(|parameter| is_meant(&declared, parameter));
+        let found = ["ssn", "SSN", "s-s-n", "ssn2"].map(|parameter| is_match(&declared, parameter));
         assert_eq!(found, [true, true, true, false]);
     }
 }

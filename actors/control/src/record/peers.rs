@@ -24,8 +24,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
-use super::keeper::{Record, RecordError};
-use super::order::Found;
+use super::inference_log::{InferenceLogInner, RecordError};
+use super::worker_protocol::MatchedDecisions;
 use crate::peer_health::while_healthy;
 
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
@@ -43,11 +43,11 @@ const CHANGED: &str = "_changed";
 /// The content of this file changes while its name stays the same.
 const LAST_CHECKPOINT: &str = "_last_checkpoint";
 
-/// The peer service `PeerRecord`. It is passed to `Flock::start` before there is a record, and answers
+/// The peer service `PeerRecord`. It is passed to `ClusterNode::start` before there is a record, and answers
 /// UNAVAILABLE until then.
 #[derive(Clone, Default)]
 pub struct PeerRecordService {
-    record: Arc<OnceLock<Weak<Record>>>,
+    record: Arc<OnceLock<Weak<InferenceLogInner>>>,
 }
 
 impl PeerRecordService {
@@ -55,11 +55,11 @@ impl PeerRecordService {
         PeerRecordServer::new(self.clone()).max_encoding_message_size(LIST_BYTES_MAX)
     }
 
-    pub(super) fn attach(&self, record: &Arc<Record>) {
+    pub(super) fn attach(&self, record: &Arc<InferenceLogInner>) {
         let _ = self.record.set(Arc::downgrade(record));
     }
 
-    fn record(&self) -> Result<Arc<Record>, Box<Status>> {
+    fn record(&self) -> Result<Arc<InferenceLogInner>, Box<Status>> {
         let record = self.record.get().and_then(Weak::upgrade);
         record.ok_or_else(|| Box::new(Status::unavailable("the record has not started on this node yet")))
     }
@@ -111,7 +111,7 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<Self::FindHereStream>, Status> {
         let record = self.record().map_err(|status| *status)?;
         let FindHereRequest { model, condition } = request.into_inner();
-        let Found { is_recorded, missing, decisions } =
+        let MatchedDecisions { is_recorded, missing, decisions } =
             record.find(&model, condition).await.map_err(|error| status(&error))?;
         let first =
             FindHereResponse { is_recorded, missing: missing.into_iter().collect(), decisions: vec![] };
@@ -268,12 +268,12 @@ pub(super) async fn find(
     node: NodeId,
     model: &str,
     condition: &str,
-) -> Result<Found, RecordError> {
+) -> Result<MatchedDecisions, RecordError> {
     let request = FindHereRequest { model: model.to_owned(), condition: condition.to_owned() };
     let mut client = client(peers, node).map_err(RecordError::Failed)?;
     let asked = async {
         let mut parts = client.find_here(request).await?.into_inner();
-        let mut found = Found::default();
+        let mut found = MatchedDecisions::default();
         while let Some(part) = parts.message().await? {
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);

@@ -11,25 +11,25 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::rollouts::commands::Step;
+use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::{
     Command, EntryContext, LogIndex, LogTime, ModelCommand, NodeId, Phase, Principal, Rejection, RequestId,
     Rollout, RolloutCommand, RolloutName, State, VersionRef, WallTime,
 };
 use starling_proto::peer::node_report::WaitingRollout;
+use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::{AppliedState, Consensus, ProposeError};
-use starling_raft::flock::Flock;
 use starling_raft::peers::Peers;
 use thiserror::Error;
 use uuid::Uuid;
 
 use super::describe::{describe, gate_reports};
-use super::gates_seen::GatesSeen;
+use super::gate_history_store::GateHistoryStore;
 use super::metrics::RolloutMetrics;
-use super::plan::Memory;
+use super::plan::PlanMemory;
 use super::presence::Presence;
 use super::report::{DryRun, RolloutReport};
-use super::rounds::{Looked, Rounds, View};
+use super::rounds::{PlannedRollout, RoundInput, Rounds};
 use starling_serving::Inference;
 use starling_serving::node_reports::NodeReports;
 use starling_serving::placement::readiness::ReadinessBoard;
@@ -52,17 +52,17 @@ pub struct RolloutController {
     board: Arc<ReadinessBoard>,
     reports: Arc<NodeReports>,
     heard_within: Duration,
-    kept: Mutex<Kept>,
+    kept: Mutex<SharedState>,
     /// A copy for this node's reports, which must not wait for the lock of `kept` during a long pass.
     waiting: Arc<Mutex<Vec<WaitingRollout>>>,
-    pub(super) gates_seen: Arc<GatesSeen>,
+    pub(super) gate_store: Arc<GateHistoryStore>,
     metrics: Arc<RolloutMetrics>,
 }
 
 /// State that looks leave behind. Passes and reports need both parts, so one lock guards them: two locks
 /// could be taken in different orders and cause a deadlock.
 #[derive(Debug, Default)]
-struct Kept {
+struct SharedState {
     rounds: Rounds,
     presence: Presence,
 }
@@ -79,19 +79,19 @@ pub enum DryRunError {
 }
 
 impl RolloutController {
-    pub(super) fn new(flock: &Flock, inference: &Inference, metrics: Arc<RolloutMetrics>) -> Self {
+    pub(super) fn new(cluster: &ClusterNode, inference: &Inference, metrics: Arc<RolloutMetrics>) -> Self {
         let waiting: Arc<Mutex<Vec<WaitingRollout>>> = Arc::default();
         let reported = Arc::clone(&waiting);
         inference.reports().add_section(move |report| report.waiting_rollouts.clone_from(&lock(&reported)));
         Self {
-            consensus: flock.consensus.clone(),
-            peers: flock.peers.clone(),
+            consensus: cluster.consensus.clone(),
+            peers: cluster.peers.clone(),
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
             heard_within: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(LOOK_AGAIN),
             kept: Mutex::default(),
             waiting,
-            gates_seen: Arc::new(GatesSeen::open(flock)),
+            gate_store: Arc::new(GateHistoryStore::open(cluster)),
             metrics,
         }
     }
@@ -139,7 +139,7 @@ impl RolloutController {
         if !due.is_empty() {
             let this = Arc::clone(self);
             // A thousand rollouts take a while, so the looks do not run on the threads of Raft.
-            let looked = tokio::task::spawn_blocking(move || this.look(&applied, &due, at)).await;
+            let looked = tokio::task::spawn_blocking(move || this.evaluate(&applied, &due, at)).await;
             match looked {
                 Ok(commands) => self.propose_all(commands).await,
                 Err(error) => tracing::error!(%error, "a pass over the rollouts failed; trying again"),
@@ -150,7 +150,7 @@ impl RolloutController {
         next.map_or(LOOK_AGAIN, |next| next.saturating_duration_since(now)).min(LOOK_AGAIN)
     }
 
-    fn look(&self, applied: &AppliedState, due: &[Arc<Rollout>], at: Instant) -> Vec<RolloutCommand> {
+    fn evaluate(&self, applied: &AppliedState, due: &[Arc<Rollout>], at: Instant) -> Vec<RolloutCommand> {
         let models: HashSet<u64> = due
             .iter()
             .filter_map(|rollout| applied.state.models.get(rollout.spec.model.as_str()))
@@ -161,14 +161,14 @@ impl RolloutController {
         };
         let looked = self.with_view(&applied.state, &traffic, at, |view, rounds| {
             rounds.retain_active(view.state);
-            let looked = rounds.look(view, due, at);
+            let looked = rounds.evaluate(view, due, at);
             *lock(&self.waiting) = rounds.waiting();
             looked
         });
-        self.gates_seen.note(&applied.state, &looked);
+        self.gate_store.record(&applied.state, &looked);
         for looked in &looked {
             if let Some(model) = applied.state.models.get(looked.rollout.spec.model.as_str()) {
-                self.metrics.looked(model, looked);
+                self.metrics.set_results(model, looked);
             }
         }
         self.metrics.pass.observe(at.elapsed().as_secs_f64());
@@ -182,28 +182,28 @@ impl RolloutController {
         state: &State,
         traffic: &Traffic,
         at: Instant,
-        use_view: impl FnOnce(&View<'_>, &mut Rounds) -> T,
+        use_view: impl FnOnce(&RoundInput<'_>, &mut Rounds) -> T,
     ) -> T {
         let health = self.peers.health().borrow().clone();
-        let unheard = self.unheard(state, &health.healthy);
+        let unreported = self.unreported(state, &health.healthy);
         let mut kept = lock(&self.kept);
-        let Kept { rounds, presence } = &mut *kept;
-        presence.note(state, &self.board.view(), &health.in_contact(), at);
+        let SharedState { rounds, presence } = &mut *kept;
+        presence.update(state, &self.board.view(), &health.in_contact(), at);
         let presence = &*presence;
-        let view = View {
+        let view = RoundInput {
             state,
             traffic,
             now: self.consensus.log_time_now(),
-            unheard: &unheard,
-            gone: &|rollout, model| presence.gone(rollout, model, at),
+            unreported: &unreported,
+            gone: &|rollout, model| presence.lost(rollout, model, at),
         };
         use_view(&view, rounds)
     }
 
     /// Healthy members whose last report is too old.
-    fn unheard(&self, state: &State, healthy: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    fn unreported(&self, state: &State, healthy: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let is_unheard = |node: &&NodeId| {
-            state.members.get(**node).is_some() && !self.reports.heard_within(**node, self.heard_within)
+            state.members.get(**node).is_some() && !self.reports.reported_within(**node, self.heard_within)
         };
         healthy.iter().filter(is_unheard).copied().collect()
     }
@@ -254,18 +254,18 @@ impl RolloutController {
         let model = state.models.get(rollout.spec.model.as_str())?;
         let (traffic, reported_by) = self.traffic(|model_id| model_id == model.id)?;
         let at = Instant::now();
-        let looked = self.with_view(&state, &traffic, at, |view, rounds| rounds.glance(view, rollout))?;
-        let Looked { rollout, measures, plan } = looked;
+        let looked = self.with_view(&state, &traffic, at, |view, rounds| rounds.preview(view, rollout))?;
+        let PlannedRollout { rollout, measures, plan } = looked;
         let mut report = describe(&rollout, model, &measures, &plan, reported_by);
         if rollout.is_over() {
-            self.gates_seen.restore(&mut report);
+            self.gate_store.restore(&mut report);
         }
         Some(report)
     }
 
     /// The numbers that gates have seen over time, on any node.
-    pub fn gates_seen(&self) -> &GatesSeen {
-        &self.gates_seen
+    pub fn gate_store(&self) -> &GateHistoryStore {
+        &self.gate_store
     }
 
     /// Returns what this plan would do, given the present counts of the cluster. Changes nothing. Fails if a
@@ -292,8 +292,8 @@ impl RolloutController {
         let at = Instant::now();
         // Gates need the same verdict twice in a row, and would get it with the same counts.
         let looked = self.with_view(&state, &traffic, at, |view, _| {
-            let first = view.look(rollout, &Memory::default())?;
-            view.look(rollout, &first.plan.memory)
+            let first = view.evaluate(rollout, &PlanMemory::default())?;
+            view.evaluate(rollout, &first.plan.memory)
         });
         let plan = looked.ok_or_else(refused)?.plan;
         Ok(DryRun {
@@ -307,7 +307,7 @@ impl RolloutController {
 }
 
 /// The name of a step in metrics and logs, and its rollout and reason.
-fn step_of(command: &RolloutCommand) -> (&'static str, Option<&Step>) {
+fn step_of(command: &RolloutCommand) -> (&'static str, Option<&StepHeader>) {
     match command {
         RolloutCommand::Advance { step, .. } => ("advance", Some(step)),
         RolloutCommand::RollBack { step } => ("roll_back", Some(step)),

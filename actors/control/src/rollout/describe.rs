@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::rollouts::spec::{RewardKind, Strategy};
-use starling_domain::rollouts::{Ending, RolloutPhase};
+use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{Model, NodeId, Ordinal, PartsPerMillion, Rollout};
-use starling_statistics::verdict::{Judgement, Reason, Settled, Verdict};
+use starling_statistics::verdict::{Judgement, Reason, StreakDecision, Verdict};
 
-use super::experiment_look::{control_first, mean_interval};
-use super::gates::Judged;
-use super::guarded::Guarded;
+use super::experiment_analysis::{control_first, mean_interval};
+use super::gates::GateResult;
+use super::guardrails::GuardrailResult;
 use super::measures::{Measures, weights_in_force};
-use super::plan::{ArmsLook, Plan, label};
+use super::plan::{ArmsAnalysis, RolloutPlan, label};
 use super::report::{
-    Asked, CopiesReport, Difference, GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport,
+    ArmDifference, CopiesReport, GateNumbers, GateReport, GateRequirement, GateVerdict, RolloutReport,
+    VersionReport,
 };
 use starling_serving::traffic::latency_sketch::LatencySketch;
 use starling_serving::traffic::stage_traffic::CopyCounts;
@@ -23,7 +24,7 @@ pub fn describe(
     rollout: &Arc<Rollout>,
     model: &Model,
     measures: &Measures,
-    plan: &Plan,
+    plan: &RolloutPlan,
     reported_by: Vec<NodeId>,
 ) -> RolloutReport {
     let version = |version| version_report(rollout, model, measures, plan, version);
@@ -37,37 +38,37 @@ pub fn describe(
 }
 
 /// Reports the gates in order, then the guardrails.
-pub fn gate_reports(model: &Model, plan: &Plan) -> Vec<GateReport> {
+pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
     let gates = plan.gates.iter().map(|gate| GateReport {
-        asked: Asked::Gate(gate.gate.clone()),
+        asked: GateRequirement::Gate(gate.gate.clone()),
         version: gate.version(),
         verdict: verdict_of(gate),
-        says: gate.says(model),
+        says: gate.summary(model),
         numbers: numbers(&gate.judgement, gate.gate.min_samples),
     });
     let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
     let guardrails = guardrails.map(|guarded| GateReport {
-        asked: Asked::Guardrail(guarded.guardrail.clone()),
+        asked: GateRequirement::Guardrail(guarded.guardrail.clone()),
         version: guarded.version,
         verdict: guardrail_verdict(guarded),
-        says: guarded.says(&label(model, guarded.version)),
+        says: guarded.summary(&label(model, guarded.version)),
         numbers: numbers(&guarded.judgement, guarded.min_rewards),
     });
     gates.chain(guardrails).collect()
 }
 
 /// A gate that must be looked at once more is inconclusive.
-pub fn verdict_of(gate: &Judged) -> GateVerdict {
+pub fn verdict_of(gate: &GateResult) -> GateVerdict {
     match gate.settled {
-        _ if !gate.is_asked() => GateVerdict::NotAsked,
-        Settled::Pass => GateVerdict::Pass,
-        Settled::Fail => GateVerdict::Fail,
-        Settled::NotYet => GateVerdict::Inconclusive,
+        _ if !gate.is_enforced() => GateVerdict::NotAsked,
+        StreakDecision::Pass => GateVerdict::Pass,
+        StreakDecision::Fail => GateVerdict::Fail,
+        StreakDecision::NotYet => GateVerdict::Inconclusive,
     }
 }
 
 /// For a guardrail, one look is enough.
-pub fn guardrail_verdict(guarded: &Guarded) -> GateVerdict {
+pub fn guardrail_verdict(guarded: &GuardrailResult) -> GateVerdict {
     match guarded.judgement.verdict {
         Verdict::Pass => GateVerdict::Pass,
         Verdict::Fail => GateVerdict::Fail,
@@ -94,7 +95,7 @@ fn version_report(
     rollout: &Rollout,
     model: &Model,
     measures: &Measures,
-    plan: &Plan,
+    plan: &RolloutPlan,
     version: Ordinal,
 ) -> VersionReport {
     let weight = weights_in_force(rollout).get(&version).copied().unwrap_or(0);
@@ -126,7 +127,12 @@ fn version_report(
     }
 }
 
-fn difference(rollout: &Rollout, measures: &Measures, plan: &Plan, version: Ordinal) -> Option<Difference> {
+fn difference(
+    rollout: &Rollout,
+    measures: &Measures,
+    plan: &RolloutPlan,
+    version: Ordinal,
+) -> Option<ArmDifference> {
     let look = plan.arms.experiment()?;
     let result = look.outcome.arms.iter().find(|result| look.arms.get(result.arm) == Some(&version))?;
     let comparison = result.comparison.as_ref().ok()?;
@@ -138,21 +144,21 @@ fn difference(rollout: &Rollout, measures: &Measures, plan: &Plan, version: Ordi
     };
     let finite = |number: f64| number.is_finite().then_some(number);
     let lift = measures.rewards_of(rollout.stable()).mean().and_then(|control| finite(value / control.abs()));
-    Some(Difference { value, lower: finite(lower), upper: finite(upper), lift })
+    Some(ArmDifference { value, lower: finite(lower), upper: finite(upper), lift })
 }
 
 /// Once an experiment has finished, its ending counts, whatever rewards arrive later.
-fn winner(rollout: &Rollout, plan: &Plan) -> Option<Ordinal> {
+fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
     let control = plan.arms.experiment().filter(|look| look.control_wins()).map(|_| rollout.stable());
     match (&rollout.phase, &plan.arms) {
         _ if rollout.spec.arms().is_empty() => None,
-        (RolloutPhase::Finished { ending: Ending::Promoted, .. }, _) => {
+        (RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }, _) => {
             rollout.after.first().map(|(version, _)| *version)
         }
-        (RolloutPhase::Finished { ending: Ending::Completed, .. }, _) => control,
-        (RolloutPhase::Finished { .. }, _) | (_, ArmsLook::None) => None,
-        (_, ArmsLook::Experiment(look)) => look.winner().or(control),
-        (_, ArmsLook::Bandit(look)) => look.winner,
+        (RolloutPhase::Finished { ending: RolloutOutcome::Completed, .. }, _) => control,
+        (RolloutPhase::Finished { .. }, _) | (_, ArmsAnalysis::None) => None,
+        (_, ArmsAnalysis::Experiment(look)) => look.winner().or(control),
+        (_, ArmsAnalysis::Bandit(look)) => look.winner,
     }
 }
 
@@ -188,7 +194,7 @@ struct Beliefs {
     probability_best: Option<f64>,
 }
 
-fn beliefs(rollout: &Rollout, measures: &Measures, plan: &Plan, version: Ordinal) -> Beliefs {
+fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: Ordinal) -> Beliefs {
     let within = |(lower, upper): (f64, f64)| match rollout.spec.reward().map(|reward| reward.kind) {
         Some(RewardKind::Conversion) => (lower.max(0.0), upper.min(1.0)),
         Some(RewardKind::Bounded { floor, ceiling }) => {
@@ -201,7 +207,7 @@ fn beliefs(rollout: &Rollout, measures: &Measures, plan: &Plan, version: Ordinal
         let interval = measures.rewards.get(&version).and_then(|sums| mean_interval(experiment, sums));
         return Beliefs { reward_interval: interval.map(within), ..Beliefs::default() };
     }
-    let (Strategy::Bandit(bandit), ArmsLook::Bandit(look)) = (strategy, look) else {
+    let (Strategy::Bandit(bandit), ArmsAnalysis::Bandit(look)) = (strategy, look) else {
         return Beliefs::default();
     };
     let Some((_, outlook)) = look.arms.iter().find(|(arm, _)| *arm == version) else {
@@ -245,7 +251,7 @@ mod tests {
             let (plan, measures) = (world.look(), world.measures());
             let model = world.cluster.state.models.get("digits").unwrap();
             let versions = describe(&world.rollout(), model, &measures, &plan, Vec::new()).versions;
-            let Difference { value, lower, upper, lift } = versions[1].difference.unwrap();
+            let ArmDifference { value, lower, upper, lift } = versions[1].difference.unwrap();
             assert!((value - 0.1).abs() < 1e-6 && (lift.unwrap() - 0.5).abs() < 1e-6, "{value} {lift:?}");
             assert!(0.0 < lower.unwrap() && lower.unwrap() < value && value < upper.unwrap());
             assert_eq!(versions[0].difference, None);

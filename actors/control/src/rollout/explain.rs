@@ -15,16 +15,15 @@ use starling_serving::routing::rule_matching::Attributes;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Explanation {
     pub model: ModelName,
-    /// Epoch of the route.
     pub epoch: Epoch,
     /// `None` if the request named its version itself.
-    pub chosen: Option<Chosen>,
+    pub chosen: Option<ChosenVersion>,
     /// The steps in their order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<RoutingStep>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Chosen {
+pub struct ChosenVersion {
     pub ordinal: Ordinal,
     pub label: String,
     /// Probability of this choice for a random key, from 0 to 1.
@@ -36,7 +35,7 @@ pub struct Chosen {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
+pub enum RoutingStep {
     /// The node made the decision.
     Made {
         node: NodeId,
@@ -65,7 +64,6 @@ pub enum Step {
         /// Index of the rule, from 0.
         index: u16,
         name: RuleName,
-        /// Bucket of the key.
         bucket: Bucket,
         /// The rule takes the buckets below this one.
         portion: PartsPerMillion,
@@ -99,7 +97,6 @@ pub enum Step {
     },
     /// The version was drawn by weight.
     Arm {
-        /// Bucket of the key.
         bucket: Bucket,
         /// First bucket of the interval that contains the key's bucket.
         start: u32,
@@ -114,35 +111,24 @@ pub enum Step {
     },
 }
 
-/// Reason why a decision cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotExplained {
+pub enum ExplainError {
     /// The id names a model that did not exist at its epoch.
     #[error(
         "the id names model number {model_id}, which this cluster did not have at epoch {epoch}; is it of another cluster?"
     )]
-    UnknownModel {
-        /// Model number in the id.
-        model_id: u64,
-        /// Epoch in the id.
-        epoch: Epoch,
-    },
+    UnknownModel { model_id: u64, epoch: Epoch },
     /// The log entry of the epoch did not change the model's route.
     #[error(
         "the id says epoch {epoch}, at which nothing changed the route of model '{model}'; is it of another cluster?"
     )]
-    UnknownEpoch {
-        model: ModelName,
-        /// Epoch in the id.
-        epoch: Epoch,
-    },
+    UnknownEpoch { model: ModelName, epoch: Epoch },
     /// The id does not fit the route: a rule, a rollout or an owner is missing.
     #[error(
         "the id does not fit the route of model '{model}' at epoch {epoch}: {what} was not there; is it of another cluster?"
     )]
     DoesNotFit {
         model: ModelName,
-        /// Epoch in the id.
         epoch: Epoch,
         /// The part that the id names and the route does not have.
         what: String,
@@ -153,10 +139,10 @@ pub enum NotExplained {
 }
 
 /// Returns the model of a decision. `state` must be the state at the decision's epoch.
-pub fn model_of(state: &State, decision: &Decision) -> Result<Arc<RoutedModel>, NotExplained> {
+pub fn model_of(state: &State, decision: &Decision) -> Result<Arc<RoutedModel>, ExplainError> {
     let model = state.models.iter().find(|model| model.id == decision.model_id);
     let routed = model.and_then(|model| routed_model(state, model.name.as_str()));
-    routed.ok_or(NotExplained::UnknownModel { model_id: decision.model_id, epoch: decision.epoch })
+    routed.ok_or(ExplainError::UnknownModel { model_id: decision.model_id, epoch: decision.epoch })
 }
 
 /// Returns a model as the router sees it in a state.
@@ -169,7 +155,7 @@ pub fn routed_model(state: &State, name: &str) -> Option<Arc<RoutedModel>> {
 pub fn replay<'a>(
     model: &'a RoutedModel,
     decision: &Decision,
-) -> Result<Option<(&'a Arc<RoutedVersion>, f64)>, NotExplained> {
+) -> Result<Option<(&'a Arc<RoutedVersion>, f64)>, ExplainError> {
     if let Some(index) = decision.rule {
         return Ok(Some((&taken_rule(model, decision, index)?.version, 1.0)));
     }
@@ -192,21 +178,21 @@ pub fn replay<'a>(
 }
 
 /// Explains a decision. `model` must be as it was at the decision's epoch.
-pub fn explain(model: &RoutedModel, decision: &Decision) -> Result<Explanation, NotExplained> {
+pub fn explain(model: &RoutedModel, decision: &Decision) -> Result<Explanation, ExplainError> {
     let Decision { node, boot, sequence, epoch, .. } = *decision;
     if model.epoch() != epoch.get() {
-        return Err(NotExplained::UnknownEpoch { model: model.model.name.clone(), epoch });
+        return Err(ExplainError::UnknownEpoch { model: model.model.name.clone(), epoch });
     }
-    let mut steps = vec![Step::Made { node, boot, sequence }];
+    let mut steps = vec![RoutingStep::Made { node, boot, sequence }];
     steps.extend(route_step(model));
     let pinned = decision.rule.is_none() && decision.enrolment.is_none() && decision.arm.is_none();
     if pinned {
-        steps.push(Step::Pinned);
+        steps.push(RoutingStep::Pinned);
     } else if let Some(index) = decision.rule {
         let rule = taken_rule(model, decision, index)?;
         steps.push(rule_taken(rule, None));
     } else if !model.rules.is_empty() {
-        steps.push(Step::NoRule { rules: model.rules.len() });
+        steps.push(RoutingStep::NoRule { rules: model.rules.len() });
     }
     finished(model, decision, steps)
 }
@@ -216,9 +202,9 @@ pub fn explain_key(
     model: &RoutedModel,
     key: &str,
     attributes: Attributes<'_>,
-) -> Result<Explanation, NotExplained> {
+) -> Result<Explanation, ExplainError> {
     if model.route.is_none() {
-        return Err(NotExplained::NoRoute(model.model.name.clone()));
+        return Err(ExplainError::NoRoute(model.model.name.clone()));
     }
     let key = key.as_bytes();
     let mut decision = Decision {
@@ -232,7 +218,7 @@ pub fn explain_key(
         arm: None,
         drawn: None,
     };
-    let mut steps: Vec<Step> = route_step(model).into_iter().collect();
+    let mut steps: Vec<RoutingStep> = route_step(model).into_iter().collect();
     for rule in &model.rules {
         let (index, name, portion) = (rule.index, rule.name.clone(), rule.portion());
         if rule.takes(attributes, key) {
@@ -242,8 +228,8 @@ pub fn explain_key(
             return finished(model, &decision, steps);
         }
         steps.push(match rule.is_met_by(attributes) {
-            true => Step::RuleLeftOut { index, name, bucket: rule.bucket(key), portion },
-            false => Step::RuleNotMet { index, name },
+            true => RoutingStep::RuleLeftOut { index, name, bucket: rule.bucket(key), portion },
+            false => RoutingStep::RuleNotMet { index, name },
         });
     }
     decision.enrolment = model.rollout.as_ref().and_then(|rollout| rollout.enrolment_bucket(key));
@@ -257,13 +243,13 @@ pub fn explain_key(
 fn finished(
     model: &RoutedModel,
     decision: &Decision,
-    mut steps: Vec<Step>,
-) -> Result<Explanation, NotExplained> {
+    mut steps: Vec<RoutingStep>,
+) -> Result<Explanation, ExplainError> {
     let replayed = replay(model, decision)?;
     let drawn = decision.rule.is_none() && (decision.enrolment.is_some() || decision.arm.is_some());
     let rollout = model.rollout.as_ref().filter(|_| drawn);
     if let Some(rollout) = rollout {
-        steps.push(Step::Enrolment {
+        steps.push(RoutingStep::Enrolment {
             rollout: rollout.name.clone(),
             bucket: decision.enrolment,
             enrolment: rollout.enrolment,
@@ -277,7 +263,7 @@ fn finished(
     {
         steps.extend(arm_step(model, bucket, version, arm.clone()));
     }
-    let chosen = replayed.map(|(version, propensity)| Chosen {
+    let chosen = replayed.map(|(version, propensity)| ChosenVersion {
         ordinal: version.id.ordinal,
         label: label(version),
         propensity,
@@ -287,11 +273,11 @@ fn finished(
     Ok(Explanation { model: model.model.name.clone(), epoch: decision.epoch, chosen, steps })
 }
 
-fn route_step(model: &RoutedModel) -> Option<Step> {
+fn route_step(model: &RoutedModel) -> Option<RoutingStep> {
     let route = model.route.as_ref()?;
     let named = |ordinal: Ordinal| model.version(ordinal).map_or_else(|| ordinal.to_string(), label);
     let weights = route.weights.iter().map(|(ordinal, weight)| (named(*ordinal), *weight)).collect();
-    Some(Step::Route { epoch: route.epoch, weights })
+    Some(RoutingStep::Route { epoch: route.epoch, weights })
 }
 
 fn arm_step(
@@ -299,12 +285,12 @@ fn arm_step(
     bucket: Bucket,
     version: &Arc<RoutedVersion>,
     arm: Option<String>,
-) -> Option<Step> {
+) -> Option<RoutingStep> {
     let route = model.route.as_ref()?;
     let within = |start: u32, end: u32| (start..end).contains(&bucket.get());
     let interval = route.table.intervals().iter().find(|interval| within(interval.start, interval.end))?;
     let weight = route.weights.iter().find(|(named, _)| *named == version.id.ordinal);
-    Some(Step::Arm {
+    Some(RoutingStep::Arm {
         bucket,
         start: interval.start,
         end: interval.end,
@@ -314,22 +300,22 @@ fn arm_step(
     })
 }
 
-fn rule_taken(rule: &RoutedRule, bucket: Option<Bucket>) -> Step {
+fn rule_taken(rule: &RoutedRule, bucket: Option<Bucket>) -> RoutingStep {
     let (index, name, portion) = (rule.index, rule.name.clone(), rule.portion());
-    Step::RuleTaken { index, name, bucket, portion, version: label(&rule.version) }
+    RoutingStep::RuleTaken { index, name, bucket, portion, version: label(&rule.version) }
 }
 
 fn taken_rule<'a>(
     model: &'a RoutedModel,
     decision: &Decision,
     index: u16,
-) -> Result<&'a RoutedRule, NotExplained> {
+) -> Result<&'a RoutedRule, ExplainError> {
     let rule = model.rules.iter().find(|rule| rule.index == index);
     rule.ok_or_else(|| does_not_fit(model, decision, format!("rule {}", u32::from(index) + 1)))
 }
 
-fn does_not_fit(model: &RoutedModel, decision: &Decision, what: String) -> NotExplained {
-    NotExplained::DoesNotFit { model: model.model.name.clone(), epoch: decision.epoch, what }
+fn does_not_fit(model: &RoutedModel, decision: &Decision, what: String) -> ExplainError {
+    ExplainError::DoesNotFit { model: model.model.name.clone(), epoch: decision.epoch, what }
 }
 
 fn label(version: &Arc<RoutedVersion>) -> String {

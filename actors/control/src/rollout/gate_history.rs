@@ -10,9 +10,9 @@ use starling_proto::peer::gate_points::Series;
 use starling_proto::peer::{GatePoints, LastLook};
 
 use super::describe::{guardrail_verdict, verdict_of};
-use super::last_look;
-use super::report::{Asked, Difference, GateVerdict, RolloutReport};
-use super::rounds::Looked;
+use super::final_analysis;
+use super::report::{ArmDifference, GateRequirement, GateVerdict, RolloutReport};
+use super::rounds::PlannedRollout;
 
 /// Points that are kept of each gate and version.
 const POINTS_MAX: usize = 500;
@@ -41,7 +41,7 @@ pub(super) struct GateHistory {
 /// The history of one gate or guardrail for one version.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GateSeries {
-    pub asked: Asked,
+    pub asked: GateRequirement,
     pub version: Ordinal,
     /// From old to new.
     pub points: Vec<GatePoint>,
@@ -63,15 +63,20 @@ impl GateHistory {
     }
 
     /// Adds the numbers of a look, unless a gate has none yet.
-    pub(super) fn add(&mut self, looked: &Looked, unix_us: u64) {
+    pub(super) fn add(&mut self, looked: &PlannedRollout, unix_us: u64) {
         let (rollout, plan) = (&looked.rollout, &looked.plan);
         let of_plan = gates_of_plan(&rollout.spec);
         let gates = plan.gates.iter().map(|judged| {
-            (Asked::Gate(judged.gate.clone()), judged.version(), &judged.judgement, verdict_of(judged))
+            (
+                GateRequirement::Gate(judged.gate.clone()),
+                judged.version(),
+                &judged.judgement,
+                verdict_of(judged),
+            )
         });
         let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
         let guardrails = guardrails.map(|guarded| {
-            let asked = Asked::Guardrail(guarded.guardrail.clone());
+            let asked = GateRequirement::Guardrail(guarded.guardrail.clone());
             (asked, guarded.version, &guarded.judgement, guardrail_verdict(guarded))
         });
         for (asked, version, judgement, verdict) in gates.chain(guardrails) {
@@ -94,11 +99,11 @@ impl GateHistory {
     /// Keeps the report of a look as the last one, and adds the differences of an A/B test.
     pub(super) fn add_report(&mut self, report: &RolloutReport, has_decided: bool, unix_us: u64) {
         for arm in &report.versions {
-            let Some(Difference { value, lower, upper, .. }) = arm.difference else { continue };
+            let Some(ArmDifference { value, lower, upper, .. }) = arm.difference else { continue };
             let point = GatePoint { unix_us, value, lower, upper, ..GatePoint::default() };
             self.extend((report.rollout.started_at.get(), DIFFERENCE, arm.version.get()), vec![point]);
         }
-        self.keep(last_look::of(report, has_decided, unix_us));
+        self.keep(final_analysis::of(report, has_decided, unix_us));
     }
 
     /// Keeps a look unless a newer one of its rollout is known. The oldest look makes room for it.
@@ -191,14 +196,14 @@ impl GateHistory {
 
 /// All gates of a plan: its own, those of each stage, and the guardrails. One that several stages have is
 /// known by its first place.
-pub(super) fn gates_of_plan(spec: &RolloutSpec) -> Vec<Asked> {
+pub(super) fn gates_of_plan(spec: &RolloutSpec) -> Vec<GateRequirement> {
     let of_stages = spec.stages().into_iter().flat_map(|stage| stage.gates);
     let guardrails = match &spec.strategy {
         Strategy::AbTest(experiment) => experiment.guardrails.clone(),
         _ => Vec::new(),
     };
-    let gates = spec.gates.iter().cloned().chain(of_stages).map(Asked::Gate);
-    gates.chain(guardrails.into_iter().map(Asked::Guardrail)).collect()
+    let gates = spec.gates.iter().cloned().chain(of_stages).map(GateRequirement::Gate);
+    gates.chain(guardrails.into_iter().map(GateRequirement::Guardrail)).collect()
 }
 
 pub fn verdict_wire(verdict: GateVerdict) -> RolloutVerdict {
@@ -245,12 +250,15 @@ mod tests {
         world.requests(CANDIDATE, 1_000, 100, Duration::from_millis(1));
         let (rollout, measures, plan) = (world.rollout(), world.measures(), world.look());
         let mut history = GateHistory::default();
-        let looked = Looked { rollout: rollout.clone(), measures, plan };
+        let looked = PlannedRollout { rollout: rollout.clone(), measures, plan };
         history.add(&looked, 7 * SECOND);
         history.add(&looked, 8 * SECOND);
         let gates = history.of(&rollout);
         assert_eq!(gates.len(), 2);
-        assert_eq!((&gates[0].asked, gates[0].version), (&Asked::Gate(max_error_rate(10_000)), CANDIDATE));
+        assert_eq!(
+            (&gates[0].asked, gates[0].version),
+            (&GateRequirement::Gate(max_error_rate(10_000)), CANDIDATE)
+        );
         let GatePoint { unix_us, value, limit, verdict, .. } = gates[0].points[1];
         assert_eq!((unix_us, value, limit), (8 * SECOND, 0.1, 0.01));
         assert_eq!(verdict, i32::from(RolloutVerdict::Fail));

@@ -11,17 +11,17 @@ use starling_domain::rollouts::spec::{Gate, GateTest, Micro, Millis, RewardKind}
 use starling_domain::rollouts::stages::Stage;
 use starling_domain::{Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::confidence::AsymptoticSequence;
-use starling_statistics::experiment::Guardrail;
+use starling_statistics::experiment::GuardrailSpec;
 use starling_statistics::verdict::{
-    Bar, Demand, Hysteresis, Judgement, LatencyGate, OrderStatistics, Reason, Settled, Streak, Verdict,
-    agreement, error_rate, latency_ratio, rate_difference,
+    Hysteresis, Judgement, LatencyGate, OrderStatistics, Reason, RequiredEvidence, Rigor, Streak,
+    StreakDecision, Verdict, agreement, error_rate, latency_ratio, rate_difference,
 };
 use starling_statistics::{Alpha, Probability};
 
-use super::lookback::Lately;
+use super::lookback::LastWindow;
 use super::measures::{Measures, weights_in_force};
 use super::reward_scale::metric_of;
-use starling_serving::traffic::Cell;
+use starling_serving::traffic::TrafficCell;
 use starling_serving::traffic::latency_sketch::{LatencySketch, RELATIVE_ACCURACY};
 
 /// Index of the gate, and the version. The rollout's own gates come first, then those of the stage.
@@ -30,44 +30,38 @@ pub type GateKey = (usize, Ordinal);
 /// Verdicts in a row, by gate and version.
 pub type Streaks = BTreeMap<GateKey, Streak>;
 
-/// One gate for one version at one look.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Judged {
+pub struct GateResult {
     pub key: GateKey,
     pub gate: Gate,
     /// Verdict of this look, with its numbers.
     pub judgement: Judgement,
     /// Result of the looks in a row.
-    pub settled: Settled,
+    pub settled: StreakDecision,
     /// The time that the numbers are from.
-    pub span: Span,
-    /// Effect of the gate in this stage.
-    pub bearing: Bearing,
+    pub span: GateWindow,
+    pub effect: GateEffect,
     /// The stable version has no traffic any more, so its earlier traffic was compared.
-    pub looks_back: bool,
+    pub uses_lookback: bool,
     /// The numbers are those of requests that the version turned away, beyond what the stable one did.
-    pub turns_away: bool,
+    pub counts_rejections: bool,
     /// The version that this one is compared with.
     pub stable: Ordinal,
     /// Rewards are 0 or 1, so their means can be shown in percent.
     pub rewards_are_rates: bool,
 }
 
-/// The time that a gate's numbers are from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Span {
-    /// The whole stage.
+pub enum GateWindow {
     Stage,
-    /// The last window.
     Window,
     /// The whole stage, for which the gate would pass. But the leader has seen only this much of the last
     /// window.
     NotAllSeen(Duration),
 }
 
-/// The effect of a gate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bearing {
+pub enum GateEffect {
     /// The rollout waits until the gate passes. A version that fails it is taken back.
     Decides,
     /// The gate has no effect. Its numbers are those of copies, which give way to requests, so they say
@@ -89,43 +83,43 @@ pub fn judge(
     rollout: &Rollout,
     stage: &Stage,
     measures: &Measures,
-    lately: &BTreeMap<Millis, Lately>,
+    lately: &BTreeMap<Millis, LastWindow>,
     streaks: &Streaks,
-) -> Vec<Judged> {
+) -> Vec<GateResult> {
     let tried = tried_versions(rollout);
     let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
     let mut judged = Vec::new();
     for (place, gate) in gates_of(rollout, stage).enumerate() {
         for version in &tried {
             let key = (place, *version);
-            let sight = Sight { rollout, stage, measures, version: *version };
-            let (bearing, looks_back) = (sight.bearing(gate), sight.looks_back(&gate.test));
-            let whole = sight.judge(gate);
+            let context = GateInput { rollout, stage, measures, version: *version };
+            let (effect, uses_lookback) = (context.effect(gate), context.uses_lookback(&gate.test));
+            let whole = context.judge(gate);
             let lately = lately.get(&gate.window).filter(|_| has_window(&gate.test));
             let (judgement, span) = match lately {
-                None => (whole, Span::Stage),
+                None => (whole, GateWindow::Stage),
                 Some(lately) => {
-                    let recent = Sight { measures: &lately.measures, ..sight }.judge(gate);
+                    let recent = GateInput { measures: &lately.measures, ..context }.judge(gate);
                     of_which_time(gate, recent, whole, lately.only)
                 }
             };
             let seen = lately.map_or(measures, |lately| &lately.measures);
-            let turned_away = Sight { measures: seen, ..sight }.turns_away_more(gate);
-            let turns_away = turned_away.is_some();
+            let turned_away = GateInput { measures: seen, ..context }.turns_away_more(gate);
+            let counts_rejections = turned_away.is_some();
             let judgement = turned_away.unwrap_or(judgement);
-            let span = if turns_away && lately.is_some() { Span::Window } else { span };
+            let span = if counts_rejections && lately.is_some() { GateWindow::Window } else { span };
             let before = streaks.get(&key).copied().unwrap_or_default();
             let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
             let gate = gate.clone();
-            judged.push(Judged {
+            judged.push(GateResult {
                 key,
                 gate,
                 judgement,
                 settled,
                 span,
-                bearing,
-                looks_back,
-                turns_away,
+                effect,
+                uses_lookback,
+                counts_rejections,
                 stable: rollout.stable(),
                 rewards_are_rates,
             });
@@ -147,16 +141,16 @@ fn of_which_time(
     recent: Judgement,
     whole: Judgement,
     only: Option<Duration>,
-) -> (Judgement, Span) {
+) -> (Judgement, GateWindow) {
     match (&recent.verdict, only) {
-        (Verdict::Fail, _) | (Verdict::Pass, None) => (recent, Span::Window),
-        _ if whole.verdict != Verdict::Pass => (whole, Span::Stage),
+        (Verdict::Fail, _) | (Verdict::Pass, None) => (recent, GateWindow::Window),
+        _ if whole.verdict != Verdict::Pass => (whole, GateWindow::Stage),
         (_, Some(only)) => {
             let verdict = Verdict::Inconclusive(Reason::StillOpen);
-            (Judgement { verdict, ..whole }, Span::NotAllSeen(only))
+            (Judgement { verdict, ..whole }, GateWindow::NotAllSeen(only))
         }
-        (_, None) if speaks_against(gate, &recent) => (recent, Span::Window),
-        (_, None) => (whole, Span::Stage),
+        (_, None) if speaks_against(gate, &recent) => (recent, GateWindow::Window),
+        (_, None) => (whole, GateWindow::Stage),
     }
 }
 
@@ -174,7 +168,7 @@ fn wants_more(test: &GateTest) -> bool {
 }
 
 /// Returns the verdicts in a row after this look.
-pub fn streaks_after(before: &Streaks, judged: &[Judged]) -> Streaks {
+pub fn streaks_after(before: &Streaks, judged: &[GateResult]) -> Streaks {
     judged
         .iter()
         .map(|judged| {
@@ -204,20 +198,20 @@ fn hysteresis(test: &GateTest) -> Hysteresis {
 
 /// One version in one stage, compared with the stable one.
 #[derive(Clone, Copy)]
-struct Sight<'a> {
+struct GateInput<'a> {
     rollout: &'a Rollout,
     stage: &'a Stage,
     measures: &'a Measures,
     version: Ordinal,
 }
 
-impl Sight<'_> {
+impl GateInput<'_> {
     /// Effect of the gate in this stage. If the stable version gets no traffic any more, its earlier traffic
     /// is compared, provided that it was enough: no more will come.
-    fn bearing(&self, gate: &Gate) -> Bearing {
+    fn effect(&self, gate: &Gate) -> GateEffect {
         let is_copied = self.is_copied();
         let has_something_to_look_at = match gate.test {
-            GateTest::LatencyRatio { .. } if is_copied => return Bearing::Informs,
+            GateTest::LatencyRatio { .. } if is_copied => return GateEffect::Informs,
             GateTest::ErrorRate { .. } => true,
             GateTest::ErrorRateDifference { .. } | GateTest::LatencyRatio { .. } => {
                 self.stable_has_traffic() || self.measures.earlier.latency.count() >= gate.min_samples.max(1)
@@ -225,10 +219,10 @@ impl Sight<'_> {
             GateTest::Agreement { .. } => is_copied,
             GateTest::RewardDifference { .. } => !is_copied && self.stable_has_traffic(),
         };
-        if has_something_to_look_at { Bearing::Decides } else { Bearing::Idle }
+        if has_something_to_look_at { GateEffect::Decides } else { GateEffect::Idle }
     }
 
-    fn looks_back(&self, test: &GateTest) -> bool {
+    fn uses_lookback(&self, test: &GateTest) -> bool {
         let compares = matches!(test, GateTest::ErrorRateDifference { .. } | GateTest::LatencyRatio { .. });
         compares && !self.stable_has_traffic()
     }
@@ -238,7 +232,7 @@ impl Sight<'_> {
     }
 
     /// Requests of the stable version that others are compared with.
-    fn stable_requests(&self) -> Option<&Cell> {
+    fn stable_requests(&self) -> Option<&TrafficCell> {
         match self.stable_has_traffic() {
             true => self.measures.requests.get(&self.rollout.stable()),
             false => Some(&self.measures.earlier),
@@ -294,7 +288,7 @@ impl Sight<'_> {
             GateTest::LatencyRatio { quantile, max_ratio } => {
                 let gate =
                     LatencyGate { quantile: probability(quantile), max_ratio: max_ratio.0 as f64 / 1e6 };
-                self.judge_latency(&gate, &Bar { demand: Demand::Plausible, ..bar })
+                self.judge_latency(&gate, &Rigor { demand: RequiredEvidence::Plausible, ..bar })
             }
             GateTest::Agreement { min } => {
                 let copies = self.measures.copies.get(&self.version);
@@ -305,7 +299,7 @@ impl Sight<'_> {
         }
     }
 
-    fn judge_latency(&self, gate: &LatencyGate, bar: &Bar) -> Judgement {
+    fn judge_latency(&self, gate: &LatencyGate, bar: &Rigor) -> Judgement {
         let nothing = LatencySketch::default();
         if self.is_copied() {
             let copies = self.measures.copies.get(&self.version);
@@ -318,9 +312,10 @@ impl Sight<'_> {
         latency_ratio(&Sketch(stable), &Sketch(own), gate, bar)
     }
 
-    fn judge_reward(&self, max_drop: Micro, bar: &Bar) -> Judgement {
+    fn judge_reward(&self, max_drop: Micro, bar: &Rigor) -> Judgement {
         let margin = (max_drop.0 as f64 / 1e6).max(0.0);
-        let guardrail = Guardrail { metric: metric_of(self.rollout.spec.reward()), margin, alpha: bar.alpha };
+        let guardrail =
+            GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: bar.alpha };
         let nothing = starling_statistics::sums::ArmSums::default();
         let sums = |version| self.measures.rewards.get(&version).unwrap_or(&nothing);
         let (stable, own) = (sums(self.rollout.stable()), sums(self.version));
@@ -331,13 +326,13 @@ impl Sight<'_> {
 }
 
 /// Requirements for gates on rates and rewards.
-fn bar_of(gate: &Gate) -> Bar {
+fn bar_of(gate: &Gate) -> Rigor {
     let alpha = Alpha::new(share(gate.alpha)).unwrap_or(Alpha::FIVE_PERCENT);
-    Bar { alpha, samples_min: gate.min_samples, demand: Demand::Proven }
+    Rigor { alpha, samples_min: gate.min_samples, demand: RequiredEvidence::Proven }
 }
 
 /// Returns the number of errors, and that of all requests that tell how well a version does.
-fn errors_of(requests: Option<&Cell>) -> (u64, u64) {
+fn errors_of(requests: Option<&TrafficCell>) -> (u64, u64) {
     requests.map_or((0, 0), |cell| (cell.errors, cell.judged()))
 }
 
@@ -366,40 +361,39 @@ fn probability(parts: PartsPerMillion) -> Probability {
     Probability::from_parts_per_million(parts.get())
 }
 
-impl Judged {
+impl GateResult {
     pub fn version(&self) -> Ordinal {
         self.key.1
     }
 
-    /// Whether the gate has an effect.
-    pub fn is_asked(&self) -> bool {
-        self.bearing == Bearing::Decides
+    pub fn is_enforced(&self) -> bool {
+        self.effect == GateEffect::Decides
     }
 
     /// Whether nothing needs to wait for the gate: it has passed often enough, or has no effect.
-    pub fn lets_pass(&self) -> bool {
-        !self.is_asked() || self.settled == Settled::Pass
+    pub fn is_cleared(&self) -> bool {
+        !self.is_enforced() || self.settled == StreakDecision::Pass
     }
 
     /// Whether the gate has failed for good.
     pub fn fails(&self) -> bool {
-        self.is_asked() && self.settled == Settled::Fail
+        self.is_enforced() && self.settled == StreakDecision::Fail
     }
 
     /// Whether the gate has seen enough and still cannot tell.
     pub fn is_open_with_enough(&self) -> bool {
-        let is_all_seen = !matches!(self.span, Span::NotAllSeen(_));
+        let is_all_seen = !matches!(self.span, GateWindow::NotAllSeen(_));
         is_all_seen
             && matches!(self.judgement.verdict, Verdict::Pass | Verdict::Inconclusive(Reason::StillOpen))
     }
 
     /// The numbers of the gate, for an event.
     pub fn measure(&self) -> Measure {
-        measure_of(self.what().into_owned(), self.version(), &self.judgement, self.gate.alpha)
+        measure_of(self.name().into_owned(), self.version(), &self.judgement, self.gate.alpha)
     }
 
     /// Name of the gate in the manifest.
-    pub fn what(&self) -> Cow<'static, str> {
+    pub fn name(&self) -> Cow<'static, str> {
         Cow::Borrowed(match self.gate.test {
             GateTest::ErrorRate { .. } => "errorRate",
             GateTest::ErrorRateDifference { .. } => "errorRateDifference",

@@ -9,7 +9,7 @@ use starling_domain::rollouts::spec::Millis;
 use starling_domain::{LogTime, Ordinal, Rollout};
 
 use super::measures::Measures;
-use starling_serving::traffic::Cell;
+use starling_serving::traffic::TrafficCell;
 use starling_serving::traffic::stage_traffic::CopyCounts;
 
 /// Counts are kept every quarter of a window. So the numbers cover at least the last three quarters of the
@@ -34,13 +34,12 @@ struct Mark {
 /// Counts that only grow during a stage.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Counts {
-    requests: BTreeMap<Ordinal, Cell>,
+    requests: BTreeMap<Ordinal, TrafficCell>,
     copies: BTreeMap<Ordinal, CopyCounts>,
 }
 
-/// The numbers of the last window.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Lately {
+pub struct LastWindow {
     /// Without rewards, because they may come late.
     pub measures: Measures,
     /// `None` if the numbers cover the whole window. Otherwise this leader is new, and has seen only this
@@ -84,24 +83,24 @@ impl Lookback {
     }
 
     /// Returns the numbers of the last window; `None` if the stage is younger than that.
-    pub fn lately(
+    pub fn last_window(
         &self,
         rollout: &Rollout,
         window: Millis,
         measures: &Measures,
         now: LogTime,
-    ) -> Option<Lately> {
+    ) -> Option<LastWindow> {
         let began = stage_began(rollout);
         if micros_between(began, now) <= window.as_micros() {
             return None;
         }
         let marks = self.marks.get(&window).filter(|_| self.of == Some(began));
         let Some(mark) = marks.and_then(VecDeque::front) else {
-            return Some(Lately { measures: Measures::default(), only: Some(Duration::ZERO) });
+            return Some(LastWindow { measures: Measures::default(), only: Some(Duration::ZERO) });
         };
         let seen = Duration::from_micros(micros_between(mark.at, now));
         let only = (!spans(window, mark.at, now)).then_some(seen);
-        Some(Lately { measures: mark.counts.since(measures), only })
+        Some(LastWindow { measures: mark.counts.since(measures), only })
     }
 }
 
@@ -165,7 +164,7 @@ mod tests {
     /// Returns the candidate's requests in the last window. If not all of the window was seen, adds the
     /// seconds that were.
     fn lately(world: &World, lookback: &Lookback) -> Option<(u64, Option<u64>)> {
-        let lately = lookback.lately(&world.rollout(), WINDOW, &world.measures(), at(world))?;
+        let lately = lookback.last_window(&world.rollout(), WINDOW, &world.measures(), at(world))?;
         let requests = lately.measures.requests.get(&CANDIDATE).map_or(0, |cell| cell.requests);
         Some((requests, lately.only.map(|only| only.as_secs())))
     }
@@ -203,9 +202,13 @@ mod tests {
         world.pass(MINUTE * 60);
         let nothing = Lookback::default();
         assert_eq!(lately(&world, &nothing), Some((0, Some(0))));
-        let unheard = looked(&world, &nothing, false);
-        assert_eq!(lately(&world, &unheard), Some((0, Some(0))), "another node's counts are still to come");
-        let lookback = looked(&world, &unheard, true);
+        let unreported = looked(&world, &nothing, false);
+        assert_eq!(
+            lately(&world, &unreported),
+            Some((0, Some(0))),
+            "another node's counts are still to come"
+        );
+        let lookback = looked(&world, &unreported, true);
         world.pass(MINUTE);
         world.requests(CANDIDATE, 7, 0, Duration::from_millis(1));
         assert_eq!(lately(&world, &lookback), Some((7, Some(60))));

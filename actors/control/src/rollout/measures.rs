@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use starling_domain::rollouts::EpochOfRollout;
+use starling_domain::rollouts::RolloutEpoch;
 use starling_domain::rollouts::learning::{DECISIONS, PRIMARY, RewardCell, RewardTotals};
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{LogTime, Ordinal, Rollout};
-use starling_statistics::bandits::{ArmRewards, Batch};
+use starling_statistics::bandits::{ArmRewards, BatchNumber};
 use starling_statistics::sample_ratio::StratumCounts;
 use starling_statistics::sums::{ArmSums, Moments, Stratum};
 
-use super::experiment_look::control_first;
-use super::missing::with_missing;
-use super::shares::units_by_arm;
+use super::experiment_analysis::control_first;
+use super::missing_rewards::with_missing;
+use super::sample_ratio::units_by_arm;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic, stage_epochs};
-use starling_serving::traffic::{Cell, CellKey};
+use starling_serving::traffic::{CellKey, TrafficCell};
 
 /// If the earlier traffic has this many requests, no older epochs are added.
 const EARLIER_REQUESTS: u64 = 2_000;
@@ -24,7 +24,7 @@ const EARLIER_REQUESTS: u64 = 2_000;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Measures {
     /// Requests of the present stage by version. A version without requests has no entry.
-    pub requests: BTreeMap<Ordinal, Cell>,
+    pub requests: BTreeMap<Ordinal, TrafficCell>,
     /// Copies of the present stage by version.
     pub copies: BTreeMap<Ordinal, CopyCounts>,
     /// Rewards of the whole run by version, by stratum and cluster.
@@ -33,7 +33,7 @@ pub struct Measures {
     pub slices: BTreeMap<Ordinal, ArmRewards>,
     /// Requests to the stable version from the time when it had the whole route. Other versions are compared
     /// with these once the stable one gets no traffic any more. Empty before that.
-    pub earlier: Cell,
+    pub earlier: TrafficCell,
     /// Rewards for the metrics of the guardrails, by the number of the metric (see [`PRIMARY`]) and version.
     pub guardrails: BTreeMap<(u8, Ordinal), ArmSums>,
     /// Units of an A/B test that got an answer, for each stretch of equal weights. The arms are in the order
@@ -88,7 +88,7 @@ impl Measures {
         for ((arm, slice), totals) in slices {
             let Some(moments) = moments(&totals) else { continue };
             // An overflow would be left out, but cannot happen, because rewards are bounded.
-            let _ = self.slices.entry(arm).or_default().add(Batch(slice.into()), &moments);
+            let _ = self.slices.entry(arm).or_default().add(BatchNumber(slice.into()), &moments);
         }
         for ((metric, arm, stratum, cluster), totals) in strata {
             let Some(moments) = moments(&totals) else { continue };
@@ -123,14 +123,14 @@ impl Measures {
 
 /// Requests of the newest epochs at which the stable version had everything. Only as many epochs are used as
 /// needed, so that the load was similar and the traffic is recent.
-fn earlier_traffic(rollout: &Rollout, stable: VersionId, traffic: &Traffic) -> Cell {
-    let had_all = |known: &&EpochOfRollout| {
+fn earlier_traffic(rollout: &Rollout, stable: VersionId, traffic: &Traffic) -> TrafficCell {
+    let had_all = |known: &&RolloutEpoch| {
         known.table.intervals().iter().all(|interval| interval.owner == stable.ordinal)
     };
     let first_shared = rollout.epochs.iter().find(|known| !had_all(known));
     let end = first_shared.map_or_else(|| rollout.started_at.get(), |known| known.epoch.get());
     let epochs = CellKey { version: stable, epoch: 0 }..CellKey { version: stable, epoch: end };
-    let mut earlier = Cell::default();
+    let mut earlier = TrafficCell::default();
     for (_, cell) in traffic.requests.range(epochs).rev() {
         if earlier.requests >= EARLIER_REQUESTS {
             break;

@@ -1,24 +1,24 @@
 //! The leader's work on rollouts: it looks at the counts of all nodes, decides the next step, and says what
 //! that step waits for. This module also explains why a request got its version.
 
-pub mod bandit_look;
-mod behind_fence;
+pub(crate) mod approvals;
+pub mod bandit_analysis;
 pub mod controller;
 mod describe;
-mod desk;
-pub mod experiment_look;
+pub mod experiment_analysis;
 pub mod explain;
-mod explain_words;
+mod explain_text;
+mod fence_wait;
+mod final_analysis;
 mod gate_history;
-mod gate_words;
+mod gate_history_store;
+mod gate_text;
 pub mod gates;
-mod gates_seen;
-pub mod guarded;
-mod last_look;
+pub mod guardrails;
 pub mod lookback;
 pub mod measures;
 pub mod metrics;
-mod missing;
+mod missing_rewards;
 pub(crate) mod notify;
 pub(crate) mod past_plan;
 pub mod plan;
@@ -26,15 +26,15 @@ mod presence;
 pub mod report;
 pub(crate) mod reward_scale;
 pub mod rounds;
-mod shares;
+mod sample_ratio;
+mod tasks;
 #[cfg(test)]
 mod testing;
-pub(crate) mod waiting;
 
 pub use controller::{DryRunError, RolloutController};
-pub use desk::RolloutDesk;
 pub use gate_history::{GateSeries, verdict_wire};
 pub use report::{
-    Asked, CopiesReport, Difference, DryRun, GateNumbers, GateReport, GateVerdict, NextStep, RolloutReport,
-    VersionReport,
+    ArmDifference, CopiesReport, DryRun, GateNumbers, GateReport, GateRequirement, GateVerdict, NextStep,
+    RolloutReport, VersionReport,
 };
+pub use tasks::RolloutTasks;

@@ -6,7 +6,7 @@ use std::io;
 
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::{Event, EventClass, LogIndex, RolloutEvent, RolloutName};
-use starling_raft::flock::EventReader;
+use starling_raft::cluster_node::EventReader;
 use starling_raft::log::history::HistoryRecord;
 
 /// Most events that are read at once.
@@ -16,13 +16,12 @@ const PAGE: usize = 4_096;
 const ENTRIES_FIRST: u64 = 10_000;
 const TIMES_LONGER: u64 = 8;
 
-/// The audited events.
-pub(crate) trait History: Sync {
+pub(crate) trait AuditHistory: Sync {
     /// Returns some events in order, beginning at a log index; empty if there are no more.
     fn page(&self, from: LogIndex) -> impl Future<Output = io::Result<Vec<HistoryRecord>>> + Send;
 }
 
-impl History for EventReader {
+impl AuditHistory for EventReader {
     async fn page(&self, from: LogIndex) -> io::Result<Vec<HistoryRecord>> {
         self.read_class(EventClass::Audit, from, PAGE).await
     }
@@ -31,7 +30,7 @@ impl History for EventReader {
 /// Returns the plan of the run that was active at this log entry; `None` if the history does not go back that
 /// far.
 pub(super) async fn past_plan(
-    history: &impl History,
+    history: &impl AuditHistory,
     name: &RolloutName,
     at: LogIndex,
 ) -> io::Result<Option<RolloutSpec>> {
@@ -48,7 +47,7 @@ pub(super) async fn past_plan(
 
 /// Returns the plan of the last run that began at or after `start` and before `end`.
 async fn newest_plan(
-    history: &impl History,
+    history: &impl AuditHistory,
     name: &RolloutName,
     start: u64,
     end: u64,

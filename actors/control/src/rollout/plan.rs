@@ -11,22 +11,21 @@ mod stages;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use starling_domain::rollouts::commands::Step;
+use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::spec::{Arm, OnFailure, Strategy};
 use starling_domain::rollouts::stages::Stage;
-use starling_domain::rollouts::{EVIDENCE_MAX, Ending, Measure, RolloutPhase, SECOND_FORM_SINCE};
+use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase, SECOND_FORM_SINCE};
 use starling_domain::{FeatureLevel, LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand};
 
-use super::bandit_look::BanditLook;
-use super::experiment_look::{ExperimentLook, KeptPValues};
-use super::gates::{Judged, Streaks, gates_of, judge, streaks_after, tried_versions};
+use super::bandit_analysis::BanditAnalysis;
+use super::experiment_analysis::{ExperimentAnalysis, RunningPValues};
+use super::gates::{GateResult, Streaks, gates_of, judge, streaks_after, tried_versions};
 use super::lookback::Lookback;
 use super::measures::Measures;
 use super::report::NextStep;
 
-/// Everything that a decision depends on.
 #[derive(Debug, Clone, Copy)]
-pub struct Scene<'a> {
+pub struct PlanInput<'a> {
     pub rollout: &'a Rollout,
     pub model: &'a Model,
     pub measures: &'a Measures,
@@ -35,69 +34,67 @@ pub struct Scene<'a> {
     /// The feature level that every member supports.
     pub feature_level: FeatureLevel,
     /// Versions that no live node has had loaded for a while, although some live node has the stable one.
-    pub gone: &'a Gone,
+    pub gone: &'a LostVersions,
     /// Live nodes whose present counts are not known. These might forbid a step that the counts of the others
     /// allow.
-    pub unheard: &'a [NodeId],
+    pub unreported: &'a [NodeId],
     /// Conditions that the fence of the route still waits for, in words.
     pub behind_fence: &'a [String],
-    pub memory: &'a Memory,
+    pub memory: &'a PlanMemory,
 }
 
 /// Versions that no node can serve. The value is the reason why a node cannot load the version, if one is
 /// known.
-pub type Gone = BTreeMap<Ordinal, Option<String>>;
+pub type LostVersions = BTreeMap<Ordinal, Option<String>>;
 
 /// The state that a look leaves for the next one. It is not replicated: a new leader begins without it, and
 /// needs one more look before it goes on.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Memory {
+pub struct PlanMemory {
     /// The run and the stage that the memory belongs to.
     of: Option<(LogIndex, u32)>,
     /// Log entry of the last change to the rollout.
     revision: LogIndex,
     streaks: Streaks,
-    p_values: KeptPValues,
+    p_values: RunningPValues,
     lookback: Lookback,
 }
 
-/// The result of one look.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
+pub struct RolloutPlan {
     /// The command to propose, if there is one.
     pub command: Option<RolloutCommand>,
     /// Every gate of the stage, for every version that is tried.
-    pub gates: Vec<Judged>,
+    pub gates: Vec<GateResult>,
     /// The arms of an A/B test or a bandit.
-    pub arms: ArmsLook,
+    pub arms: ArmsAnalysis,
     /// The next step, for people.
     pub next: NextStep,
     /// Set if the rollout is running but cannot go on without a person.
-    pub needs_person: Option<PersonNeeded>,
+    pub needs_person: Option<ManualAction>,
     /// The memory for the next look.
-    pub memory: Memory,
+    pub memory: PlanMemory,
 }
 
 /// A decision that only a person can make, in words and with the command that makes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PersonNeeded {
+pub enum ManualAction {
     Approval(String),
     /// An A/B test with `decide: manual` has a winner.
     Winner(String),
 }
 
-/// The arms of a rollout at one look.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub enum ArmsLook {
+pub enum ArmsAnalysis {
     /// The rollout has no arms, or they cannot be judged.
     #[default]
     None,
-    Experiment(ExperimentLook),
-    Bandit(BanditLook),
+    Experiment(ExperimentAnalysis),
+    Bandit(BanditAnalysis),
 }
 
-impl ArmsLook {
-    pub fn experiment(&self) -> Option<&ExperimentLook> {
+impl ArmsAnalysis {
+    pub fn experiment(&self) -> Option<&ExperimentAnalysis> {
         match self {
             Self::Experiment(look) => Some(look),
             _ => None,
@@ -109,10 +106,10 @@ impl ArmsLook {
 struct Decided {
     command: Option<RolloutCommand>,
     next: NextStep,
-    needs_person: Option<PersonNeeded>,
+    needs_person: Option<ManualAction>,
 }
 
-impl Memory {
+impl PlanMemory {
     /// Returns the parts that still count. Streaks end with their stage, the lookback with the run. The
     /// p-values of arms end when a command changes the rollout, because it may have dropped their rewards.
     fn still_valid(&self, rollout: &Rollout) -> Self {
@@ -120,7 +117,7 @@ impl Memory {
         let same_run = self.of.is_some_and(|(of, _)| of == run);
         let same_stage = self.of == Some((run, stage));
         let p_values = match (same_run, self.revision == rollout.revision) {
-            (false, _) => KeptPValues::default(),
+            (false, _) => RunningPValues::default(),
             (true, false) => self.p_values.without_rewards(),
             (true, true) => self.p_values.clone(),
         };
@@ -135,37 +132,38 @@ impl Memory {
 }
 
 /// Looks once at a rollout.
-pub fn plan(scene: &Scene<'_>) -> Plan {
-    let rollout = scene.rollout;
-    let mut memory = scene.memory.still_valid(rollout);
+pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
+    let rollout = input.rollout;
+    let mut memory = input.memory.still_valid(rollout);
     let stage = rollout.current_stage().unwrap_or_else(|| empty_stage(rollout));
     let windows = || gates_of(rollout, &stage).map(|gate| gate.window);
-    let is_complete = scene.unheard.is_empty();
-    memory.lookback = memory.lookback.after(rollout, windows(), scene.measures, scene.now, is_complete);
-    let lately = |window| Some((window, memory.lookback.lately(rollout, window, scene.measures, scene.now)?));
+    let is_complete = input.unreported.is_empty();
+    memory.lookback = memory.lookback.after(rollout, windows(), input.measures, input.now, is_complete);
+    let lately =
+        |window| Some((window, memory.lookback.last_window(rollout, window, input.measures, input.now)?));
     let lately = windows().filter_map(lately).collect();
-    let gates = judge(rollout, &stage, scene.measures, &lately, &memory.streaks);
-    let arms = arms::look(scene, &memory.p_values);
-    let decided = decide(scene, &stage, &gates, &arms);
+    let gates = judge(rollout, &stage, input.measures, &lately, &memory.streaks);
+    let arms = arms::analyze(input, &memory.p_values);
+    let decided = decide(input, &stage, &gates, &arms);
     memory.streaks = streaks_after(&memory.streaks, &gates);
-    if let ArmsLook::Experiment(look) = &arms {
+    if let ArmsAnalysis::Experiment(look) = &arms {
         memory.p_values = look.kept.clone();
     }
     let Decided { command, next, needs_person } = decided;
-    Plan { command, gates, arms, next, needs_person, memory }
+    RolloutPlan { command, gates, arms, next, needs_person, memory }
 }
 
-fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged], arms: &ArmsLook) -> Decided {
-    let rollout = scene.rollout;
+fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult], arms: &ArmsAnalysis) -> Decided {
+    let rollout = input.rollout;
     if let RolloutPhase::Finished { ending, why, .. } = &rollout.phase {
-        return Decided::waiting(format!("nothing: {} ({why})", ending_in_words(*ending)), Vec::new());
+        return Decided::waiting(format!("nothing: {} ({why})", outcome_name(*ending)), Vec::new());
     }
-    let unservable = unservable(scene);
+    let unservable = unservable(input);
     if !unservable.is_empty() {
         let (versions, why): (BTreeSet<Ordinal>, Vec<String>) = unservable.into_iter().unzip();
-        return take_back(scene, &versions, why.join("; "), Vec::new());
+        return take_back(input, &versions, why.join("; "), Vec::new());
     }
-    if let Some(failed) = taken_back(scene, gates, arms) {
+    if let Some(failed) = taken_back(input, gates, arms) {
         return failed;
     }
     match &rollout.phase {
@@ -181,41 +179,41 @@ fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged], arms: &ArmsLook) -
             Decided::waiting(format!("nothing: held ({why})"), vec![person])
         }
         _ => match &rollout.spec.strategy {
-            Strategy::AbTest(experiment) => arms::decide_experiment(scene, experiment, gates, arms),
-            Strategy::Bandit(bandit) => arms::decide_bandit(scene, bandit, gates, arms),
-            _ => stages::decide(scene, stage, gates),
+            Strategy::AbTest(experiment) => arms::decide_experiment(input, experiment, gates, arms),
+            Strategy::Bandit(bandit) => arms::decide_bandit(input, bandit, gates, arms),
+            _ => stages::decide(input, stage, gates),
         },
     }
 }
 
 /// Returns the tried versions that no node can serve, with the reasons. Each version was ready when it was
 /// chosen and cannot be deleted during the rollout, so the nodes must have lost it.
-fn unservable(scene: &Scene<'_>) -> Vec<(Ordinal, String)> {
+fn unservable(input: &PlanInput<'_>) -> Vec<(Ordinal, String)> {
     let why_not = |version: Ordinal| {
-        let reason = scene.gone.get(&version)?;
+        let reason = input.gone.get(&version)?;
         let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        Some(format!("no live node has {} loaded any more{reason}", scene.label(version)))
+        Some(format!("no live node has {} loaded any more{reason}", input.label(version)))
     };
-    let tried = tried_versions(scene.rollout).into_iter();
+    let tried = tried_versions(input.rollout).into_iter();
     tried.filter_map(|version| Some((version, why_not(version)?))).collect()
 }
 
 /// The stable version gets all traffic back. If an experiment has other arms left, only the traffic of these
 /// versions is taken away.
 fn take_back(
-    scene: &Scene<'_>,
+    input: &PlanInput<'_>,
     versions: &BTreeSet<Ordinal>,
     why: String,
     evidence: Vec<Measure>,
 ) -> Decided {
-    let rollout = scene.rollout;
+    let rollout = input.rollout;
     let is_left = |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
-    let step = scene.step(why.clone(), evidence);
-    if scene.feature_level < SECOND_FORM_SINCE || !rollout.arms_taking_part().any(is_left) {
-        let what = format!("{} gets everything back: {why}", scene.label(rollout.stable()));
+    let step = input.step(why.clone(), evidence);
+    if input.feature_level < SECOND_FORM_SINCE || !rollout.arms_taking_part().any(is_left) {
+        let what = format!("{} gets everything back: {why}", input.label(rollout.stable()));
         return Decided::doing(RolloutCommand::RollBack { step }, what);
     }
-    let labels: Vec<String> = versions.iter().map(|version| scene.label(*version)).collect();
+    let labels: Vec<String> = versions.iter().map(|version| input.label(*version)).collect();
     let what = format!("{} gets nothing any more, and the others go on: {why}", labels.join(" and "));
     Decided::doing(RolloutCommand::Quarantine { step, arms: versions.iter().copied().collect() }, what)
 }
@@ -227,58 +225,63 @@ struct Failure {
     measure: Measure,
 }
 
-fn failures(scene: &Scene<'_>, gates: &[Judged], arms: &ArmsLook) -> Vec<Failure> {
+fn failures(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) -> Vec<Failure> {
     let gates = gates.iter().filter(|gate| gate.fails()).map(|gate| {
         let version = gate.version();
-        Failure { version, says: gate.says(scene.model), measure: gate.measure() }
+        Failure { version, says: gate.summary(input.model), measure: gate.measure() }
     });
-    let guardrails = arms.experiment().into_iter().flat_map(ExperimentLook::failed_guardrails);
+    let guardrails = arms.experiment().into_iter().flat_map(ExperimentAnalysis::failed_guardrails);
     let guardrails = guardrails.map(|guarded| {
         let version = guarded.version;
-        Failure { version, says: guarded.says(&scene.label(version)), measure: guarded.measure() }
+        Failure { version, says: guarded.summary(&input.label(version)), measure: guarded.measure() }
     });
     gates.chain(guardrails).collect()
 }
 
 /// Takes back the versions that have failed, in every phase. If the plan says so, a person is asked instead,
 /// unless the rollout already stands still.
-fn taken_back(scene: &Scene<'_>, gates: &[Judged], arms: &ArmsLook) -> Option<Decided> {
-    let failures = failures(scene, gates, arms);
+fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) -> Option<Decided> {
+    let failures = failures(input, gates, arms);
     if failures.is_empty() {
         return None;
     }
     let versions = failures.iter().map(|failure| failure.version).collect();
     let (says, evidence): (Vec<String>, Vec<Measure>) =
         failures.into_iter().map(|failure| (failure.says, failure.measure)).unzip();
-    let rollout = scene.rollout;
+    let rollout = input.rollout;
     let why = says.join("; ");
     match (rollout.spec.on_failure, &rollout.phase) {
-        (OnFailure::Rollback, _) => Some(take_back(scene, &versions, why, evidence)),
+        (OnFailure::Rollback, _) => Some(take_back(input, &versions, why, evidence)),
         (OnFailure::Hold, RolloutPhase::Running) => {
             let what = format!("a person is asked: {why}");
-            Some(Decided::doing(RolloutCommand::Hold { step: scene.step(why, evidence) }, what))
+            Some(Decided::doing(RolloutCommand::Hold { step: input.step(why, evidence) }, what))
         }
         // The rollout already stands still, and a person decides how it goes on.
         (OnFailure::Hold, _) => None,
     }
 }
 
-impl Scene<'_> {
+impl PlanInput<'_> {
     fn label(&self, version: Ordinal) -> String {
         label(self.model, version)
     }
 
-    fn step(&self, why: String, mut evidence: Vec<Measure>) -> Step {
+    fn step(&self, why: String, mut evidence: Vec<Measure>) -> StepHeader {
         evidence.truncate(EVIDENCE_MAX);
         if self.feature_level < SECOND_FORM_SINCE {
             evidence.iter_mut().for_each(|measure| (measure.threshold, measure.alpha) = (None, None));
         }
-        Step { name: self.rollout.name.clone(), expected_revision: self.rollout.revision, why, evidence }
+        StepHeader {
+            name: self.rollout.name.clone(),
+            expected_revision: self.rollout.revision,
+            why,
+            evidence,
+        }
     }
 
     /// Names the nodes whose counts are missing, for people.
-    fn unheard(&self) -> impl Iterator<Item = String> + use<'_> {
-        self.unheard.iter().map(|node| format!("what node {node} has counted"))
+    fn unreported(&self) -> impl Iterator<Item = String> + use<'_> {
+        self.unreported.iter().map(|node| format!("what node {node} has counted"))
     }
 
     /// Log time of the last change of the weights.
@@ -310,23 +313,22 @@ pub fn label(model: &Model, version: Ordinal) -> String {
 }
 
 /// Describes the gates that do not let the rollout pass.
-fn open_gates(scene: &Scene<'_>, gates: &[&Judged]) -> Vec<String> {
-    let open = gates.iter().filter(|gate| !gate.lets_pass());
-    open.map(|gate| gate.says(scene.model)).collect()
+fn open_gates(input: &PlanInput<'_>, gates: &[&GateResult]) -> Vec<String> {
+    let open = gates.iter().filter(|gate| !gate.is_cleared());
+    open.map(|gate| gate.summary(input.model)).collect()
 }
 
-fn evidence_of(gates: &[&Judged]) -> Vec<Measure> {
-    gates.iter().filter(|gate| gate.is_asked()).map(|gate| gate.measure()).collect()
+fn evidence_of(gates: &[&GateResult]) -> Vec<Measure> {
+    gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.measure()).collect()
 }
 
-/// Name of the ending, for events and for people.
-pub fn ending_in_words(ending: Ending) -> &'static str {
+pub fn outcome_name(ending: RolloutOutcome) -> &'static str {
     match ending {
-        Ending::Promoted => "promoted",
-        Ending::RolledBack => "rolled back",
-        Ending::Aborted => "aborted",
-        Ending::Undone => "undone",
-        Ending::Completed => "completed",
+        RolloutOutcome::Promoted => "promoted",
+        RolloutOutcome::RolledBack => "rolled back",
+        RolloutOutcome::Aborted => "aborted",
+        RolloutOutcome::Undone => "undone",
+        RolloutOutcome::Completed => "completed",
     }
 }
 

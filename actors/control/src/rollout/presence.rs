@@ -9,7 +9,7 @@ use starling_domain::rollouts::spec::GATE_WINDOW;
 use starling_domain::{Model, NodeId, Rollout, State};
 
 use super::gates::gates_of;
-use super::plan::Gone;
+use super::plan::LostVersions;
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 
@@ -38,7 +38,7 @@ struct Missed {
 impl Presence {
     /// Notes which versions are missing, unless that was done a moment ago. As long as a live node has not
     /// reported anything, no version counts as missing.
-    pub fn note(&mut self, state: &State, view: &ReadinessView, live: &BTreeSet<NodeId>, at: Instant) {
+    pub fn update(&mut self, state: &State, view: &ReadinessView, live: &BTreeSet<NodeId>, at: Instant) {
         if self.noted.is_some_and(|noted| at.saturating_duration_since(noted) < NOTED_EVERY) {
             return;
         }
@@ -72,8 +72,8 @@ impl Presence {
     }
 
     /// Versions of a rollout that have been missing for long enough.
-    pub fn gone(&self, rollout: &Rollout, model: &Model, at: Instant) -> Gone {
-        let mut gone = Gone::new();
+    pub fn lost(&self, rollout: &Rollout, model: &Model, at: Instant) -> LostVersions {
+        let mut gone = LostVersions::new();
         for ordinal in rollout.versions() {
             let missed = self.missed.get(&VersionId { model_id: model.id, ordinal });
             let is_over =
@@ -159,7 +159,7 @@ mod tests {
 
         fn is_gone(&self, presence: &Presence, ordinal: Ordinal, at: Instant) -> bool {
             let rollout = self.state.rollouts.get("digits-v2").unwrap();
-            let gone = presence.gone(rollout, self.state.models.get("digits").unwrap(), at);
+            let gone = presence.lost(rollout, self.state.models.get("digits").unwrap(), at);
             gone.contains_key(&ordinal)
         }
     }
@@ -178,75 +178,75 @@ mod tests {
             ("one has said nothing yet", [stable, None], 2, false),
             ("the silent one is dead", [stable, None], 1, true),
         ];
-        let scene = Scene::new();
+        let input = Scene::new();
         for (case, says, live, expected) in cases {
-            let live: BTreeSet<NodeId> = scene.nodes.into_iter().take(live).collect();
-            let (view, began) = (scene.view(says), Instant::now());
+            let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
+            let (view, began) = (input.view(says), Instant::now());
             let mut presence = Presence::default();
             for millis in [0, 1_000, 2_999] {
                 let at = began + Duration::from_millis(millis);
-                presence.note(&scene.state, &view, &live, at);
-                assert!(!scene.is_gone(&presence, CANDIDATE, at), "{case}, after {millis} ms");
+                presence.update(&input.state, &view, &live, at);
+                assert!(!input.is_gone(&presence, CANDIDATE, at), "{case}, after {millis} ms");
             }
             let at = began + GONE_AFTER;
-            assert_eq!(scene.is_gone(&presence, CANDIDATE, at), expected, "{case}");
-            assert!(!scene.is_gone(&presence, STABLE, at), "{case}");
+            assert_eq!(input.is_gone(&presence, CANDIDATE, at), expected, "{case}");
+            assert!(!input.is_gone(&presence, STABLE, at), "{case}");
         }
     }
 
     #[test]
     fn a_candidate_that_was_back_in_between_is_missed_anew() {
-        let scene = Scene::new();
-        let live: BTreeSet<NodeId> = scene.nodes.into_iter().collect();
-        let without = scene.view([Some(&[STABLE]), Some(&[STABLE])]);
-        let with = scene.view([Some(&[STABLE]), Some(&[STABLE, CANDIDATE])]);
+        let input = Scene::new();
+        let live: BTreeSet<NodeId> = input.nodes.into_iter().collect();
+        let without = input.view([Some(&[STABLE]), Some(&[STABLE])]);
+        let with = input.view([Some(&[STABLE]), Some(&[STABLE, CANDIDATE])]);
         let (mut presence, began) = (Presence::default(), Instant::now());
         let seconds = |seconds| began + Duration::from_secs(seconds);
-        presence.note(&scene.state, &without, &live, seconds(0));
-        presence.note(&scene.state, &with, &live, seconds(2));
-        presence.note(&scene.state, &without, &live, seconds(4));
-        assert!(!scene.is_gone(&presence, CANDIDATE, seconds(6)));
-        assert!(scene.is_gone(&presence, CANDIDATE, seconds(7)));
+        presence.update(&input.state, &without, &live, seconds(0));
+        presence.update(&input.state, &with, &live, seconds(2));
+        presence.update(&input.state, &without, &live, seconds(4));
+        assert!(!input.is_gone(&presence, CANDIDATE, seconds(6)));
+        assert!(input.is_gone(&presence, CANDIDATE, seconds(7)));
     }
 
     #[test]
     fn a_candidate_that_a_live_node_is_loading_is_waited_for_as_long_as_the_window_of_its_gates() {
-        let scene = Scene::new();
-        let model = scene.state.models.get("digits").unwrap();
-        let view = scene.view([Some(&[STABLE]), Some(&[STABLE])]);
-        let view = view.with(scene.nodes[1], loading(model), 0).unwrap();
+        let input = Scene::new();
+        let model = input.state.models.get("digits").unwrap();
+        let view = input.view([Some(&[STABLE]), Some(&[STABLE])]);
+        let view = view.with(input.nodes[1], loading(model), 0).unwrap();
         let rows = [("it lives", 2, Duration::from_millis(GATE_WINDOW.0)), ("it is dead", 1, GONE_AFTER)];
         for (case, live, expected) in rows {
-            let live: BTreeSet<NodeId> = scene.nodes.into_iter().take(live).collect();
+            let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
             let (mut presence, began) = (Presence::default(), Instant::now());
-            presence.note(&scene.state, &view, &live, began);
+            presence.update(&input.state, &view, &live, began);
             let before = began + expected - Duration::from_millis(1);
-            assert!(!scene.is_gone(&presence, CANDIDATE, before), "{case}");
-            assert!(scene.is_gone(&presence, CANDIDATE, began + expected), "{case}");
+            assert!(!input.is_gone(&presence, CANDIDATE, before), "{case}");
+            assert!(input.is_gone(&presence, CANDIDATE, began + expected), "{case}");
         }
     }
 
     #[test]
     fn the_reason_is_kept_while_a_node_tries_again() {
-        let scene = Scene::new();
-        let live: BTreeSet<NodeId> = scene.nodes.into_iter().collect();
-        let model = scene.state.models.get("digits").unwrap();
-        let tries = scene.view([Some(&[STABLE]), Some(&[STABLE])]);
-        let tries = tries.with(scene.nodes[0], loading(model), 0).unwrap();
+        let input = Scene::new();
+        let live: BTreeSet<NodeId> = input.nodes.into_iter().collect();
+        let model = input.state.models.get("digits").unwrap();
+        let tries = input.view([Some(&[STABLE]), Some(&[STABLE])]);
+        let tries = tries.with(input.nodes[0], loading(model), 0).unwrap();
         let failure = LoadFailure { reason: "no such operator".to_owned(), refused: true };
         let failed = NodeReadiness {
             loaded: [(VersionId { model_id: model.id, ordinal: STABLE }, 8_u32)].into_iter().collect(),
             failed: [(VersionId { model_id: model.id, ordinal: CANDIDATE }, failure)].into_iter().collect(),
             ..NodeReadiness::default()
         };
-        let failed = tries.with(scene.nodes[0], failed, 0).unwrap();
+        let failed = tries.with(input.nodes[0], failed, 0).unwrap();
         let (mut presence, began) = (Presence::default(), Instant::now());
         for (second, view) in [(0, &tries), (1, &failed), (3, &tries)] {
-            presence.note(&scene.state, view, &live, began + Duration::from_secs(second));
+            presence.update(&input.state, view, &live, began + Duration::from_secs(second));
         }
-        let rollout = scene.state.rollouts.get("digits-v2").unwrap();
-        let gone = presence.gone(rollout, model, began + GONE_AFTER);
-        let expected = format!("node {}: no such operator", scene.nodes[0]);
+        let rollout = input.state.rollouts.get("digits-v2").unwrap();
+        let gone = presence.lost(rollout, model, began + GONE_AFTER);
+        let expected = format!("node {}: no such operator", input.nodes[0]);
         assert_eq!(gone.get(&CANDIDATE), Some(&Some(expected)));
     }
 }

@@ -57,14 +57,14 @@ pub struct VersionReport {
     /// A gate has taken the version out. It gets no traffic, and the others go on.
     pub quarantined: bool,
     /// Set for the arms of an A/B test other than the control, once they can be compared with it.
-    pub difference: Option<Difference>,
+    pub difference: Option<ArmDifference>,
     /// The arm has won its experiment, whether or not it has been promoted yet.
     pub is_winner: bool,
 }
 
 /// The mean of an arm minus that of the control. If lower values are better, a negative difference is good.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Difference {
+pub struct ArmDifference {
     pub value: f64,
     /// Bounds of the confidence interval; `None` where it is unbounded.
     pub lower: Option<f64>,
@@ -91,7 +91,7 @@ pub struct CopiesReport {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Asked {
+pub enum GateRequirement {
     Gate(Gate),
     /// Only in an A/B test.
     Guardrail(Guardrail),
@@ -100,7 +100,7 @@ pub enum Asked {
 /// Verdict of one gate or guardrail for one version.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GateReport {
-    pub asked: Asked,
+    pub asked: GateRequirement,
     pub version: Ordinal,
     pub verdict: GateVerdict,
     pub numbers: GateNumbers,

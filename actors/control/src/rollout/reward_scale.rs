@@ -2,7 +2,7 @@
 //! which more is always better.
 
 use starling_domain::rollouts::spec::{Micro, Reward, RewardKind};
-use starling_statistics::bandits::{ArmRewards, BanditError, Outset};
+use starling_statistics::bandits::{ArmRewards, BanditError, InitialPrior};
 use starling_statistics::experiment::{Direction, Metric};
 use starling_statistics::sums::{Fixed, Moments};
 
@@ -23,23 +23,23 @@ pub fn metric_of(reward: Option<&Reward>) -> Metric {
 }
 
 /// Returns the model that a bandit starts with. `pooled` has the turned rewards of all arms.
-pub fn outset_of(reward: &Reward, pooled: &Moments) -> Outset {
+pub fn initial_prior(reward: &Reward, pooled: &Moments) -> InitialPrior {
     match reward.kind {
-        RewardKind::Conversion => Outset::CONVERSIONS,
+        RewardKind::Conversion => InitialPrior::CONVERSIONS,
         RewardKind::Bounded { floor, ceiling } => {
             let (floor, ceiling) = (floor.0 as f64 / 1e6, ceiling.0 as f64 / 1e6);
             if reward.higher_is_better {
-                Outset::within(floor, ceiling)
+                InitialPrior::within(floor, ceiling)
             } else {
-                Outset::within(-ceiling, -floor)
+                InitialPrior::within(-ceiling, -floor)
             }
         }
-        RewardKind::Unbounded => Outset::from_all_arms(pooled),
+        RewardKind::Unbounded => InitialPrior::from_all_arms(pooled),
     }
 }
 
 /// Turns the rewards so that more is better.
-pub fn turned(reward: &Reward, rewards: &ArmRewards) -> Result<ArmRewards, BanditError> {
+pub fn oriented(reward: &Reward, rewards: &ArmRewards) -> Result<ArmRewards, BanditError> {
     if reward.higher_is_better {
         return Ok(rewards.clone());
     }
@@ -57,8 +57,7 @@ pub fn fixed(micro: Micro) -> Fixed {
     Fixed::from_f64(value.clamp(-Fixed::MAGNITUDE_MAX, Fixed::MAGNITUDE_MAX)).unwrap_or(Fixed::ZERO)
 }
 
-/// Turns the mean of turned rewards back.
-pub fn turned_back(reward: &Reward, mean: f64) -> f64 {
+pub fn unoriented(reward: &Reward, mean: f64) -> f64 {
     match (reward.higher_is_better, reward.kind) {
         (true, _) => mean,
         (false, RewardKind::Conversion) => 1.0 - mean,
@@ -81,7 +80,7 @@ fn turned_moments(reward: &Reward, moments: &Moments) -> Result<Moments, BanditE
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-    use starling_statistics::bandits::Batch;
+    use starling_statistics::bandits::BatchNumber;
 
     use super::*;
 
@@ -95,24 +94,24 @@ mod tests {
             moments.observe(Fixed::from_f64(*value).unwrap()).unwrap();
         }
         let mut rewards = ArmRewards::default();
-        rewards.add(Batch(3), &moments).unwrap();
+        rewards.add(BatchNumber(3), &moments).unwrap();
         rewards
     }
 
     #[test]
     fn rewards_of_which_less_is_better_are_turned_exactly() {
-        let conversions = turned(&reward(RewardKind::Conversion, false), &of(&[1.0, 0.0, 0.0])).unwrap();
+        let conversions = oriented(&reward(RewardKind::Conversion, false), &of(&[1.0, 0.0, 0.0])).unwrap();
         assert_eq!(conversions, of(&[0.0, 1.0, 1.0]));
-        let amounts = turned(&reward(RewardKind::Unbounded, false), &of(&[2.5, -1.0])).unwrap();
+        let amounts = oriented(&reward(RewardKind::Unbounded, false), &of(&[2.5, -1.0])).unwrap();
         assert_eq!(amounts, of(&[-2.5, 1.0]));
-        let kept = turned(&reward(RewardKind::Unbounded, true), &of(&[2.5, -1.0])).unwrap();
+        let kept = oriented(&reward(RewardKind::Unbounded, true), &of(&[2.5, -1.0])).unwrap();
         assert_eq!(kept, of(&[2.5, -1.0]));
     }
 
     #[test]
     fn means_are_turned_back() {
-        assert_eq!(turned_back(&reward(RewardKind::Conversion, false), 0.75), 0.25);
-        assert_eq!(turned_back(&reward(RewardKind::Unbounded, false), 3.0), -3.0);
-        assert_eq!(turned_back(&reward(RewardKind::Unbounded, true), 3.0), 3.0);
+        assert_eq!(unoriented(&reward(RewardKind::Conversion, false), 0.75), 0.25);
+        assert_eq!(unoriented(&reward(RewardKind::Unbounded, false), 3.0), -3.0);
+        assert_eq!(unoriented(&reward(RewardKind::Unbounded, true), 3.0), 3.0);
     }
 }

@@ -8,66 +8,65 @@ use std::time::{Duration, Instant};
 use starling_domain::{LogIndex, LogTime, Model, NodeId, Rollout, RolloutName, State};
 use starling_proto::peer::node_report::WaitingRollout;
 
-use super::behind_fence::awaited;
+use super::approvals;
+use super::fence_wait::pending_conditions;
 use super::measures::Measures;
-use super::plan::{Gone, Memory, Plan, Scene, plan};
-use super::waiting;
+use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
 use starling_serving::traffic::stage_traffic::Traffic;
 
-/// Everything that the looks of one pass have in common.
-pub struct View<'a> {
+pub struct RoundInput<'a> {
     pub state: &'a State,
     /// The counts of all nodes.
     pub traffic: &'a Traffic,
     /// Log time.
     pub now: LogTime,
     /// Live nodes whose present counts are not known.
-    pub unheard: &'a [NodeId],
+    pub unreported: &'a [NodeId],
     /// Returns the versions of a rollout that no live node has had loaded for a while.
-    pub gone: &'a dyn Fn(&Rollout, &Model) -> Gone,
+    pub gone: &'a dyn Fn(&Rollout, &Model) -> LostVersions,
 }
 
-/// One rollout, with the result of a look.
 #[derive(Debug)]
-pub struct Looked {
+pub struct PlannedRollout {
     pub rollout: Arc<Rollout>,
     pub measures: Measures,
-    pub plan: Plan,
+    pub plan: RolloutPlan,
 }
 
 /// The time of each rollout's next look, and the memory of the last one.
 #[derive(Debug, Default)]
 pub struct Rounds {
-    kept: HashMap<RolloutName, Kept>,
+    kept: HashMap<RolloutName, RolloutTimer>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct RolloutTimer {
     revision: LogIndex,
     due: Instant,
-    memory: Memory,
+    memory: PlanMemory,
     waiting: Option<WaitingRollout>,
 }
 
-impl View<'_> {
+impl RoundInput<'_> {
     /// Looks at one rollout; `None` if its model does not exist any more.
-    pub fn look(&self, rollout: &Arc<Rollout>, memory: &Memory) -> Option<Looked> {
+    pub fn evaluate(&self, rollout: &Arc<Rollout>, memory: &PlanMemory) -> Option<PlannedRollout> {
         let model = self.state.models.get(rollout.spec.model.as_str())?;
         let measures = Measures::of(rollout, model.id, self.traffic, self.now);
         let gone = (self.gone)(rollout, model);
-        let behind_fence = awaited(self.state.routes.get(model.name.as_str()).map(|route| &**route));
-        let plan = plan(&Scene {
+        let behind_fence =
+            pending_conditions(self.state.routes.get(model.name.as_str()).map(|route| &**route));
+        let plan = plan(&PlanInput {
             rollout,
             model,
             measures: &measures,
             now: self.now,
             feature_level: self.state.cluster.feature_level,
             gone: &gone,
-            unheard: self.unheard,
+            unreported: self.unreported,
             behind_fence: &behind_fence,
             memory,
         });
-        Some(Looked { rollout: Arc::clone(rollout), measures, plan })
+        Some(PlannedRollout { rollout: Arc::clone(rollout), measures, plan })
     }
 }
 
@@ -83,16 +82,21 @@ impl Rounds {
 
     /// Looks at each rollout, and notes when it is due again: after its interval, or when its stage is over,
     /// whichever is sooner.
-    pub fn look(&mut self, view: &View<'_>, due: &[Arc<Rollout>], at: Instant) -> Vec<Looked> {
+    pub fn evaluate(
+        &mut self,
+        view: &RoundInput<'_>,
+        due: &[Arc<Rollout>],
+        at: Instant,
+    ) -> Vec<PlannedRollout> {
         let mut looked = Vec::with_capacity(due.len());
         for rollout in due {
             let before = self.kept.remove(&rollout.name).map(|kept| kept.memory).unwrap_or_default();
-            let Some(one) = view.look(rollout, &before) else { continue };
+            let Some(one) = view.evaluate(rollout, &before) else { continue };
             let interval = Duration::from_millis(rollout.spec.interval.0);
             let wait = one.plan.next.not_before.map_or(interval, |left| interval.min(left));
             let memory = one.plan.memory.clone();
-            let waiting = waiting::to_report(rollout, &one.plan);
-            let kept = Kept { revision: rollout.revision, due: at + wait, memory, waiting };
+            let waiting = approvals::to_report(rollout, &one.plan);
+            let kept = RolloutTimer { revision: rollout.revision, due: at + wait, memory, waiting };
             self.kept.insert(rollout.name.clone(), kept);
             looked.push(one);
         }
@@ -100,10 +104,10 @@ impl Rounds {
     }
 
     /// Looks at one rollout for a report, without changing anything.
-    pub fn glance(&self, view: &View<'_>, rollout: &Arc<Rollout>) -> Option<Looked> {
-        let nothing = Memory::default();
+    pub fn preview(&self, view: &RoundInput<'_>, rollout: &Arc<Rollout>) -> Option<PlannedRollout> {
+        let nothing = PlanMemory::default();
         let memory = self.kept.get(&rollout.name).map_or(&nothing, |kept| &kept.memory);
-        view.look(rollout, memory)
+        view.evaluate(rollout, memory)
     }
 
     /// The rollouts that needed a person at their last look.
@@ -135,7 +139,7 @@ mod tests {
 
     use starling_domain::Ordinal;
     use starling_domain::rollouts::spec::{CanaryStep, Gate, Millis, Pause, Strategy};
-    use starling_domain::rollouts::{Ending, RolloutPhase};
+    use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 
     use super::super::presence::{GONE_AFTER, Presence};
     use super::super::testing::{CANDIDATE, STABLE, World, max_error_rate, p99_ratio, ppm, spec};
@@ -211,21 +215,24 @@ mod tests {
                 Trouble::OnlyLoading => loaded = &on_its_way,
             }
             let (state, at) = (world.cluster.state.clone(), began + passed);
-            presence.note(&state, loaded, &live, at);
-            let view = View {
+            presence.update(&state, loaded, &live, at);
+            let view = RoundInput {
                 state: &state,
                 traffic: &world.traffic,
                 now: LogTime::from_micros(world.now_micros),
-                unheard: &[],
-                gone: &|rollout, model| presence.gone(rollout, model, at),
+                unreported: &[],
+                gone: &|rollout, model| presence.lost(rollout, model, at),
             };
-            let looked = rounds.look(&view, &rounds.due(&state, at), at);
+            let looked = rounds.evaluate(&view, &rounds.due(&state, at), at);
             for command in looked.into_iter().filter_map(|looked| looked.plan.command) {
                 world.apply(command).unwrap();
             }
         }
         let phase = world.rollout().phase.clone();
-        assert!(matches!(phase, RolloutPhase::Finished { ending: Ending::RolledBack, .. }), "{phase:?}");
+        assert!(
+            matches!(phase, RolloutPhase::Finished { ending: RolloutOutcome::RolledBack, .. }),
+            "{phase:?}"
+        );
         assert!(passed > GOOD, "it was good until then: {phase:?}");
         passed - GOOD
     }

@@ -15,15 +15,15 @@ use starling_domain::{
 };
 use uuid::Uuid;
 
-use super::behind_fence::awaited;
+use super::fence_wait::pending_conditions;
 use super::measures::Measures;
-use super::plan::{Gone, Memory, Plan, Scene, plan};
+use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
 use crate::test_states::TestState;
 use starling_serving::fault::Fault;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::exposures::RouteEpoch;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic};
-use starling_serving::traffic::{CellKey, Ending, TrafficRecorder};
+use starling_serving::traffic::{CellKey, RequestOutcome, TrafficRecorder};
 
 pub(crate) const STABLE: Ordinal = Ordinal::new(1);
 pub(crate) const CANDIDATE: Ordinal = Ordinal::new(2);
@@ -35,9 +35,9 @@ pub(crate) struct World {
     pub(crate) cluster: TestState,
     pub(crate) now_micros: u64,
     pub(crate) traffic: Traffic,
-    pub(crate) memory: Memory,
-    pub(crate) gone: Gone,
-    pub(crate) unheard: Vec<NodeId>,
+    pub(crate) memory: PlanMemory,
+    pub(crate) gone: LostVersions,
+    pub(crate) unreported: Vec<NodeId>,
     node: NodeId,
     deltas: u64,
 }
@@ -58,9 +58,9 @@ impl World {
             cluster,
             now_micros: 1_000_000,
             traffic: Traffic::default(),
-            memory: Memory::default(),
-            gone: Gone::new(),
-            unheard: Vec::new(),
+            memory: PlanMemory::default(),
+            gone: LostVersions::new(),
+            unreported: Vec::new(),
             node,
             deltas: 0,
         };
@@ -97,12 +97,12 @@ impl World {
     /// Adds requests to a version at the newest epoch. `errors` of them fail, and each of the others takes
     /// `latency`.
     pub(crate) fn requests(&mut self, version: Ordinal, requests: u64, errors: u64, latency: Duration) {
-        self.ended(version, errors, Ending::Failed(Fault::Version));
-        self.ended(version, requests - errors, Ending::Answered(latency));
+        self.ended(version, errors, RequestOutcome::Failed(Fault::Version));
+        self.ended(version, requests - errors, RequestOutcome::Answered(latency));
     }
 
     /// Adds requests to a version at the newest epoch that all ended in the same way.
-    pub(crate) fn ended(&mut self, version: Ordinal, requests: u64, ending: Ending) {
+    pub(crate) fn ended(&mut self, version: Ordinal, requests: u64, ending: RequestOutcome) {
         let epoch = self.rollout().epochs.last().unwrap().epoch.get();
         let recorder = TrafficRecorder::default();
         let key = CellKey { version: VersionId { model_id: self.model_id(), ordinal: version }, epoch };
@@ -216,20 +216,20 @@ impl World {
     }
 
     /// Looks once, and keeps the memory.
-    pub(crate) fn look(&mut self) -> Plan {
+    pub(crate) fn look(&mut self) -> RolloutPlan {
         let rollout = self.rollout();
         let model = self.cluster.state.models.get("digits").unwrap();
         let measures = self.measures();
         let route = self.cluster.state.routes.get("digits");
-        let behind_fence = awaited(route.map(|route| &**route));
-        let plan = plan(&Scene {
+        let behind_fence = pending_conditions(route.map(|route| &**route));
+        let plan = plan(&PlanInput {
             rollout: &rollout,
             model,
             measures: &measures,
             now: LogTime::from_micros(self.now_micros),
             feature_level: self.cluster.state.cluster.feature_level,
             gone: &self.gone,
-            unheard: &self.unheard,
+            unreported: &self.unreported,
             behind_fence: &behind_fence,
             memory: &self.memory,
         });
@@ -238,7 +238,7 @@ impl World {
     }
 
     /// Looks once, and commits the command if there is one. The command must be accepted.
-    pub(crate) fn step(&mut self) -> Plan {
+    pub(crate) fn step(&mut self) -> RolloutPlan {
         let plan = self.look();
         if let Some(command) = plan.command.clone() {
             self.apply(command).unwrap();

@@ -3,11 +3,11 @@
 use starling_domain::{Model, NodeId, State};
 use starling_proto::peer::NodeReport;
 
-use super::demand::{TARGET_UTILIZATION, Usage, nodes_for};
+use super::demand::{ClusterUsage, TARGET_UTILIZATION, nodes_for};
 
 /// The capacity of the cluster, and what is asked of it.
 pub(crate) struct Advisor<'a> {
-    usage: Usage<'a>,
+    usage: ClusterUsage<'a>,
     nodes: u32,
     /// Unlike `nodesWanted`, this is neither capped nor stabilized.
     nodes_needed: u32,
@@ -23,7 +23,7 @@ impl<'a> Advisor<'a> {
             state.members.get(NodeId::new(report.node_id)).is_some_and(|member| member.draining)
         };
         let nodes = u32::try_from(reports.iter().filter(|report| !is_drained(report)).count()).ok()?;
-        let usage = Usage::of(state, reports);
+        let usage = ClusterUsage::of(state, reports);
         let nodes_needed = nodes_for(usage.demand().serving, TARGET_UTILIZATION);
         Some(Self { usage, nodes, nodes_needed })
     }

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use starling_domain::{Member, NodeId, State};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Scale;
+use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
-use starling_raft::flock::Flock;
 use starling_raft::health::ClusterHealth;
 use starling_raft::membership::is_non_voting;
 use starling_raft::peers::Peers;
 use starling_serving::node_reports::NodeReports;
 
-use super::demand::Usage;
+use super::demand::ClusterUsage;
 use super::metrics;
 use super::stabilizer::{Observation, STABILIZATION_WINDOW, Stabilizer};
 use crate::test_speedup::shortened;
@@ -31,14 +31,14 @@ pub struct ScaleController {
 
 impl ScaleController {
     pub fn new(
-        flock: &Flock,
+        cluster: &ClusterNode,
         reports: &Arc<NodeReports>,
         registry: &prometheus::Registry,
     ) -> Result<Self, prometheus::Error> {
         metrics::register(registry, Arc::clone(reports))?;
         Ok(Self {
-            consensus: flock.consensus.clone(),
-            peers: flock.peers.clone(),
+            consensus: cluster.consensus.clone(),
+            peers: cluster.peers.clone(),
             reports: Arc::clone(reports),
         })
     }
@@ -97,7 +97,7 @@ fn observation(
         reports.iter().filter(is_member).filter(|report| report.load.is_some()).collect();
     let available = health.available();
     let mut seen = Observation {
-        demand: Usage::of(state, &measured).demand(),
+        demand: ClusterUsage::of(state, &measured).demand(),
         is_complete: true,
         voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
         ..Observation::default()

@@ -30,8 +30,7 @@ pub(super) struct Demand {
     pub with_batch: f64,
 }
 
-/// The load measurements of all nodes.
-pub(super) struct Usage<'a> {
+pub(super) struct ClusterUsage<'a> {
     /// Each load with its weight: the part of the window that the node has existed for.
     nodes: Vec<(&'a Load, f64)>,
     versions: BTreeMap<VersionKey, VersionUsage>,
@@ -54,7 +53,7 @@ pub(super) fn nodes_for(work: f64, utilization: f64) -> u32 {
     (work / utilization - ROUNDING).ceil() as u32
 }
 
-impl<'a> Usage<'a> {
+impl<'a> ClusterUsage<'a> {
     /// Ignores reports without a load.
     pub(super) fn of(state: &State, reports: &[&'a NodeReport]) -> Self {
         let loads = || reports.iter().copied().filter_map(|report| Some((report, report.load.as_ref()?)));
@@ -180,7 +179,7 @@ pub(super) mod tests {
     }
 
     fn wanted(state: &State, reports: &[NodeReport]) -> u32 {
-        nodes_for(Usage::of(state, &Vec::from_iter(reports)).demand().serving, TARGET_UTILIZATION)
+        nodes_for(ClusterUsage::of(state, &Vec::from_iter(reports)).demand().serving, TARGET_UTILIZATION)
     }
 
     #[test]
@@ -207,7 +206,7 @@ pub(super) mod tests {
             let (state, id) = state_with(replicas);
             let reports = vec![report(id, 0.05, 1.0, 100, 300); 3];
             assert_eq!(wanted(&state, &reports), expected, "{replicas} replicas");
-            assert_eq!(Usage::of(&state, &Vec::from_iter(&reports)).replicas_needed(id), 18);
+            assert_eq!(ClusterUsage::of(&state, &Vec::from_iter(&reports)).replicas_needed(id), 18);
         }
     }
 

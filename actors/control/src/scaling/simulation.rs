@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_proto::peer::NodeReport;
 
-use super::demand::Usage;
+use super::demand::ClusterUsage;
 use super::demand::tests::{report, state_with};
 use super::stabilizer::{Observation, STABILIZATION_WINDOW, Stabilizer};
 
@@ -118,7 +118,7 @@ impl Scenario {
             let reporting = nodes.iter().filter(|node| node.len() > 1 && tick != election);
             let reports: Vec<NodeReport> = reporting.map(|node| self.report(model_id, node)).collect();
             let seen = Observation {
-                demand: Usage::of(&state, &Vec::from_iter(&reports)).demand(),
+                demand: ClusterUsage::of(&state, &Vec::from_iter(&reports)).demand(),
                 is_complete: reports.len() == nodes.len(),
                 nodes: nodes.len() as u32,
                 fixed_nodes: VOTERS as u32,

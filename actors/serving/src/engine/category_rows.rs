@@ -8,7 +8,7 @@ use std::sync::Arc;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
-use super::onnx_messages::{Attribute, Graph, Node, Tensor};
+use super::onnx_messages::{AttributeProto, GraphProto, NodeProto, TensorProto};
 use super::tensor::check::{CheckedRequest, TableInput, check_rows};
 
 const ROWS: usize = 3;
@@ -19,7 +19,7 @@ const COLUMNS_MAX: usize = 4_096;
 type Column = (usize, usize);
 
 /// Returns requests of one row each, or none if no input reaches an encoder.
-pub(super) fn rows(graph: &Graph, signature: &Signature) -> Vec<Arc<CheckedRequest>> {
+pub(super) fn rows(graph: &GraphProto, signature: &Signature) -> Vec<Arc<CheckedRequest>> {
     let categories = categories(graph, signature);
     let row = |row: usize| {
         let required = signature.inputs.iter().enumerate().filter(|(_, spec)| !spec.optional);
@@ -38,12 +38,12 @@ pub(super) fn rows(graph: &Graph, signature: &Signature) -> Vec<Arc<CheckedReque
 }
 
 /// Follows the columns of the inputs through the graph, and returns the categories of those that are encoded.
-fn categories<'a>(graph: &'a Graph, signature: &'a Signature) -> HashMap<Column, &'a Attribute> {
+fn categories<'a>(graph: &'a GraphProto, signature: &'a Signature) -> HashMap<Column, &'a AttributeProto> {
     let mut values: HashMap<&str, Vec<Column>> = HashMap::new();
     for (place, spec) in signature.inputs.iter().enumerate() {
         values.insert(&spec.name, (0..width(spec).unwrap_or(0)).map(|element| (place, element)).collect());
     }
-    let constants: HashMap<&str, &Tensor> =
+    let constants: HashMap<&str, &TensorProto> =
         graph.initializer.iter().map(|tensor| (tensor.name.as_str(), tensor)).collect();
     let mut categories = HashMap::new();
     for node in &graph.node {
@@ -61,9 +61,9 @@ fn categories<'a>(graph: &'a Graph, signature: &'a Signature) -> HashMap<Column,
 
 /// The columns in the output of an operator that only selects, joins or converts columns.
 fn passed_on(
-    node: &Node,
+    node: &NodeProto,
     values: &HashMap<&str, Vec<Column>>,
-    constants: &HashMap<&str, &Tensor>,
+    constants: &HashMap<&str, &TensorProto>,
 ) -> Option<Vec<Column>> {
     let first = values.get(node.input.first()?.as_str())?;
     let columns: Vec<Column> = match node.op_type.as_str() {
@@ -90,7 +90,7 @@ fn width(spec: &TensorSpec) -> Option<usize> {
 }
 
 /// Raw contents of one element: one of the `categories`, or else a small number. They differ by `turn`.
-fn value(data_type: DataType, categories: Option<&Attribute>, turn: usize) -> Option<Vec<u8>> {
+fn value(data_type: DataType, categories: Option<&AttributeProto>, turn: usize) -> Option<Vec<u8>> {
     let category = categories.and_then(|known| known.ints.get(turn.checked_rem(known.ints.len())?));
     let number = category.copied().unwrap_or((turn % ROWS) as i64);
     Some(match data_type {

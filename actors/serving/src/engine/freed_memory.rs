@@ -8,11 +8,11 @@ use std::time::Duration;
 
 /// Delay after a load or unload. Loads and unloads come in groups, and free more memory for a while after
 /// they end.
-pub(crate) const GIVE_BACK_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(1);
 
 /// Takes some milliseconds, in which runs that allocate memory may have to wait. It must not run on a
 /// low-priority thread, which could make them wait for longer.
-pub(crate) fn give_back() {
+pub(crate) fn release() {
     // No caller waits for the result.
     drop(tokio::task::spawn_blocking(trim));
 }
@@ -47,7 +47,6 @@ mod tests {
     const BLOCK_BYTES: usize = 64 * 1024;
     const PAGE_BYTES: usize = 4_096;
 
-    /// Number of the block's pages that are in memory.
     fn resident_pages(block: usize) -> usize {
         let mut pages = [0_u8; BLOCK_BYTES / PAGE_BYTES];
         let begin = block.next_multiple_of(PAGE_BYTES) as *mut c_void;

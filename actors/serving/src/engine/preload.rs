@@ -12,15 +12,15 @@ use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_LOCAL, RTLD_NOW};
 /// The library is missing or cannot be loaded. The reason is the message of the system's loader.
 #[derive(Debug, thiserror::Error)]
 #[error("the library {path} cannot be loaded: {reason} (config key `preload_libraries`)")]
-pub struct CannotPreload {
+pub struct PreloadError {
     path: PathBuf,
     reason: String,
 }
 
 /// Loads a library for the lifetime of the process, and lets all libraries that are loaded later use its
 /// symbols. If the name has no slash, the system's loader searches for it. Blocking.
-pub fn load_globally(path: &Path) -> Result<(), CannotPreload> {
-    load(path, RTLD_NOW | RTLD_GLOBAL).map_err(|reason| CannotPreload { path: path.to_owned(), reason })
+pub fn load_globally(path: &Path) -> Result<(), PreloadError> {
+    load(path, RTLD_NOW | RTLD_GLOBAL).map_err(|reason| PreloadError { path: path.to_owned(), reason })
 }
 
 /// Loads a library for the lifetime of the process, so that libraries that need it by name find it. Does nothing if

@@ -21,7 +21,7 @@ pub(crate) fn is_small(request: &CheckedRequest) -> bool {
 
 /// Creates a request with one row, in which other dynamic axes have length 1. Returns `None` if an input
 /// would be too large.
-pub(crate) fn made_up(signature: &Signature) -> Option<CheckedRequest> {
+pub(crate) fn synthetic(signature: &Signature) -> Option<CheckedRequest> {
     let inputs = signature.inputs.iter().map(input).collect::<Option<Vec<CheckedInput>>>()?;
     Some(CheckedRequest {
         id: String::new(),
@@ -74,18 +74,18 @@ mod tests {
 
     #[test]
     fn dynamic_axes_are_one_long_and_contents_have_the_right_length() {
-        let probe = made_up(&signature(DataType::Fp32, &[-1, 3, -1])).unwrap();
+        let probe = synthetic(&signature(DataType::Fp32, &[-1, 3, -1])).unwrap();
         assert_eq!(probe.inputs[0].shape, [1, 3, 1]);
         let InputData::Raw(raw) = &probe.inputs[0].data else { panic!("raw is expected") };
         assert_eq!(&raw[..], 0.5_f32.to_le_bytes().repeat(3));
-        let probe = made_up(&signature(DataType::Bytes, &[2])).unwrap();
+        let probe = synthetic(&signature(DataType::Bytes, &[2])).unwrap();
         let InputData::Raw(raw) = &probe.inputs[0].data else { panic!("raw is expected") };
         assert_eq!(&raw[..], b"\x01\0\0\0a\x01\0\0\0a");
     }
 
     #[test]
     fn inputs_beyond_all_measure_are_not_made_up() {
-        assert!(made_up(&signature(DataType::Fp32, &[i64::MAX, 2])).is_none());
-        assert!(made_up(&signature(DataType::Uint8, &[1 << 21])).is_none());
+        assert!(synthetic(&signature(DataType::Fp32, &[i64::MAX, 2])).is_none());
+        assert!(synthetic(&signature(DataType::Uint8, &[1 << 21])).is_none());
     }
 }

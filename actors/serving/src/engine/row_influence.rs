@@ -17,7 +17,6 @@ const HALF_ROUNDING_MAX: f64 = 2e-2;
 /// takes its scale from the whole batch. Beyond this limit, rows change each other's answers.
 const SLIGHT_MAX: f64 = 0.1;
 
-/// Effect that the rows of a run have on each other.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) enum Influence {
     /// Each row gives the same output, whatever runs beside it.

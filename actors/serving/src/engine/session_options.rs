@@ -163,18 +163,18 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::Equipment;
+    use crate::OrtOptions;
     use crate::testing::{model_file, runtime};
 
-    fn refusal(equipment: Equipment) -> String {
-        runtime().equip(equipment).err().expect("must be refused").to_string()
+    fn refusal(equipment: OrtOptions) -> String {
+        runtime().with_options(equipment).err().expect("must be refused").to_string()
     }
 
     /// The tests use the build of ONNX Runtime for CPUs.
     #[test]
     fn a_device_whose_provider_is_absent_is_refused_and_the_library_named() {
         for (device, library) in [(Device::Cuda(0), CUDA_LIBRARY), (Device::TensorRt(1), TENSORRT_LIBRARY)] {
-            let reason = refusal(Equipment { devices: vec![Device::Cpu, device], ..Equipment::default() });
+            let reason = refusal(OrtOptions { devices: vec![Device::Cpu, device], ..OrtOptions::default() });
             let expected = format!("device {device} cannot be used: {library} is not in ");
             assert!(reason.starts_with(&expected), "{reason}");
         }
@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn tf32_is_switched_off_unless_it_is_asked_for() {
-        let asked_for = runtime().equip(Equipment { cuda_tf32: true, ..Equipment::default() }).unwrap();
+        let asked_for =
+            runtime().with_options(OrtOptions { cuda_tf32: true, ..OrtOptions::default() }).unwrap();
         for (runtime, option) in [(runtime(), r#""use_tf32": "false""#), (asked_for, r#""use_tf32": "true""#)]
         {
             let options = format!("{:?}", cuda(&runtime, 3));
@@ -200,14 +201,14 @@ mod tests {
     #[test]
     fn a_library_of_operators_that_is_missing_or_none_is_refused_with_the_words_of_the_loader() {
         let missing = PathBuf::from("/nowhere/libops.so");
-        let reason = refusal(Equipment { custom_op_libraries: vec![missing], ..Equipment::default() });
+        let reason = refusal(OrtOptions { custom_op_libraries: vec![missing], ..OrtOptions::default() });
         assert!(reason.contains("/nowhere/libops.so cannot be loaded: "), "{reason}");
         assert!(reason.contains("cannot open shared object file"), "{reason}");
 
         let folder = tempfile::tempdir().unwrap();
         let text = folder.path().join("libtext.so");
         std::fs::write(&text, b"no library").unwrap();
-        let reason = refusal(Equipment { custom_op_libraries: vec![text], ..Equipment::default() });
+        let reason = refusal(OrtOptions { custom_op_libraries: vec![text], ..OrtOptions::default() });
         assert!(reason.contains("libtext.so cannot be loaded: "), "{reason}");
     }
 

@@ -18,7 +18,7 @@ const SEARCH_PATH: &str = "LOCPATH";
 
 /// Makes `en_US.UTF-8` available, if necessary through a link in `folder`. An error matters only to models
 /// that need the locale. Must be called while the process has one thread.
-pub fn lend(folder: &Path) -> io::Result<()> {
+pub fn ensure(folder: &Path) -> io::Result<()> {
     if is_there() {
         return Ok(());
     }

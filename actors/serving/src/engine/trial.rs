@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::row_influence::Influence;
 use super::session::ModelSession;
 use super::tensor::check::CheckedRequest;
-use super::tensor::columns_in::MadeUpRow;
+use super::tensor::columns_in::SyntheticRow;
 use crate::engine::time_limit::with_time_limit;
 
 /// Longest time of a trial. Results that are missing by then count as unknown.
@@ -17,7 +17,7 @@ const LARGE_ROWS: usize = 2;
 /// a count of steps, and then runs for long.
 const LARGE_TIME_MAX: Duration = Duration::from_secs(1);
 
-pub(crate) struct Finding {
+pub(crate) struct TrialResult {
     /// Shapes from a run with one row; empty if no row could be run.
     pub output_shapes: Vec<Vec<i64>>,
     pub influence: Influence,
@@ -29,13 +29,13 @@ pub(crate) fn run(
     session: &mut ModelSession,
     samples: &[Arc<CheckedRequest>],
     large_numbers_allowed: bool,
-) -> Finding {
+) -> TrialResult {
     let made_up = try_rows(session, MADE_UP_ROWS, |session, rows| {
         session.fill_with_samples(rows.iter().copied());
     });
     let made_up = match made_up.influence {
         Influence::Absent if large_numbers_allowed => {
-            Finding { influence: of_large_numbers(session), ..made_up }
+            TrialResult { influence: of_large_numbers(session), ..made_up }
         }
         _ => made_up,
     };
@@ -45,7 +45,7 @@ pub(crate) fn run(
     });
     let output_shapes =
         if made_up.output_shapes.is_empty() { sampled.output_shapes } else { made_up.output_shapes };
-    Finding { output_shapes, influence: made_up.influence.and(sampled.influence) }
+    TrialResult { output_shapes, influence: made_up.influence.and(sampled.influence) }
 }
 
 /// Influence of rows with far larger numbers on another row. A model may derive the range of the numbers from
@@ -53,13 +53,13 @@ pub(crate) fn run(
 fn of_large_numbers(session: &mut ModelSession) -> Influence {
     let mut influence = Influence::Absent;
     with_time_limit(LARGE_TIME_MAX, |stop| {
-        let mut run = |rows: [MadeUpRow; 1 + LARGE_ROWS]| {
+        let mut run = |rows: [SyntheticRow; 1 + LARGE_ROWS]| {
             session.fill_with_samples(rows.into_iter());
             session.run(stop).ok().map(|ran| ran.columns)
         };
-        let usual = MadeUpRow::Usual(0);
+        let usual = SyntheticRow::Usual(0);
         let beside_itself = run([usual; 1 + LARGE_ROWS]);
-        let beside_large = run([usual, MadeUpRow::Large(0), MadeUpRow::Large(1)]);
+        let beside_large = run([usual, SyntheticRow::Large(0), SyntheticRow::Large(1)]);
         if let (Some(beside_itself), Some(beside_large)) = (beside_itself, beside_large) {
             influence = Influence::on_row_beside_large(0, &beside_itself, &beside_large);
         }
@@ -68,8 +68,12 @@ fn of_large_numbers(session: &mut ModelSession) -> Influence {
 }
 
 /// Tries `count` rows. `fill` puts the rows with the given numbers into the next run.
-fn try_rows(session: &mut ModelSession, count: usize, fill: impl Fn(&mut ModelSession, &[usize])) -> Finding {
-    let mut finding = Finding { output_shapes: Vec::new(), influence: Influence::Unknown };
+fn try_rows(
+    session: &mut ModelSession,
+    count: usize,
+    fill: impl Fn(&mut ModelSession, &[usize]),
+) -> TrialResult {
+    let mut finding = TrialResult { output_shapes: Vec::new(), influence: Influence::Unknown };
     if count == 0 {
         return finding;
     }

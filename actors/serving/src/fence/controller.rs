@@ -10,8 +10,8 @@ use starling_raft::consensus::Consensus;
 use uuid::Uuid;
 
 use super::LEASE_OUTLASTED;
-use super::lease_book::LeaseBook;
-use super::plan::{Departures, FirstSeen, Scene, Steps, plan};
+use super::lease_book::LeaseReports;
+use super::plan::{Departures, FenceInput, FenceSteps, FirstSeen, plan};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a proposal that was not accepted, and longest pause in any case.
@@ -19,10 +19,10 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Watches the log for ever, and proposes steps while this node is the leader. If a leader dies in between,
 /// its successor finds the same steps again, and first waits for the leases that it does not know of.
-pub async fn run(consensus: Consensus, book: Arc<LeaseBook>) {
+pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
     let mut status = consensus.watch_status();
     let mut applied = consensus.watch_applied();
-    let mut news = book.watch_news();
+    let mut news = book.watch_changes();
     let mut leading: Option<(u64, Instant)> = None;
     let mut seen = FirstSeen::new();
     let mut departures = Departures::default();
@@ -36,7 +36,7 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseBook>) {
         let state = Arc::clone(&applied.borrow_and_update().state);
         news.mark_unchanged();
         let now = Instant::now();
-        departures.note(&state, now);
+        departures.record(&state, now);
         let known = leading.filter(|(known, _)| leads && *known == term);
         if known.is_none() {
             seen.clear();
@@ -50,16 +50,17 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseBook>) {
         if let Some((_, leads_since)) = leading {
             let is_member = |node| state.members.get(node).is_some();
             book.retain(|node, word| is_member(node) || now < word.at + LEASE_OUTLASTED);
-            let words = book.words();
-            let scene = Scene { state: &state, words: &words, departures: &departures, leads_since, now };
-            let steps = if is_still_settled { Steps::default() } else { plan(&scene, &mut seen) };
+            let words = book.reports();
+            let input =
+                FenceInput { state: &state, words: &words, departures: &departures, leads_since, now };
+            let steps = if is_still_settled { FenceSteps::default() } else { plan(&input, &mut seen) };
             settled = seen.is_empty().then(|| Arc::clone(&state));
             for command in steps.commands {
                 if !propose(&consensus, command).await {
                     break;
                 }
             }
-            let at = steps.look_again_at;
+            let at = steps.recheck_at;
             wait = at.map_or(wait, |at| at.saturating_duration_since(Instant::now()).min(wait));
         }
         tokio::select! {

@@ -15,9 +15,8 @@ const NODES_MAX: usize = 4_096;
 /// Most obstacles that one node may report.
 const OBSTACLES_MAX: usize = 1_024;
 
-/// The last report of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Word {
+pub struct LeaseReport {
     /// Time at which the report arrived. The node's lease counts from an earlier moment.
     pub at: Instant,
     /// The node routes by the log up to this entry.
@@ -26,27 +25,26 @@ pub struct Word {
     pub obstacles: BTreeMap<u64, String>,
 }
 
-/// The last report of every node.
 #[derive(Debug)]
-pub struct LeaseBook {
-    words: Mutex<BTreeMap<NodeId, Word>>,
+pub struct LeaseReports {
+    words: Mutex<BTreeMap<NodeId, LeaseReport>>,
     news: watch::Sender<u64>,
 }
 
-impl Default for LeaseBook {
+impl Default for LeaseReports {
     fn default() -> Self {
         Self { words: Mutex::default(), news: watch::Sender::new(0) }
     }
 }
 
-impl LeaseBook {
+impl LeaseReports {
     /// Records a node's report. This must happen before the lease is given, so that the recorded time is
     /// never earlier than the start of the lease. If it returns false, there is no room and no lease may be
     /// given.
     #[must_use]
-    pub fn note(&self, request: &RenewLeaseRequest, at: Instant) -> bool {
+    pub fn record(&self, request: &RenewLeaseRequest, at: Instant) -> bool {
         let obstacles = request.obstacles.iter().take(OBSTACLES_MAX);
-        let word = Word {
+        let word = LeaseReport {
             at,
             routed_index: LogIndex::new(request.routed_index),
             obstacles: obstacles.map(|Obstacle { model_id, why }| (*model_id, why.clone())).collect(),
@@ -67,21 +65,21 @@ impl LeaseBook {
         true
     }
 
-    pub fn words(&self) -> BTreeMap<NodeId, Word> {
+    pub fn reports(&self) -> BTreeMap<NodeId, LeaseReport> {
         self.lock().clone()
     }
 
     /// Signals changed reports, but not repeated ones.
-    pub fn watch_news(&self) -> watch::Receiver<u64> {
+    pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.news.subscribe()
     }
 
     /// Removes the nodes for which `is_needed` returns false.
-    pub fn retain(&self, is_needed: impl Fn(NodeId, &Word) -> bool) {
+    pub fn retain(&self, is_needed: impl Fn(NodeId, &LeaseReport) -> bool) {
         self.lock().retain(|node_id, word| is_needed(*node_id, word));
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Word>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, LeaseReport>> {
         self.words.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

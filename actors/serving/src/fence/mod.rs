@@ -26,4 +26,4 @@ pub const LEASE: Duration = Duration::from_secs(5);
 pub const LEASE_OUTLASTED: Duration = Duration::from_millis(5_500);
 
 pub use crate::routing::lease::Lease;
-pub use renewal::{LeaseKeeper, LeaseState};
+pub use renewal::{LeaseManager, LeaseState};

@@ -6,21 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_domain::members::NODE_ID_OFFSET;
-use starling_domain::routes::fence::{AWAITED_MAX, Awaited, Fence, FenceCommand, WhenCutOff, Witnesses};
+use starling_domain::routes::fence::{AWAITED_MAX, Fence, FenceCommand, PendingNode, WhenCutOff, Witnesses};
 use starling_domain::{LogIndex, Model, ModelName, NodeId, Route, State};
 
 use super::LEASE_OUTLASTED;
-use super::lease_book::Word;
+use super::lease_book::LeaseReport;
 
 /// If a step is delayed for this long, the log names the node it waits for.
 const DELAY_SAID_AFTER: Duration = Duration::from_secs(1);
 
-/// All facts that the next steps depend on.
 #[derive(Debug, Clone, Copy)]
-pub struct Scene<'a> {
+pub struct FenceInput<'a> {
     pub state: &'a State,
     /// The last report of every node to this leader.
-    pub words: &'a BTreeMap<NodeId, Word>,
+    pub words: &'a BTreeMap<NodeId, LeaseReport>,
     /// Members that were removed recently.
     pub departures: &'a Departures,
     /// Start of this leadership. Leases given before it are not known.
@@ -38,7 +37,7 @@ pub struct Departures {
 impl Departures {
     /// Records which nodes are no longer members. This must happen on every node, since any may become the
     /// leader.
-    pub fn note(&mut self, state: &State, now: Instant) {
+    pub fn record(&mut self, state: &State, now: Instant) {
         let members = state.members.iter().map(|member| member.node_id).collect();
         let departed = self.members.difference(&members);
         self.since.extend(departed.map(|node| (*node, now)));
@@ -50,13 +49,12 @@ impl Departures {
 /// For each route with a pending step, the log entry and the time at which this leader first saw it.
 pub type FirstSeen = HashMap<ModelName, (LogIndex, Instant)>;
 
-/// Result of one look at the fenced routes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Steps {
+pub struct FenceSteps {
     /// Commands to propose. Proposing one twice changes nothing.
     pub commands: Vec<FenceCommand>,
     /// Time at which the result may change even if no event occurs.
-    pub look_again_at: Option<Instant>,
+    pub recheck_at: Option<Instant>,
 }
 
 /// A pending step of one route.
@@ -72,48 +70,47 @@ struct Due<'a> {
     seen: Instant,
 }
 
-/// State of one node with regard to a step.
 #[derive(Debug, PartialEq, Eq)]
-enum Stand {
+enum NodeStatus {
     Acknowledged,
     CutOff,
     Awaited { why: String, lease_ends: Option<Instant> },
 }
 
 /// Examines all fenced routes. Keeps in `seen` what the next call needs.
-pub fn plan(scene: &Scene<'_>, seen: &mut FirstSeen) -> Steps {
-    let mut steps = Steps::default();
+pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
+    let mut steps = FenceSteps::default();
     let unsettled = |(_, route): &(&ModelName, &Arc<Route>)| !route.is_settled();
     let mut due_now = BTreeSet::new();
-    for (name, route) in scene.state.routes.iter().filter(unsettled) {
-        let (Some(model), Some(fence)) = (scene.state.models.get(name.as_str()), &route.fence) else {
+    for (name, route) in input.state.routes.iter().filter(unsettled) {
+        let (Some(model), Some(fence)) = (input.state.models.get(name.as_str()), &route.fence) else {
             continue;
         };
         let prepared = fence.prepared.as_ref().map(|prepared| prepared.at);
         let index = prepared.unwrap_or_else(|| route.newest_change());
         let known = seen.get(name).filter(|(known, _)| *known == index).map(|(_, since)| *since);
-        let since = known.unwrap_or(scene.now);
+        let since = known.unwrap_or(input.now);
         seen.insert(name.clone(), (index, since));
         due_now.insert(name.clone());
-        look(scene, Due { model, fence, index, activates: prepared.is_some(), seen: since }, &mut steps);
+        look(input, Due { model, fence, index, activates: prepared.is_some(), seen: since }, &mut steps);
     }
     seen.retain(|name, _| due_now.contains(name));
     steps
 }
 
-fn look(scene: &Scene<'_>, due: Due<'_>, steps: &mut Steps) {
+fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
     let (mut witnesses, mut waits_for) = (Witnesses::default(), Vec::new());
     let mut again_at = |at: Instant| {
-        steps.look_again_at = Some(steps.look_again_at.map_or(at, |known| known.min(at)));
+        steps.recheck_at = Some(steps.recheck_at.map_or(at, |known| known.min(at)));
     };
-    let Departures { members, since: departed } = scene.departures;
+    let Departures { members, since: departed } = input.departures;
     let nodes: BTreeSet<NodeId> = members.iter().chain(departed.keys()).copied().collect();
     for node in nodes {
-        match scene.stand(node, &due) {
-            Stand::Acknowledged => witnesses.acknowledged.push(node),
-            Stand::CutOff => witnesses.cut_off.push(node),
-            Stand::Awaited { why, lease_ends } => {
-                waits_for.push(Awaited { node, why });
+        match input.stand(node, &due) {
+            NodeStatus::Acknowledged => witnesses.acknowledged.push(node),
+            NodeStatus::CutOff => witnesses.cut_off.push(node),
+            NodeStatus::Awaited { why, lease_ends } => {
+                waits_for.push(PendingNode { node, why });
                 lease_ends.into_iter().for_each(&mut again_at);
             }
         }
@@ -128,20 +125,20 @@ fn look(scene: &Scene<'_>, due: Due<'_>, steps: &mut Steps) {
     }
     waits_for.truncate(AWAITED_MAX);
     let said_at = due.seen + DELAY_SAID_AFTER;
-    if scene.now < said_at {
+    if input.now < said_at {
         again_at(said_at);
     } else if due.fence.waits_for != waits_for {
         steps.commands.push(FenceCommand::Delay { model, waits_for });
     }
 }
 
-impl Scene<'_> {
-    fn stand(&self, node: NodeId, due: &Due<'_>) -> Stand {
+impl FenceInput<'_> {
+    fn stand(&self, node: NodeId, due: &Due<'_>) -> NodeStatus {
         let word = self.words.get(&node);
         let is_as_far = word.is_some_and(|word| word.routed_index >= due.index);
         let obstacle = word.and_then(|word| word.obstacles.get(&due.model.id)).filter(|_| due.activates);
         if is_as_far && obstacle.is_none() {
-            return Stand::Acknowledged;
+            return NodeStatus::Acknowledged;
         }
         let newest = word.map_or(self.leads_since, |word| word.at.max(self.leads_since));
         // Only nodes that have applied the entry get a lease that was requested after its commit.
@@ -150,7 +147,7 @@ impl Scene<'_> {
         let lease_ends = newest + LEASE_OUTLASTED;
         let is_cut_off = self.now >= lease_ends;
         if is_cut_off && surely_knows(node, due.fence) {
-            return Stand::CutOff;
+            return NodeStatus::CutOff;
         }
         let why = match obstacle {
             _ if is_cut_off => {
@@ -159,7 +156,7 @@ impl Scene<'_> {
             Some(why) => why.clone(),
             None => format!("it has not applied entry {} yet", due.index),
         };
-        Stand::Awaited { why, lease_ends: (!is_cut_off).then_some(lease_ends) }
+        NodeStatus::Awaited { why, lease_ends: (!is_cut_off).then_some(lease_ends) }
     }
 }
 

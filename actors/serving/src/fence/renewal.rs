@@ -14,7 +14,7 @@ use starling_raft::peers::Peers;
 use tokio::sync::watch;
 
 use super::LEASE;
-use super::lease_book::LeaseBook;
+use super::lease_book::LeaseReports;
 use crate::placement::readiness::ReadinessBoard;
 use crate::placement::readiness_view::ReadinessView;
 use crate::routing::routing_feed::RoutingFeed;
@@ -28,16 +28,14 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// failed for longer by the time its lease expires.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Requests leases and gives them.
-pub struct LeaseKeeper {
+pub struct LeaseManager {
     /// Reports of the other nodes.
-    pub book: Arc<LeaseBook>,
-    parts: Parts,
+    pub book: Arc<LeaseReports>,
+    parts: LeaseDeps,
     lease: watch::Sender<LeaseState>,
 }
 
-/// Components that a lease depends on.
-pub struct Parts {
+pub struct LeaseDeps {
     /// Names the leader, and confirms it if this node is the leader.
     pub consensus: Consensus,
     /// Connections to the leader.
@@ -61,7 +59,7 @@ pub struct LeaseState {
 
 /// Facts that the leader is told at once, not only when the lease is renewed.
 #[derive(Debug, PartialEq, Eq)]
-struct News {
+struct UrgentFacts {
     leader: Option<NodeId>,
     /// Index of the newest entry that concerns a fenced route.
     newest_change: LogIndex,
@@ -91,9 +89,9 @@ impl LeaseState {
     }
 }
 
-impl LeaseKeeper {
+impl LeaseManager {
     /// Starts without a lease.
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(parts: LeaseDeps) -> Self {
         Self { book: Arc::default(), parts, lease: watch::Sender::new(LeaseState::unheard(Instant::now())) }
     }
 
@@ -145,11 +143,11 @@ impl LeaseKeeper {
     }
 
     /// Facts for the leader; `None` if no route has a fence.
-    fn news(&self) -> Option<News> {
+    fn news(&self) -> Option<UrgentFacts> {
         let table = self.parts.routing.table();
         let newest_change = table.fenced().iter().filter_map(|model| model.newest_fenced_entry()).max()?;
         let obstacles = obstacles(&table, &self.parts.board.view());
-        Some(News { leader: self.leader(), newest_change, obstacles })
+        Some(UrgentFacts { leader: self.leader(), newest_change, obstacles })
     }
 
     fn leader(&self) -> Option<NodeId> {
@@ -157,7 +155,7 @@ impl LeaseKeeper {
         status.leader.filter(|_| status.has_quorum)
     }
 
-    async fn renew(&self, routed_index: u64, news: &News, asked_at: Instant) -> Result<(), String> {
+    async fn renew(&self, routed_index: u64, news: &UrgentFacts, asked_at: Instant) -> Result<(), String> {
         let leader = news.leader.ok_or("no leader is heard of")?;
         let obstacles = news.obstacles.iter();
         let request = RenewLeaseRequest {
@@ -177,7 +175,7 @@ impl LeaseKeeper {
 
     async fn ask(&self, leader: NodeId, request: RenewLeaseRequest) -> Result<LogIndex, String> {
         if leader == self.parts.consensus.node_id() {
-            return self.give(&request).await;
+            return self.grant(&request).await;
         }
         let channel = self.parts.peers.channel(leader).map_err(|error| error.to_string())?;
         let answer = PeerInferenceClient::new(channel).renew_lease(request).await;
@@ -189,7 +187,7 @@ impl LeaseKeeper {
     /// this node is the leader. So the next leader, which does not know this lease, was not elected yet when
     /// the lease was requested. Returns the index of the entry that the node must have applied to use the
     /// lease.
-    pub async fn give(&self, request: &RenewLeaseRequest) -> Result<LogIndex, String> {
+    pub async fn grant(&self, request: &RenewLeaseRequest) -> Result<LogIndex, String> {
         let state = self.parts.consensus.applied().state;
         if state.members.get(NodeId::new(request.node_id)).is_none() {
             return Err(format!("node {} is not a member", request.node_id));
@@ -202,7 +200,7 @@ impl LeaseKeeper {
         if is_unhealthy && (is_behind() || !request.obstacles.is_empty()) {
             return Err(format!("node {} is unhealthy, and not ready for the newest route", request.node_id));
         }
-        if !self.book.note(request, Instant::now()) {
+        if !self.book.record(request, Instant::now()) {
             return Err("more nodes ask for leases than a cluster has".to_owned());
         }
         self.parts.consensus.confirm_leadership(ASK_TIMEOUT).await.map_err(|error| error.to_string())

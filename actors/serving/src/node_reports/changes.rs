@@ -85,7 +85,7 @@ mod tests {
     use crate::routing::routing_table::VersionId;
     use crate::traffic::cluster_traffic::ClusterTraffic;
     use crate::traffic::windows::{Totals, WINDOWS, Windows};
-    use crate::traffic::{CellKey, Ending, TrafficRecorder};
+    use crate::traffic::{CellKey, RequestOutcome, TrafficRecorder};
 
     /// A follower, and what its leader knows of it.
     #[derive(Default)]
@@ -110,7 +110,7 @@ mod tests {
     impl Pair {
         fn ask(&self, model_id: u64, epoch: u64) {
             let key = CellKey { version: VersionId { model_id, ordinal: Ordinal::new(1) }, epoch };
-            self.recorder.record(key, Ending::Answered(Duration::from_micros(50)));
+            self.recorder.record(key, RequestOutcome::Answered(Duration::from_micros(50)));
         }
 
         /// Sends a report ten seconds after the last, and returns its size. If the leader confirms it, it must

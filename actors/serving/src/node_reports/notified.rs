@@ -7,31 +7,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use starling_proto::peer::{NodeReportResponse, OwedWebhook};
-use starling_raft::whole_file;
+use starling_raft::atomic_file;
 use tokio::sync::watch;
 
-/// A notification that is still to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Owed {
+pub struct UnsentNotification {
     /// Index of the log entry.
     pub index: u64,
     /// Position among the notifications of the entry.
     pub place: u32,
 }
 
-/// Progress of the webhook notifications.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct NotifyProgress {
     /// The newest entry whose notifications are all sent or listed in `owed`.
     pub through: u64,
     /// Sorted by log entry.
-    pub owed: Vec<Owed>,
+    pub owed: Vec<UnsentNotification>,
 }
 
 /// The progress that this node knows of. It never goes back.
 #[derive(Debug)]
 pub struct NotifiedMark {
-    told: watch::Sender<Told>,
+    told: watch::Sender<NotifyProgress>,
     file: PathBuf,
 }
 
@@ -44,19 +42,19 @@ impl NotifiedMark {
         let owed = read(&owed_file(file));
         let owed = owed.lines().filter_map(|line| {
             let (index, place) = line.split_once(' ')?;
-            Some(Owed { index: index.parse().ok()?, place: place.parse().ok()? })
+            Some(UnsentNotification { index: index.parse().ok()?, place: place.parse().ok()? })
         });
         // Later notifications are found in the log.
         let owed = owed.filter(|owed| owed.index <= through).collect();
-        Self { told: watch::Sender::new(Told { through, owed }), file: file.to_owned() }
+        Self { told: watch::Sender::new(NotifyProgress { through, owed }), file: file.to_owned() }
     }
 
-    pub fn get(&self) -> Told {
+    pub fn get(&self) -> NotifyProgress {
         self.told.borrow().clone()
     }
 
     /// Takes over the new progress, unless it is older than the known one.
-    pub fn advance(&self, told: Told) {
+    pub fn advance(&self, told: NotifyProgress) {
         self.told.send_if_modified(|known| {
             let is_news = told.through >= known.through && *known != told;
             if is_news {
@@ -68,20 +66,23 @@ impl NotifiedMark {
 
     /// The part of the answer to a report that tells the progress.
     pub(crate) fn answer(&self) -> NodeReportResponse {
-        let Told { through: webhooks_told_through, owed } = self.get();
-        let owed = owed.into_iter().map(|Owed { index, place }| OwedWebhook { index, place });
+        let NotifyProgress { through: webhooks_told_through, owed } = self.get();
+        let owed = owed.into_iter().map(|UnsentNotification { index, place }| OwedWebhook { index, place });
         NodeReportResponse { webhooks_told_through, webhooks_owed: owed.collect(), ..Default::default() }
     }
 
     /// Takes over the progress from the answer to a report.
     pub(crate) fn learn(&self, answer: &NodeReportResponse) {
-        let owed = answer.webhooks_owed.iter().map(|owed| Owed { index: owed.index, place: owed.place });
-        self.advance(Told { through: answer.webhooks_told_through, owed: owed.collect() });
+        let owed = answer
+            .webhooks_owed
+            .iter()
+            .map(|owed| UnsentNotification { index: owed.index, place: owed.place });
+        self.advance(NotifyProgress { through: answer.webhooks_told_through, owed: owed.collect() });
     }
 
     /// Writes each change to disk, for ever. Notifications that were not written before a crash are sent
     /// again.
-    pub async fn keep_on_disk(self: Arc<Self>) {
+    pub async fn persist(self: Arc<Self>) {
         let mut news = self.told.subscribe();
         news.mark_changed();
         while news.changed().await.is_ok() {
@@ -98,11 +99,11 @@ impl NotifiedMark {
 
 /// Writes the list first. In the other order, a crash could leave an entry that neither file names, and it
 /// would never be sent.
-fn write(file: &Path, told: &Told) -> io::Result<()> {
-    whole_file::replace(&owed_file(file), |mut file| {
-        told.owed.iter().try_for_each(|Owed { index, place }| writeln!(file, "{index} {place}"))
+fn write(file: &Path, told: &NotifyProgress) -> io::Result<()> {
+    atomic_file::replace(&owed_file(file), |mut file| {
+        told.owed.iter().try_for_each(|UnsentNotification { index, place }| writeln!(file, "{index} {place}"))
     })?;
-    whole_file::replace(file, |mut file| write!(file, "{}", told.through))
+    atomic_file::replace(file, |mut file| write!(file, "{}", told.through))
 }
 
 fn owed_file(file: &Path) -> PathBuf {
@@ -115,8 +116,11 @@ mod tests {
 
     use super::*;
 
-    fn told(through: u64, owed: &[u64]) -> Told {
-        Told { through, owed: owed.iter().map(|index| Owed { index: *index, place: 1 }).collect() }
+    fn told(through: u64, owed: &[u64]) -> NotifyProgress {
+        NotifyProgress {
+            through,
+            owed: owed.iter().map(|index| UnsentNotification { index: *index, place: 1 }).collect(),
+        }
     }
 
     #[test]
@@ -124,7 +128,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("mark");
         let mark = NotifiedMark::open(&file);
-        assert_eq!(mark.get(), Told::default());
+        assert_eq!(mark.get(), NotifyProgress::default());
         mark.advance(told(7, &[3, 7]));
         mark.advance(told(6, &[]));
         assert_eq!(mark.get(), told(7, &[3, 7]));
@@ -134,7 +138,7 @@ mod tests {
         write(&file, &mark.get()).unwrap();
         assert_eq!(NotifiedMark::open(&file).get(), told(7, &[7]));
         std::fs::write(&file, "no number").unwrap();
-        assert_eq!(NotifiedMark::open(&file).get(), Told::default());
+        assert_eq!(NotifiedMark::open(&file).get(), NotifyProgress::default());
     }
 
     #[tokio::test]
@@ -142,7 +146,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("mark");
         let mark = Arc::new(NotifiedMark::open(&file));
-        let keeps = tokio::spawn(Arc::clone(&mark).keep_on_disk());
+        let keeps = tokio::spawn(Arc::clone(&mark).persist());
         mark.advance(told(9, &[4]));
         let written = async {
             while NotifiedMark::open(&file).get() != told(9, &[4]) {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
 
-use crate::placement::readiness_view::{Holder, less_loaded_of_two};
+use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::VersionId;
 
 /// Limits for the time that a full peer is not asked. Within them, the peer's own advice applies.
@@ -25,12 +25,12 @@ impl Overflow {
     /// `random` any number.
     pub(crate) fn choose(
         &self,
-        mut holders: Vec<Holder>,
+        mut holders: Vec<Replica>,
         version: VersionId,
         inside: usize,
         now: Instant,
         random: u64,
-    ) -> Option<Holder> {
+    ) -> Option<Replica> {
         let full = self.lock();
         holders.retain(|holder| {
             let is_full = full.get(&(holder.node_id, version)).is_some_and(|until| now < *until);
@@ -41,7 +41,7 @@ impl Overflow {
     }
 
     /// Records that a peer was full and asked to retry later.
-    pub(crate) fn note_full(&self, peer: NodeId, version: VersionId, retry_after: Duration, now: Instant) {
+    pub(crate) fn mark_full(&self, peer: NodeId, version: VersionId, retry_after: Duration, now: Instant) {
         let mut full = self.lock();
         full.retain(|_, until| now < *until);
         full.insert((peer, version), now + retry_after.clamp(REST_MIN, REST_MAX));
@@ -69,10 +69,10 @@ mod tests {
     }
 
     /// A peer with this many requests on their way to it.
-    fn peer(id: u64, requests: usize) -> (Holder, Vec<Outstanding>) {
+    fn peer(id: u64, requests: usize) -> (Replica, Vec<Outstanding>) {
         let load = Arc::new(NodeLoad::default());
         let outstanding = (0..requests).map(|_| load.begin()).collect();
-        (Holder { node_id: NodeId::new(id), load }, outstanding)
+        (Replica { node_id: NodeId::new(id), load }, outstanding)
     }
 
     #[test]
@@ -80,7 +80,7 @@ mod tests {
         let overflow = Overflow::default();
         let (idle, _) = peer(2, 0);
         let (busy, _kept) = peer(3, HERE);
-        let choose = |holders: &[&Holder]| {
+        let choose = |holders: &[&Replica]| {
             let holders = holders.iter().map(|holder| (*holder).clone()).collect();
             overflow.choose(holders, version(1), HERE, Instant::now(), 7).map(|holder| holder.node_id.get())
         };
@@ -97,9 +97,9 @@ mod tests {
             let at = now + Duration::from_millis(millis);
             overflow.choose(vec![idle.clone()], version, HERE, at, 7).is_some()
         };
-        overflow.note_full(idle.node_id, version(1), Duration::from_millis(20), now);
+        overflow.mark_full(idle.node_id, version(1), Duration::from_millis(20), now);
         assert!(!is_asked(version(1), 19) && is_asked(version(2), 19) && is_asked(version(1), 20));
-        overflow.note_full(idle.node_id, version(1), Duration::from_secs(30), now);
+        overflow.mark_full(idle.node_id, version(1), Duration::from_secs(30), now);
         assert!(!is_asked(version(1), 99) && is_asked(version(1), 100));
     }
 }

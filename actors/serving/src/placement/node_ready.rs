@@ -19,11 +19,9 @@ const OTHERS_WAIT_FOR: Duration = Duration::from_secs(30);
 /// Most characters of a load failure that are shown.
 const REASON_CHARS_MAX: usize = 300;
 
-/// Data from which a node judges whether it is ready.
-pub(crate) struct Outlook<'a> {
+pub(crate) struct ReadinessInput<'a> {
     pub(crate) table: &'a RoutingTable,
     pub(crate) view: &'a ReadinessView,
-    /// Members of the cluster.
     pub(crate) members: &'a BTreeSet<NodeId>,
     /// Without a quorum, other nodes may have versions that this node does not see.
     pub(crate) has_quorum: bool,
@@ -52,7 +50,7 @@ pub(crate) struct NodeReady {
 
 impl NodeReady {
     /// Whether the node is ready now. Looks only at the models that have changed.
-    pub(crate) fn judge(&mut self, outlook: &Outlook<'_>) -> bool {
+    pub(crate) fn judge(&mut self, outlook: &ReadinessInput<'_>) -> bool {
         let known_for = outlook.now.duration_since(*self.known_since.get_or_insert(outlook.now));
         let was_ready = self.was_ready;
         let is_nowhere = |version: &RoutedVersion| match was_ready {
@@ -105,7 +103,7 @@ impl NodeReady {
     }
 }
 
-impl Outlook<'_> {
+impl ReadinessInput<'_> {
     /// Whether no node has the version, and it is not being loaded for the first time either, or the node has
     /// waited long enough for it.
     fn has_been_given_up(&self, version: &RoutedVersion, known_for: Duration) -> bool {
@@ -214,7 +212,7 @@ mod tests {
         }
 
         fn is_ready(&mut self) -> bool {
-            self.node.judge(&Outlook {
+            self.node.judge(&ReadinessInput {
                 table: &self.table,
                 view: &self.view,
                 members: &BTreeSet::from([NodeId::new(HERE), NodeId::new(PEER)]),
@@ -227,73 +225,73 @@ mod tests {
 
     #[test]
     fn a_version_that_nobody_can_load_keeps_no_node_from_being_ready_and_is_named() {
-        let mut scene = Scene::start();
-        scene.says(HERE, &["digits"], &["irises"]);
-        assert!(!scene.is_ready(), "the other node may have it");
-        scene.says(PEER, &["digits"], &["irises"]);
-        assert!(scene.is_ready());
+        let mut input = Scene::start();
+        input.says(HERE, &["digits"], &["irises"]);
+        assert!(!input.is_ready(), "the other node may have it");
+        input.says(PEER, &["digits"], &["irises"]);
+        assert!(input.is_ready());
         let named: Vec<String> =
-            missing_versions(scene.table.models(), &scene.view).iter().map(ToString::to_string).collect();
+            missing_versions(input.table.models(), &input.view).iter().map(ToString::to_string).collect();
         assert_eq!(
             named,
             ["version 'v1' of model 'irises': no live node has it loaded; node 1: no such operator"]
         );
         // Both nodes try to load it again and again.
-        scene.says(HERE, &["digits"], &[]);
-        assert!(scene.is_ready());
+        input.says(HERE, &["digits"], &[]);
+        assert!(input.is_ready());
     }
 
     #[test]
     fn a_node_that_starts_waits_for_what_is_being_loaded_and_for_what_its_peers_have() {
-        let mut scene = Scene::start();
-        scene.says(HERE, &["digits"], &[]);
-        assert!(!scene.is_ready());
-        scene.says(PEER, &["irises"], &[]);
-        assert!(scene.is_ready(), "the peer answers for it");
+        let mut input = Scene::start();
+        input.says(HERE, &["digits"], &[]);
+        assert!(!input.is_ready());
+        input.says(PEER, &["irises"], &[]);
+        assert!(input.is_ready(), "the peer answers for it");
     }
 
     #[test]
     fn a_node_that_starts_waits_no_longer_than_loading_may_take() {
-        let mut scene = Scene::start();
-        scene.says(HERE, &[], &[]);
-        assert!(!scene.is_ready());
-        scene.now += OTHERS_WAIT_FOR;
-        assert!(!scene.is_ready(), "there is nothing that it could answer");
-        scene.now += LOAD_TIMEOUT;
-        assert!(scene.is_ready());
+        let mut input = Scene::start();
+        input.says(HERE, &[], &[]);
+        assert!(!input.is_ready());
+        input.now += OTHERS_WAIT_FOR;
+        assert!(!input.is_ready(), "there is nothing that it could answer");
+        input.now += LOAD_TIMEOUT;
+        assert!(input.is_ready());
     }
 
     #[test]
     fn what_answers_is_not_kept_from_clients_for_minutes_by_another_model() {
-        let mut scene = Scene::start();
-        scene.says(HERE, &["digits"], &[]);
-        assert!(!scene.is_ready());
-        scene.now += OTHERS_WAIT_FOR;
-        assert!(scene.is_ready());
+        let mut input = Scene::start();
+        input.says(HERE, &["digits"], &[]);
+        assert!(!input.is_ready());
+        input.now += OTHERS_WAIT_FOR;
+        assert!(input.is_ready());
     }
 
     #[test]
     fn a_version_that_goes_with_its_only_node_leaves_the_others_ready() {
-        let mut scene = Scene::start();
-        scene.says(HERE, &["digits"], &[]);
-        scene.says(PEER, &["irises"], &[]);
-        assert!(scene.is_ready());
-        scene.view = scene.view.without(NodeId::new(PEER)).unwrap();
-        assert!(scene.is_ready());
-        scene.has_quorum = false;
-        assert!(scene.is_ready(), "it is known that nobody had it");
+        let mut input = Scene::start();
+        input.says(HERE, &["digits"], &[]);
+        input.says(PEER, &["irises"], &[]);
+        assert!(input.is_ready());
+        input.view = input.view.without(NodeId::new(PEER)).unwrap();
+        assert!(input.is_ready());
+        input.has_quorum = false;
+        assert!(input.is_ready(), "it is known that nobody had it");
     }
 
     #[test]
     fn a_node_that_is_cut_off_from_those_who_have_a_version_is_not_ready() {
-        let mut scene = Scene::start();
-        scene.says(HERE, &["digits"], &[]);
-        scene.says(PEER, &["irises"], &[]);
-        assert!(scene.is_ready());
-        scene.has_quorum = false;
-        scene.view = scene.view.without(NodeId::new(PEER)).unwrap();
-        assert!(!scene.is_ready());
-        scene.says(PEER, &["irises"], &[]);
-        assert!(scene.is_ready());
+        let mut input = Scene::start();
+        input.says(HERE, &["digits"], &[]);
+        input.says(PEER, &["irises"], &[]);
+        assert!(input.is_ready());
+        input.has_quorum = false;
+        input.view = input.view.without(NodeId::new(PEER)).unwrap();
+        assert!(!input.is_ready());
+        input.says(PEER, &["irises"], &[]);
+        assert!(input.is_ready());
     }
 }

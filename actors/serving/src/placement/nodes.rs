@@ -13,13 +13,11 @@ use super::readiness_view::ReadinessView;
 /// others load its models.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The nodes as one of them sees them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Nodes {
+pub struct PlacementNodes {
     /// Nodes on which models are placed, in order of id. This node is among them even while it is unhealthy,
     /// so that it keeps its models.
     pub candidates: Vec<NodeId>,
-    /// Whether this node is stopping.
     pub is_stopping: bool,
     /// Candidates whose link with this node is down in either direction.
     pub silent: BTreeSet<NodeId>,
@@ -36,9 +34,9 @@ pub fn candidates(state: &State, available: &BTreeSet<NodeId>) -> Vec<NodeId> {
 
 /// The time at which each silent candidate will count as unreachable.
 #[derive(Debug, Default)]
-pub(super) struct Silences(BTreeMap<NodeId, Instant>);
+pub(super) struct SilentNodes(BTreeMap<NodeId, Instant>);
 
-impl Silences {
+impl SilentNodes {
     pub(super) fn nodes(
         &mut self,
         this_node: NodeId,
@@ -46,7 +44,7 @@ impl Silences {
         health: &ClusterHealth,
         view: &ReadinessView,
         now: Instant,
-    ) -> Nodes {
+    ) -> PlacementNodes {
         let is_stopping = health.stopping.contains(&this_node);
         let mut available = health.available();
         available.extend((!is_stopping).then_some(this_node));
@@ -61,7 +59,7 @@ impl Silences {
             self.0.entry(*node_id).or_insert(now + UNREACHABLE_AFTER);
         }
         let unreachable = self.0.iter().filter(|(_, at)| **at <= now).map(|(node_id, _)| *node_id).collect();
-        Nodes { candidates, is_stopping, silent, unreachable }
+        PlacementNodes { candidates, is_stopping, silent, unreachable }
     }
 
     /// Next time at which a silent node becomes unreachable.
@@ -88,7 +86,7 @@ mod tests {
             ..ClusterHealth::default()
         };
         let view = ReadinessView::default().with(heard, NodeReadiness::default(), 0).unwrap();
-        let (mut silences, now) = (Silences::default(), Instant::now());
+        let (mut silences, now) = (SilentNodes::default(), Instant::now());
         let nodes = silences.nodes(this, &cluster.state, &health, &view, now);
         assert_eq!(nodes.candidates, [this, heard, silent]);
         assert_eq!((nodes.silent, nodes.unreachable), ([silent].into(), BTreeSet::new()));

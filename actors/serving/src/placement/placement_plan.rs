@@ -17,7 +17,7 @@ use std::sync::Arc;
 use starling_domain::placement::placed_on;
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 
-use super::nodes::Nodes;
+use super::nodes::PlacementNodes;
 use super::readiness_view::ReadinessView;
 use crate::VersionKey;
 use crate::routing::routing_table::VersionId;
@@ -48,10 +48,10 @@ pub enum LocalPhase {
 
 /// What this node has under the name of one model. It may include versions of a deleted model of that name.
 #[derive(Debug, Clone, Default)]
-pub struct LocalModel {
+pub struct LocalState {
     pub versions: BTreeMap<VersionId, LocalPhase>,
     /// Whether the node has waited long enough for its turn to load.
-    pub is_out_of_patience: bool,
+    pub is_overdue: bool,
 }
 
 /// Order in which queued loads begin.
@@ -98,7 +98,7 @@ pub struct PlacementInput<'a> {
     pub this_node: NodeId,
     /// State as this node has applied it.
     pub state: &'a State,
-    pub nodes: &'a Nodes,
+    pub nodes: &'a PlacementNodes,
     /// Reports of this node and of the nodes that it can reach.
     pub view: &'a ReadinessView,
 }
@@ -144,7 +144,7 @@ fn routed_and_newest(state: &State, model: &Model) -> Vec<Ordinal> {
 }
 
 /// Decides which versions of one model this node loads, releases and withdraws now.
-pub fn plan(input: &PlacementInput<'_>, name: &ModelName, local: &LocalModel) -> PlacementPlan {
+pub fn plan(input: &PlacementInput<'_>, name: &ModelName, local: &LocalState) -> PlacementPlan {
     let mut plan = PlacementPlan::default();
     let model = input.state.models.get(name.as_str());
     let wanted = model.map(|model| plan_wanted(input, model, local, &mut plan)).unwrap_or_default();
@@ -177,7 +177,7 @@ pub fn plan(input: &PlacementInput<'_>, name: &ModelName, local: &LocalModel) ->
 fn plan_wanted(
     input: &PlacementInput<'_>,
     model: &Model,
-    local: &LocalModel,
+    local: &LocalState,
     plan: &mut PlacementPlan,
 ) -> BTreeSet<VersionId> {
     let placed = placed_on(model, &input.nodes.candidates);
@@ -240,12 +240,12 @@ fn urgency(input: &PlacementInput<'_>, version: &Version, id: VersionId) -> Urge
 
 /// Whether the peers of earlier waves have loaded the version, have failed to, or cannot be heard. Returns true
 /// at once if no other version of the model answers on this node.
-fn is_our_turn(input: &PlacementInput<'_>, local: &LocalModel, placed: &[NodeId], id: VersionId) -> bool {
+fn is_our_turn(input: &PlacementInput<'_>, local: &LocalState, placed: &[NodeId], id: VersionId) -> bool {
     let answers_here = local.versions.iter().any(|(other, phase)| {
         other.model_id == id.model_id && *other != id && matches!(phase, LocalPhase::Loaded { .. })
     });
     let rank = placed.iter().position(|node| *node == input.this_node);
-    let Some(rank) = rank.filter(|_| answers_here && !local.is_out_of_patience) else { return true };
+    let Some(rank) = rank.filter(|_| answers_here && !local.is_overdue) else { return true };
     let is_done = |node: &NodeId| {
         let has_failed = || input.view.node(*node).is_some_and(|node| node.failed.contains_key(&id));
         input.view.has(*node, id) || has_failed() || input.nodes.silent.contains(node)

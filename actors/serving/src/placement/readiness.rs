@@ -75,7 +75,7 @@ impl ReadinessBoard {
             true
         });
         if changed {
-            self.heard(self.this_node, readiness, 0);
+            self.record(self.this_node, readiness, 0);
         }
     }
 
@@ -83,11 +83,10 @@ impl ReadinessBoard {
     pub fn leave(&self) {
         self.left.store(true, Ordering::SeqCst);
         self.own.send_replace(Arc::default());
-        self.heard(self.this_node, NodeReadiness::default(), 0);
+        self.record(self.this_node, NodeReadiness::default(), 0);
     }
 
-    /// Notes the report of a node.
-    pub fn heard(&self, node_id: NodeId, readiness: NodeReadiness, in_flight: u32) {
+    pub fn record(&self, node_id: NodeId, readiness: NodeReadiness, in_flight: u32) {
         self.view.send_if_modified(|view| replace(view, view.with(node_id, readiness, in_flight)));
     }
 
@@ -156,7 +155,7 @@ async fn listen_without_end(board: Arc<ReadinessBoard>, peers: Peers, node_id: N
     loop {
         let reason = listen(&board, &peers, node_id, &mut backoff).await;
         board.forget(node_id);
-        peers.note_link(node_id, false);
+        peers.record_link(node_id, false);
         tracing::debug!(peer = %node_id, %reason, "readiness stream ended");
         tokio::time::sleep(backoff.next_wait()).await;
     }
@@ -175,7 +174,7 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
             if status.code() == tonic::Code::FailedPrecondition {
-                peers.hang_up(node_id);
+                peers.disconnect(node_id);
             }
             return status.to_string();
         }
@@ -193,9 +192,9 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
             return format!("node {} answers at its address", message.node_id);
         }
         backoff.reset();
-        peers.note_link(node_id, true);
+        peers.record_link(node_id, true);
         report.apply(&message);
-        board.heard(node_id, report.clone(), message.in_flight);
+        board.record(node_id, report.clone(), message.in_flight);
     }
 }
 
@@ -239,8 +238,8 @@ mod tests {
     fn the_dead_are_forgotten_and_this_node_never_is() {
         let board = ReadinessBoard::new(NodeId::new(1));
         board.announce(loaded(1));
-        board.heard(NodeId::new(2), loaded(1), 0);
-        board.heard(NodeId::new(3), loaded(1), 0);
+        board.record(NodeId::new(2), loaded(1), 0);
+        board.record(NodeId::new(3), loaded(1), 0);
         board.retain(&BTreeSet::from([NodeId::new(3)]));
         assert_eq!(board.view().nodes().map(NodeId::get).collect::<Vec<_>>(), [1, 3]);
     }

@@ -183,7 +183,7 @@ mod tests {
     }
 
     /// Creates three nodes and one registered version.
-    fn scene() -> Scene {
+    fn input() -> Scene {
         let mut cluster = TestState::default();
         let nodes: Vec<NodeId> = (0..3).map(|_| cluster.join()).collect();
         let ordinal = cluster.register("digits");
@@ -217,117 +217,117 @@ mod tests {
 
     #[test]
     fn a_version_is_ready_once_every_placed_live_node_has_it() {
-        let mut scene = scene();
-        let nodes = scene.nodes.clone();
-        scene.loads(nodes[0]);
-        scene.loads(nodes[1]);
-        assert_eq!(scene.proposals(), []);
-        scene.loads(nodes[2]);
-        assert_eq!(scene.proposals(), scene.ready());
+        let mut input = input();
+        let nodes = input.nodes.clone();
+        input.loads(nodes[0]);
+        input.loads(nodes[1]);
+        assert_eq!(input.proposals(), []);
+        input.loads(nodes[2]);
+        assert_eq!(input.proposals(), input.ready());
     }
 
     #[test]
     fn a_dead_node_is_not_waited_for() {
-        let mut scene = scene();
-        let nodes = scene.nodes.clone();
-        scene.loads(nodes[0]);
-        scene.loads(nodes[1]);
-        scene.live.remove(&nodes[2]);
-        assert_eq!(scene.proposals(), scene.ready());
+        let mut input = input();
+        let nodes = input.nodes.clone();
+        input.loads(nodes[0]);
+        input.loads(nodes[1]);
+        input.live.remove(&nodes[2]);
+        assert_eq!(input.proposals(), input.ready());
     }
 
     #[test]
     fn a_load_that_never_ends_is_waited_for_twice_as_long_as_the_last_one_took() {
-        let (mut scene, mut pending, pushed) = (scene(), Pending::default(), Instant::now());
-        let mut after = |scene: &Scene, seconds| {
+        let (mut input, mut pending, pushed) = (input(), Pending::default(), Instant::now());
+        let mut after = |input: &Scene, seconds| {
             pending.proposals(
-                &scene.cluster.state,
-                &scene.live,
-                &scene.view,
+                &input.cluster.state,
+                &input.live,
+                &input.view,
                 pushed + Duration::from_secs(seconds),
             )
         };
-        assert_eq!(after(&scene, 0), []);
-        scene.loads(scene.nodes[0]);
-        assert_eq!(after(&scene, 60), []);
-        assert_eq!(after(&scene, 179), []);
-        assert_eq!(after(&scene, 180), scene.ready());
-        assert_eq!(after(&scene, 181), scene.ready(), "a proposal that was lost is repeated");
+        assert_eq!(after(&input, 0), []);
+        input.loads(input.nodes[0]);
+        assert_eq!(after(&input, 60), []);
+        assert_eq!(after(&input, 179), []);
+        assert_eq!(after(&input, 180), input.ready());
+        assert_eq!(after(&input, 181), input.ready(), "a proposal that was lost is repeated");
     }
 
     #[test]
     fn a_drained_node_is_not_waited_for() {
-        let mut scene = scene();
-        let nodes = scene.nodes.clone();
-        scene.loads(nodes[0]);
-        scene.loads(nodes[1]);
-        scene.cluster.drain(nodes[2]);
-        assert_eq!(scene.proposals(), scene.ready());
+        let mut input = input();
+        let nodes = input.nodes.clone();
+        input.loads(nodes[0]);
+        input.loads(nodes[1]);
+        input.cluster.drain(nodes[2]);
+        assert_eq!(input.proposals(), input.ready());
     }
 
     #[test]
     fn with_one_replica_only_the_placed_node_counts() {
-        let mut scene = scene();
-        scene.cluster.replicas("digits", 1);
-        let placed = placed_on(scene.cluster.state.models.get("digits").unwrap(), &scene.nodes)[0];
-        let other = *scene.nodes.iter().find(|node| **node != placed).unwrap();
-        scene.loads(other);
-        assert_eq!(scene.proposals(), []);
-        scene.loads(placed);
-        assert_eq!(scene.proposals(), scene.ready());
+        let mut input = input();
+        input.cluster.replicas("digits", 1);
+        let placed = placed_on(input.cluster.state.models.get("digits").unwrap(), &input.nodes)[0];
+        let other = *input.nodes.iter().find(|node| **node != placed).unwrap();
+        input.loads(other);
+        assert_eq!(input.proposals(), []);
+        input.loads(placed);
+        assert_eq!(input.proposals(), input.ready());
     }
 
     #[test]
     fn what_is_ready_is_not_proposed_again() {
-        let mut scene = scene();
-        for node in scene.nodes.clone() {
-            scene.loads(node);
+        let mut input = input();
+        for node in input.nodes.clone() {
+            input.loads(node);
         }
-        scene.cluster.ready("digits", scene.id.ordinal);
-        assert_eq!(scene.proposals(), []);
+        input.cluster.ready("digits", input.id.ordinal);
+        assert_eq!(input.proposals(), []);
     }
 
     #[test]
     fn a_version_failed_once_the_runtime_refused_it_on_every_placed_node() {
-        let mut scene = scene();
-        let nodes = scene.nodes.clone();
-        scene.fails(nodes[0], "truncated", true);
-        scene.fails(nodes[1], "truncated", true);
-        assert_eq!(scene.proposals(), []);
-        scene.fails(nodes[2], "truncated", true);
+        let mut input = input();
+        let nodes = input.nodes.clone();
+        input.fails(nodes[0], "truncated", true);
+        input.fails(nodes[1], "truncated", true);
+        assert_eq!(input.proposals(), []);
+        input.fails(nodes[2], "truncated", true);
         let failed = ModelCommand::MarkFailed {
             model: "digits".parse().unwrap(),
-            ordinal: scene.id.ordinal,
+            ordinal: input.id.ordinal,
             reason: "truncated".into(),
         };
-        assert_eq!(scene.proposals(), [failed]);
+        assert_eq!(input.proposals(), [failed]);
     }
 
     #[test]
     fn a_version_that_some_have_and_the_runtime_of_the_others_refuses_is_ready() {
-        let mut scene = scene();
-        let nodes = scene.nodes.clone();
-        scene.fails(nodes[0], "no GPU", true);
-        scene.fails(nodes[1], "no GPU", false);
-        scene.loads(nodes[2]);
-        assert_eq!(scene.proposals(), []);
-        scene.fails(nodes[1], "no GPU", true);
-        assert_eq!(scene.proposals(), scene.ready());
+        let mut input = input();
+        let nodes = input.nodes.clone();
+        input.fails(nodes[0], "no GPU", true);
+        input.fails(nodes[1], "no GPU", false);
+        input.loads(nodes[2]);
+        assert_eq!(input.proposals(), []);
+        input.fails(nodes[1], "no GPU", true);
+        assert_eq!(input.proposals(), input.ready());
     }
 
     #[test]
     fn bytes_that_could_not_be_fetched_are_no_verdict() {
-        let mut scene = scene();
-        for node in scene.nodes.clone() {
-            scene.fails(node, "no peer answered", false);
+        let mut input = input();
+        for node in input.nodes.clone() {
+            input.fails(node, "no peer answered", false);
         }
-        assert_eq!(scene.proposals(), []);
+        assert_eq!(input.proposals(), []);
     }
 
     #[test]
     fn with_nobody_alive_nothing_is_said() {
-        let mut scene = scene();
-        scene.live.clear();
-        assert_eq!(scene.proposals(), []);
+        let mut input = input();
+        input.live.clear();
+        assert_eq!(input.proposals(), []);
     }
 }

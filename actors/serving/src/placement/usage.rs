@@ -14,7 +14,7 @@ use crate::routing::routing_table::{RoutedVersion, VersionId};
 
 /// The versions that are in use. Requests add them, and the placement removes them.
 #[derive(Debug, Default)]
-pub struct Usage {
+pub struct VersionUsage {
     versions: RwLock<HashMap<VersionId, Arc<LastRequest>>>,
     /// Versions that were added since the placement last looked.
     added: Mutex<Vec<(ModelName, VersionId)>>,
@@ -29,7 +29,7 @@ struct LastRequest {
 
 /// A request that waits for a version. The version stays in use until this is dropped.
 #[derive(Debug)]
-pub struct Waiting(Arc<LastRequest>);
+pub struct UsageGuard(Arc<LastRequest>);
 
 impl LastRequest {
     fn at(&self) -> Instant {
@@ -37,25 +37,25 @@ impl LastRequest {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for UsageGuard {
     fn drop(&mut self) {
         let millis = u64::try_from(self.0.first.elapsed().as_millis()).unwrap_or_default();
         self.0.millis_after_first.fetch_max(millis, Ordering::Relaxed);
     }
 }
 
-impl Usage {
+impl VersionUsage {
     /// Notes a request. Costs nothing if the model has no idle time.
-    pub fn note(&self, version: &RoutedVersion) {
+    pub fn record(&self, version: &RoutedVersion) {
         if version.has_idle_time {
             drop(self.wait_for(version));
         }
     }
 
     /// Notes a request that waits until the version is loaded, which makes loading it urgent.
-    pub fn wait_for(&self, version: &RoutedVersion) -> Waiting {
+    pub fn wait_for(&self, version: &RoutedVersion) -> UsageGuard {
         if let Some(last) = self.versions.read().unwrap_or_else(PoisonError::into_inner).get(&version.id) {
-            return Waiting(Arc::clone(last));
+            return UsageGuard(Arc::clone(last));
         }
         let mut versions = self.versions.write().unwrap_or_else(PoisonError::into_inner);
         let last = versions.entry(version.id).or_insert_with(|| {
@@ -64,10 +64,10 @@ impl Usage {
             self.was_added.notify_one();
             Arc::new(LastRequest { first: Instant::now(), millis_after_first: AtomicU64::new(0) })
         });
-        Waiting(Arc::clone(last))
+        UsageGuard(Arc::clone(last))
     }
 
-    /// Returns when [`Usage::take_added`] may have something new. Only one task may wait.
+    /// Returns when [`VersionUsage::take_added`] may have something new. Only one task may wait.
     pub(super) async fn added(&self) {
         self.was_added.notified().await;
     }
@@ -102,8 +102,8 @@ mod tests {
 
     #[test]
     fn a_version_is_in_use_while_a_request_waits_and_for_the_idle_time_after_it() {
-        let (usage, version) = (Usage::default(), routed_version("digits"));
-        usage.note(&version);
+        let (usage, version) = (VersionUsage::default(), routed_version("digits"));
+        usage.record(&version);
         assert_eq!(usage.take_added(), [], "the model has no idle time");
         let burst = [usage.wait_for(&version), usage.wait_for(&version)];
         assert_eq!(usage.take_added(), [(version.key.model.clone(), version.id)]);

@@ -12,7 +12,7 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
 
-pub type Parameters = HashMap<String, InferParameter>;
+pub type ParameterMap = HashMap<String, InferParameter>;
 
 /// Parameters that a response carries unless the request asks for none. `starling_rollout` is absent if no
 /// rollout drew, and `starling_arm` also if the request takes no part in it. `starling_retried` is present
@@ -27,9 +27,8 @@ pub struct DecisionParameters {
     pub retried_on: Option<Arc<RoutedVersion>>,
 }
 
-/// Value of a parameter.
 #[derive(Debug, Clone, Copy)]
-enum Said<'a> {
+enum ParamValue<'a> {
     Text(&'a str),
     Number(u64),
     Probability(f64),
@@ -41,7 +40,7 @@ impl DecisionParameters {
     pub const ENCODED_BYTES: usize = 256;
 
     /// Adds the parameters to a response that is encoded later.
-    pub fn write(&self, parameters: &mut Parameters) {
+    pub fn write(&self, parameters: &mut ParameterMap) {
         self.each(|name, said| {
             parameters.insert(name.to_owned(), InferParameter { parameter_choice: Some(said.into()) });
         });
@@ -60,52 +59,52 @@ impl DecisionParameters {
         self.each(|name, said| append_entry(name, said, message));
     }
 
-    fn each(&self, mut see: impl FnMut(&'static str, Said<'_>)) {
+    fn each(&self, mut see: impl FnMut(&'static str, ParamValue<'_>)) {
         let routed = &self.routed;
         let answered = self.retried_on.as_ref().unwrap_or(&routed.version);
-        see("starling_decision", Said::Text(&routed.decision.to_string()));
-        see("starling_epoch", Said::Number(routed.decision.epoch.get()));
-        see("starling_version", Said::Text(answered.version.label.as_str()));
+        see("starling_decision", ParamValue::Text(&routed.decision.to_string()));
+        see("starling_epoch", ParamValue::Number(routed.decision.epoch.get()));
+        see("starling_version", ParamValue::Text(answered.version.label.as_str()));
         if let Some(rollout) = routed.rollout() {
-            see("starling_rollout", Said::Text(rollout.name.as_str()));
+            see("starling_rollout", ParamValue::Text(rollout.name.as_str()));
         }
         if let Some(arm) = routed.arm_name() {
-            see("starling_arm", Said::Text(arm));
+            see("starling_arm", ParamValue::Text(arm));
         }
-        see("starling_propensity", Said::Probability(routed.propensity));
-        see("starling_sticky", Said::Flag(routed.sticky));
-        see("starling_node", Said::Number(self.answered_by.get()));
+        see("starling_propensity", ParamValue::Probability(routed.propensity));
+        see("starling_sticky", ParamValue::Flag(routed.sticky));
+        see("starling_node", ParamValue::Number(self.answered_by.get()));
         if self.retried_on.is_some() {
-            see("starling_retried", Said::Flag(true));
+            see("starling_retried", ParamValue::Flag(true));
         }
         if routed.cut_off {
-            see("starling_cut_off", Said::Flag(true));
+            see("starling_cut_off", ParamValue::Flag(true));
         }
     }
 }
 
-impl From<Said<'_>> for ParameterChoice {
-    fn from(said: Said<'_>) -> Self {
+impl From<ParamValue<'_>> for ParameterChoice {
+    fn from(said: ParamValue<'_>) -> Self {
         match said {
-            Said::Text(text) => Self::StringParam(text.to_owned()),
-            Said::Number(number) => Self::Int64Param(i64::try_from(number).unwrap_or(i64::MAX)),
-            Said::Probability(number) => Self::DoubleParam(number),
-            Said::Flag(flag) => Self::BoolParam(flag),
+            ParamValue::Text(text) => Self::StringParam(text.to_owned()),
+            ParamValue::Number(number) => Self::Int64Param(i64::try_from(number).unwrap_or(i64::MAX)),
+            ParamValue::Probability(number) => Self::DoubleParam(number),
+            ParamValue::Flag(flag) => Self::BoolParam(flag),
         }
     }
 }
 
 /// Appends one entry of `map<string, InferParameter> parameters = 4` of a response.
-fn append_entry(name: &str, said: Said<'_>, message: &mut BytesMut) {
+fn append_entry(name: &str, said: ParamValue<'_>, message: &mut BytesMut) {
     const PARAMETERS: u32 = 4;
     const NAME: u32 = 1;
     const VALUE: u32 = 2;
     // Names and values are short, so every length takes one byte, except that of a long label.
     let value_length = match said {
-        Said::Text(text) => 1 + encoded_len_varint(text.len() as u64) + text.len(),
-        Said::Number(number) => 1 + encoded_len_varint(as_int64(number)),
-        Said::Probability(_) => 1 + size_of::<f64>(),
-        Said::Flag(_) => 2,
+        ParamValue::Text(text) => 1 + encoded_len_varint(text.len() as u64) + text.len(),
+        ParamValue::Number(number) => 1 + encoded_len_varint(as_int64(number)),
+        ParamValue::Probability(_) => 1 + size_of::<f64>(),
+        ParamValue::Flag(_) => 2,
     };
     let name_length = 1 + encoded_len_varint(name.len() as u64) + name.len();
     let entry_length = name_length + 1 + encoded_len_varint(value_length as u64) + value_length;
@@ -119,20 +118,20 @@ fn append_entry(name: &str, said: Said<'_>, message: &mut BytesMut) {
     encode_varint(value_length as u64, message);
     // The keys are the field numbers of `InferParameter`.
     match said {
-        Said::Flag(flag) => {
+        ParamValue::Flag(flag) => {
             encode_key(1, WireType::Varint, message);
             encode_varint(u64::from(flag), message);
         }
-        Said::Number(number) => {
+        ParamValue::Number(number) => {
             encode_key(2, WireType::Varint, message);
             encode_varint(as_int64(number), message);
         }
-        Said::Text(text) => {
+        ParamValue::Text(text) => {
             encode_key(3, WireType::LengthDelimited, message);
             encode_varint(text.len() as u64, message);
             message.put_slice(text.as_bytes());
         }
-        Said::Probability(number) => {
+        ParamValue::Probability(number) => {
             encode_key(4, WireType::SixtyFourBit, message);
             message.put_f64_le(number);
         }
@@ -143,8 +142,7 @@ fn as_int64(number: u64) -> u64 {
     number.min(i64::MAX as u64)
 }
 
-/// Value of a string parameter.
-pub fn text_parameter<'a>(parameters: &'a Parameters, name: &str) -> Option<&'a str> {
+pub fn text_parameter<'a>(parameters: &'a ParameterMap, name: &str) -> Option<&'a str> {
     match parameters.get(name)?.parameter_choice.as_ref()? {
         ParameterChoice::StringParam(text) => Some(text),
         _ => None,
@@ -152,7 +150,7 @@ pub fn text_parameter<'a>(parameters: &'a Parameters, name: &str) -> Option<&'a 
 }
 
 /// True for a boolean parameter that is true, or for the string `true`.
-pub fn boolean_parameter(parameters: &Parameters, name: &str) -> bool {
+pub fn boolean_parameter(parameters: &ParameterMap, name: &str) -> bool {
     match parameters.get(name).and_then(|parameter| parameter.parameter_choice.as_ref()) {
         Some(ParameterChoice::BoolParam(value)) => *value,
         Some(ParameterChoice::StringParam(text)) => text == "true",
@@ -187,7 +185,7 @@ mod tests {
         let routed = route(&table, request, || ids.next()).unwrap();
         let decision = routed.decision.to_string();
         let decided = DecisionParameters { routed, answered_by: NodeId::new(1_004), retried_on: None };
-        let mut parameters = Parameters::new();
+        let mut parameters = ParameterMap::new();
         decided.write(&mut parameters);
         let said = |name: &str| parameters.get(name).unwrap().parameter_choice.clone().unwrap();
         assert_eq!(parameters.len(), 6);
@@ -198,7 +196,7 @@ mod tests {
         assert_eq!(said("starling_sticky"), ParameterChoice::BoolParam(true));
         assert_eq!(said("starling_node"), ParameterChoice::Int64Param(1_004));
 
-        let others = Parameters::from([("mine".to_owned(), InferParameter::default())]);
+        let others = ParameterMap::from([("mine".to_owned(), InferParameter::default())]);
         let response =
             ModelInferResponse { model_name: "digits".to_owned(), parameters: others, ..Default::default() };
         let mut encoded = BytesMut::from(&response.encode_to_vec()[..]);
@@ -218,7 +216,7 @@ mod tests {
             flag: bool,
         ) {
             let said =
-                [Said::Text(&text), Said::Number(number), Said::Probability(probability), Said::Flag(flag)];
+                [ParamValue::Text(&text), ParamValue::Number(number), ParamValue::Probability(probability), ParamValue::Flag(flag)];
             for said in said {
                 let mut encoded = BytesMut::new();
                 append_entry("starling_word", said, &mut encoded);
@@ -236,11 +234,11 @@ mod tests {
     fn a_request_asks_for_quiet_by_boolean_or_text() {
         let with = |choice| {
             let parameter = InferParameter { parameter_choice: Some(choice) };
-            Parameters::from([("starling_quiet".to_owned(), parameter)])
+            ParameterMap::from([("starling_quiet".to_owned(), parameter)])
         };
         assert!(boolean_parameter(&with(ParameterChoice::BoolParam(true)), "starling_quiet"));
         assert!(boolean_parameter(&with(ParameterChoice::StringParam("true".into())), "starling_quiet"));
         assert!(!boolean_parameter(&with(ParameterChoice::StringParam("no".into())), "starling_quiet"));
-        assert!(!boolean_parameter(&Parameters::new(), "starling_quiet"));
+        assert!(!boolean_parameter(&ParameterMap::new(), "starling_quiet"));
     }
 }

@@ -16,7 +16,7 @@ use starling_domain::{NodeId, Principal};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use super::decision_parameters::Parameters;
+use super::decision_parameters::ParameterMap;
 use crate::InferError;
 use crate::routing::request_context::{RequestContext, RoutingKey};
 use crate::routing::routed_rollout::RoutedRollout;
@@ -42,7 +42,6 @@ const WORDS_OF_THE_PROTOCOL: [&str; 9] = [
 ];
 const OUTCOME_ANSWERED: &str = "OK";
 
-/// Limits of the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordLimits {
     /// Number of records on this node; 0 to make none.
@@ -61,7 +60,7 @@ impl Default for RecordLimits {
 
 /// Origin of a request's routing key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeySource {
+pub enum KeyOrigin {
     /// The request had no key.
     Absent,
     /// The header `x-starling-key`.
@@ -84,10 +83,9 @@ pub struct DecisionRecord {
     pub request_id: String,
     pub principal: Principal,
     /// Only the origin of the key is kept, because the key itself may name a person.
-    pub key: KeySource,
+    pub key: KeyOrigin,
     /// The request's own parameters, sorted by name.
     pub parameters: Vec<(String, ParameterChoice)>,
-    /// Number of parameters that the limits left out.
     pub parameters_left_out: u32,
     /// Microseconds since 1970, by this node's clock.
     pub arrived_unix_micros: u64,
@@ -138,9 +136,9 @@ impl DecisionRecorder {
             return None;
         }
         let key = match &context.routing_key {
-            Some(RoutingKey::Header(_)) => KeySource::Header,
-            Some(RoutingKey::Parameter(_)) => KeySource::Parameter,
-            None => KeySource::Absent,
+            Some(RoutingKey::Header(_)) => KeyOrigin::Header,
+            Some(RoutingKey::Parameter(_)) => KeyOrigin::Parameter,
+            None => KeyOrigin::Absent,
         };
         let (parameters, left_out) = within_bounds(&request.parameters, &self.limits);
         Some(PendingRecord {
@@ -158,7 +156,7 @@ impl DecisionRecorder {
     }
 }
 
-fn within_bounds(parameters: &Parameters, limits: &RecordLimits) -> (Vec<(String, ParameterChoice)>, u32) {
+fn within_bounds(parameters: &ParameterMap, limits: &RecordLimits) -> (Vec<(String, ParameterChoice)>, u32) {
     if parameters.is_empty() {
         return (Vec::new(), 0);
     }
@@ -204,7 +202,7 @@ pub(crate) struct PendingRecord<'a> {
     routed: &'a Routed,
     arrived: Instant,
     request_id: String,
-    key: KeySource,
+    key: KeyOrigin,
     parameters: Vec<(String, ParameterChoice)>,
     left_out: u32,
     /// Latency, status code, and the node that answered.
@@ -291,7 +289,6 @@ impl ThreadRecords {
     }
 }
 
-/// Selects records.
 #[derive(Debug, Clone, Default)]
 pub struct RecordFilter {
     /// Name of the model; empty for all.
@@ -380,7 +377,7 @@ mod tests {
         context: RequestContext<'static>,
     }
 
-    fn scene(limits: RecordLimits) -> Scene {
+    fn input(limits: RecordLimits) -> Scene {
         let mut cluster = TestState::default();
         for model in ["digits", "letters"] {
             let first = cluster.register(model);
@@ -448,8 +445,8 @@ mod tests {
 
     #[test]
     fn a_record_says_what_was_asked_decided_and_answered() {
-        let mut scene = scene(RecordLimits::default());
-        scene.context.routing_key = Some(RoutingKey::Header("a person".to_owned()));
+        let mut input = input(RecordLimits::default());
+        input.context.routing_key = Some(RoutingKey::Header("a person".to_owned()));
         let parameters = [
             ("amount", ParameterChoice::DoubleParam(12.5)),
             ("channel", text("web")),
@@ -460,15 +457,15 @@ mod tests {
             ("triton_enable_empty_final_response", ParameterChoice::BoolParam(true)),
             ("visits", ParameterChoice::Uint64Param(7)),
         ];
-        let decision = scene.run(&request("digits", &parameters), Ok(()));
-        let records = scene.newest(9);
+        let decision = input.run(&request("digits", &parameters), Ok(()));
+        let records = input.newest(9);
         assert_eq!(records.len(), 1);
         let record = &records[0];
         assert_eq!((record.decision, record.outcome, record.latency), (decision, "OK", LATENCY));
         assert_eq!(record.version.version.label.to_string(), "v1");
         assert_eq!(record.version.key.model.as_str(), "digits");
         assert_eq!((record.request_id.as_str(), record.principal.as_str()), ("req-1", "ada"));
-        assert_eq!((record.key, record.answered_by), (KeySource::Header, Some(ANSWERED_BY)));
+        assert_eq!((record.key, record.answered_by), (KeyOrigin::Header, Some(ANSWERED_BY)));
         assert_eq!((record.propensity, record.rollout.is_some(), record.arm_name()), (1.0, false, None));
         let said: Vec<(&str, &ParameterChoice)> =
             record.parameters.iter().map(|(name, choice)| (name.as_str(), choice)).collect();
@@ -493,9 +490,9 @@ mod tests {
         }
         cluster.route("digits", &[("v1", 1_000_000)]);
         cluster.start_rollout("faster", canary("digits", "v1", "v2", 250_000));
-        let scene = scene_of(&cluster, RecordLimits::default());
+        let input = scene_of(&cluster, RecordLimits::default());
         for _ in 0..100 {
-            scene.run(&request("digits", &[]), Ok(()));
+            input.run(&request("digits", &[]), Ok(()));
         }
         let said = |record: &DecisionRecord| {
             assert_eq!(record.rollout.as_ref().map(|rollout| rollout.name.as_str()), Some("faster"));
@@ -505,7 +502,7 @@ mod tests {
                 record.propensity.to_string(),
             )
         };
-        let of_both: BTreeSet<_> = scene.newest(100).iter().map(said).collect();
+        let of_both: BTreeSet<_> = input.newest(100).iter().map(said).collect();
         let expected = [("v1", "stable", "0.75"), ("v2", "candidate", "0.25")];
         assert_eq!(
             of_both,
@@ -515,42 +512,42 @@ mod tests {
 
     #[test]
     fn a_failure_and_a_caller_that_went_away_are_recorded_as_such() {
-        let scene = scene(RecordLimits::default());
-        scene.run(&request("digits", &[]), Err(InferError::Internal("no".to_owned())));
-        let routed = scene.routed("digits");
-        drop(scene.recorder.begin(&request("digits", &[]), &scene.context, &routed));
-        let outcomes: Vec<&str> = scene.newest(9).iter().map(|record| record.outcome).collect();
+        let input = input(RecordLimits::default());
+        input.run(&request("digits", &[]), Err(InferError::Internal("no".to_owned())));
+        let routed = input.routed("digits");
+        drop(input.recorder.begin(&request("digits", &[]), &input.context, &routed));
+        let outcomes: Vec<&str> = input.newest(9).iter().map(|record| record.outcome).collect();
         assert!(outcomes.contains(&"INTERNAL") && outcomes.contains(&"CANCELLED"), "{outcomes:?}");
-        assert!(scene.newest(9).iter().all(|record| record.answered_by.is_none()));
+        assert!(input.newest(9).iter().all(|record| record.answered_by.is_none()));
     }
 
     #[test]
     fn parameters_are_bounded_in_number_and_bytes_and_what_is_left_out_is_counted() {
         let limits = RecordLimits { records: 8, parameters_max: 2, parameter_bytes_max: 20 };
-        let scene = scene(limits);
+        let input = input(limits);
         let parameters = [("a", text(&"x".repeat(30))), ("b", text("1")), ("c", text("2")), ("d", text("3"))];
-        scene.run(&request("digits", &parameters), Ok(()));
-        let record = scene.newest(1).remove(0);
+        input.run(&request("digits", &parameters), Ok(()));
+        let record = input.newest(1).remove(0);
         let names: Vec<&str> = record.parameters.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!((names, record.parameters_left_out), (vec!["b", "c"], 2));
 
         let mut long = request("digits", &[]);
         long.id = "ß".repeat(300);
-        scene.run(&long, Ok(()));
-        assert!(scene.newest(9).iter().any(|record| record.request_id == "ß".repeat(128)));
+        input.run(&long, Ok(()));
+        assert!(input.newest(9).iter().any(|record| record.request_id == "ß".repeat(128)));
     }
 
     #[test]
     fn the_newest_are_kept_and_found_by_model_and_decision() {
-        let scene = scene(RecordLimits { records: 3, ..RecordLimits::default() });
-        let oldest = scene.run(&request("digits", &[]), Ok(()));
-        let second = scene.run(&request("letters", &[]), Ok(()));
-        scene.run(&request("digits", &[]), Ok(()));
-        scene.run(&request("digits", &[]), Ok(()));
-        assert_eq!(scene.newest(9).len(), 3);
-        assert_eq!(scene.newest(2).len(), 2);
+        let input = input(RecordLimits { records: 3, ..RecordLimits::default() });
+        let oldest = input.run(&request("digits", &[]), Ok(()));
+        let second = input.run(&request("letters", &[]), Ok(()));
+        input.run(&request("digits", &[]), Ok(()));
+        input.run(&request("digits", &[]), Ok(()));
+        assert_eq!(input.newest(9).len(), 3);
+        assert_eq!(input.newest(2).len(), 2);
         let find = |model: &str, decision| {
-            scene.ring.newest(&RecordFilter { model: model.to_owned(), decision, limit: 9 })
+            input.ring.newest(&RecordFilter { model: model.to_owned(), decision, limit: 9 })
         };
         assert_eq!(find("digits", None).len(), 2);
         assert_eq!(find("", Some(second)).len(), 1);
@@ -560,9 +557,9 @@ mod tests {
 
     #[test]
     fn switched_off_nothing_is_made() {
-        let scene = scene(RecordLimits { records: 0, ..RecordLimits::default() });
-        scene.run(&request("digits", &[]), Ok(()));
-        assert_eq!(scene.newest(9).len(), 0);
+        let input = input(RecordLimits { records: 0, ..RecordLimits::default() });
+        input.run(&request("digits", &[]), Ok(()));
+        assert_eq!(input.newest(9).len(), 0);
     }
 
     fn numbered(record: &DecisionRecord, sequence: u64) -> DecisionRecord {
@@ -571,9 +568,9 @@ mod tests {
 
     #[test]
     fn one_thread_alone_fills_the_whole_ring() {
-        let scene = scene(RecordLimits::default());
-        scene.run(&request("digits", &[]), Ok(()));
-        let record = scene.newest(1).remove(0);
+        let input = input(RecordLimits::default());
+        input.run(&request("digits", &[]), Ok(()));
+        let record = input.newest(1).remove(0);
         let ring = DecisionRing::new(100, 8);
         (1..=250).for_each(|sequence| ring.take(numbered(&record, sequence)));
         let kept = ring.newest(&RecordFilter { limit: usize::MAX, ..RecordFilter::default() });
@@ -584,9 +581,9 @@ mod tests {
     #[test]
     fn threads_that_share_the_work_share_the_room_and_slow_requests_are_kept() {
         const RECORDS: usize = 100;
-        let scene = scene(RecordLimits::default());
-        scene.run(&request("digits", &[]), Ok(()));
-        let record = scene.newest(1).remove(0);
+        let input = input(RecordLimits::default());
+        input.run(&request("digits", &[]), Ok(()));
+        let record = input.newest(1).remove(0);
         let mut threads = [ThreadRecords::default(), ThreadRecords::default()];
         for sequence in 1..=1_000 {
             threads[sequence as usize % 2].add(numbered(&record, sequence), RECORDS);
@@ -600,11 +597,11 @@ mod tests {
 
     #[test]
     fn threads_write_side_by_side_and_nothing_is_lost() {
-        let scene = scene(RecordLimits::default());
+        let input = input(RecordLimits::default());
         let ring = DecisionRing::new(4_000, 4);
         let record = {
-            scene.run(&request("digits", &[]), Ok(()));
-            scene.newest(1).remove(0)
+            input.run(&request("digits", &[]), Ok(()));
+            input.newest(1).remove(0)
         };
         std::thread::scope(|scope| {
             for _ in 0..4 {
@@ -618,19 +615,19 @@ mod tests {
     #[test]
     fn a_record_costs_little() {
         const RECORDS: u32 = 20_000;
-        let scene = scene(RecordLimits::default());
+        let input = input(RecordLimits::default());
         let bare = request("digits", &[]);
         let varied =
             request("digits", &[("amount", ParameterChoice::DoubleParam(1.0)), ("channel", text("web"))]);
-        let routed = scene.routed("digits");
+        let routed = input.routed("digits");
         for (what, request) in [("bare", bare), ("with two parameters", varied)] {
             let begun = Instant::now();
             for _ in 0..RECORDS {
-                let pending = scene.recorder.begin(&request, &scene.context, &routed);
+                let pending = input.recorder.begin(&request, &input.context, &routed);
                 PendingRecord::finish(pending, LATENCY, Ok((ANSWERED_BY, None)));
             }
             println!("a record, {what}: {:?}", begun.elapsed() / RECORDS);
         }
-        assert_eq!(scene.newest(usize::MAX).len(), RecordLimits::default().records);
+        assert_eq!(input.newest(usize::MAX).len(), RecordLimits::default().records);
     }
 }

@@ -20,7 +20,6 @@ const VERSIONS_MAX: usize = 512;
 /// Longer texts are cut.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// The error texts of this node.
 #[derive(Debug, Default)]
 pub(crate) struct ErrorTexts {
     by_version: Mutex<HashMap<VersionId, Vec<ErrorText>>>,
@@ -56,7 +55,7 @@ pub fn reason_of(text: &str) -> u64 {
 }
 
 impl ErrorTexts {
-    pub(crate) fn note(&self, version: VersionId, error: &InferError) {
+    pub(crate) fn record(&self, version: VersionId, error: &InferError) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.note_at(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), version, error);
     }

@@ -7,7 +7,7 @@ use starling_domain::routes::fence::WhenCutOff;
 use starling_proto::inference::ModelInferRequest;
 
 use super::super::InferError;
-use crate::request::answering::bounded_by;
+use crate::request::dispatch::bounded_by;
 use crate::request::serve::InferenceInner;
 use crate::routing::request_context::RequestContext;
 use crate::routing::router::Routed;

@@ -7,35 +7,35 @@ use std::time::{Duration, Instant};
 use starling_domain::{NodeId, Ordinal};
 use starling_proto::admin::Route;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
-use starling_raft::flock::Flock;
 use tokio::sync::Semaphore;
 
-use super::answering::{Answered, WAITERS_MAX};
 use super::catching_up::CatchingUp;
 use super::classification::Classification;
 use super::decision_parameters::{DecisionParameters, boolean_parameter, text_parameter};
 use super::decision_records::{
     DecisionRecord, DecisionRecorder, DecisionRing, PendingRecord, RecordFilter, RecordLimits,
 };
+use super::dispatch::{NodeResponse, WAITERS_MAX};
 use super::error_texts::{ErrorText, ErrorTexts};
 use super::model_config::is_batched;
-use crate::capturing::{Capturing, PendingCapture};
+use crate::capturing::{CaptureRecorder, PendingCapture};
 use crate::explaining::{self, Explaining};
 use crate::fence;
-use crate::fence::LeaseKeeper;
-use crate::fence::renewal::Parts as LeaseParts;
+use crate::fence::LeaseManager;
+use crate::fence::renewal::LeaseDeps as LeaseParts;
 use crate::machine;
 use crate::node_reports::NodeReports;
+use crate::peers::direct_forwarding::DirectPool;
 use crate::peers::forward::Forwarder;
 use crate::peers::overflow::Overflow;
 use crate::peers::peer_service::Backend;
-use crate::peers::short_way::ShortWays;
-use crate::placement::node_ready::{NodeReady, Outlook};
+use crate::placement::node_ready::{NodeReady, ReadinessInput};
 use crate::placement::placement_follower::PlacementFollower;
 use crate::placement::readiness::{ReadinessBoard, follow_peers};
 use crate::placement::ready_controller;
-use crate::placement::usage::Usage;
+use crate::placement::usage::VersionUsage;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::request_context::RequestContext;
 use crate::routing::router::{find_model, find_version};
@@ -45,16 +45,16 @@ use crate::scheduling::admission::Admission;
 use crate::scheduling::load_gate::QueueTime;
 use crate::scheduling::queue::QueueDefaults;
 use crate::shadowing::examples::ShadowExample;
-use crate::shadowing::{Copies, ShadowLimits, ShadowSite, Shadowing};
+use crate::shadowing::{Copies, ShadowDeps, ShadowLimits, Shadowing};
 use crate::spans::SpanQueue;
-use crate::task_keeper::TaskKeeper;
-use crate::traffic::history::kept::KeptHistory;
+use crate::task_supervisor::TaskSupervisor;
+use crate::traffic::history::store::TrafficStore;
+use crate::traffic::request_counts::CountGuard;
 use crate::traffic::request_metrics::RequestMetrics;
 use crate::traffic::route_traffic::routes_with_traffic;
-use crate::traffic::tally::Tally;
 use crate::traffic::traffic_section::{QueueTimes, TrafficSection};
-use crate::versions::account::Account;
 use crate::versions::local_versions::LocalVersions;
+use crate::versions::request_timer::RequestTimer;
 use crate::versions::{crashes, health_monitor};
 use crate::{InferError, LoadedVersion, OnnxRuntime, VersionHost};
 
@@ -88,13 +88,11 @@ pub struct InferenceConfig {
     /// Number of threads that receive predictions; 0 if there are none. Each identifies itself with
     /// [`crate::scheduling::local::core::enter`], and runs small fast models itself.
     pub data_plane_cores: usize,
-    /// Limits of the decision records.
     pub decision_records: RecordLimits,
     /// A version that has answered no request for this long is probed.
     pub health_probe_interval: Duration,
     /// Most bytes for the contents of all requests inside this node.
     pub max_request_bytes_in_flight: u64,
-    /// Limits for shadows.
     pub shadow: ShadowLimits,
     /// Takes the spans of requests that other nodes forward; `None` if this node exports none.
     pub spans: Option<SpanQueue>,
@@ -108,7 +106,7 @@ pub struct Prediction {
     pub decided: Option<DecisionParameters>,
     /// To be closed when it is clear that the caller can be answered; `None` if a peer has counted the
     /// request.
-    pub account: Option<Account>,
+    pub account: Option<RequestTimer>,
     /// Copies for shadows, to be dropped when the encoder is done.
     pub copies: Option<Copies>,
 }
@@ -143,20 +141,20 @@ pub(crate) struct InferenceInner {
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
-    pub(crate) usage: Arc<Usage>,
+    pub(crate) usage: Arc<VersionUsage>,
     pub(crate) forwarder: Forwarder,
     pub(crate) overflow: Overflow,
     pub(crate) reports: Arc<NodeReports>,
-    pub(crate) leases: Arc<LeaseKeeper>,
+    pub(crate) leases: Arc<LeaseManager>,
     pub(crate) metrics: Arc<RequestMetrics>,
     pub(crate) shadowing: Shadowing,
-    pub(crate) capturing: Arc<Capturing>,
+    pub(crate) capturing: Arc<CaptureRecorder>,
     pub(crate) explaining: Arc<Explaining>,
     pub(crate) error_texts: ErrorTexts,
     pub(crate) waiters: Semaphore,
     pub(crate) catching_up: Arc<CatchingUp>,
     pub(super) node_ready: Mutex<NodeReady>,
-    pub(crate) tasks: TaskKeeper,
+    pub(crate) tasks: TaskSupervisor,
 }
 
 impl Inference {
@@ -164,7 +162,7 @@ impl Inference {
     /// report traffic and, on the leader, mark versions ready. The tasks run on the caller's runtime.
     pub async fn start(
         runtime: OnnxRuntime,
-        flock: &Flock,
+        cluster: &ClusterNode,
         peer_service: &PeerInferenceService,
         config: InferenceConfig,
         registry: &prometheus::Registry,
@@ -172,10 +170,10 @@ impl Inference {
         let internal = |error: prometheus::Error| InferError::Internal(format!("metrics: {error}"));
         let metrics = Arc::new(RequestMetrics::register(registry).map_err(internal)?);
         let queues = QueueDefaults { max_requests: config.max_queue, max_time: config.max_queue_time };
-        let vital = Some(flock.vital("the supervisor of all loaded versions"));
+        let vital = Some(cluster.vital("the supervisor of all loaded versions"));
         let host = VersionHost::start_with(runtime, registry, queues, config.data_plane_cores, vital).await?;
-        let consensus = flock.consensus.clone();
-        let peers = flock.peers.clone();
+        let consensus = cluster.consensus.clone();
+        let peers = cluster.peers.clone();
         let this_node = consensus.node_id();
         let routing = Arc::new(RoutingFeed::new(&consensus.applied()));
         let board = Arc::new(ReadinessBoard::new(this_node));
@@ -185,19 +183,19 @@ impl Inference {
         let forwarder = Forwarder {
             this_node,
             peers: peers.clone(),
-            short_ways: Arc::new(ShortWays::new(peers.clone(), config.data_plane_cores)),
+            direct_pool: Arc::new(DirectPool::new(peers.clone(), config.data_plane_cores)),
             board: Arc::clone(&board),
             max_run_time: config.max_run_time,
             outcomes: metrics.forwarded.clone(),
-            ways: metrics.forward_ways.clone(),
+            ways: metrics.forwards_by_transport.clone(),
         };
-        let history = KeptHistory::open(flock.data_dir().join(SERIES_FILE));
+        let history = TrafficStore::open(cluster.data_dir().join(SERIES_FILE));
         let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history);
-        let reports = Arc::new(NodeReports::new(flock, traffic, config.traffic_report_interval));
-        reports.add_section(machine::section(flock.data_dir().to_path_buf()));
+        let reports = Arc::new(NodeReports::new(cluster, traffic, config.traffic_report_interval));
+        reports.add_section(machine::section(cluster.data_dir().to_path_buf()));
         reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
-        let capturing = Arc::new(Capturing::default());
-        let site = ShadowSite {
+        let capturing = Arc::new(CaptureRecorder::default());
+        let site = ShadowDeps {
             capturing: Arc::clone(&capturing),
             recorder: Arc::clone(&reports.traffic.shadows),
             local: Arc::clone(&local),
@@ -206,7 +204,7 @@ impl Inference {
             cores: config.data_plane_cores,
         };
         let shadowing = Shadowing::start(config.shadow, site, registry)?;
-        let leases = Arc::new(LeaseKeeper::new(LeaseParts {
+        let leases = Arc::new(LeaseManager::new(LeaseParts {
             consensus: consensus.clone(),
             peers,
             board: Arc::clone(&board),
@@ -241,10 +239,10 @@ impl Inference {
             waiters: Semaphore::new(WAITERS_MAX),
             catching_up: Arc::default(),
             node_ready: Mutex::default(),
-            tasks: TaskKeeper::default(),
+            tasks: TaskSupervisor::default(),
         };
         let attached = peer_service.attach(Backend {
-            identity: flock.peers.identity(),
+            identity: cluster.peers.identity(),
             admission: Arc::clone(&inner.admission),
             local: Arc::clone(&inner.local),
             board: Arc::clone(&inner.board),
@@ -258,7 +256,7 @@ impl Inference {
         if !attached {
             return Err(InferError::Internal("the peer service already belongs to another inference".into()));
         }
-        inner.start_tasks(flock);
+        inner.start_tasks(cluster);
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -285,17 +283,17 @@ impl Inference {
             }
         };
         if let Some(span) = context.traced {
-            span.note_routed(&routed);
+            span.set_routed(&routed);
         }
         let counts = &inner.reports.traffic.requests;
-        let tally = Tally::new(&inner.metrics, counts, &routed, context.arrived, context.deadline)
+        let tally = CountGuard::new(&inner.metrics, counts, &routed, context.arrived, context.deadline)
             .hold_with(text_parameter(&request.parameters, COUNT_WITH));
         let quiet = context.quiet
             || routed.version.version.settings.quiet
             || boolean_parameter(&request.parameters, "starling_quiet");
         let record = inner.recorder.begin(&request, context, &routed);
         // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
-        routed.model.shadows.iter().for_each(|shadow| inner.usage.note(&shadow.version));
+        routed.model.shadows.iter().for_each(|shadow| inner.usage.record(&shadow.version));
         let shadowed = inner.shadowing.begin(&request, &routed, context);
         let captured = inner.capturing.begin(&request, context, &routed);
         let answer = inner.answer_or_retry(request, &routed, context, tally).await;
@@ -303,7 +301,7 @@ impl Inference {
         let answer = PendingCapture::end(captured, latency, answer.as_ref()).await.and(answer);
         let by = answer.as_ref().map(|answered| (answered.by, answered.retried_on.as_ref()));
         PendingRecord::finish(record, latency, by);
-        let Answered { mut response, by, account, retried_on } = answer?;
+        let NodeResponse { mut response, by, account, retried_on } = answer?;
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;
@@ -317,7 +315,7 @@ impl Inference {
                     // Boxed, because every request holds space for the largest of its futures.
                     Box::pin(explained).await;
                 }
-                false => explaining::note_if_unheard(&mut response),
+                false => explaining::note_if_missing(&mut response),
             }
         }
         response.model_version.clone_from(&version.ordinal_text);
@@ -328,7 +326,7 @@ impl Inference {
     /// Counts and records the requests that were held for this group (see [`COUNT_WITH`]), and returns their
     /// number.
     pub fn count_held(&self, group: &str) -> usize {
-        self.inner.capturing.note_held(group);
+        self.inner.capturing.record_held(group);
         self.inner.reports.traffic.requests.count_held(group, &self.inner.metrics)
     }
 
@@ -342,7 +340,7 @@ impl Inference {
         let members: BTreeSet<NodeId> =
             inner.consensus.applied().state.members.iter().map(|member| member.node_id).collect();
         let mut node_ready = inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner);
-        let outlook = Outlook {
+        let outlook = ReadinessInput {
             table: &inner.routing.table(),
             view: &inner.board.view(),
             members: &members,
@@ -423,7 +421,7 @@ impl Inference {
     }
 
     /// Access for the component that records predictions.
-    pub fn capturing(&self) -> &Capturing {
+    pub fn capturing(&self) -> &CaptureRecorder {
         &self.inner.capturing
     }
 
@@ -455,57 +453,57 @@ impl Inference {
         if !inner.admission.wait_until_empty(deadline.saturating_duration_since(Instant::now())).await {
             tracing::warn!(in_flight = self.in_flight(), ?timeout, "requests are cut off by the shutdown");
         }
-        inner.reports.save_pieces().await;
+        inner.reports.save_history().await;
         inner.host.shutdown(deadline.saturating_duration_since(Instant::now())).await;
     }
 }
 
 impl InferenceInner {
-    fn start_tasks(&self, flock: &Flock) {
+    fn start_tasks(&self, cluster: &ClusterNode) {
         let (consensus, routing, metrics) =
             (self.consensus.clone(), Arc::clone(&self.routing), Arc::clone(&self.metrics));
-        self.tasks.keep("routing", move || {
+        self.tasks.supervise("routing", move || {
             follow_log(consensus.clone(), Arc::clone(&routing), Arc::clone(&metrics))
         });
         let (catching_up, consensus, routing) =
             (Arc::clone(&self.catching_up), self.consensus.clone(), Arc::clone(&self.routing));
-        self.tasks.keep("catching up", move || {
+        self.tasks.supervise("catching up", move || {
             Arc::clone(&catching_up).run(consensus.clone(), Arc::clone(&routing))
         });
-        let (board, peers) = (Arc::clone(&self.board), flock.peers.clone());
-        self.tasks.keep("readiness", move || follow_peers(Arc::clone(&board), peers.clone()));
+        let (board, peers) = (Arc::clone(&self.board), cluster.peers.clone());
+        self.tasks.supervise("readiness", move || follow_peers(Arc::clone(&board), peers.clone()));
         let (board, peers, consensus) =
-            (Arc::clone(&self.board), flock.peers.clone(), self.consensus.clone());
-        self.tasks.keep("ready controller", move || {
+            (Arc::clone(&self.board), cluster.peers.clone(), self.consensus.clone());
+        self.tasks.supervise("ready controller", move || {
             ready_controller::run(consensus.clone(), peers.clone(), Arc::clone(&board))
         });
         let leases = Arc::clone(&self.leases);
-        self.tasks.keep("leases", move || Arc::clone(&leases).run());
+        self.tasks.supervise("leases", move || Arc::clone(&leases).run());
         let (book, consensus) = (Arc::clone(&self.leases.book), self.consensus.clone());
-        self.tasks.keep("fences", move || fence::controller::run(consensus.clone(), Arc::clone(&book)));
+        self.tasks.supervise("fences", move || fence::controller::run(consensus.clone(), Arc::clone(&book)));
         let (local, interval) = (Arc::clone(&self.local), self.config.health_probe_interval);
-        self.tasks.keep("health", move || health_monitor::run(Arc::clone(&local), interval));
+        self.tasks.supervise("health", move || health_monitor::run(Arc::clone(&local), interval));
         let notified = Arc::clone(&self.reports.notified);
-        self.tasks.keep("webhook mark", move || Arc::clone(&notified).keep_on_disk());
+        self.tasks.supervise("webhook mark", move || Arc::clone(&notified).persist());
         let (reports, interval) = (Arc::clone(&self.reports), self.config.traffic_report_interval);
-        self.tasks.keep("reports to the leader", move || Arc::clone(&reports).run(interval));
+        self.tasks.supervise("reports to the leader", move || Arc::clone(&reports).run(interval));
         let reports = Arc::clone(&self.reports);
-        self.tasks.keep("series on disk", move || Arc::clone(&reports).keep_pieces());
+        self.tasks.supervise("series on disk", move || Arc::clone(&reports).persist_history());
         let follower = PlacementFollower {
             this_node: self.this_node,
             consensus: self.consensus.clone(),
-            peers: flock.peers.clone(),
+            peers: cluster.peers.clone(),
             catching_up: Arc::clone(&self.catching_up),
             usage: Arc::clone(&self.usage),
             explaining: Arc::clone(&self.explaining),
-            artefacts: flock.artefacts.clone(),
+            artefacts: cluster.artefacts.clone(),
             host: self.host.clone(),
             local: Arc::clone(&self.local),
             board: Arc::clone(&self.board),
-            crashes: Arc::new(crashes::watch(&flock.data_dir().join(CRASHES_FILE))),
+            crashes: Arc::new(crashes::watch(&cluster.data_dir().join(CRASHES_FILE))),
             config: self.config.clone(),
         };
-        self.tasks.keep("placement", move || follower.clone().run());
+        self.tasks.supervise("placement", move || follower.clone().run());
     }
 }
 

@@ -9,10 +9,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use starling_domain::models::Oversize as OversizePolicy;
 
 use crate::InferError;
-use crate::answer::Answer;
-use crate::engine::oversize::{Oversize, join, part_rows};
+use crate::engine::oversize::{SplitRequest, join, part_rows};
 use crate::engine::tensor::check::CheckedRequest;
 use crate::scheduling::queue::{Arrival, ArrivalKind};
+use crate::timed_response::TimedResponse;
 use crate::versions::served_version::ServedVersion;
 
 /// Number of parts of one request that wait or run at once, per instance. The next part is ready when one
@@ -33,7 +33,7 @@ impl ServedVersion {
     /// Refuses the request or answers it in parts, as the settings say. Only the first part is subject to
     /// admission. If a part fails, the request fails. Then, or if the caller goes away, all parts leave the
     /// queue.
-    pub(crate) async fn answer_oversize(&self, arrival: &Arrival) -> Result<Answer, InferError> {
+    pub(crate) async fn answer_oversize(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
         if self.plan.settings.oversize == OversizePolicy::Refuse {
             return Err(InferError::InvalidArgument(format!(
                 "inference request batch-size must be <= {} for '{}'",
@@ -54,7 +54,7 @@ impl ServedVersion {
             )));
         }
         let part_rows: Vec<usize> = part_rows.map(|rows| rows.len()).collect();
-        let oversize = Oversize::new(request, &self.effective);
+        let oversize = SplitRequest::new(request, &self.effective);
         let answer_part = |(index, part): (usize, CheckedRequest)| {
             let (check, kind) = match kind {
                 _ if index == 0 => (check, kind),
@@ -64,7 +64,7 @@ impl ServedVersion {
             let arrival = Arrival { request: Arc::new(part), check, terms, deadline, kind };
             async move { self.answer_whole(&arrival).await }
         };
-        let answers: Vec<Answer> = stream::iter(oversize.parts(self.max_batch).enumerate())
+        let answers: Vec<TimedResponse> = stream::iter(oversize.parts(self.max_batch).enumerate())
             .map(answer_part)
             .buffered(PARTS_PER_INSTANCE * self.plan.instances())
             .try_collect()
@@ -74,9 +74,13 @@ impl ServedVersion {
         Ok(within(answer.answered_at.saturating_duration_since(began), answer))
     }
 
-    fn put_together(&self, answers: Vec<Answer>, part_rows: &[usize]) -> Result<Answer, InferError> {
+    fn put_together(
+        &self,
+        answers: Vec<TimedResponse>,
+        part_rows: &[usize],
+    ) -> Result<TimedResponse, InferError> {
         let lost = || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
-        let sum = |of: fn(&Answer) -> Duration| answers.iter().map(of).sum::<Duration>();
+        let sum = |of: fn(&TimedResponse) -> Duration| answers.iter().map(of).sum::<Duration>();
         let (compute_input, compute_infer, compute_output) =
             (sum(|part| part.compute_input), sum(|part| part.compute_infer), sum(|part| part.compute_output));
         let batch_rows = answers.iter().map(|part| part.batch_rows).max().unwrap_or(0);
@@ -84,23 +88,23 @@ impl ServedVersion {
         let mut responses = Vec::with_capacity(answers.len());
         let mut last = None;
         for answer in answers {
-            let Answer { response, .. } = answer;
+            let TimedResponse { response, .. } = answer;
             responses.push(response);
-            last = Some(Answer { response: Default::default(), ..answer });
+            last = Some(TimedResponse { response: Default::default(), ..answer });
         }
         let response = join(responses, part_rows).map_err(|reason| {
             InferError::Internal(format!("model '{}' was run in parts: {reason}", self.model()))
         })?;
         let last = last.ok_or_else(lost)?;
         let request_rows = part_rows.iter().sum();
-        let answer = Answer { response, queue, compute_input, compute_infer, compute_output, ..last };
-        Ok(Answer { batch_rows, request_rows, ..answer })
+        let answer = TimedResponse { response, queue, compute_input, compute_infer, compute_output, ..last };
+        Ok(TimedResponse { batch_rows, request_rows, ..answer })
     }
 }
 
 /// Scales the time of each phase to the time that has passed. Parts run at the same time, so the sum of their
 /// times is larger.
-fn within(passed: Duration, answer: Answer) -> Answer {
+fn within(passed: Duration, answer: TimedResponse) -> TimedResponse {
     let phases = [answer.queue, answer.compute_input, answer.compute_infer, answer.compute_output];
     let sum: Duration = phases.iter().sum();
     if sum <= passed {
@@ -108,5 +112,5 @@ fn within(passed: Duration, answer: Answer) -> Answer {
     }
     let share = passed.as_secs_f64() / sum.as_secs_f64();
     let [queue, compute_input, compute_infer, compute_output] = phases.map(|phase| phase.mul_f64(share));
-    Answer { queue, compute_input, compute_infer, compute_output, ..answer }
+    TimedResponse { queue, compute_input, compute_infer, compute_output, ..answer }
 }

@@ -15,7 +15,7 @@ pub struct DecisionIds {
 
 /// Parts of a decision id that make it unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ticket {
+pub struct DecisionSerial {
     /// The node that decides.
     pub node: NodeId,
     /// Number of times that the node had started.
@@ -30,18 +30,17 @@ impl DecisionIds {
     }
 
     /// The next number. Wait-free.
-    pub fn next(&self) -> Ticket {
+    pub fn next(&self) -> DecisionSerial {
         let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
-        Ticket { node: self.node, boot: self.boot, sequence }
+        DecisionSerial { node: self.node, boot: self.boot, sequence }
     }
 
-    /// Number of tickets issued so far.
-    pub fn given(&self) -> u64 {
+    pub fn issued(&self) -> u64 {
         self.next_sequence.load(Ordering::Relaxed) - 1
     }
 }
 
-impl Ticket {
+impl DecisionSerial {
     /// Replaces the routing key of a request that has none. Every such request is drawn independently, and
     /// the draw can be repeated from the decision id alone.
     pub fn as_key(&self) -> [u8; 20] {
@@ -60,14 +59,14 @@ mod tests {
     #[test]
     fn tickets_count_from_one_and_name_node_and_boot() {
         let ids = DecisionIds::new(NodeId::new(1_007), 3);
-        assert_eq!(ids.next(), Ticket { node: NodeId::new(1_007), boot: 3, sequence: 1 });
+        assert_eq!(ids.next(), DecisionSerial { node: NodeId::new(1_007), boot: 3, sequence: 1 });
         assert_eq!(ids.next().sequence, 2);
-        assert_eq!(ids.given(), 2);
+        assert_eq!(ids.issued(), 2);
     }
 
     #[test]
     fn a_ticket_reads_as_twenty_little_endian_bytes() {
-        let ticket = Ticket { node: NodeId::new(1), boot: 2, sequence: 3 };
+        let ticket = DecisionSerial { node: NodeId::new(1), boot: 2, sequence: 3 };
         assert_eq!(ticket.as_key(), [1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
     }
 }

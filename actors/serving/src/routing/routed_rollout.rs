@@ -59,7 +59,6 @@ impl RoutedRollout {
         self.started_at == rollout.started_at && self.revision == rollout.revision
     }
 
-    /// Salt for drawing the arm.
     pub(crate) fn arm_salt(&self) -> &[u8] {
         &self.arm_salt
     }
@@ -84,7 +83,6 @@ impl RoutedRollout {
         f64::from(self.enrolment.rest().get()) / 1_000_000.0
     }
 
-    /// Name of the version's arm in the rollout.
     pub fn arm_name(&self, version: Ordinal) -> Option<&str> {
         self.arm_names.get(&version).map(String::as_str)
     }
@@ -103,7 +101,7 @@ mod tests {
     use super::super::routing_table::RoutingTable;
     use super::super::rule_matching::Attributes;
     use super::*;
-    use crate::request::decision_parameters::{DecisionParameters, Parameters, text_parameter};
+    use crate::request::decision_parameters::{DecisionParameters, ParameterMap, text_parameter};
     use crate::routing::decision_ids::DecisionIds;
     use crate::test_states::{TestState, ab_test, canary};
 
@@ -133,7 +131,7 @@ mod tests {
         let mut cluster = cluster();
         let noted = |cluster: &TestState, version: &str| {
             let mut routed = ask(&table_of(cluster), version, "user-7");
-            routed.note_draw(|| LogTime::from_micros(5_000_999));
+            routed.record_draw(|| LogTime::from_micros(5_000_999));
             (routed.version.id.ordinal, routed.decision.drawn)
         };
         assert_eq!(noted(&cluster, "").1, None);
@@ -147,15 +145,15 @@ mod tests {
     fn ids_say_more_once_every_node_can_read_them() {
         let mut cluster = cluster();
         let before = table_of(&cluster);
-        assert!(!before.ids_say_who_was_drawn);
+        assert!(!before.ids_include_draw);
         cluster.raise(7);
-        assert!(before.updated(&cluster.state).unwrap().ids_say_who_was_drawn);
+        assert!(before.updated(&cluster.state).unwrap().ids_include_draw);
     }
 
     fn said(routed: &Routed) -> (Option<String>, Option<String>) {
         let decided =
             DecisionParameters { routed: routed.clone(), answered_by: NodeId::new(1), retried_on: None };
-        let mut parameters = Parameters::new();
+        let mut parameters = ParameterMap::new();
         decided.write(&mut parameters);
         let text = |name: &str| text_parameter(&parameters, name).map(str::to_owned);
         (text("starling_rollout"), text("starling_arm"))

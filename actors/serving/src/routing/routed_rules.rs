@@ -11,7 +11,7 @@ use starling_domain::{ModelName, PartsPerMillion, RuleName};
 
 use super::routing_table::RoutedVersion;
 use super::rule_matching::{Attributes, Conditions};
-use crate::routing::decision_ids::Ticket;
+use crate::routing::decision_ids::DecisionSerial;
 
 /// A share of the requests that match the conditions, drawn by hash.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl RoutedShadow {
         let Decision { node, boot, sequence, .. } = *decision;
         (!self.of_rollout || decision.arm.is_some())
             && self.conditions.hold(attributes)
-            && self.draw.takes(&Ticket { node, boot, sequence }.as_key())
+            && self.draw.takes(&DecisionSerial { node, boot, sequence }.as_key())
     }
 }
 

@@ -11,7 +11,7 @@ use super::routed_rollout::RoutedRollout;
 use super::routing_table::{RoutedModel, RoutedVersion, RoutingTable};
 use super::rule_matching::Attributes;
 use crate::InferError;
-use crate::routing::decision_ids::Ticket;
+use crate::routing::decision_ids::DecisionSerial;
 
 /// The properties of a request that routing uses.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +47,7 @@ pub struct Routed {
 pub fn route(
     table: &RoutingTable,
     request: RouteRequest<'_>,
-    ticket: impl FnOnce() -> Ticket,
+    ticket: impl FnOnce() -> DecisionSerial,
 ) -> Result<Routed, InferError> {
     let model = find_model(table, request.model)?;
     if !request.version.is_empty() {
@@ -108,7 +108,7 @@ impl Routed {
     }
 
     /// If a rollout drew the version, adds the version and the time to the decision's id.
-    pub fn note_draw(&mut self, at: impl FnOnce() -> LogTime) {
+    pub fn record_draw(&mut self, at: impl FnOnce() -> LogTime) {
         if self.decision.arm.is_some() && self.model.rollout.is_some() {
             self.decision.drawn = Some(Drawn::new(self.version.id.ordinal, at()));
         }
@@ -180,7 +180,7 @@ fn no_route(model: &RoutedModel) -> InferError {
 }
 
 /// The decision for a request before any draw.
-fn decision_of(model: &RoutedModel, ticket: Ticket) -> Decision {
+fn decision_of(model: &RoutedModel, ticket: DecisionSerial) -> Decision {
     Decision {
         node: ticket.node,
         boot: ticket.boot,

@@ -77,7 +77,6 @@ pub struct RoutedFence {
     pub stable: Option<Arc<RoutedVersion>>,
 }
 
-/// A model with its versions and its route.
 #[derive(Debug)]
 pub struct RoutedModel {
     /// The model as stored in the log.
@@ -276,7 +275,7 @@ pub struct RoutingTable {
     /// Validity of the table for fenced models.
     pub lease: Lease,
     /// Every node supports decision ids that contain the drawn version.
-    pub ids_say_who_was_drawn: bool,
+    pub ids_include_draw: bool,
 }
 
 impl RoutingTable {
@@ -302,21 +301,15 @@ impl RoutingTable {
             };
             changed.insert(name);
         }
-        let ids_say_who_was_drawn = state.cluster.feature_level >= BY_DECISION_SINCE;
-        if changed.is_empty() && ids_say_who_was_drawn == self.ids_say_who_was_drawn {
+        let ids_include_draw = state.cluster.feature_level >= BY_DECISION_SINCE;
+        if changed.is_empty() && ids_include_draw == self.ids_include_draw {
             return None;
         }
         let kept = self.fenced.iter().filter(|model| !changed.contains(&model.model.name));
         let renewed =
             changed.iter().filter_map(|name| by_name.get(name)).filter(|model| model.fence.is_some());
         let fenced = kept.chain(renewed).map(Arc::clone).collect();
-        Some(Self {
-            state: state.clone(),
-            by_name,
-            fenced,
-            lease: self.lease.inherited(),
-            ids_say_who_was_drawn,
-        })
+        Some(Self { state: state.clone(), by_name, fenced, lease: self.lease.inherited(), ids_include_draw })
     }
 
     /// The state from which the table was made. Parts that do not concern routing may be out of date.
@@ -338,7 +331,6 @@ impl RoutingTable {
         &self.fenced
     }
 
-    /// Sorted by name.
     pub fn models_by_name(&self) -> Vec<&Arc<RoutedModel>> {
         let mut models: Vec<_> = self.by_name.values().collect();
         models.sort_by(|left, right| left.model.name.cmp(&right.model.name));

@@ -8,7 +8,7 @@ use regex::{Regex, RegexBuilder};
 use starling_domain::routes::rules::{Attribute, Condition, Test};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use crate::Parameters;
+use crate::ParameterMap;
 
 /// A longer value matches no condition, because a pattern search through megabytes would block a core.
 pub const VALUE_BYTES_MAX: usize = 4_096;
@@ -18,12 +18,11 @@ const PATTERN_BYTES_MAX: usize = 256 << 10;
 /// The attributes of a request that conditions can use. They are read only when a condition needs them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Attributes<'a> {
-    pub parameters: Option<&'a Parameters>,
+    pub parameters: Option<&'a ParameterMap>,
     /// gRPC metadata or HTTP headers.
     pub metadata: Option<&'a HeaderMap>,
 }
 
-/// Reason why a pattern is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPattern {
     /// The pattern does not parse.
@@ -70,7 +69,7 @@ pub struct Conditions {
 #[derive(Debug)]
 struct ReadyTest {
     attribute: AttributeSource,
-    wanted: Wanted,
+    wanted: Matcher,
 }
 
 #[derive(Debug)]
@@ -82,7 +81,7 @@ enum AttributeSource {
 }
 
 #[derive(Debug)]
-enum Wanted {
+enum Matcher {
     Text(String),
     /// Sorted.
     OneOf(Vec<String>),
@@ -117,17 +116,17 @@ impl ReadyTest {
                 .map_or(AttributeSource::Nowhere, AttributeSource::Metadata),
         };
         let wanted = match &condition.test {
-            Test::Equals(text) => Wanted::Text(text.clone()),
+            Test::Equals(text) => Matcher::Text(text.clone()),
             Test::In(texts) => {
                 let mut texts = texts.clone();
                 texts.sort_unstable();
-                Wanted::OneOf(texts)
+                Matcher::OneOf(texts)
             }
             Test::Matches(pattern) => match compile_pattern(pattern) {
-                Ok(regex) => Wanted::Pattern(Box::new(regex)),
+                Ok(regex) => Matcher::Pattern(Box::new(regex)),
                 Err(error) => {
                     tracing::warn!(%error, whose, "a condition never holds");
-                    Wanted::Nothing
+                    Matcher::Nothing
                 }
             },
         };
@@ -152,7 +151,7 @@ impl ReadyTest {
     }
 }
 
-impl Wanted {
+impl Matcher {
     fn accepts(&self, text: &str) -> bool {
         if text.len() > VALUE_BYTES_MAX {
             return false;
@@ -187,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    fn parameters(pairs: &[(&str, ParameterChoice)]) -> Parameters {
+    fn parameters(pairs: &[(&str, ParameterChoice)]) -> ParameterMap {
         let with = |choice: &ParameterChoice| InferParameter { parameter_choice: Some(choice.clone()) };
         pairs.iter().map(|(name, choice)| ((*name).to_owned(), with(choice))).collect()
     }
@@ -305,7 +304,7 @@ mod tests {
         let condition = [parameter("text", matches("a"))];
         let fits = parameters(&[("text", ParameterChoice::StringParam(long[1..].to_owned()))]);
         let does_not = parameters(&[("text", ParameterChoice::StringParam(long))]);
-        let holds = |said: &Parameters| {
+        let holds = |said: &ParameterMap| {
             Conditions::new(&condition, "test").hold(Attributes { parameters: Some(said), metadata: None })
         };
         assert!(holds(&fits));

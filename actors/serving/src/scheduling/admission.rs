@@ -31,7 +31,7 @@ pub struct Admission {
 
 /// An admitted request. Dropping it releases its memory.
 #[derive(Debug)]
-pub struct Admitted {
+pub struct AdmissionPermit {
     admission: Arc<Admission>,
     bytes: u64,
 }
@@ -39,12 +39,12 @@ pub struct Admitted {
 /// Memory for a request that is still being received, released when this is dropped. The complete request is
 /// admitted separately.
 #[derive(Debug)]
-pub struct Arriving {
+pub struct ReceivePermit {
     admission: Arc<Admission>,
     bytes: u64,
 }
 
-impl Arriving {
+impl ReceivePermit {
     /// Reserves `bytes` in place of the bytes reserved before. If they do not fit beside the other requests,
     /// fails and releases the reservation. A request that is alone always fits.
     pub fn keep(&mut self, bytes: u64) -> Result<(), InferError> {
@@ -63,7 +63,7 @@ impl Arriving {
     }
 }
 
-impl Drop for Arriving {
+impl Drop for ReceivePermit {
     fn drop(&mut self) {
         self.admission.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -79,11 +79,11 @@ impl Admission {
 
     /// Admits a request, unless the node is shutting down or the contents of all admitted requests would
     /// become too large. A request that is alone is never too large.
-    pub fn enter(self: &Arc<Self>, request: &ModelInferRequest) -> Result<Admitted, InferError> {
+    pub fn enter(self: &Arc<Self>, request: &ModelInferRequest) -> Result<AdmissionPermit, InferError> {
         // The request is counted before the check, so that a caller who closes the admission and then counts
         // misses none.
         self.inside.inc();
-        let mut admitted = Admitted { admission: Arc::clone(self), bytes: 0 };
+        let mut admitted = AdmissionPermit { admission: Arc::clone(self), bytes: 0 };
         if self.is_closed() {
             return Err(InferError::Unavailable("node is shutting down; ask another node".to_owned()));
         }
@@ -96,8 +96,8 @@ impl Admission {
     }
 
     /// Starts the reservation for a request that a client has begun to send. Nothing is reserved yet.
-    pub fn begin(self: &Arc<Self>) -> Arriving {
-        Arriving { admission: Arc::clone(self), bytes: 0 }
+    pub fn begin(self: &Arc<Self>) -> ReceivePermit {
+        ReceivePermit { admission: Arc::clone(self), bytes: 0 }
     }
 
     /// Releases `before` bytes and reserves `bytes`, if the total then is at most `max_bytes` or this request
@@ -155,7 +155,7 @@ impl Admission {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         self.admission.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.admission.inside.dec();

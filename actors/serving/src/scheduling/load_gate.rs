@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::run_pace::{Crew, per_crew};
+use super::wait_estimator::{Parallelism, shared_time};
 
 /// During an overload, this many requests may wait beyond the runs that keep the instances busy, since
 /// requests arrive unevenly.
@@ -65,9 +65,8 @@ pub(crate) struct LoadGate {
     refused: u32,
 }
 
-/// The refusal of a request that would wait longer than allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TooLong {
+pub(crate) struct WaitTooLong {
     pub wait: Duration,
     pub bound: Duration,
 }
@@ -91,26 +90,26 @@ impl LoadGate {
     }
 
     /// Whether a request may wait for `wait`. `full_run` is the time of a full run.
-    pub(crate) fn ask(
+    pub(crate) fn admit(
         &mut self,
         wait: Duration,
         full_run: Duration,
-        crew: Crew,
+        parallelism: Parallelism,
         now: Instant,
-    ) -> Result<(), TooLong> {
+    ) -> Result<(), WaitTooLong> {
         self.turn_window(now, WINDOW.max(full_run.saturating_mul(WINDOW_RUNS)));
         self.asked += 1;
-        if wait <= burst(full_run, crew) {
+        if wait <= burst(full_run, parallelism) {
             self.behind_since = None;
         } else {
             self.behind_since.get_or_insert(now);
         }
-        let Some(bound) = self.bound_at(full_run, crew, now) else { return Ok(()) };
+        let Some(bound) = self.bound_at(full_run, parallelism, now) else { return Ok(()) };
         if wait <= bound {
             return Ok(());
         }
         self.refuse();
-        Err(TooLong { wait, bound })
+        Err(WaitTooLong { wait, bound })
     }
 
     /// Counts a request that was refused for another reason, because the queue already holds its maximum.
@@ -120,25 +119,25 @@ impl LoadGate {
     }
 
     /// The widest limit that can apply; `None` if time is not limited.
-    pub(crate) fn longest(&self, full_run: Duration, crew: Crew) -> Option<Duration> {
+    pub(crate) fn longest(&self, full_run: Duration, parallelism: Parallelism) -> Option<Duration> {
         match self.bound {
             QueueTime::Unbounded => None,
             QueueTime::Fixed(bound) => Some(bound),
-            QueueTime::Adaptive => Some(burst(full_run, crew).max(BEHIND_MAX)),
+            QueueTime::Adaptive => Some(burst(full_run, parallelism).max(BEHIND_MAX)),
         }
     }
 
-    fn bound_at(&self, full_run: Duration, crew: Crew, now: Instant) -> Option<Duration> {
+    fn bound_at(&self, full_run: Duration, parallelism: Parallelism, now: Instant) -> Option<Duration> {
         let behind_for = |since| now.saturating_duration_since(since);
         let is_behind_for_long = self.behind_since.map(behind_for) >= Some(BEHIND_FOR_MAX);
         match self.bound {
             QueueTime::Adaptive if self.overloaded => {
-                Some(time_of(STANDING_REQUESTS, full_run, crew).max(STANDING_MIN))
+                Some(time_of(STANDING_REQUESTS, full_run, parallelism).max(STANDING_MIN))
             }
             QueueTime::Adaptive if is_behind_for_long || self.windows_overloaded > 0 => {
-                Some(burst(full_run, crew))
+                Some(burst(full_run, parallelism))
             }
-            _ => self.longest(full_run, crew),
+            _ => self.longest(full_run, parallelism),
         }
     }
 
@@ -163,17 +162,17 @@ impl LoadGate {
 }
 
 /// Limit for requests that arrive in a burst.
-fn burst(full_run: Duration, crew: Crew) -> Duration {
-    let of_fast = time_of(BURST_REQUESTS_OF_FAST, full_run, crew).min(FAST_BURST_MAX);
-    time_of(BURST_REQUESTS, full_run, crew).max(of_fast).max(BURST_MIN)
+fn burst(full_run: Duration, parallelism: Parallelism) -> Duration {
+    let of_fast = time_of(BURST_REQUESTS_OF_FAST, full_run, parallelism).min(FAST_BURST_MAX);
+    time_of(BURST_REQUESTS, full_run, parallelism).max(of_fast).max(BURST_MIN)
 }
 
 /// Time for the run in progress, one that is ready for the next free instance, and this many requests of one
 /// row.
-fn time_of(requests: u32, full_run: Duration, crew: Crew) -> Duration {
-    let max_rows = u32::try_from(crew.max_rows.max(1)).unwrap_or(u32::MAX);
-    let of_requests = per_crew(full_run.saturating_mul(requests) / max_rows, crew);
-    full_run.saturating_add(per_crew(full_run, crew)).saturating_add(of_requests)
+fn time_of(requests: u32, full_run: Duration, parallelism: Parallelism) -> Duration {
+    let max_rows = u32::try_from(parallelism.max_rows.max(1)).unwrap_or(u32::MAX);
+    let of_requests = shared_time(full_run.saturating_mul(requests) / max_rows, parallelism);
+    full_run.saturating_add(shared_time(full_run, parallelism)).saturating_add(of_requests)
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 //! cores.
 
 pub mod admission;
-pub(super) mod attention;
 pub(super) mod batch_size;
 pub(super) mod batcher;
 pub mod load_gate;
 pub mod local;
 pub mod queue;
-pub(super) mod run_pace;
 pub(super) mod run_slot;
+pub(super) mod wait_estimator;
+pub(super) mod watch_signal;
 pub(super) mod worker;

@@ -1,11 +1,11 @@
 //! The bounded queue of one version. It is separate from the actors' mailboxes, which are unbounded, and
 //! outlives the instances that take requests from it.
 
-mod calls;
 mod parking;
 mod refusals;
 mod time_limits;
 mod waiting;
+mod wakeups;
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::batcher::Batchable;
-use super::load_gate::{LoadGate, QueueTime, TooLong};
+use super::load_gate::{LoadGate, QueueTime, WaitTooLong};
 use super::local::core;
-use super::run_pace::{Ahead, Crew, RunPace};
-use super::worker::Measured;
+use super::wait_estimator::{Backlog, Parallelism, WaitEstimator};
+use super::worker::TimingScope;
 use crate::InferError;
-use crate::answer::Answer;
 use crate::engine::tensor::check::CheckedRequest;
-use crate::request_terms::RequestTerms;
-use calls::{Call, Present};
+use crate::queue_policy::QueuePolicy;
+use crate::timed_response::TimedResponse;
 pub(crate) use parking::Parked;
 pub(crate) use time_limits::TimeLimits;
-use waiting::Waiting;
+use waiting::WaitList;
+use wakeups::{RecentPeak, Wakeup};
 
 /// Every 16th batch begins with the request that has waited longest, whatever its class, so that the least
 /// urgent requests never starve. Copies may starve.
@@ -42,7 +42,7 @@ pub(crate) struct Arrival {
     pub request: Arc<CheckedRequest>,
     /// Time that checking the request took.
     pub check: Duration,
-    pub terms: RequestTerms,
+    pub terms: QueuePolicy,
     pub deadline: Option<Instant>,
     pub kind: ArrivalKind,
 }
@@ -63,16 +63,16 @@ pub(crate) enum ArrivalKind {
 
 impl ArrivalKind {
     /// Whether no caller sent the request. Such requests are left out of the statistics.
-    pub(crate) fn is_unasked(self) -> bool {
+    pub(crate) fn is_internal(self) -> bool {
         matches!(self, Self::Probe | Self::Copy)
     }
 }
 
 /// A request that waits or runs. Its holder must answer it.
-pub(crate) struct Job {
+pub(crate) struct QueuedRequest {
     id: u64,
     pub request: Arc<CheckedRequest>,
-    pub reply: oneshot::Sender<Result<Answer, InferError>>,
+    pub reply: oneshot::Sender<Result<TimedResponse, InferError>>,
     /// The core that waits for the answer, if it is one.
     pub home: Option<usize>,
     /// Time that checking the request took.
@@ -87,7 +87,7 @@ pub(crate) struct Job {
     pub alone: bool,
 }
 
-impl Batchable for Job {
+impl Batchable for QueuedRequest {
     fn rows(&self) -> usize {
         self.request.rows
     }
@@ -102,7 +102,6 @@ impl Batchable for Job {
     }
 }
 
-/// Limits on the composition of a batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BatchLimits {
     pub max_rows: usize,
@@ -118,7 +117,7 @@ pub(crate) struct QueueRules {
     pub model: String,
     pub max_requests: usize,
     pub max_time: QueueTime,
-    pub crew: Crew,
+    pub parallelism: Parallelism,
 }
 
 /// Queue limits for versions whose settings have none.
@@ -161,16 +160,16 @@ pub(crate) struct RequestQueue {
 }
 
 struct State {
-    waiting: Waiting,
+    waiting: WaitList,
     next_id: u64,
     batches: u64,
     /// Number of threads that wait for work.
     idle: usize,
     /// Instances without a thread.
     parked: Vec<Arc<dyn Parked>>,
-    present: Present,
-    crew: Crew,
-    pace: RunPace,
+    present: RecentPeak,
+    parallelism: Parallelism,
+    pace: WaitEstimator,
     gate: LoadGate,
     open: Open,
 }
@@ -183,9 +182,8 @@ enum Open {
     Failed(String),
 }
 
-/// Result of waiting for a batch.
-pub(crate) enum Taken {
-    Batch(Vec<Job>),
+pub(crate) enum TakeResult {
+    Batch(Vec<QueuedRequest>),
     /// No request has come in time.
     Nothing,
     /// The caller is stopped, or the queue is drained.
@@ -196,7 +194,7 @@ pub(crate) enum Taken {
 struct Queued {
     place: (u32, u64),
     limits: TimeLimits,
-    call: Call,
+    call: Wakeup,
     /// No thread waits for work, so the call goes to a parked instance.
     needs_thread: bool,
 }
@@ -206,22 +204,22 @@ struct Queued {
 pub(crate) struct Ticket<'a> {
     queue: &'a RequestQueue,
     queued: Queued,
-    answer: oneshot::Receiver<Result<Answer, InferError>>,
+    answer: oneshot::Receiver<Result<TimedResponse, InferError>>,
     answered: bool,
 }
 
 impl RequestQueue {
     pub(crate) fn new(rules: QueueRules) -> Self {
-        let QueueRules { model, max_requests, max_time, crew } = rules;
+        let QueueRules { model, max_requests, max_time, parallelism } = rules;
         let state = State {
-            waiting: Waiting::default(),
+            waiting: WaitList::default(),
             next_id: 0,
             batches: 0,
             idle: 0,
             parked: Vec::new(),
-            present: Present::default(),
-            crew,
-            pace: RunPace::default(),
+            present: RecentPeak::default(),
+            parallelism,
+            pace: WaitEstimator::default(),
             gate: LoadGate::new(max_time),
             open: Open::Yes,
         };
@@ -246,17 +244,17 @@ impl RequestQueue {
 
     /// Waits for the answer to a checked request. Refuses like `enter`. Calls an instance only after the
     /// other requests that have arrived on this core are queued, or it would run with the first one alone.
-    pub(crate) async fn answer(&self, arrival: &Arrival) -> Result<Answer, InferError> {
+    pub(crate) async fn answer(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
         let mut ticket = self.enter(arrival)?;
         match ticket.queued.call {
-            Call::Nobody => return ticket.wait().await,
-            Call::Now => {
-                if core::here().is_some() && core::others_have_arrived() {
-                    core::let_others_get_in_line().await;
+            Wakeup::Nobody => return ticket.wait().await,
+            Wakeup::Now => {
+                if core::current().is_some() && core::has_other_requests() {
+                    core::yield_for_batch().await;
                 }
             }
-            Call::Later => {
-                if let Some(answer) = ticket.answer_by(Instant::now() + calls::LATER).await {
+            Wakeup::Later => {
+                if let Some(answer) = ticket.answer_by(Instant::now() + wakeups::LATER).await {
                     return answer;
                 }
             }
@@ -280,10 +278,10 @@ impl RequestQueue {
     fn push(
         &self,
         arrival: &Arrival,
-        reply: oneshot::Sender<Result<Answer, InferError>>,
+        reply: oneshot::Sender<Result<TimedResponse, InferError>>,
     ) -> Result<Queued, InferError> {
         let queued_at = Instant::now();
-        let RequestTerms { class, timeout } = arrival.terms;
+        let QueuePolicy { class, timeout } = arrival.terms;
         let limits = TimeLimits { deadline: arrival.deadline, timeout, queued_at };
         if limits.start_by().is_some_and(|start_by| start_by <= queued_at) {
             return Err(limits.exceeded(&self.model, queued_at));
@@ -297,11 +295,11 @@ impl RequestQueue {
         };
         let id = state.next_id;
         state.next_id += 1;
-        state.waiting.insert(Job {
+        state.waiting.insert(QueuedRequest {
             id,
             request: Arc::clone(&arrival.request),
             reply,
-            home: core::here(),
+            home: core::current(),
             check: arrival.check,
             queued_at,
             kind: arrival.kind,
@@ -310,9 +308,9 @@ impl RequestQueue {
             lost_instances: 0,
             alone: false,
         });
-        state.present.note(self.ticketed.load(Relaxed) + 1);
+        state.present.record(self.ticketed.load(Relaxed) + 1);
         let free = state.idle + state.parked.len();
-        let call = state.present.call(state.waiting.len(), free, state.crew.instances);
+        let call = state.present.call(state.waiting.len(), free, state.parallelism.instances);
         let needs_thread = state.idle == 0;
         let retry_after = displaced.is_some().then(|| self.retry_after(&state, queued_at));
         drop(state);
@@ -343,25 +341,26 @@ impl RequestQueue {
         own_rows: usize,
         class: u32,
         limits: TimeLimits,
-    ) -> Result<Option<Job>, InferError> {
-        let crew = state.crew;
+    ) -> Result<Option<QueuedRequest>, InferError> {
+        let parallelism = state.parallelism;
         let now = limits.queued_at;
         let (requests, rows) = state.waiting.ahead_of(class);
-        let wait = state.pace.wait(Ahead { requests, rows }, crew, now);
+        let wait = state.pace.wait(Backlog { requests, rows }, parallelism, now);
         if let (Some(wait), Some(run)) = (wait, state.pace.of_coming_run(own_rows)) {
             limits.allow(wait, run).map_err(|too_short| refusals::not_in_time(&self.model, too_short))?;
         }
-        let full_run = state.pace.of_run(crew.max_rows);
+        let full_run = state.pace.of_run(parallelism.max_rows);
         let assumed_rows = self.assumed_rows as usize;
         let assumed_wait = match assumed_rows {
             1 => wait,
-            _ => state.pace.wait(Ahead { requests: requests / assumed_rows, rows }, crew, now),
+            _ => state.pace.wait(Backlog { requests: requests / assumed_rows, rows }, parallelism, now),
         };
-        let assumed_crew = Crew { max_rows: crew.max_rows.max(assumed_rows), ..crew };
+        let assumed_crew = Parallelism { max_rows: parallelism.max_rows.max(assumed_rows), ..parallelism };
         if let (Some(wait), Some(assumed_wait), Some(full_run)) = (wait, assumed_wait, full_run)
-            && let Err(TooLong { bound, .. }) = state.gate.ask(assumed_wait, full_run, assumed_crew, now)
+            && let Err(WaitTooLong { bound, .. }) =
+                state.gate.admit(assumed_wait, full_run, assumed_crew, now)
         {
-            let too_long = TooLong { wait, bound: bound.saturating_mul(self.assumed_rows).min(wait) };
+            let too_long = WaitTooLong { wait, bound: bound.saturating_mul(self.assumed_rows).min(wait) };
             return Err(refusals::waits_too_long(&self.model, too_long, self.retry_after(state, now)));
         }
         if state.waiting.len() < self.max_requests {
@@ -375,7 +374,7 @@ impl RequestQueue {
     }
 
     /// Accepts a copy only if no request and few copies wait. Leaves the limits for requests unchanged.
-    fn admit_copy(&self, state: &State, now: Instant) -> Result<Option<Job>, InferError> {
+    fn admit_copy(&self, state: &State, now: Instant) -> Result<Option<QueuedRequest>, InferError> {
         let (requests, _) = state.waiting.ahead_of(COPY_CLASS - 1);
         let copies_max = self.max_requests.min(COPIES_WAITING_MAX);
         if requests > 0 || state.waiting.len() >= copies_max {
@@ -391,20 +390,20 @@ impl RequestQueue {
         limits: BatchLimits,
         idle_max: Duration,
         stopped: impl Fn() -> bool,
-    ) -> Taken {
+    ) -> TakeResult {
         let mut has_timed_out = idle_max.is_zero();
         let mut state = self.lock();
-        state.crew.max_rows = limits.max_rows;
+        state.parallelism.max_rows = limits.max_rows;
         loop {
             if stopped() {
-                return Taken::End;
+                return TakeResult::End;
             }
             if state.waiting.is_empty() {
                 if !matches!(state.open, Open::Yes) {
-                    return Taken::End;
+                    return TakeResult::End;
                 }
                 if has_timed_out {
-                    return Taken::Nothing;
+                    return TakeResult::Nothing;
                 }
                 state.idle += 1;
                 let (woken, wait) =
@@ -425,24 +424,24 @@ impl RequestQueue {
             if !batch.is_empty() {
                 // The requests that are left may have called this thread too.
                 parking::wake_one_if_needed(state);
-                return Taken::Batch(batch);
+                return TakeResult::Batch(batch);
             }
         }
     }
 
     /// Blocks until there is a batch; `None` if the caller should end.
     #[cfg(test)]
-    pub(crate) fn take(&self, limits: BatchLimits, stopped: impl Fn() -> bool) -> Option<Vec<Job>> {
+    pub(crate) fn take(&self, limits: BatchLimits, stopped: impl Fn() -> bool) -> Option<Vec<QueuedRequest>> {
         match self.take_within(limits, Duration::from_hours(1), stopped) {
-            Taken::Batch(jobs) => Some(jobs),
-            Taken::Nothing | Taken::End => None,
+            TakeResult::Batch(jobs) => Some(jobs),
+            TakeResult::Nothing | TakeResult::End => None,
         }
     }
 
     /// Returns a batch to run now, if a request waits. For callers that must not block.
-    pub(crate) fn try_take(&self, limits: BatchLimits) -> Option<Vec<Job>> {
+    pub(crate) fn try_take(&self, limits: BatchLimits) -> Option<Vec<QueuedRequest>> {
         let mut state = self.lock();
-        state.crew.max_rows = limits.max_rows;
+        state.parallelism.max_rows = limits.max_rows;
         while !state.waiting.is_empty() {
             let batch = self.take_live(&mut state, limits);
             if !batch.is_empty() {
@@ -453,20 +452,20 @@ impl RequestQueue {
     }
 
     /// Removes one batch. Refuses requests that are too late, and drops those whose callers have gone.
-    fn take_live(&self, state: &mut State, limits: BatchLimits) -> Vec<Job> {
+    fn take_live(&self, state: &mut State, limits: BatchLimits) -> Vec<QueuedRequest> {
         let now = Instant::now();
         state.batches += 1;
         let oldest_first = state.batches.is_multiple_of(OLDEST_FIRST_EVERY);
         let mut batch = state.waiting.take_batch(limits, oldest_first);
         batch.retain(|job| !job.reply.is_closed());
-        let late = |job: &mut Job| job.limits.start_by().is_some_and(|start_by| start_by <= now);
+        let late = |job: &mut QueuedRequest| job.limits.start_by().is_some_and(|start_by| start_by <= now);
         for job in batch.extract_if(.., late) {
             let exceeded = job.limits.exceeded(&self.model, now);
             let _ = job.reply.send(Err(exceeded));
         }
         if !batch.is_empty() {
             let rows = batch.iter().map(|job| job.request.rows).sum();
-            let instances = state.crew.instances;
+            let instances = state.parallelism.instances;
             state.pace.begin(rows, now, instances);
         }
         batch
@@ -474,18 +473,18 @@ impl RequestQueue {
 
     /// Takes over requests that another queue had accepted, even beyond the limits. They go to the end of
     /// their class.
-    pub(crate) fn adopt(&self, mut jobs: Vec<Job>) {
+    pub(crate) fn adopt(&self, mut jobs: Vec<QueuedRequest>) {
         let mut state = self.lock();
         for job in &mut jobs {
             job.id = state.next_id;
             state.next_id += 1;
         }
         drop(state);
-        self.put_back(jobs);
+        self.requeue(jobs);
     }
 
     /// Returns requests to their former positions, even beyond the limits, since they were already accepted.
-    pub(crate) fn put_back(&self, jobs: Vec<Job>) {
+    pub(crate) fn requeue(&self, jobs: Vec<QueuedRequest>) {
         let mut state = self.lock();
         if let Open::Failed(reason) = &state.open {
             let reason = reason.clone();
@@ -526,7 +525,7 @@ impl RequestQueue {
     }
 
     /// Number of waiting requests without copies.
-    pub(crate) fn asked_len(&self) -> usize {
+    pub(crate) fn live_len(&self) -> usize {
         self.lock().waiting.ahead_of(COPY_CLASS - 1).0
     }
 
@@ -538,23 +537,25 @@ impl RequestQueue {
     }
 
     /// Records the time of a run, including all work around it. Estimates of waits are based on it.
-    pub(crate) fn note_run(&self, took: Duration, measured: Measured) {
+    pub(crate) fn record_run(&self, took: Duration, measured: TimingScope) {
         let mut state = self.lock();
         match measured {
-            Measured::Rows(rows) => state.pace.end(rows, took),
-            Measured::AtLeast(rows) => state.pace.end_early(rows, took),
-            Measured::Nothing => state.pace.end_unmeasured(),
+            TimingScope::Rows(rows) => state.pace.end(rows, took),
+            TimingScope::AtLeast(rows) => state.pace.end_early(rows, took),
+            TimingScope::Nothing => state.pace.end_unmeasured(),
         }
     }
 
     /// Longest time that an accepted request may wait at the current pace; `None` before the first run.
     pub(crate) fn longest_wait(&self) -> Option<Duration> {
         let state = self.lock();
-        let full_run = state.pace.of_run(state.crew.max_rows)?;
+        let full_run = state.pace.of_run(state.parallelism.max_rows)?;
         let (requests, rows) = state.waiting.all();
-        let wait = state.pace.wait(Ahead { requests, rows }, state.crew, Instant::now())?;
-        let assumed_crew =
-            Crew { max_rows: state.crew.max_rows.max(self.assumed_rows as usize), ..state.crew };
+        let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, Instant::now())?;
+        let assumed_crew = Parallelism {
+            max_rows: state.parallelism.max_rows.max(self.assumed_rows as usize),
+            ..state.parallelism
+        };
         let longest = state.gate.longest(full_run, assumed_crew).unwrap_or_default();
         // Estimates are occasionally wrong by a factor of two.
         Some(longest.saturating_mul(self.assumed_rows).max(wait * 2))
@@ -563,7 +564,7 @@ impl RequestQueue {
     /// Time until half of the waiting requests will have been answered at the current pace.
     fn retry_after(&self, state: &State, now: Instant) -> Duration {
         let (requests, rows) = state.waiting.all();
-        let wait = state.pace.wait(Ahead { requests, rows }, state.crew, now);
+        let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, now);
         wait.unwrap_or_default() / 2
     }
 
@@ -596,7 +597,7 @@ fn pause_for_more(state: &State, limits: BatchLimits) -> Option<Duration> {
 
 /// Requests that have never run may be run by another node. A request that has run may have broken this node,
 /// so it must not be passed on.
-fn refuse_all(jobs: Vec<Job>, reason: &str) {
+fn refuse_all(jobs: Vec<QueuedRequest>, reason: &str) {
     for job in jobs {
         let has_run = job.alone || job.lost_instances > 0;
         let error = if has_run { InferError::Internal } else { InferError::Unavailable };
@@ -607,7 +608,7 @@ fn refuse_all(jobs: Vec<Job>, reason: &str) {
 impl Ticket<'_> {
     /// Waits for the answer. A request whose time runs out while it waits is not run. If it is already
     /// running, it is answered when its run ends.
-    pub(crate) async fn wait(mut self) -> Result<Answer, InferError> {
+    pub(crate) async fn wait(mut self) -> Result<TimedResponse, InferError> {
         if let Some(start_by) = self.queued.limits.start_by() {
             if let Some(answer) = self.answer_by(start_by).await {
                 return answer;
@@ -621,21 +622,21 @@ impl Ticket<'_> {
     }
 
     /// Returns the answer if it arrives by `time`.
-    async fn answer_by(&mut self, time: Instant) -> Option<Result<Answer, InferError>> {
+    async fn answer_by(&mut self, time: Instant) -> Option<Result<TimedResponse, InferError>> {
         let received = tokio::time::timeout_at(time.into(), &mut self.answer).await.ok()?;
         Some(self.take(received))
     }
 
     fn take(
         &mut self,
-        received: Result<Result<Answer, InferError>, oneshot::error::RecvError>,
-    ) -> Result<Answer, InferError> {
+        received: Result<Result<TimedResponse, InferError>, oneshot::error::RecvError>,
+    ) -> Result<TimedResponse, InferError> {
         self.answered = true;
         received.unwrap_or_else(|_| Err(self.queue.lost()))
     }
 
     /// Returns the answer if it has already arrived.
-    pub(crate) fn try_answer(&mut self) -> Option<Result<Answer, InferError>> {
+    pub(crate) fn try_answer(&mut self) -> Option<Result<TimedResponse, InferError>> {
         let answer = match self.answer.try_recv() {
             Ok(answer) => answer,
             Err(oneshot::error::TryRecvError::Empty) => return None,

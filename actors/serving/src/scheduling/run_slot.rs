@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::queue::Job;
+use super::queue::QueuedRequest;
 use crate::engine::run_stop::RunStop;
 
-/// The slot of one instance.
 pub(crate) struct RunSlot {
     state: Mutex<State>,
     closed: AtomicBool,
@@ -18,7 +17,7 @@ pub(crate) struct RunSlot {
 
 #[derive(Default)]
 struct State {
-    jobs: Vec<Job>,
+    jobs: Vec<QueuedRequest>,
     running_since: Option<Instant>,
     /// The current run is being ended because no caller waits for it.
     is_abandoned: bool,
@@ -34,7 +33,7 @@ impl RunSlot {
     }
 
     /// Stores the requests of a run. Returns them if the slot is closed.
-    pub(crate) fn begin(&self, jobs: Vec<Job>) -> Result<(), Vec<Job>> {
+    pub(crate) fn begin(&self, jobs: Vec<QueuedRequest>) -> Result<(), Vec<QueuedRequest>> {
         let mut state = self.lock();
         if self.is_closed() {
             return Err(jobs);
@@ -50,7 +49,7 @@ impl RunSlot {
     }
 
     /// Takes the requests out to be answered. `None` if `close` has already taken them.
-    pub(crate) fn finish(&self) -> Option<Vec<Job>> {
+    pub(crate) fn finish(&self) -> Option<Vec<QueuedRequest>> {
         let mut state = self.lock();
         state.running_since = None;
         let jobs = std::mem::take(&mut state.jobs);
@@ -68,7 +67,7 @@ impl RunSlot {
     /// Ends the current run if all its callers have gone. The instance continues.
     pub(crate) fn end_abandoned_run(&self) {
         let mut state = self.lock();
-        let has_left = |job: &Job| job.reply.is_closed();
+        let has_left = |job: &QueuedRequest| job.reply.is_closed();
         let is_abandoned = !state.jobs.is_empty() && state.jobs.iter().all(has_left);
         if is_abandoned && !state.is_abandoned && !self.is_closed() {
             state.is_abandoned = self.stop.end_abandoned();
@@ -86,7 +85,7 @@ impl RunSlot {
     }
 
     /// Ends the current run and returns its requests. No run can begin here afterwards.
-    pub(crate) fn close(&self) -> Vec<Job> {
+    pub(crate) fn close(&self) -> Vec<QueuedRequest> {
         let mut state = self.lock();
         self.closed.store(true, SeqCst);
         if let Err(error) = self.stop.end() {

@@ -22,7 +22,7 @@ use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_proto::inference::ModelInferResponse;
 
 use crate::engine::tensor::elements::{Elements, float, integer, show};
-use crate::message_tensors::{Tensor, outputs};
+use crate::message_tensors::{MessageTensor, outputs};
 
 /// Allowed error in the sum of a distribution. Half-precision numbers are this inexact.
 const SUM_TOLERANCE: f64 = 0.01;
@@ -30,17 +30,15 @@ const SUM_TOLERANCE: f64 = 0.01;
 const DISTANCE_ROUNDING: f64 = 1e-6;
 const NANO: f64 = 1e-9;
 
-/// Result of comparing one output.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OutputVerdict {
     pub output: String,
     /// `None` if the output agrees.
-    pub difference: Option<Difference>,
+    pub difference: Option<OutputMismatch>,
 }
 
-/// Reason why an output does not agree.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum Difference {
+pub enum OutputMismatch {
     /// The shadow's answer lacks the output.
     #[error("the shadow does not give it")]
     Missing,
@@ -90,12 +88,12 @@ pub fn compare(
         let rule = rule_for(comparison, name);
         let difference = match shadow.remove(name) {
             Some(shadow) => difference(live, &shadow, rule),
-            None => Some(Difference::Missing),
+            None => Some(OutputMismatch::Missing),
         };
         verdicts.push(OutputVerdict { output: (*name).to_owned(), difference });
     }
     for name in shadow.into_keys() {
-        verdicts.push(OutputVerdict { output: name.to_owned(), difference: Some(Difference::Extra) });
+        verdicts.push(OutputVerdict { output: name.to_owned(), difference: Some(OutputMismatch::Extra) });
     }
     verdicts.sort_by(|left, right| left.output.cmp(&right.output));
     verdicts
@@ -106,16 +104,23 @@ fn rule_for(comparison: &Comparison, output: &str) -> Agreement {
     own.map_or(comparison.others, |(_, agreement)| *agreement)
 }
 
-fn difference(live: &Tensor<'_>, shadow: &Tensor<'_>, rule: Agreement) -> Option<Difference> {
+fn difference(
+    live: &MessageTensor<'_>,
+    shadow: &MessageTensor<'_>,
+    rule: Agreement,
+) -> Option<OutputMismatch> {
     if live.datatype != shadow.datatype {
-        return Some(Difference::Type { live: live.datatype.to_owned(), shadow: shadow.datatype.to_owned() });
+        return Some(OutputMismatch::Type {
+            live: live.datatype.to_owned(),
+            shadow: shadow.datatype.to_owned(),
+        });
     }
     if live.shape != shadow.shape {
-        return Some(Difference::Shape { live: live.shape.to_vec(), shadow: shadow.shape.to_vec() });
+        return Some(OutputMismatch::Shape { live: live.shape.to_vec(), shadow: shadow.shape.to_vec() });
     }
     let (Some(data_type), Some(live_raw), Some(shadow_raw)) = (live.data_type(), &live.raw, &shadow.raw)
     else {
-        return Some(Difference::Unreadable);
+        return Some(OutputMismatch::Unreadable);
     };
     let (live_elements, shadow_elements) =
         (Elements::of(data_type, live_raw), Elements::of(data_type, shadow_raw));
@@ -148,25 +153,25 @@ struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    fn at(&self, index: usize, rule: &'static str) -> Difference {
+    fn at(&self, index: usize, rule: &'static str) -> OutputMismatch {
         let text = |elements: &Elements<'_>| match elements.get(index) {
             Some(element) => show(self.data_type, element),
             None => String::new(),
         };
-        Difference::Values { index, live: text(&self.live), shadow: text(&self.shadow), rule }
+        OutputMismatch::Values { index, live: text(&self.live), shadow: text(&self.shadow), rule }
     }
 
-    fn first(&self, rule: &'static str, agree: impl Fn(&[u8], &[u8]) -> bool) -> Option<Difference> {
+    fn first(&self, rule: &'static str, agree: impl Fn(&[u8], &[u8]) -> bool) -> Option<OutputMismatch> {
         let mut pairs = self.live.iter().zip(self.shadow.iter());
         let index = pairs.position(|(live, shadow)| !agree(live, shadow))?;
         Some(self.at(index, rule))
     }
 
-    fn first_unequal(&self) -> Option<Difference> {
+    fn first_unequal(&self) -> Option<OutputMismatch> {
         self.first("other bytes", |live, shadow| live == shadow)
     }
 
-    fn first_beyond(&self, absolute: f64, relative: f64) -> Option<Difference> {
+    fn first_beyond(&self, absolute: f64, relative: f64) -> Option<OutputMismatch> {
         let of = self.data_type;
         self.first("beyond the tolerance", |live, shadow| {
             let integers = (integer(of, live), integer(of, shadow));
@@ -183,7 +188,7 @@ impl Pair<'_> {
     }
 
     /// Compares numbers by value: `0.0` equals `-0.0`, and NaN equals nothing.
-    fn first_other_value(&self) -> Option<Difference> {
+    fn first_other_value(&self) -> Option<OutputMismatch> {
         let of = self.data_type;
         self.first("another value", |live, shadow| match (float(of, live), float(of, shadow)) {
             (Some(live), Some(shadow)) => live == shadow,
@@ -191,7 +196,7 @@ impl Pair<'_> {
         })
     }
 
-    fn first_other_top(&self, row: usize) -> Option<Difference> {
+    fn first_other_top(&self, row: usize) -> Option<OutputMismatch> {
         if matches!(self.data_type, DataType::Bool | DataType::Bytes) {
             return self.first_other_value();
         }
@@ -216,7 +221,7 @@ impl Pair<'_> {
         first_greatest(&row.clone().map(integer).collect::<Option<Vec<i128>>>()?)
     }
 
-    fn first_distant(&self, row: usize, max: f64) -> Option<Difference> {
+    fn first_distant(&self, row: usize, max: f64) -> Option<OutputMismatch> {
         if !matches!(self.data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64) {
             return self.first_other_value();
         }

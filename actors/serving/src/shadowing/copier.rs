@@ -19,10 +19,10 @@ use tokio_util::sync::CancellationToken;
 use super::comparison::{OutputVerdict, compare};
 use super::examples::{Disagreement, ShadowExamples};
 use super::pending::PendingCopy;
-use super::queue::{Inbox, Lines, Queued};
+use super::queue::{Inbox, QueuedCopy, ShadowQueues};
 use crate::InferError;
-use crate::capturing::{CapturedShadow, Capturing, Noted};
-use crate::engine::giving_way::yield_to_everyone;
+use crate::capturing::{CaptureEntry, CaptureRecorder, CapturedShadow};
+use crate::engine::thread_priority::set_idle_priority;
 use crate::peers::forward::{Forwarded, Forwarder};
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
@@ -40,7 +40,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 const FORWARDED_ONE_IN: usize = 4;
 
 pub(super) struct Copier {
-    pub(super) capturing: Arc<Capturing>,
+    pub(super) capturing: Arc<CaptureRecorder>,
     pub(super) inbox: Arc<Inbox<PendingCopy>>,
     pub(super) recorder: Arc<ShadowRecorder>,
     pub(super) examples: Arc<ShadowExamples>,
@@ -57,8 +57,7 @@ pub(super) struct Copier {
     pub(super) cores: usize,
 }
 
-/// Outcome of a copy that was taken up.
-enum Fate {
+enum CopyOutcome {
     Answered(ModelInferResponse),
     Failed(InferError),
     Dropped(DropReason),
@@ -69,7 +68,7 @@ impl Copier {
     pub(super) fn start(self, stop: CancellationToken) -> std::io::Result<()> {
         thread::Builder::new().name("shadow copies".to_owned()).spawn(move || {
             // If the system refuses this, copies run with normal priority.
-            if let Err(error) = yield_to_everyone() {
+            if let Err(error) = set_idle_priority() {
                 tracing::warn!(%error, "the copies for shadows cannot give way to requests");
             }
             core::enter(self.cores);
@@ -83,7 +82,7 @@ impl Copier {
     }
 
     async fn run(self: Rc<Self>, stop: CancellationToken) {
-        let mut lines = Lines::new(Arc::clone(&self.inbox));
+        let mut lines = ShadowQueues::new(Arc::clone(&self.inbox));
         let running = Rc::new(Running::default());
         while !stop.is_cancelled() {
             tokio::select! {
@@ -98,7 +97,7 @@ impl Copier {
     }
 
     /// Starts the copies that may run, then waits until there may be more.
-    async fn turn(self: &Rc<Self>, lines: &mut Lines<PendingCopy>, running: &Rc<Running>) {
+    async fn turn(self: &Rc<Self>, lines: &mut ShadowQueues<PendingCopy>, running: &Rc<Running>) {
         let busy = self.local.requests_wait();
         self.node_is_busy.store(busy, Relaxed);
         if busy {
@@ -138,9 +137,9 @@ impl Copier {
     async fn run_copy(&self, copy: PendingCopy) {
         let began = Instant::now();
         match self.ask(&copy, began + self.deadline).await {
-            Fate::Answered(answer) => self.compare(&copy, &answer, began.elapsed()),
-            Fate::Dropped(reason) => self.drop_copy(&copy, reason),
-            Fate::Failed(error) => {
+            CopyOutcome::Answered(answer) => self.compare(&copy, &answer, began.elapsed()),
+            CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
+            CopyOutcome::Failed(error) => {
                 tracing::debug!(decision = %copy.original.decision, shadow = %copy.shadow.version.version.label, %error, "a shadow did not answer");
                 self.recorder.count(key_of(&copy), ShadowCell::failed);
             }
@@ -149,7 +148,7 @@ impl Copier {
 
     /// Runs the copy on this node if it has the version, otherwise on a node that has it. The run must begin
     /// by `start_by`. A run that has begun is awaited; the version's `max_run_time` limits it.
-    async fn ask(&self, copy: &PendingCopy, start_by: Instant) -> Fate {
+    async fn ask(&self, copy: &PendingCopy, start_by: Instant) -> CopyOutcome {
         let request = copy.original.request.clone();
         if copy.shadow.version.loads_on_demand {
             // The original request has had the shadow loaded if it was idle, which may not have ended yet.
@@ -161,14 +160,14 @@ impl Copier {
             Some(version) => version.infer_copy(request, start_by).await,
             None => match self.ask_a_peer(copy, start_by).await {
                 Ok(answer) => answer,
-                Err(reason) => return Fate::Dropped(reason),
+                Err(reason) => return CopyOutcome::Dropped(reason),
             },
         };
         match answer {
-            Ok(answer) => Fate::Answered(answer),
+            Ok(answer) => CopyOutcome::Answered(answer),
             Err(error) => match not_its_fault(&error) {
-                Some(reason) => Fate::Dropped(reason),
-                None => Fate::Failed(error),
+                Some(reason) => CopyOutcome::Dropped(reason),
+                None => CopyOutcome::Failed(error),
             },
         }
     }
@@ -200,8 +199,8 @@ impl Copier {
             deadline: Some(start_by),
             traced: None,
         };
-        let answer = self.forwarder.ask_copy(forwarded, &candidates);
-        let patience = self.deadline + self.forwarder.patience(version);
+        let answer = self.forwarder.send_copy(forwarded, &candidates);
+        let patience = self.deadline + self.forwarder.timeout(version);
         tokio::time::timeout(patience, answer).await.map_err(|_| DropReason::TooLate)
     }
 
@@ -216,7 +215,7 @@ impl Copier {
             let differences = verdicts
                 .iter()
                 .filter_map(|verdict| Some(format!("{}: {}", verdict.output, verdict.difference.as_ref()?)));
-            self.capturing.note(Noted::Shadow(Box::new(CapturedShadow {
+            self.capturing.record(CaptureEntry::Shadow(Box::new(CapturedShadow {
                 rules,
                 decision: original.decision,
                 shadow: Arc::clone(&copy.shadow.version),
@@ -274,19 +273,19 @@ impl Running {
         self.by_shadow.borrow().get(&shadow).copied().unwrap_or(0)
     }
 
-    fn begin(self: &Rc<Self>, shadow: VersionId) -> Begun {
+    fn begin(self: &Rc<Self>, shadow: VersionId) -> RunningGuard {
         *self.by_shadow.borrow_mut().entry(shadow).or_default() += 1;
-        Begun { running: Rc::clone(self), shadow }
+        RunningGuard { running: Rc::clone(self), shadow }
     }
 }
 
 /// Counts a running copy until it is dropped.
-struct Begun {
+struct RunningGuard {
     running: Rc<Running>,
     shadow: VersionId,
 }
 
-impl Drop for Begun {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         let mut by_shadow = self.running.by_shadow.borrow_mut();
         if let Some(count) = by_shadow.get_mut(&self.shadow) {

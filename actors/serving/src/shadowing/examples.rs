@@ -10,7 +10,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::comparison::OutputVerdict;
 use crate::engine::tensor::elements::{Elements, show};
-use crate::message_tensors::{Tensor, inputs, outputs};
+use crate::message_tensors::{MessageTensor, inputs, outputs};
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 
 /// Most shadows with examples. Later shadows get none.
@@ -75,14 +75,13 @@ pub(super) struct Disagreement<'a> {
     pub verdicts: &'a [OutputVerdict],
 }
 
-/// The examples of this node.
 pub struct ShadowExamples {
     max_each: usize,
-    by_shadow: Mutex<HashMap<VersionId, Kept>>,
+    by_shadow: Mutex<HashMap<VersionId, ExampleRing>>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct ExampleRing {
     /// The newest last.
     examples: VecDeque<ShadowExample>,
     newest_at: Option<Instant>,
@@ -137,14 +136,14 @@ impl ShadowExamples {
         self.lock().retain(|shadow, _| exists(*shadow));
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<VersionId, Kept>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<VersionId, ExampleRing>> {
         self.by_shadow.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
     let differing = disagreement.verdicts.iter().filter(|verdict| verdict.difference.is_some());
-    let of = |tensors: Vec<(&str, Tensor<'_>)>| -> Vec<Excerpt> {
+    let of = |tensors: Vec<(&str, MessageTensor<'_>)>| -> Vec<Excerpt> {
         tensors.iter().take(TENSORS_MAX).map(|(name, tensor)| excerpt(name, tensor)).collect()
     };
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -161,7 +160,7 @@ fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
     }
 }
 
-fn excerpt(name: &str, tensor: &Tensor<'_>) -> Excerpt {
+fn excerpt(name: &str, tensor: &MessageTensor<'_>) -> Excerpt {
     let (mut values, mut bytes, mut count) = (Vec::new(), 0, 0);
     if let (Some(data_type), Some(raw)) = (tensor.data_type(), &tensor.raw) {
         let elements = Elements::of(data_type, raw);
@@ -200,7 +199,7 @@ mod tests {
     use crate::routing::router::{RouteRequest, Routed, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
-    use crate::shadowing::comparison::Difference;
+    use crate::shadowing::comparison::OutputMismatch;
     use crate::test_states::TestState;
     use crate::testing::{fp32_bytes, raw_request};
 
@@ -236,7 +235,7 @@ mod tests {
         };
         let verdicts = [
             OutputVerdict { output: "same".into(), difference: None },
-            OutputVerdict { output: "y".into(), difference: Some(Difference::Missing) },
+            OutputVerdict { output: "y".into(), difference: Some(OutputMismatch::Missing) },
         ];
         examples.keep(
             &Disagreement {

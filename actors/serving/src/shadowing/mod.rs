@@ -27,11 +27,11 @@ use crate::traffic::shadow_cells::{DropReason, ShadowRecorder};
 use copier::Copier;
 use examples::ShadowExamples;
 use metrics::ShadowCollector;
-use pending::{Hatch, Unanswered};
+use pending::{CopySink, PendingCopies};
 use queue::Inbox;
 
 use super::InferError;
-use super::capturing::Capturing;
+use super::capturing::CaptureRecorder;
 use super::peers::forward::Forwarder;
 use super::routing::router::Routed;
 use super::routing::routing_feed::RoutingFeed;
@@ -43,7 +43,6 @@ use crate::routing::request_context::RequestContext;
 
 pub use pending::Copies;
 
-/// Limits for shadows on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShadowLimits {
     /// Most copies that may wait.
@@ -70,9 +69,8 @@ impl Default for ShadowLimits {
     }
 }
 
-/// Components of this node that shadows use.
-pub(super) struct ShadowSite {
-    pub(super) capturing: Arc<Capturing>,
+pub(super) struct ShadowDeps {
+    pub(super) capturing: Arc<CaptureRecorder>,
     pub(super) recorder: Arc<ShadowRecorder>,
     pub(super) local: Arc<LocalVersions>,
     pub(super) routing: Arc<RoutingFeed>,
@@ -83,7 +81,7 @@ pub(super) struct ShadowSite {
 
 /// Makes copies and has them run.
 pub(super) struct Shadowing {
-    hatch: Arc<Hatch>,
+    sink: Arc<CopySink>,
     examples: Arc<ShadowExamples>,
     node_is_busy: Arc<AtomicBool>,
     routing: Arc<RoutingFeed>,
@@ -94,13 +92,13 @@ impl Shadowing {
     /// Starts the copier. Fails if its thread or its metrics cannot be created.
     pub(super) fn start(
         limits: ShadowLimits,
-        site: ShadowSite,
+        site: ShadowDeps,
         registry: &prometheus::Registry,
     ) -> Result<Self, InferError> {
         let cannot = |error: &dyn std::fmt::Display| {
             InferError::Internal(format!("copies for shadows cannot be made: {error}"))
         };
-        let ShadowSite { capturing, recorder, local, routing, forwarder, cores } = site;
+        let ShadowDeps { capturing, recorder, local, routing, forwarder, cores } = site;
         let collector = ShadowCollector::new(&recorder, &routing).map_err(|error| cannot(&error))?;
         registry.register(Box::new(collector)).map_err(|error| cannot(&error))?;
         let inbox = Arc::new(Inbox::new(limits.queue_max, limits.queue_bytes_max));
@@ -121,7 +119,7 @@ impl Shadowing {
             cores,
         };
         copier.start(stop.clone()).map_err(|error| cannot(&error))?;
-        Ok(Self { hatch: Arc::new(Hatch { inbox, recorder }), examples, node_is_busy, routing, stop })
+        Ok(Self { sink: Arc::new(CopySink { inbox, recorder }), examples, node_is_busy, routing, stop })
     }
 
     /// Saves the parts of a request that its shadows need, before it is answered. `None` if the request has
@@ -131,7 +129,7 @@ impl Shadowing {
         request: &ModelInferRequest,
         routed: &Routed,
         context: &RequestContext<'_>,
-    ) -> Option<Box<Unanswered>> {
+    ) -> Option<Box<PendingCopies>> {
         if routed.model.shadows.is_empty() {
             return None;
         }
@@ -146,12 +144,12 @@ impl Shadowing {
         if let Err(reason) = self.may_copy() {
             for shadow in &shadows {
                 let key = CellKey { version: shadow.version.id, epoch: routed.decision.epoch.get() };
-                self.hatch.recorder.refuse(key, reason);
+                self.sink.recorder.refuse(key, reason);
             }
             return None;
         }
-        Some(Box::new(Unanswered {
-            hatch: Arc::clone(&self.hatch),
+        Some(Box::new(PendingCopies {
+            sink: Arc::clone(&self.sink),
             shadows,
             request: request.clone(),
             principal: context.principal.clone(),
@@ -162,7 +160,7 @@ impl Shadowing {
         if self.node_is_busy.load(Relaxed) {
             return Err(DropReason::NodeBusy);
         }
-        self.hatch.inbox.has_room()
+        self.sink.inbox.has_room()
     }
 
     /// The examples of this node, without those of deleted versions.

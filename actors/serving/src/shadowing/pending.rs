@@ -8,7 +8,7 @@ use starling_domain::Principal;
 use starling_domain::decision::Decision;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
-use super::queue::{Inbox, Queued};
+use super::queue::{Inbox, QueuedCopy};
 use crate::routing::routed_rules::RoutedShadow;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::scheduling::admission::content_bytes;
@@ -29,13 +29,12 @@ pub(super) struct Original {
     bytes: u64,
 }
 
-/// The copy for one shadow.
 pub(super) struct PendingCopy {
     pub(super) original: Arc<Original>,
     pub(super) shadow: Arc<RoutedShadow>,
 }
 
-impl Queued for PendingCopy {
+impl QueuedCopy for PendingCopy {
     fn shadow(&self) -> VersionId {
         self.shadow.version.id
     }
@@ -46,21 +45,21 @@ impl Queued for PendingCopy {
 }
 
 /// Destination of the copies, and the recorder for refused ones.
-pub(super) struct Hatch {
+pub(super) struct CopySink {
     pub(super) inbox: Arc<Inbox<PendingCopy>>,
     pub(super) recorder: Arc<ShadowRecorder>,
 }
 
 /// A request that is being answered, with the shadows that will get copies. If it is dropped, no copies are
 /// made, because only answered requests can be compared.
-pub(crate) struct Unanswered {
-    pub(super) hatch: Arc<Hatch>,
+pub(crate) struct PendingCopies {
+    pub(super) sink: Arc<CopySink>,
     pub(super) shadows: Vec<Arc<RoutedShadow>>,
     pub(super) request: ModelInferRequest,
     pub(super) principal: Principal,
 }
 
-impl Unanswered {
+impl PendingCopies {
     /// Records the answer that `version` gave after `latency`. If that version is also a shadow, it gets no
     /// copy.
     pub(crate) fn answered(
@@ -70,7 +69,7 @@ impl Unanswered {
         decision: Decision,
         latency: Duration,
     ) -> Copies {
-        let Self { hatch, mut shadows, request, principal } = *self;
+        let Self { sink, mut shadows, request, principal } = *self;
         shadows.retain(|shadow| shadow.version.id != version.id);
         let answer_bytes: usize = answer.raw_output_contents.iter().map(bytes::Bytes::len).sum();
         let original = Arc::new(Original {
@@ -84,7 +83,7 @@ impl Unanswered {
             latency,
             answered_at: Instant::now(),
         });
-        Copies { hatch, shadows, original }
+        Copies { sink, shadows, original }
     }
 }
 
@@ -94,7 +93,7 @@ const ENVELOPE_BYTES: u64 = 1_024;
 /// Copies of an answered request. Dropping them hands them to the copier, so they must be held until the
 /// answer is sent.
 pub struct Copies {
-    hatch: Arc<Hatch>,
+    sink: Arc<CopySink>,
     shadows: Vec<Arc<RoutedShadow>>,
     original: Arc<Original>,
 }
@@ -109,9 +108,9 @@ impl Drop for Copies {
     fn drop(&mut self) {
         for shadow in self.shadows.drain(..) {
             let copy = PendingCopy { original: Arc::clone(&self.original), shadow };
-            if let Err((copy, reason)) = self.hatch.inbox.push(copy) {
+            if let Err((copy, reason)) = self.sink.inbox.push(copy) {
                 let epoch = copy.original.decision.epoch.get();
-                self.hatch.recorder.refuse(CellKey { version: copy.shadow(), epoch }, reason);
+                self.sink.recorder.refuse(CellKey { version: copy.shadow(), epoch }, reason);
             }
         }
     }

@@ -10,8 +10,7 @@ use tokio::sync::Notify;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::shadow_cells::DropReason;
 
-/// A copy that waits for its shadow.
-pub(super) trait Queued {
+pub(super) trait QueuedCopy {
     /// The version that gets the copy.
     fn shadow(&self) -> VersionId;
     /// Size in memory.
@@ -31,7 +30,7 @@ pub(super) struct Inbox<T> {
     half_full: Notify,
 }
 
-impl<T: Queued> Inbox<T> {
+impl<T: QueuedCopy> Inbox<T> {
     pub(super) fn new(max_copies: usize, max_bytes: u64) -> Self {
         Self {
             max_copies,
@@ -121,14 +120,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The copies that the copier has sorted, those of each shadow in order of arrival.
-pub(super) struct Lines<T> {
+pub(super) struct ShadowQueues<T> {
     inbox: Arc<Inbox<T>>,
     by_shadow: BTreeMap<VersionId, VecDeque<T>>,
     /// The shadow that was served last. The next turn begins after it.
     last: Option<VersionId>,
 }
 
-impl<T: Queued> Lines<T> {
+impl<T: QueuedCopy> ShadowQueues<T> {
     pub(super) fn new(inbox: Arc<Inbox<T>>) -> Self {
         Self { inbox, by_shadow: BTreeMap::new(), last: None }
     }
@@ -187,7 +186,7 @@ mod tests {
         bytes: u64,
     }
 
-    impl Queued for Numbered {
+    impl QueuedCopy for Numbered {
         fn shadow(&self) -> VersionId {
             VersionId { model_id: 1, ordinal: Ordinal::new(self.shadow) }
         }
@@ -201,9 +200,9 @@ mod tests {
         Numbered { shadow, number, bytes: 10 }
     }
 
-    fn queue(max_copies: usize, max_bytes: u64) -> (Arc<Inbox<Numbered>>, Lines<Numbered>) {
+    fn queue(max_copies: usize, max_bytes: u64) -> (Arc<Inbox<Numbered>>, ShadowQueues<Numbered>) {
         let inbox = Arc::new(Inbox::new(max_copies, max_bytes));
-        (Arc::clone(&inbox), Lines::new(inbox))
+        (Arc::clone(&inbox), ShadowQueues::new(inbox))
     }
 
     #[test]

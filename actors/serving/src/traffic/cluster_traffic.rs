@@ -12,7 +12,7 @@ use starling_proto::peer::NodeReport;
 
 use super::exposures::Exposures;
 use super::ledgers::Ledgers;
-use super::{Cell, CellKey, Counts, Ledger};
+use super::{CellKey, Counts, Ledger, TrafficCell};
 use crate::traffic::shadow_cells::ShadowCell;
 
 #[derive(Debug, Default)]
@@ -78,8 +78,8 @@ impl ClusterTraffic {
     }
 
     /// Removes units that no A/B test needs any more.
-    pub fn tidy(&mut self, state: &State) {
-        self.exposures.tidy(state);
+    pub fn compact(&mut self, state: &State) {
+        self.exposures.compact(state);
     }
 
     /// Counts of the `wanted` models, for all nodes together.
@@ -102,8 +102,8 @@ impl ClusterTraffic {
     }
 
     /// Requests to versions of one model that were not drawn by weight, for all nodes together.
-    pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, Cell> {
-        let mut directed: BTreeMap<CellKey, Cell> = BTreeMap::new();
+    pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
+        let mut directed: BTreeMap<CellKey, TrafficCell> = BTreeMap::new();
         for ledgers in self.by_node.values().flat_map(|known| [&known.earlier_boots, &known.current]) {
             for (key, cell) in ledgers.directed.cells_of(model_id) {
                 directed.entry(*key).or_default().merge(cell);
@@ -134,7 +134,7 @@ impl ClusterTraffic {
 #[derive(Debug, Clone, Default)]
 pub struct ClusterCounts {
     /// Requests whose version was drawn by weight, by that version.
-    pub requests: BTreeMap<CellKey, Cell>,
+    pub requests: BTreeMap<CellKey, TrafficCell>,
     /// Copies, by the shadow's version.
     pub shadows: BTreeMap<CellKey, ShadowCell>,
     /// Units of A/B tests.
@@ -144,9 +144,9 @@ pub struct ClusterCounts {
 }
 
 /// All requests that the nodes counted, together.
-pub fn merged(reports: &[NodeReport]) -> BTreeMap<CellKey, Cell> {
+pub fn merged(reports: &[NodeReport]) -> BTreeMap<CellKey, TrafficCell> {
     let all = reports.iter().flat_map(|report| [&report.cells, &report.directed]);
-    together(all.map(|cells| Ledger::<Cell>::from_wire(cells)))
+    together(all.map(|cells| Ledger::<TrafficCell>::from_wire(cells)))
 }
 
 /// Counts of all shadows, for all nodes together: by the shadow's version and the epoch of the copies.
@@ -175,13 +175,13 @@ mod tests {
 
     use super::*;
     use crate::routing::routing_table::VersionId;
-    use crate::traffic::{Ending, TrafficRecorder};
+    use crate::traffic::{RequestOutcome, TrafficRecorder};
 
     fn report(node_id: u64, boot: u64, sequence: u64, requests: u64) -> NodeReport {
         let recorder = TrafficRecorder::default();
         let key = CellKey { version: VersionId { model_id: 1, ordinal: Ordinal::new(1) }, epoch: 9 };
         for _ in 0..requests {
-            recorder.record(key, Ending::Answered(Duration::from_micros(50)));
+            recorder.record(key, RequestOutcome::Answered(Duration::from_micros(50)));
         }
         NodeReport { node_id, boot, sequence, cells: recorder.read().to_wire(), ..Default::default() }
     }

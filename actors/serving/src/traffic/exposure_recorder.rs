@@ -22,11 +22,11 @@ const REPORT_BYTES_MAX: usize = 4 << 20;
 pub struct ExposureRecorder {
     /// Units since the last collection. Requests lock only this.
     fresh: Sharded<Vec<(RouteEpoch, u32)>>,
-    kept: Mutex<Kept>,
+    kept: Mutex<ExposureState>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct ExposureState {
     all: Exposures,
     /// Units that the listener has confirmed.
     told: Exposures,
@@ -43,7 +43,7 @@ pub struct Listener {
 impl ExposureRecorder {
     /// Records a unit that its arm has answered. Called while the request is served.
     pub fn record(&self, route: RouteEpoch, unit: Bucket) {
-        let mut fresh = self.fresh.here();
+        let mut fresh = self.fresh.local();
         if fresh.len() < FRESH_MAX {
             fresh.push((route, unit.get()));
         }
@@ -62,19 +62,18 @@ impl ExposureRecorder {
     }
 
     /// Units that the node does not know yet, as many as fit into one report.
-    pub fn news_for(&self, node: NodeId, state: &State) -> Vec<WireExposures> {
+    pub fn unsent_to(&self, node: NodeId, state: &State) -> Vec<WireExposures> {
         self.collect();
         let mut kept = lock(&self.kept);
-        kept.all.tidy(state);
-        kept.told.tidy(state);
+        kept.all.compact(state);
+        kept.told.compact(state);
         let nothing = Exposures::default();
         let listens = kept.listener.is_some_and(|listener| listener.node == node);
         let told = if listens { &kept.told } else { &nothing };
         kept.all.beyond(told, REPORT_BYTES_MAX)
     }
 
-    /// Records that a node has confirmed a report.
-    pub fn told(&self, listener: Listener, news: &[WireExposures]) {
+    pub fn confirm(&self, listener: Listener, news: &[WireExposures]) {
         let mut kept = lock(&self.kept);
         if kept.listener != Some(listener) {
             kept.listener = Some(listener);
@@ -138,7 +137,7 @@ mod tests {
             record(&nodes[0], route, 0..1_000);
             record(&nodes[1], route, 500..1_500);
             for node in &nodes {
-                let news = node.news_for(FIRST, &cluster.state);
+                let news = node.unsent_to(FIRST, &cluster.state);
                 leader.add_from_wire(&news);
                 leader.add_from_wire(&news);
             }
@@ -151,10 +150,10 @@ mod tests {
         let (cluster, route) = tested();
         let recorder = ExposureRecorder::default();
         let told = |node, boot| {
-            let news = recorder.news_for(node, &cluster.state);
+            let news = recorder.unsent_to(node, &cluster.state);
             let mut heard = Exposures::default();
             heard.add_from_wire(&news);
-            recorder.told(Listener { node, boot }, &news);
+            recorder.confirm(Listener { node, boot }, &news);
             known(&heard, route)
         };
         record(&recorder, route, 0..1_000);
@@ -172,8 +171,8 @@ mod tests {
         let (cluster, route) = tested();
         let recorder = ExposureRecorder::default();
         record(&recorder, route, 0..10);
-        let lost = recorder.news_for(FIRST, &cluster.state);
-        assert_eq!(recorder.news_for(FIRST, &cluster.state), lost);
+        let lost = recorder.unsent_to(FIRST, &cluster.state);
+        assert_eq!(recorder.unsent_to(FIRST, &cluster.state), lost);
     }
 
     #[test]
@@ -192,11 +191,11 @@ mod tests {
         assert!(second.epoch > first.epoch);
         record(&recorder, second, 5..20);
         let mut leader = Exposures::default();
-        leader.add_from_wire(&recorder.news_for(FIRST, &cluster.state));
+        leader.add_from_wire(&recorder.unsent_to(FIRST, &cluster.state));
         assert_eq!((known(&leader, first), known(&leader, second)), (0, 20));
         cluster.abort_rollout("ab");
-        assert_eq!(recorder.news_for(FIRST, &cluster.state), []);
-        leader.tidy(&cluster.state);
+        assert_eq!(recorder.unsent_to(FIRST, &cluster.state), []);
+        leader.compact(&cluster.state);
         assert_eq!(leader, Exposures::default());
     }
 
@@ -205,7 +204,7 @@ mod tests {
         let (cluster, route) = tested();
         let recorder = ExposureRecorder::default();
         record(&recorder, route, 0..1_000_000);
-        let mut news = recorder.news_for(FIRST, &cluster.state);
+        let mut news = recorder.unsent_to(FIRST, &cluster.state);
         assert!(news[0].buckets.len() < 132_000, "{} bytes", news[0].buckets.len());
         let mut leader = Exposures::default();
         leader.add_from_wire(&news);

@@ -54,7 +54,7 @@ impl Exposures {
 
     /// Merges epochs that assigned every bucket to the same arm, because only rules or shadows have changed.
     /// Removes sets that no A/B test needs any more.
-    pub fn tidy(&mut self, state: &State) {
+    pub fn compact(&mut self, state: &State) {
         if self.sets.is_empty() {
             return;
         }

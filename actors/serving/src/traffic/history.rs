@@ -3,8 +3,8 @@
 //!
 //! Alerts use [`super::windows`] instead, which go by a clock that is never set.
 
-pub(crate) mod kept;
 pub mod merging;
+pub(crate) mod store;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const POINTS_MIN: u64 = 2;
 const POINTS_MAX: u64 = 720;
 
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct TrafficHistory {
     /// By their beginning.
     minutes: BTreeMap<u64, Piece>,
     tens: BTreeMap<u64, Piece>,
@@ -47,7 +47,7 @@ struct Open {
 
 /// The steps of a plot. Each begins at a multiple of its length, so a later plot has the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Steps {
+pub struct PlotSteps {
     pub start_s: u64,
     pub step_s: u64,
     pub count: usize,
@@ -61,7 +61,7 @@ struct StreamProgress {
     lag: u64,
 }
 
-impl Steps {
+impl PlotSteps {
     /// The newest steps that are over, for a plot that goes back `span_s` and has about `points` values.
     pub fn until(now_s: u64, span_s: u64, points: u64) -> Self {
         let span_s = span_s.clamp(MINUTE_S, TENS_KEPT_S);
@@ -84,7 +84,7 @@ impl Steps {
     }
 }
 
-impl History {
+impl TrafficHistory {
     /// Adds the requests of the time that has just passed.
     fn add(&mut self, now_s: u64, passed: Duration, came: &ByVersion) {
         let start_s = begin_of(now_s, MINUTE_S);
@@ -100,7 +100,7 @@ impl History {
     }
 
     /// Notes the state of the machine and of streams. The last of a minute counts.
-    fn note(&mut self, report: &NodeReport) {
+    fn record(&mut self, report: &NodeReport) {
         self.open.machine = report.machine;
         let progress = report.work.iter().flat_map(|work| &work.progress);
         let streams = progress.filter_map(|progress| {

@@ -3,21 +3,21 @@
 use starling_proto::peer::NodeReport;
 
 use super::shadow_cells::ShadowCell;
-use super::{Cell, Ledger};
+use super::{Ledger, TrafficCell};
 
 /// Cheap to clone.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Ledgers {
-    pub drawn: Ledger<Cell>,
-    pub directed: Ledger<Cell>,
+    pub drawn: Ledger<TrafficCell>,
+    pub directed: Ledger<TrafficCell>,
     pub shadows: Ledger<ShadowCell>,
 }
 
 impl Ledgers {
     pub(crate) fn from_wire(report: &NodeReport) -> Self {
         Self {
-            drawn: Ledger::<Cell>::from_wire(&report.cells),
-            directed: Ledger::<Cell>::from_wire(&report.directed),
+            drawn: Ledger::<TrafficCell>::from_wire(&report.cells),
+            directed: Ledger::<TrafficCell>::from_wire(&report.directed),
             shadows: Ledger::<ShadowCell>::from_wire(&report.shadows),
         }
     }
@@ -36,10 +36,9 @@ impl Ledgers {
         }
     }
 
-    /// Applies a report that has only changes.
     pub(crate) fn apply_changes(&mut self, report: &NodeReport) {
-        self.drawn.apply_changes(report.cells.iter().map(Cell::from_wire));
-        self.directed.apply_changes(report.directed.iter().map(Cell::from_wire));
+        self.drawn.apply_changes(report.cells.iter().map(TrafficCell::from_wire));
+        self.directed.apply_changes(report.directed.iter().map(TrafficCell::from_wire));
         self.shadows.apply_changes(report.shadows.iter().map(ShadowCell::from_wire));
     }
 

@@ -6,7 +6,7 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-use super::second_name::SecondName;
+use super::metric_alias::MetricAlias;
 use crate::InferError;
 use crate::error::Overload;
 use crate::version_key::VersionKey;
@@ -37,7 +37,6 @@ pub(crate) struct InferenceMetrics {
     healthy: IntGaugeVec,
 }
 
-/// The series of one version.
 pub(crate) struct VersionMetrics {
     pub in_flight: IntGauge,
     pub instance_restarts: IntCounter,
@@ -128,7 +127,7 @@ impl InferenceMetrics {
             refusals: IntCounterVec::new(Opts::new(TURNED_AWAY, TURNED_AWAY_HELP), &REFUSAL_LABELS)?,
         };
         let counted = metrics.refusals.clone();
-        let former = SecondName::new(TURNED_AWAY_FORMERLY, TURNED_AWAY_HELP, &REFUSAL_LABELS, counted)?;
+        let former = MetricAlias::new(TURNED_AWAY_FORMERLY, TURNED_AWAY_HELP, &REFUSAL_LABELS, counted)?;
         registry.register(Box::new(former))?;
         registry.register(Box::new(metrics.refusals.clone()))?;
         registry.register(Box::new(metrics.healthy.clone()))?;

@@ -16,7 +16,7 @@ use starling_domain::routes::fence::WhenCutOff;
 
 use crate::InferError;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
-use crate::traffic::Ending;
+use crate::traffic::RequestOutcome;
 
 const CODES: [&str; 9] = [
     "OK",
@@ -35,7 +35,6 @@ const DURATION_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-/// The series of one version.
 #[derive(Debug)]
 struct VersionMetrics {
     model: String,
@@ -57,7 +56,7 @@ pub struct RequestMetrics {
     /// Requests sent to peers, by outcome.
     pub forwarded: IntCounterVec,
     /// Requests sent to peers, by the connection used.
-    pub forward_ways: IntCounterVec,
+    pub forwards_by_transport: IntCounterVec,
     /// Log index that the routing table reflects.
     pub routed_index: IntGauge,
 }
@@ -119,7 +118,7 @@ impl RequestMetrics {
             ),
             &["outcome"],
         )?;
-        let forward_ways = IntCounterVec::new(
+        let forwards_by_transport = IntCounterVec::new(
             Opts::new(
                 "starling_forwarded_requests_by_way_total",
                 "Predictions that a peer was asked for: short from core to core, ordinary by a call",
@@ -134,7 +133,7 @@ impl RequestMetrics {
         registry.register(Box::new(cut_off.clone()))?;
         registry.register(Box::new(in_flight.clone()))?;
         registry.register(Box::new(forwarded.clone()))?;
-        registry.register(Box::new(forward_ways.clone()))?;
+        registry.register(Box::new(forwards_by_transport.clone()))?;
         registry.register(Box::new(routed_index.clone()))?;
         Ok(Self {
             requests,
@@ -144,16 +143,16 @@ impl RequestMetrics {
             by_version: ArcSwap::default(),
             in_flight,
             forwarded,
-            forward_ways,
+            forwards_by_transport,
             routed_index,
         })
     }
 
     /// Counts a routed request. `code` is that of its answer.
-    pub fn ended(&self, version: &RoutedVersion, ending: Ending, code: &'static str) {
+    pub fn ended(&self, version: &RoutedVersion, ending: RequestOutcome, code: &'static str) {
         match ending {
-            Ending::Answered(latency) => self.answered(version, latency),
-            Ending::Failed(_) => self.failed(version, code),
+            RequestOutcome::Answered(latency) => self.answered(version, latency),
+            RequestOutcome::Failed(_) => self.failed(version, code),
         }
     }
 

@@ -7,7 +7,7 @@ use starling_proto::admin::{Route, ShadowTraffic, VersionTraffic, WeightedVersio
 use starling_proto::peer::NodeReport;
 
 use super::cluster_traffic::{merged, shadow_cells};
-use super::{Cell, CellKey};
+use super::{CellKey, TrafficCell};
 use crate::routing::routing_table::{RoutedModel, RoutingTable, VersionId};
 use crate::traffic::shadow_cells::{OutputCount, ShadowCell};
 
@@ -30,7 +30,7 @@ pub fn routes_with_traffic(table: &RoutingTable, model: &str, reports: &[NodeRep
 
 fn route_of(
     model: &RoutedModel,
-    cells: &BTreeMap<CellKey, Cell>,
+    cells: &BTreeMap<CellKey, TrafficCell>,
     copies: &BTreeMap<CellKey, ShadowCell>,
     reported_by: &[u64],
 ) -> Option<Route> {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
     use crate::fault::Fault;
     use crate::test_states::TestState;
-    use crate::traffic::{Ending, TrafficRecorder};
+    use crate::traffic::{RequestOutcome, TrafficRecorder};
 
     #[test]
     fn a_route_shows_its_weights_and_the_traffic_of_all_nodes() {
@@ -124,10 +124,10 @@ mod tests {
             .into_iter()
             .map(|node_id| {
                 let recorder = TrafficRecorder::default();
-                recorder.record(key, Ending::Answered(Duration::from_micros(200)));
-                recorder.record(key, Ending::Failed(Fault::Version));
-                recorder.record(key, Ending::Failed(Fault::Request));
-                recorder.record(key, Ending::Failed(Fault::Shortage));
+                recorder.record(key, RequestOutcome::Answered(Duration::from_micros(200)));
+                recorder.record(key, RequestOutcome::Failed(Fault::Version));
+                recorder.record(key, RequestOutcome::Failed(Fault::Request));
+                recorder.record(key, RequestOutcome::Failed(Fault::Shortage));
                 let cells = recorder.read().to_wire();
                 NodeReport { node_id, boot: 1, sequence: 1, cells, ..NodeReport::default() }
             })

@@ -27,7 +27,7 @@ pub(crate) struct Phases {
 
 /// Requests that were not answered, by the reasons that Triton's metrics distinguish.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Failures {
+pub struct FailureCounts {
     /// Refused before they ran, because the queue was full or their time was over.
     pub rejected: u64,
     /// Cancelled by their callers.
@@ -169,9 +169,8 @@ impl RunStatistics {
         self.failures.of(error).fetch_add(1, Relaxed);
     }
 
-    /// Counts of failures by reason.
-    pub(crate) fn failures(&self) -> Failures {
-        Failures {
+    pub(crate) fn failures(&self) -> FailureCounts {
+        FailureCounts {
             rejected: self.failures.rejected.load(Relaxed),
             cancelled: self.failures.cancelled.load(Relaxed),
             backend: self.failures.backend.load(Relaxed),
@@ -257,7 +256,7 @@ mod tests {
             statistics.failure(Duration::from_micros(5), &error);
         }
         let failures = statistics.failures();
-        assert_eq!(failures, Failures { rejected: 2, cancelled: 1, backend: 1, other: 2 });
+        assert_eq!(failures, FailureCounts { rejected: 2, cancelled: 1, backend: 1, other: 2 });
         let fail = statistics.read("m", 1).inference_stats.unwrap().fail.unwrap();
         assert_eq!((fail.count, fail.ns), (6, 30_000));
     }

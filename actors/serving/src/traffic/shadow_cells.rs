@@ -39,7 +39,6 @@ pub enum DropReason {
     NoInstance,
     /// The limit for copies at other nodes is reached.
     PeersBusy,
-    /// The node stopped.
     Stopped,
 }
 

@@ -20,7 +20,7 @@ impl<T: Default> Default for Sharded<T> {
 
 impl<T: Default> Sharded<T> {
     /// The part of the calling thread. Must be held only briefly.
-    pub(crate) fn here(&self) -> MutexGuard<'_, T> {
+    pub(crate) fn local(&self) -> MutexGuard<'_, T> {
         lock(&self.parts[this_thread() % PARTS])
     }
 

@@ -13,7 +13,7 @@ use starling_domain::{Rollout, State};
 use super::exposures::Exposures;
 use super::latency_sketch::LatencySketch;
 use super::shadow_cells::ShadowCell;
-use super::{Cell, CellKey, Ledger, StageStarts};
+use super::{CellKey, Ledger, StageStarts, TrafficCell};
 use crate::routing::routing_table::VersionId;
 
 /// Outcomes of a shadow's copies at one or several epochs.
@@ -75,7 +75,7 @@ impl From<&ShadowCell> for CopyCounts {
 pub struct Traffic {
     /// Requests whose version was drawn by weight. Requests with a pinned version or a matching rule are not
     /// representative.
-    pub requests: BTreeMap<CellKey, Cell>,
+    pub requests: BTreeMap<CellKey, TrafficCell>,
     /// Copies, by the shadow's version.
     pub copies: BTreeMap<CellKey, CopyCounts>,
     pub exposures: Exposures,
@@ -91,17 +91,22 @@ impl From<&Ledger> for Traffic {
 
 impl Traffic {
     /// Requests of one version at these epochs, together.
-    pub fn requests_at(&self, version: VersionId, epochs: Range<u64>) -> Cell {
+    pub fn requests_at(&self, version: VersionId, epochs: Range<u64>) -> TrafficCell {
         let first = CellKey { version, epoch: epochs.start };
         let end = CellKey { version, epoch: epochs.end };
-        let mut together = Cell::default();
+        let mut together = TrafficCell::default();
         self.requests.range(first..end).for_each(|(_, cell)| together.merge(cell));
         together
     }
 
     /// Treats all traffic of this model's versions so far as if it belonged to the rollout's current stage,
     /// to try out a plan. This includes `directed` requests, the only ones that an untested version has had.
-    pub fn as_if_in_stage(self, directed: BTreeMap<CellKey, Cell>, model_id: u64, rollout: &Rollout) -> Self {
+    pub fn as_if_in_stage(
+        self,
+        directed: BTreeMap<CellKey, TrafficCell>,
+        model_id: u64,
+        rollout: &Rollout,
+    ) -> Self {
         let epoch = stage_epochs(rollout).0;
         let moved =
             |key: CellKey| if key.version.model_id == model_id { CellKey { epoch, ..key } } else { key };

@@ -10,14 +10,14 @@ use starling_proto::peer::node_report::{Exposures, Window};
 use starling_raft::consensus::{AppliedState, Consensus};
 
 use super::cluster_traffic::{ClusterCounts, ClusterTraffic};
-use super::history::kept::KeptHistory;
+use super::history::store::TrafficStore;
 use super::ledgers::Ledgers;
+use super::request_counts::RequestCounts;
 use super::shadow_cells::ShadowRecorder;
 use super::sharded::lock;
 use super::stage_traffic::stage_starts;
-use super::tally::RequestCounts;
 use super::windows::{Totals, WINDOWS, Windows};
-use super::{Cell, CellKey, Ledger};
+use super::{CellKey, Ledger, TrafficCell};
 use crate::routing::routing_table::VersionId;
 
 /// Readers of a time window must ask for it again within this time.
@@ -29,7 +29,7 @@ pub struct TrafficSection {
     /// Counts copies for shadows.
     pub(crate) shadows: Arc<ShadowRecorder>,
     /// Counts and signals of this node, for plots.
-    pub(crate) history: KeptHistory,
+    pub(crate) history: TrafficStore,
     consensus: Consensus,
     /// The models that existed when the counts of all others were last removed.
     tidied_for: Mutex<Models>,
@@ -47,7 +47,7 @@ pub struct TrafficSection {
 pub(crate) type QueueTimes = Box<dyn Fn() -> Vec<(VersionId, u64, u64)> + Send + Sync>;
 
 impl TrafficSection {
-    pub(crate) fn new(consensus: Consensus, queues: QueueTimes, history: KeptHistory) -> Self {
+    pub(crate) fn new(consensus: Consensus, queues: QueueTimes, history: TrafficStore) -> Self {
         Self {
             requests: RequestCounts::default(),
             shadows: Arc::default(),
@@ -104,7 +104,7 @@ impl TrafficSection {
 
     /// Adds the units of A/B tests that the leader does not know yet, and returns them.
     pub(crate) fn add_units(&self, report: &mut NodeReport, leader: NodeId) -> Vec<Exposures> {
-        report.exposures = self.requests.exposures.news_for(leader, &self.consensus.applied().state);
+        report.exposures = self.requests.exposures.unsent_to(leader, &self.consensus.applied().state);
         report.exposures.clone()
     }
 
@@ -140,7 +140,7 @@ impl TrafficSection {
     }
 
     /// Adds windows that every node reports for the next few seconds, if this node leads.
-    pub(crate) fn look_at_windows(&self, windows: &[Duration]) {
+    pub(crate) fn request_windows(&self, windows: &[Duration]) {
         let mut looked_at = lock(&self.looked_at);
         looked_at.extend(windows.iter().map(|over| (*over, Instant::now())));
         looked_at.retain(|over, at| WINDOWS.contains(over) && at.elapsed() < LOOKED_AT_FOR);
@@ -162,12 +162,12 @@ impl TrafficSection {
     /// Reported counts of the `wanted` models for all nodes.
     pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
         let mut cluster = lock(&self.cluster);
-        cluster.tidy(&self.consensus.applied().state);
+        cluster.compact(&self.consensus.applied().state);
         cluster.counts_of(wanted)
     }
 
     /// Reported requests to versions of one model that were not drawn by weight.
-    pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, Cell> {
+    pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
         lock(&self.cluster).directed_to(model_id)
     }
 }

@@ -10,7 +10,7 @@ use starling_proto::peer::node_report::Window as WireWindow;
 use starling_proto::peer::node_report::window::Counts as WireCounts;
 
 use super::latency_sketch::LatencySketch;
-use super::{Cell, Ledger};
+use super::{Ledger, TrafficCell};
 use crate::routing::routing_table::VersionId;
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -31,9 +31,8 @@ pub const LATENCY_WINDOW_MAX: Duration = Duration::from_mins(15);
 /// Interval between readings of the counts.
 pub const MARK_EVERY: Duration = Duration::from_secs(2);
 
-/// Counts of one version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Recent {
+pub struct WindowCounts {
     /// All requests that arrived at this node.
     pub requests: u64,
     /// Requests that succeeded.
@@ -50,7 +49,7 @@ pub struct Recent {
     pub queue_micros: u64,
 }
 
-pub type ByVersion = BTreeMap<VersionId, Recent>;
+pub type ByVersion = BTreeMap<VersionId, WindowCounts>;
 
 /// Cumulative counts of one node.
 #[derive(Debug, Default)]
@@ -61,7 +60,6 @@ pub struct Totals {
     pub queues: HashMap<VersionId, (u64, u64)>,
 }
 
-/// All windows of one node.
 #[derive(Debug)]
 pub struct Windows {
     /// The last reading.
@@ -86,7 +84,7 @@ struct Piece {
     counts: ByVersion,
 }
 
-impl Recent {
+impl WindowCounts {
     /// Adds counts of another node or period.
     pub fn merge(&mut self, other: &Self) {
         self.merge_counts(other);
@@ -98,8 +96,7 @@ impl Recent {
         part(self.errors, self.judged())
     }
 
-    /// The part of requests that found no room or time.
-    pub fn turned_away_ratio(&self) -> Option<f64> {
+    pub fn rejected_ratio(&self) -> Option<f64> {
         part(self.turned_away, self.judged().saturating_add(self.turned_away))
     }
 
@@ -133,8 +130,8 @@ fn part(part: u64, of: u64) -> Option<f64> {
     (of > 0).then(|| part as f64 / of as f64)
 }
 
-impl From<&Cell> for Recent {
-    fn from(cell: &Cell) -> Self {
+impl From<&TrafficCell> for WindowCounts {
+    fn from(cell: &TrafficCell) -> Self {
         Self {
             requests: cell.requests,
             answered: cell.latency.count(),
@@ -150,12 +147,12 @@ impl Totals {
     /// The counts of each version that has had requests since an earlier reading.
     fn since(&self, before: &Self) -> ByVersion {
         // Counts move between the cells of a version when its old epochs are merged.
-        let mut changed: BTreeMap<VersionId, (Recent, Recent)> = BTreeMap::new();
+        let mut changed: BTreeMap<VersionId, (WindowCounts, WindowCounts)> = BTreeMap::new();
         let ledgers = self.ledgers.iter().zip(&before.ledgers);
         for (key, was, is) in ledgers.flat_map(|(ledger, older)| ledger.differences(older)) {
             let (older, newer) = changed.entry(key.version).or_default();
-            older.merge(&was.map(Recent::from).unwrap_or_default());
-            newer.merge(&is.map(Recent::from).unwrap_or_default());
+            older.merge(&was.map(WindowCounts::from).unwrap_or_default());
+            newer.merge(&is.map(WindowCounts::from).unwrap_or_default());
         }
         for (version, is) in &self.queues {
             let was = before.queues.get(version).copied().unwrap_or_default();
@@ -203,7 +200,7 @@ impl Windows {
     }
 
     /// Returns the counts in a window, and how much of the window is covered.
-    pub fn look(&self, now: Instant, over: Duration) -> (Duration, ByVersion) {
+    pub fn counts_in(&self, now: Instant, over: Duration) -> (Duration, ByVersion) {
         let Some(tier) = self.tiers.iter().find(|tier| tier.kept >= over) else {
             return (Duration::ZERO, ByVersion::new());
         };
@@ -218,11 +215,11 @@ impl Windows {
         (seen, counts)
     }
 
-    /// Like [`Self::look`], as a protobuf message.
+    /// Like [`Self::counts_in`], as a protobuf message.
     pub fn to_wire(&self, now: Instant, over: Duration) -> WireWindow {
-        let (seen, counts) = self.look(now, over);
+        let (seen, counts) = self.counts_in(now, over);
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let to_wire = |(version, recent): (VersionId, Recent)| WireCounts {
+        let to_wire = |(version, recent): (VersionId, WindowCounts)| WireCounts {
             model_id: version.model_id,
             ordinal: version.ordinal.get(),
             requests: recent.requests,
@@ -238,16 +235,15 @@ impl Windows {
     }
 }
 
-/// Whether the node has reported all these windows.
 pub(crate) fn has_windows(report: &NodeReport, windows: &[Duration]) -> bool {
     let reported = |window: &WireWindow| Duration::from_millis(window.over_ms);
     windows.iter().all(|over| report.windows.iter().any(|window| reported(window) == *over))
 }
 
 /// Reads the counts that another node has sent.
-pub fn from_wire(counts: &WireCounts) -> (VersionId, Recent) {
+pub fn from_wire(counts: &WireCounts) -> (VersionId, WindowCounts) {
     let version = VersionId { model_id: counts.model_id, ordinal: Ordinal::new(counts.ordinal) };
-    let recent = Recent {
+    let recent = WindowCounts {
         requests: counts.requests,
         answered: counts.answered,
         errors: counts.errors,
@@ -310,8 +306,8 @@ mod tests {
         // The counts move from epoch to epoch, as they do when old epochs are merged.
         let key = |model_id| CellKey { version: version(model_id), epoch: requests / 100 };
         let mut totals = Totals::default();
-        let cell = Cell { requests, errors, latency, ..Cell::default() };
-        totals.ledgers[0].absorb([(key(7), cell), (key(8), Cell::default())]);
+        let cell = TrafficCell { requests, errors, latency, ..TrafficCell::default() };
+        totals.ledgers[0].absorb([(key(7), cell), (key(8), TrafficCell::default())]);
         totals
     }
 
@@ -330,15 +326,15 @@ mod tests {
     #[test]
     fn only_what_came_in_the_window_counts_and_a_young_node_says_how_long_it_has_looked() {
         let (windows, now) = after(0);
-        assert_eq!(windows.look(now, MINUTE), (Duration::ZERO, ByVersion::new()));
+        assert_eq!(windows.counts_in(now, MINUTE), (Duration::ZERO, ByVersion::new()));
         let (windows, now) = after(10);
-        let (seen, counts) = windows.look(now, Duration::from_hours(6));
+        let (seen, counts) = windows.counts_in(now, Duration::from_hours(6));
         assert_eq!((seen, counts.keys().copied().collect::<Vec<_>>()), (10 * SECOND, vec![version(7)]));
         assert_eq!(counts[&version(7)].requests, 10);
 
         let (windows, now) = after(4_000);
         for over in WINDOWS {
-            let (seen, counts) = windows.look(now, over);
+            let (seen, counts) = windows.counts_in(now, over);
             let came = &counts[&version(7)];
             assert_eq!(came.requests, seen.as_secs(), "{over:?}");
             assert!(came.errors.abs_diff(seen.as_secs() / 60) <= 1, "{over:?}: {came:?}");
@@ -350,7 +346,7 @@ mod tests {
     #[test]
     fn latencies_are_there_for_a_quarter_of_an_hour_and_take_no_room_later() {
         let (windows, now) = after(4_000);
-        let (_, counts) = windows.look(now, LATENCY_WINDOW_MAX);
+        let (_, counts) = windows.counts_in(now, LATENCY_WINDOW_MAX);
         assert_eq!(counts[&version(7)].latency.count(), counts[&version(7)].answered);
         let kept = |tier: &Tier| {
             let has_latency = |piece: &&Piece| piece.counts.values().any(|counts| counts.latency.count() > 0);
@@ -364,7 +360,7 @@ mod tests {
     fn the_wire_changes_nothing() {
         let (windows, now) = after(100);
         let wire = windows.to_wire(now, MINUTE);
-        let (seen, counts) = windows.look(now, MINUTE);
+        let (seen, counts) = windows.counts_in(now, MINUTE);
         assert_eq!(u128::from(wire.seen_ms), seen.as_millis());
         assert_eq!(wire.counts.iter().map(from_wire).collect::<ByVersion>(), counts);
     }

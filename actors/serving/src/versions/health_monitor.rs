@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 use super::local_versions::LocalVersions;
-use super::version_health::{HealthRules, Observed};
+use super::version_health::{HealthRules, HealthSigns};
 use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
 
@@ -21,15 +21,14 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// Most idle versions that are probed in one probe interval.
 const IDLE_PROBES_MAX: usize = 16;
 
-/// One version, with its current probe.
-struct Patient {
+struct Monitored {
     version: Arc<LoadedVersion>,
     probe: Option<JoinHandle<Result<(), String>>>,
     /// Time and result of the latest probe that has ended.
     ended: Option<(Instant, Result<(), String>)>,
 }
 
-impl Drop for Patient {
+impl Drop for Monitored {
     fn drop(&mut self) {
         if let Some(probe) = &self.probe {
             probe.abort();
@@ -39,7 +38,7 @@ impl Drop for Patient {
 
 /// Checks the versions again and again, and never returns.
 pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
-    let mut patients: HashMap<VersionId, Patient> = HashMap::new();
+    let mut patients: HashMap<VersionId, Monitored> = HashMap::new();
     let all_ids = || local.all().into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     // An earlier run of this task may have been watching any version.
     let mut called = all_ids();
@@ -51,7 +50,7 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
         });
         let mut admit = |id: VersionId, ended| {
             if let Some(version) = local.get(id) {
-                patients.entry(id).or_insert_with(|| Patient { version, probe: None, ended });
+                patients.entry(id).or_insert_with(|| Monitored { version, probe: None, ended });
             }
         };
         // The requests have one interval to show that the version works.
@@ -73,16 +72,16 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
             local.health_changed();
         }
         tokio::time::sleep(LOOK_AGAIN).await;
-        called = local.take_called();
+        called = local.take_unwatched();
     }
 }
 
-impl Patient {
+impl Monitored {
     /// If this returns false, the next request or failure of the version calls the monitor.
     fn needs_another_look(&self) -> bool {
-        let (version, pulse) = (&self.version, self.version.pulse());
+        let (version, liveness) = (&self.version, self.version.liveness());
         let is_busy = self.probe.is_some() || version.in_flight() > 0;
-        pulse.attention.goes_on(is_busy || pulse.is_in_doubt() || !version.is_well())
+        liveness.watch_signal.needs_check(is_busy || liveness.is_suspect() || !version.is_healthy())
     }
 
     /// Updates the health of the version. Returns true if it has changed.
@@ -93,14 +92,14 @@ impl Patient {
             self.ended = Some((Instant::now(), outcome));
         }
         let now = Instant::now();
-        let rules = HealthRules { probe_interval, oldest_max: self.version.patience() };
-        let (last_success, oldest) = self.version.liveness(now);
-        let seen = Observed { last_success, oldest, probe: self.ended.clone() };
+        let rules = HealthRules { probe_interval, oldest_max: self.version.max_in_flight() };
+        let (last_success, oldest) = self.version.activity(now);
+        let seen = HealthSigns { last_success, oldest, probe: self.ended.clone() };
         if self.probe.is_none() && seen.probe_is_due(&rules, now) {
             let version = Arc::clone(&self.version);
             self.probe = Some(tokio::spawn(async move { version.probe().await }));
         }
-        let ailment = self.version.failure().or_else(|| self.version.pause());
-        self.version.set_ailment(ailment.or_else(|| seen.failing(&rules)))
+        let problem = self.version.failure().or_else(|| self.version.pause());
+        self.version.set_problem(problem.or_else(|| seen.failing(&rules)))
     }
 }

@@ -18,9 +18,8 @@ pub(crate) struct InFlightAges {
     last_success: AtomicU64,
 }
 
-/// The stretch in which a request is counted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stretch(usize);
+pub(crate) struct AgeBucket(usize);
 
 impl InFlightAges {
     /// Ages up to sixty times the length of a stretch can be told apart.
@@ -34,14 +33,14 @@ impl InFlightAges {
     }
 
     /// Counts a request that has come. The result must be passed to `leave`.
-    pub(crate) fn enter(&self, now: Instant) -> Stretch {
+    pub(crate) fn enter(&self, now: Instant) -> AgeBucket {
         let stretch = self.number(now) as usize % STRETCHES;
         self.counts[stretch].fetch_add(1, Relaxed);
-        Stretch(stretch)
+        AgeBucket(stretch)
     }
 
     /// Removes a request that is not in flight any more.
-    pub(crate) fn leave(&self, entered: Stretch) {
+    pub(crate) fn leave(&self, entered: AgeBucket) {
         self.counts[entered.0].fetch_sub(1, Relaxed);
     }
 

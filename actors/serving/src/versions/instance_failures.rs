@@ -23,7 +23,7 @@ pub(crate) struct InstanceFailures {
 impl InstanceFailures {
     /// Notes that an instance has ended. `last_answer` is the time of the version's latest answer. Returns
     /// true if the version must be given up.
-    pub(crate) fn note(&mut self, now: Instant, last_answer: Option<Instant>) -> bool {
+    pub(crate) fn record(&mut self, now: Instant, last_answer: Option<Instant>) -> bool {
         if let (Some(previous), Some(answer)) = (self.at.back(), last_answer)
             && answer > *previous
         {
@@ -51,7 +51,7 @@ mod tests {
         (1..=100).find(|n| {
             let now = began + pause * *n as u32;
             let answered = answers_between.then(|| now - pause / 2);
-            failures.note(now, answered)
+            failures.record(now, answered)
         })
     }
 

@@ -8,13 +8,13 @@ use std::{io, thread};
 
 use ractor::ActorRef;
 
-use super::instance::{Ending, InstanceLife, InstanceMessage};
+use super::instance::{InstanceExit, InstanceLife, InstanceMessage};
 use super::served_version::ServedVersion;
 use crate::engine::runtime::panic_text;
 use crate::engine::session::ModelSession;
 use crate::scheduling::queue::Parked;
 use crate::scheduling::run_slot::RunSlot;
-use crate::scheduling::worker::{Stopped, Worker};
+use crate::scheduling::worker::{BatchWorker, StopReason};
 use crate::traffic::sharded::lock;
 
 /// Starts the threads of all instances of a host, on a thread of its own. A new thread inherits the priority
@@ -86,21 +86,22 @@ impl InstanceThread {
     }
 
     /// Returns `None` if the instance has parked.
-    fn run(self: &Arc<Self>) -> Option<Ending> {
+    fn run(self: &Arc<Self>) -> Option<InstanceExit> {
         loop {
             let kept = lock(&self.session).take();
             let mut open = match kept.map_or_else(|| self.open(), Ok) {
                 Ok(open) => open,
-                Err(reason) => return Some(Ending::Died(reason)),
+                Err(reason) => return Some(InstanceExit::Died(reason)),
             };
-            let mut worker = Worker { version: &self.version, slot: &self.slot, session: &mut open.session };
+            let mut worker =
+                BatchWorker { version: &self.version, slot: &self.slot, session: &mut open.session };
             match catch_unwind(AssertUnwindSafe(|| worker.work())) {
-                Ok(Stopped::Idle) => {}
-                Ok(Stopped::ForGood) => {
-                    return Some(open.session.loss().map_or(Ending::Drained, Ending::Died));
+                Ok(StopReason::Idle) => {}
+                Ok(StopReason::ForGood) => {
+                    return Some(open.session.loss().map_or(InstanceExit::Drained, InstanceExit::Died));
                 }
                 Err(panic) => {
-                    return Some(Ending::Died(format!(
+                    return Some(InstanceExit::Died(format!(
                         "its thread panicked: {}",
                         panic_text(panic.as_ref())
                     )));
@@ -128,11 +129,11 @@ impl InstanceThread {
         {
             let session = lock(&self.session).take();
             drop(session);
-            self.end(Ending::Drained);
+            self.end(InstanceExit::Drained);
         }
     }
 
-    fn end(&self, ending: Ending) {
+    fn end(&self, ending: InstanceExit) {
         self.version.live_workers.fetch_sub(1, Relaxed);
         let _ = self.actor.cast(InstanceMessage::Ended(ending));
     }
@@ -140,17 +141,17 @@ impl InstanceThread {
     fn open(&self) -> Result<OpenSession, String> {
         let plan = &self.version.plan;
         let options = plan.session_options(self.life.device);
-        let _at_work = self.version.suspect.at_work();
+        let _at_work = self.version.suspect.is_working();
         let opened =
             catch_unwind(AssertUnwindSafe(|| ModelSession::open(&plan.runtime, &plan.file, &options)));
         opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref()))).map(|session| self.adopt(session))
     }
 
     fn adopt(&self, session: ModelSession) -> OpenSession {
-        self.life.at_work.store(true, Relaxed);
+        self.life.is_working.store(true, Relaxed);
         // Between runs, nothing else would notice the end of the process.
         let actor = self.actor.clone();
-        session.when_lost(move |reason| drop(actor.cast(InstanceMessage::Ended(Ending::Died(reason)))));
+        session.when_lost(move |reason| drop(actor.cast(InstanceMessage::Ended(InstanceExit::Died(reason)))));
         self.version.open_sessions.fetch_add(1, Relaxed);
         OpenSession { session, version: Arc::clone(&self.version) }
     }
@@ -172,6 +173,6 @@ struct OpenSession {
 impl Drop for OpenSession {
     fn drop(&mut self) {
         self.version.open_sessions.fetch_sub(1, Relaxed);
-        self.version.pulse.doubt();
+        self.version.liveness.mark_suspect();
     }
 }

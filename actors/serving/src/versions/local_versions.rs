@@ -33,8 +33,8 @@ impl LocalVersions {
     }
 
     /// Whether the version is loaded here and works.
-    pub fn is_well(&self, id: VersionId) -> bool {
-        self.by_id.load().get(&id).is_some_and(|version| version.is_well())
+    pub fn is_healthy(&self, id: VersionId) -> bool {
+        self.by_id.load().get(&id).is_some_and(|version| version.is_healthy())
     }
 
     /// Whether requests wait on this node, besides those that run and run next.
@@ -42,8 +42,7 @@ impl LocalVersions {
         self.by_id.load().values().any(|version| version.requests_wait())
     }
 
-    /// Returns the versions that the health monitor must begin to watch.
-    pub(super) fn take_called(&self) -> Vec<VersionId> {
+    pub(super) fn take_unwatched(&self) -> Vec<VersionId> {
         std::mem::take(&mut *lock(&self.called))
     }
 
@@ -61,7 +60,7 @@ impl LocalVersions {
     pub fn insert(&self, id: VersionId, version: &Arc<LoadedVersion>) {
         self.by_id.rcu(|by_id| by_id.update(id, Arc::clone(version)));
         let called = Arc::clone(&self.called);
-        version.pulse().attention.call_when_used(move || lock(&called).push(id));
+        version.liveness().watch_signal.on_use(move || lock(&called).push(id));
         lock(&self.called).push(id);
     }
 

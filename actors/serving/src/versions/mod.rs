@@ -1,7 +1,7 @@
 //! Keeps the versions that are loaded on this node alive, with a tree of actors, and judges their health.
 
-pub mod account;
 pub mod crashes;
+pub(super) mod example_input;
 pub(super) mod golden_requests;
 pub(super) mod health_monitor;
 pub mod host;
@@ -10,10 +10,10 @@ pub(super) mod instance;
 pub(super) mod instance_failures;
 pub(super) mod instance_thread;
 pub mod local_versions;
-pub(super) mod own_sample;
+pub mod request_timer;
 pub(super) mod served_version;
 pub(super) mod supervisor;
 pub(super) mod version_actor;
 pub(super) mod version_health;
-pub(super) mod version_pulse;
+pub(super) mod version_liveness;
 pub(super) mod warm_up;

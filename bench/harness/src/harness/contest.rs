@@ -6,26 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use starling_bench::figures::{Measurement, Row, Sample};
+use starling_bench::figures::{Figure, LoadSeries, Sample};
 use starling_bench::generator;
-use starling_bench::load::{LoadSpec, Protocol};
-use starling_bench::outcome::Outcome;
+use starling_bench::load::{LoadProtocol, LoadSpec};
+use starling_bench::outcome::BenchResult;
 use starling_bench::payload::{Inputs, Payload, random_request};
-use starling_bench::server::{ServedModel, ServerTimes, Signature};
-use starling_chaos::site::Site;
+use starling_bench::server::{ModelInputs, ServedModel, ServerTimes};
+use starling_chaos::site::TestPaths;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::machine;
-use super::models::Models;
+use super::models::ModelPaths;
 use super::raw::{NO_REPORTS, RawReport};
 
 /// Number of different requests. With a single one, a cache could distort the result.
 const REQUESTS: u64 = 8;
 
-/// Number and durations of the measurements.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct RoundConfig {
     /// Rounds in which the contestants alternate.
     pub rounds: usize,
     /// Duration of the load before each measurement, which is not counted.
@@ -40,7 +39,7 @@ pub struct Pace {
     pub around_switch: Duration,
 }
 
-impl Pace {
+impl RoundConfig {
     /// Pace for results that are published.
     pub fn full(rounds: usize, seconds: f64) -> Self {
         Self {
@@ -66,30 +65,28 @@ impl Pace {
     }
 }
 
-/// Result of a scenario.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct ScenarioResult {
     /// Figures with their requirements.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Figure>,
     /// Measurements that the figures are computed from.
-    pub measurements: Vec<Measurement>,
+    pub measurements: Vec<LoadSeries>,
 }
 
 /// State that all scenarios share.
 pub struct Bench {
-    pub pace: Pace,
+    pub pace: RoundConfig,
     /// Paths of binaries and libraries.
-    pub site: Site,
+    pub site: TestPaths,
     /// Another build to compare this one with.
     pub against: Option<PathBuf>,
-    pub models: Models,
+    pub models: ModelPaths,
     /// Runs the requests to servers that are not measured. It is idle during measurements.
     pub runtime: Runtime,
     folder: TempDir,
 }
 
-/// A contestant with its load.
-pub struct Entry {
+pub struct BenchEntry {
     /// Name of the contestant and its load in the table.
     pub name: String,
     /// Model and server that get the requests.
@@ -101,21 +98,19 @@ pub struct Entry {
     pub load: LoadSpec,
 }
 
-/// Result of an entry in one round.
-pub struct Turn {
+pub struct RoundSample {
     /// Summary.
     pub sample: Sample,
-    /// Complete outcome.
-    pub outcome: Outcome,
+    pub outcome: BenchResult,
 }
 
 impl Bench {
     /// Finds the required files, and writes the generated models to a temporary folder.
-    pub fn new(pace: Pace, against: Option<PathBuf>) -> Result<Self> {
-        let site = Site::find()?;
+    pub fn new(pace: RoundConfig, against: Option<PathBuf>) -> Result<Self> {
+        let site = TestPaths::find()?;
         let folder = tempfile::Builder::new().prefix("starling-bench-").tempdir()?;
         let checkout = site.models.parent().and_then(Path::parent).context("the models have no checkout")?;
-        let models = Models::make(checkout, folder.path())?;
+        let models = ModelPaths::make(checkout, folder.path())?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         Ok(Self { pace, site, against, models, runtime, folder })
     }
@@ -132,13 +127,18 @@ impl Bench {
     }
 
     /// Signature of a served model, read over gRPC.
-    pub fn signature(&self, served: &ServedModel) -> Result<Signature> {
+    pub fn signature(&self, served: &ServedModel) -> Result<ModelInputs> {
         let context = || format!("{} at {}", served.model, served.server);
         self.runtime.block_on(served.signature()).with_context(context)
     }
 
     /// Requests with one random row each. They are the same for all contestants.
-    pub fn payload(&self, protocol: Protocol, server: &str, signature: &Signature) -> Result<Arc<Payload>> {
+    pub fn payload(
+        &self,
+        protocol: LoadProtocol,
+        server: &str,
+        signature: &ModelInputs,
+    ) -> Result<Arc<Payload>> {
         let inputs = Inputs { batch: 1, ..Inputs::default() };
         let requests: Vec<_> =
             (0..REQUESTS).map(|seed| random_request(signature, &inputs, seed)).collect::<Result<_, _>>()?;
@@ -146,7 +146,7 @@ impl Bench {
     }
 
     /// Measures an entry once. Failed requests are counted, and do not end the measurement.
-    pub fn turn(&self, entry: &Entry) -> Result<Turn> {
+    pub fn turn(&self, entry: &BenchEntry) -> Result<RoundSample> {
         let spent = || entry.pid.map_or(Ok(Duration::ZERO), machine::processor_time);
         // An echo server has no statistics.
         let before = self.runtime.block_on(entry.served.statistics());
@@ -161,12 +161,12 @@ impl Bench {
         let requests = outcome.answered_since_start.max(1) as f64;
         let server_cpu_us = spent.as_secs_f64() * 1e6 / requests;
         let sample = Sample { server_cpu_us, ..Sample::of(&outcome) };
-        Ok(Turn { sample, outcome })
+        Ok(RoundSample { sample, outcome })
     }
 
     /// Measures an entry for which no request should fail. Failures are reported at once, and added to the
     /// table.
-    pub fn expectant_turn(&self, entry: &Entry) -> Result<Turn> {
+    pub fn expectant_turn(&self, entry: &BenchEntry) -> Result<RoundSample> {
         let turn = self.turn(entry)?;
         for (code, failures) in &turn.outcome.errors {
             let count = failures.count;
@@ -182,8 +182,8 @@ impl Bench {
     pub fn alternate<const N: usize>(
         &self,
         scenario: &str,
-        entries: &[Entry; N],
-    ) -> Result<[Measurement; N]> {
+        entries: &[BenchEntry; N],
+    ) -> Result<[LoadSeries; N]> {
         self.alternate_with(scenario, entries, |_, _| Ok(()))
     }
 
@@ -191,18 +191,18 @@ impl Bench {
     pub fn alternate_with<const N: usize>(
         &self,
         scenario: &str,
-        entries: &[Entry; N],
-        look: impl FnMut(usize, &Outcome) -> Result<()>,
-    ) -> Result<[Measurement; N]> {
-        let mut measurements = entries.each_ref().map(|entry| Measurement::new(scenario, &entry.name));
+        entries: &[BenchEntry; N],
+        look: impl FnMut(usize, &BenchResult) -> Result<()>,
+    ) -> Result<[LoadSeries; N]> {
+        let mut measurements = entries.each_ref().map(|entry| LoadSeries::new(scenario, &entry.name));
         self.take_turns(entries, &mut measurements, look)?;
         Ok(measurements)
     }
 
     /// Does the same for any number of entries.
-    pub fn alternate_all(&self, scenario: &str, entries: &[Entry]) -> Result<Vec<Measurement>> {
+    pub fn alternate_all(&self, scenario: &str, entries: &[BenchEntry]) -> Result<Vec<LoadSeries>> {
         let mut measurements: Vec<_> =
-            entries.iter().map(|entry| Measurement::new(scenario, &entry.name)).collect();
+            entries.iter().map(|entry| LoadSeries::new(scenario, &entry.name)).collect();
         self.take_turns(entries, &mut measurements, |_, _| Ok(()))?;
         Ok(measurements)
     }
@@ -212,13 +212,13 @@ impl Bench {
     pub fn alternate_beside_sessions<const N: usize>(
         &self,
         scenario: &str,
-        entries: &[Entry; N],
+        entries: &[BenchEntry; N],
         model: &Path,
         batch: usize,
-    ) -> Result<([Measurement; N], Measurement)> {
+    ) -> Result<([LoadSeries; N], LoadSeries)> {
         let cores = self.cores();
         let name = format!("session loop of {scenario}, {cores} threads, batches of {batch}, rows");
-        let mut sessions = Measurement::new(scenario, &name);
+        let mut sessions = LoadSeries::new(scenario, &name);
         let measurements = self.alternate_with(scenario, entries, |entry, _| {
             if entry == 0 {
                 let report = self.raw(model, cores, batch, self.pace.duration)?;
@@ -231,9 +231,9 @@ impl Bench {
 
     fn take_turns(
         &self,
-        entries: &[Entry],
-        measurements: &mut [Measurement],
-        mut look: impl FnMut(usize, &Outcome) -> Result<()>,
+        entries: &[BenchEntry],
+        measurements: &mut [LoadSeries],
+        mut look: impl FnMut(usize, &BenchResult) -> Result<()>,
     ) -> Result<()> {
         for round in 1..=self.pace.rounds {
             eprintln!("  round {round} of {}", self.pace.rounds);

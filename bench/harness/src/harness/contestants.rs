@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
-use starling_bench::access::Access;
-use starling_bench::load::Protocol;
+use starling_bench::access::ServerAccess;
+use starling_bench::load::LoadProtocol;
 use starling_bench::payload::{Inputs, Payload, random_request};
-use starling_bench::server::{ServedModel, Signature};
+use starling_bench::server::{ModelInputs, ServedModel};
 use starling_chaos::admin::Admin;
-use starling_chaos::cluster::{Cluster, ClusterConfig};
-use starling_chaos::site::Site;
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
+use starling_chaos::site::TestPaths;
 use starling_chaos::{rollouts, wait};
 use starling_proto::admin::{BatchingSettings, InstanceMode, VersionSettings};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 
-use super::contest::{Bench, Entry};
+use super::contest::{Bench, BenchEntry};
 
 const READY_LIMIT: Duration = Duration::from_secs(120);
 /// Label of a model's first version.
@@ -31,7 +31,7 @@ pub const FIRST: &str = "v1";
 /// A cluster of Starling nodes.
 pub struct Starling<'a> {
     bench: &'a Bench,
-    cluster: Cluster,
+    cluster: TestCluster,
     nodes: usize,
 }
 
@@ -41,12 +41,11 @@ impl<'a> Starling<'a> {
         Self::start_build(bench, &bench.site.binary, nodes)
     }
 
-    /// Starts a cluster with this binary.
     pub fn start_build(bench: &'a Bench, binary: &Path, nodes: usize) -> Result<Self> {
-        let site = Site { binary: std::path::absolute(binary)?, ..bench.site.clone() };
+        let site = TestPaths { binary: std::path::absolute(binary)?, ..bench.site.clone() };
         // These are the default election timeouts of a node.
         let config = ClusterConfig::brisk();
-        let cluster = bench.runtime.block_on(Cluster::start(&site, config, nodes))?;
+        let cluster = bench.runtime.block_on(TestCluster::start(&site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }
 
@@ -54,7 +53,7 @@ impl<'a> Starling<'a> {
     pub fn start_with(bench: &'a Bench, nodes: usize, flags: &[&OsStr]) -> Result<Self> {
         let mut config = ClusterConfig::brisk();
         config.args.extend(flags.iter().map(|flag| flag.to_string_lossy().into_owned()));
-        let cluster = bench.runtime.block_on(Cluster::start(&bench.site, config, nodes))?;
+        let cluster = bench.runtime.block_on(TestCluster::start(&bench.site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }
 
@@ -62,11 +61,10 @@ impl<'a> Starling<'a> {
     pub fn start_in(bench: &'a Bench, nodes: usize, environment: &[(&str, &str)]) -> Result<Self> {
         let with = |config: ClusterConfig, (name, value): &(&str, &str)| config.env(name, *value);
         let config = environment.iter().fold(ClusterConfig::brisk(), with);
-        let cluster = bench.runtime.block_on(Cluster::start(&bench.site, config, nodes))?;
+        let cluster = bench.runtime.block_on(TestCluster::start(&bench.site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }
 
-    /// Creates a token with this role.
     pub fn token(&mut self, name: &str, role: &str) -> Result<String> {
         let words = ["token", "create", name, "--role", role];
         let said = self.bench.runtime.block_on(rollouts::starling(&mut self.cluster, &words))?;
@@ -109,7 +107,6 @@ impl<'a> Starling<'a> {
         self.push(model, FIRST, file, settings, nodes)
     }
 
-    /// Address of a node's metrics.
     pub fn metrics_address(&mut self, node: usize) -> std::net::SocketAddr {
         self.cluster.node(node).metrics()
     }
@@ -121,23 +118,29 @@ impl<'a> Starling<'a> {
     }
 
     /// A model on a node.
-    pub fn served(&mut self, node: usize, protocol: Protocol, model: &str) -> ServedModel {
+    pub fn served(&mut self, node: usize, protocol: LoadProtocol, model: &str) -> ServedModel {
         let node = self.cluster.node(node);
         let server = match protocol {
-            Protocol::Grpc => node.grpc(),
-            Protocol::Rest | Protocol::RestBinary => node.rest(),
+            LoadProtocol::Grpc => node.grpc(),
+            LoadProtocol::Rest | LoadProtocol::RestBinary => node.rest(),
         };
         let (server, version) = (server.to_string(), String::new());
-        ServedModel { server, protocol, model: model.to_owned(), version, access: Access::default() }
+        ServedModel { server, protocol, model: model.to_owned(), version, access: ServerAccess::default() }
     }
 
     /// Load of this number of clients on a model of a node.
-    pub fn entry(&mut self, node: usize, protocol: Protocol, model: &str, clients: usize) -> Result<Entry> {
-        let asked = self.served(node, Protocol::Grpc, model);
+    pub fn entry(
+        &mut self,
+        node: usize,
+        protocol: LoadProtocol,
+        model: &str,
+        clients: usize,
+    ) -> Result<BenchEntry> {
+        let asked = self.served(node, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&asked)?;
         let served = self.served(node, protocol, model);
         let payload = self.bench.payload(protocol, &served.server, &signature)?;
-        Ok(Entry {
+        Ok(BenchEntry {
             name: format!("starling, {model} over {}, {}", protocol.name(), counted(clients)),
             served,
             pid: Some(self.pid(node)),
@@ -148,19 +151,19 @@ impl<'a> Starling<'a> {
 
     /// Answer of a model to a random row.
     pub fn answer_of(&mut self, model: &str) -> Result<ModelInferResponse> {
-        let served = self.served(0, Protocol::Grpc, model);
+        let served = self.served(0, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&served)?;
         self.bench.runtime.block_on(ask_once(&served.server, &signature))
     }
 
     /// Starts an echo server that returns the recorded answer of this model.
-    pub fn echo_of(&mut self, model: &str) -> Result<Reference> {
+    pub fn echo_of(&mut self, model: &str) -> Result<Baseline> {
         self.echo_with(model, "echo", &[])
     }
 
     /// Starts an echo server with additional flags.
-    pub fn echo_with(&mut self, model: &str, name: &'static str, flags: &[&OsStr]) -> Result<Reference> {
-        let served = self.served(0, Protocol::Grpc, model);
+    pub fn echo_with(&mut self, model: &str, name: &'static str, flags: &[&OsStr]) -> Result<Baseline> {
+        let served = self.served(0, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&served)?;
         let mut answer = self.answer_of(model)?;
         // The additional parameters are part of Starling's cost, so the echo server leaves them out.
@@ -168,7 +171,7 @@ impl<'a> Starling<'a> {
         let file = self.bench.file(&format!("answer-of-{model}"));
         std::fs::write(&file, answer.encode_to_vec())?;
         let arguments = ["echo".as_ref(), "--answer".as_ref(), file.as_os_str()];
-        Reference::start(self.bench, name, &signature, &[&arguments, flags].concat())
+        Baseline::start(self.bench, name, &signature, &[&arguments, flags].concat())
     }
 
     /// Limits a model to one node. Returns the index of that node once the others have unloaded the model.
@@ -197,7 +200,7 @@ impl<'a> Starling<'a> {
     }
 }
 
-async fn ask_once(server: &str, signature: &Signature) -> Result<ModelInferResponse> {
+async fn ask_once(server: &str, signature: &ModelInputs) -> Result<ModelInferResponse> {
     let request = random_request(signature, &Inputs { batch: 1, ..Inputs::default() }, 0)?;
     let mut client = GrpcInferenceServiceClient::connect(format!("http://{server}")).await?;
     Ok(client.model_infer(request).await?.into_inner())
@@ -215,7 +218,7 @@ impl Drop for Running {
 }
 
 /// A server that is part of this program, and that Starling is compared with.
-pub struct Reference {
+pub struct Baseline {
     name: &'static str,
     process: Running,
     server: String,
@@ -223,9 +226,14 @@ pub struct Reference {
     payload: Arc<Payload>,
 }
 
-impl Reference {
+impl Baseline {
     /// Starts this program with arguments for a server that prints its address.
-    fn start(bench: &Bench, name: &'static str, signature: &Signature, arguments: &[&OsStr]) -> Result<Self> {
+    fn start(
+        bench: &Bench,
+        name: &'static str,
+        signature: &ModelInputs,
+        arguments: &[&OsStr],
+    ) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut process = Running(command.spawn().with_context(|| format!("cannot start the {name}"))?);
@@ -234,20 +242,20 @@ impl Reference {
         BufReader::new(stdout).read_line(&mut address)?;
         let server = address.trim_end().to_owned();
         ensure!(!server.is_empty(), "the {name} ended before it listened");
-        let payload = bench.payload(Protocol::Grpc, &server, signature)?;
+        let payload = bench.payload(LoadProtocol::Grpc, &server, signature)?;
         Ok(Self { name, process, server, model: signature.model.clone(), payload })
     }
 
     /// Load of this number of clients.
-    pub fn entry(&self, bench: &Bench, clients: usize) -> Entry {
-        Entry {
+    pub fn entry(&self, bench: &Bench, clients: usize) -> BenchEntry {
+        BenchEntry {
             name: format!("{} of {}, {}", self.name, self.model, counted(clients)),
             served: ServedModel {
                 server: self.server.clone(),
-                protocol: Protocol::Grpc,
+                protocol: LoadProtocol::Grpc,
                 model: self.model.clone(),
                 version: String::new(),
-                access: Access::default(),
+                access: ServerAccess::default(),
             },
             pid: Some(self.process.0.id()),
             payload: self.payload.clone(),
@@ -260,12 +268,10 @@ fn counted(clients: usize) -> String {
     if clients == 1 { "1 client".to_owned() } else { format!("{clients} clients") }
 }
 
-/// Default settings.
 pub fn by_default() -> VersionSettings {
     VersionSettings::default()
 }
 
-/// Settings with this instance mode.
 pub fn mode(mode: InstanceMode) -> VersionSettings {
     VersionSettings { mode: mode.into(), ..VersionSettings::default() }
 }

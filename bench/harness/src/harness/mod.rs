@@ -16,9 +16,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use starling_bench::figures::{self, Asked, Figures, Measurement, Row, Unmeasured};
+use starling_bench::figures::{self, Figure, Figures, Goal, LoadSeries, Unmeasured};
 
-use contest::{Bench, Pace};
+use contest::{Bench, RoundConfig};
 use scenario::Scenario;
 
 #[derive(Debug, Args)]
@@ -26,7 +26,7 @@ use scenario::Scenario;
 Example: starling-bench run --only tiny,mlp --json figures.json
 The binary under test is the `starling` beside this one, or STARLING_BIN;
 ONNX Runtime is found by ORT_DYLIB_PATH or in the checkout's cache.")]
-pub struct RunArgs {
+pub struct HarnessArgs {
     /// Another `starling` to measure beside this one, and nothing else unless --only says so
     #[arg(long, value_name = "BINARY")]
     against: Option<PathBuf>,
@@ -55,13 +55,13 @@ pub struct RunArgs {
 
 /// Row with the number of failed requests. If there are any, the ratios are less reliable. `None` if there
 /// are no failures, or if they are expected.
-fn failures_row(scenario: Scenario, measurements: &[Measurement]) -> Option<Row> {
+fn failures_row(scenario: Scenario, measurements: &[LoadSeries]) -> Option<Figure> {
     if scenario.expects_failures() {
         return None;
     }
     let samples = measurements.iter().flat_map(|measurement| &measurement.rounds);
     let failed = samples.map(|sample| sample.failed).sum::<u64>();
-    let row = |failed| Row::new(&scenario.to_string(), "failed requests", Asked::AtMost(0.0), vec![failed]);
+    let row = |failed| Figure::new(&scenario.to_string(), "failed requests", Goal::AtMost(0.0), vec![failed]);
     (failed > 0).then(|| row(failed as f64))
 }
 
@@ -73,8 +73,9 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the scenarios and prints the table. If a scenario fails, it is reported, and the others still run.
-pub fn run(args: &RunArgs) -> Result<()> {
-    let mut pace = if args.quick { Pace::quick() } else { Pace::full(args.rounds as usize, args.seconds) };
+pub fn run(args: &HarnessArgs) -> Result<()> {
+    let mut pace =
+        if args.quick { RoundConfig::quick() } else { RoundConfig::full(args.rounds as usize, args.seconds) };
     pace.connections = args.connections;
     let machine = machine::read()?;
     let bench = Bench::new(pace, args.against.clone())?;

@@ -16,9 +16,8 @@ const SLOW_OUTPUTS: usize = 16;
 /// A row takes some milliseconds on most cores. On faster ones, `write_slow` adds layers.
 pub const SLOW_LAYERS: usize = 96;
 
-/// Paths of the ONNX files.
 #[derive(Debug, Clone)]
-pub struct Models {
+pub struct ModelPaths {
     /// 64 → 8, a single matrix, so the server takes most of the time.
     pub tiny: PathBuf,
     /// 512 → 1024 → 1024 → 16.
@@ -31,7 +30,7 @@ pub struct Models {
     pub slow: PathBuf,
 }
 
-impl Models {
+impl ModelPaths {
     /// Writes the generated models to `folder`, and uses the others from `checkout`.
     pub fn make(checkout: &Path, folder: &Path) -> Result<Self> {
         let models = Self {

@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use starling_bench::access::Access;
-use starling_bench::load::Protocol;
-use starling_bench::server::{ServedModel, Signature};
-use starling_chaos::kept_port::KeptPort;
+use starling_bench::access::ServerAccess;
+use starling_bench::load::LoadProtocol;
+use starling_bench::server::{ModelInputs, ServedModel};
+use starling_chaos::reserved_port::ReservedPort;
 use starling_chaos::wait;
 
 use super::contest::Bench;
@@ -34,7 +34,7 @@ pub struct Triton {
 impl Triton {
     /// Starts a server with these models, each given by its name and file. When this returns, the models are
     /// ready. Each of them must have one FP32 input and one FP32 output.
-    pub fn start(bench: &Bench, models: &[(&Signature, &str, i64, &Path)]) -> Result<Self> {
+    pub fn start(bench: &Bench, models: &[(&ModelInputs, &str, i64, &Path)]) -> Result<Self> {
         let packages = std::env::var_os(FOLDER_VARIABLE)
             .map(PathBuf::from)
             .with_context(|| format!("{FOLDER_VARIABLE} is not set; `make bench-triton` sets it"))?;
@@ -47,7 +47,7 @@ impl Triton {
         // Both ports are reserved at the same time, so that they differ. They are released before the start,
         // since the server may not accept a shared port.
         let (grpc, http) = {
-            let kept = (KeptPort::on(Ipv4Addr::LOCALHOST)?, KeptPort::on(Ipv4Addr::LOCALHOST)?);
+            let kept = (ReservedPort::on(Ipv4Addr::LOCALHOST)?, ReservedPort::on(Ipv4Addr::LOCALHOST)?);
             (kept.0.port, kept.1.port)
         };
         let log = bench.file("triton.log");
@@ -86,14 +86,13 @@ impl Triton {
         Ok(())
     }
 
-    /// A model on this server.
     pub fn served(&self, model: &str) -> ServedModel {
         ServedModel {
             server: self.server.clone(),
-            protocol: Protocol::Grpc,
+            protocol: LoadProtocol::Grpc,
             model: model.to_owned(),
             version: String::new(),
-            access: Access::default(),
+            access: ServerAccess::default(),
         }
     }
 }
@@ -128,7 +127,7 @@ fn put_stub_beside_backend(server_folder: &Path) -> Result<()> {
 fn write_model(
     repository: &Path,
     packages: &Path,
-    signature: &Signature,
+    signature: &ModelInputs,
     output: &str,
     columns_out: i64,
     file: &Path,

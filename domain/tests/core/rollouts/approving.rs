@@ -1,6 +1,6 @@
 //! Tests the decisions of people: approving a stage, and overruling the plan.
 
-use starling_domain::rollouts::{Ending, RolloutEvent, RolloutPhase};
+use starling_domain::rollouts::{RolloutEvent, RolloutOutcome, RolloutPhase};
 use starling_domain::{Event, Rejection};
 
 use crate::log::Log;
@@ -73,7 +73,7 @@ fn to_promote_any_other_stage_ends_it_at_once() {
     log.accept(promote_fully("trial"));
     assert_eq!((log.weights(), log.trial().stage), (vec![(2, WHOLE)], 2));
     log.accept(promote("trial"));
-    assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: Ending::Promoted, .. }));
+    assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }));
 }
 
 #[test]

@@ -7,10 +7,10 @@ use starling_domain::rollouts::{EPOCHS_KEPT_MAX, RewardSum};
 use starling_domain::{Command, LogTime, RolloutCommand, State};
 
 use crate::log::{Log, SECOND_MICROS, join, raise};
-use crate::plans::{NODE, Plan, ab_test, abort, arm, bandit, feedback, publish, set_arms, start, totals};
+use crate::plans::{NODE, TestPlan, ab_test, abort, arm, bandit, feedback, publish, set_arms, start, totals};
 
 /// A log at feature level 7 with a plan that has just begun.
-fn running(plan: Plan) -> Log {
+fn running(plan: TestPlan) -> Log {
     let mut log = Log::for_rollouts();
     log.accept(join(1, 7));
     log.accept(raise(7));
@@ -148,7 +148,7 @@ fn any_sums() -> impl Strategy<Value = Vec<(u32, i64)>> {
 
 /// The bytes of the state after rewards arrived in this order. The last seconds were taken back after half of
 /// the rewards, and the rollout ended after three quarters.
-fn folded(plan: Plan, sums: &[(u32, i64)]) -> Vec<u8> {
+fn folded(plan: TestPlan, sums: &[(u32, i64)]) -> Vec<u8> {
     let mut log = running(plan);
     log.wait(5_000);
     let newest = present(&log);

@@ -7,14 +7,14 @@ use starling_domain::{Command, Event, FeatureLevel, Ordinal, Rejection, RolloutC
 
 use crate::golden_rollouts::resolved;
 use crate::log::{Log, join, ppm, raise};
-use crate::plans::{Plan, canary, gate, start};
+use crate::plans::{TestPlan, canary, gate, start};
 
-fn described(text: &str) -> Plan {
-    Plan { description: text.parse().unwrap(), ..canary() }
+fn described(text: &str) -> TestPlan {
+    TestPlan { description: text.parse().unwrap(), ..canary() }
 }
 
 /// Plans with the fields of feature level 5, and without.
-fn plans() -> [(&'static str, Plan); 2] {
+fn plans() -> [(&'static str, TestPlan); 2] {
     let text = "Trained on June.\nFragen an Jörg.";
     let mut windows = described(text);
     windows.gates = vec![gate(GateTest::ErrorRate { max: ppm(10_000) })];
@@ -23,7 +23,7 @@ fn plans() -> [(&'static str, Plan); 2] {
 }
 
 pub fn commands() -> Vec<(String, Command)> {
-    let command = |(suffix, plan): (_, Plan)| {
+    let command = |(suffix, plan): (_, TestPlan)| {
         let command =
             RolloutCommand::Start { name: "trial".parse().unwrap(), spec: Box::new(plan), again: false };
         (format!("command-0701-v3{suffix}"), Command::Rollout(command))
@@ -32,7 +32,7 @@ pub fn commands() -> Vec<(String, Command)> {
 }
 
 pub fn events() -> Vec<(String, Event)> {
-    let event = |(suffix, plan): (_, Plan)| {
+    let event = |(suffix, plan): (_, TestPlan)| {
         let weights = vec![(Ordinal::new(1), ppm(1_000_000))];
         let name = "trial".parse().unwrap();
         let event = RolloutEvent::RolloutStarted { name, spec: resolved(&plan), weights };

@@ -1,6 +1,6 @@
 //! Tests how rollouts end, and how a finished rollout is undone.
 
-use starling_domain::rollouts::{Ending, RolloutPhase};
+use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{Ordinal, Rejection};
 
 use crate::log::{Log, configure_route, delete_version, model, ppm, rule, set_route};
@@ -9,7 +9,7 @@ use crate::plans::{
     promote_winner, resume, roll_back, set_arms, start, undo,
 };
 
-fn ending(log: &Log) -> Ending {
+fn ending(log: &Log) -> RolloutOutcome {
     match log.trial().phase {
         RolloutPhase::Finished { ending, .. } => ending,
         phase => panic!("{phase:?}"),
@@ -20,7 +20,7 @@ fn promoted() -> Log {
     let mut log = Log::running(canary());
     log.accept(promote_fully("trial"));
     log.accept(promote("trial"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], Ending::Promoted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], RolloutOutcome::Promoted));
     log
 }
 
@@ -31,7 +31,7 @@ fn abort_gives_the_stable_version_everything_back_in_one_entry() {
     assert_eq!(log.weights(), [(2, WHOLE)]);
     let events = log.accept(abort("trial"));
     assert_eq!(events.len(), 1);
-    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], Ending::Aborted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Aborted));
     assert!(log.state.rollouts.owner_of(&model("digits")).is_none());
     assert_eq!(log.trial().after, [(Ordinal::new(1), ppm(WHOLE))]);
 }
@@ -41,13 +41,13 @@ fn abort_works_while_paused_and_while_held() {
     let mut log = Log::running(canary());
     log.accept(pause("trial"));
     log.accept(abort("trial"));
-    assert_eq!(ending(&log), Ending::Aborted);
+    assert_eq!(ending(&log), RolloutOutcome::Aborted);
 
     let mut log = Log::running(canary());
     let step = log.step();
     log.accept(hold(step));
     log.accept(abort("trial"));
-    assert_eq!(ending(&log), Ending::Aborted);
+    assert_eq!(ending(&log), RolloutOutcome::Aborted);
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn nothing_can_be_done_to_a_rollout_that_is_over() {
 fn undo_of_a_promotion_returns_to_what_was_before() {
     let mut log = promoted();
     log.accept(undo("trial"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], Ending::Undone));
+    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Undone));
     log.find_unchanged(undo("trial"));
 }
 
@@ -83,7 +83,7 @@ fn undo_of_a_promotion_returns_to_what_was_before() {
 fn undo_of_what_is_not_over_aborts_it_and_of_what_changed_nothing_changes_nothing() {
     let mut log = Log::running(canary());
     log.accept(undo("trial"));
-    assert_eq!(ending(&log), Ending::Aborted);
+    assert_eq!(ending(&log), RolloutOutcome::Aborted);
     log.find_unchanged(undo("trial"));
 
     let mut log = Log::running(canary());

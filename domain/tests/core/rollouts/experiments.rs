@@ -1,7 +1,9 @@
 //! A/B tests and bandits: arms, winners, and weights that follow rewards.
 
 use starling_domain::bucket::Bucket;
-use starling_domain::rollouts::{EPOCHS_KEPT_MAX, Ending, INTERVALS_KEPT_MAX, RolloutPhase, SpecProblem};
+use starling_domain::rollouts::{
+    EPOCHS_KEPT_MAX, INTERVALS_KEPT_MAX, RolloutOutcome, RolloutPhase, SpecProblem,
+};
 use starling_domain::{Ordinal, Rejection, VersionRef};
 
 use crate::log::{Log, model, ppm, request_id};
@@ -10,7 +12,7 @@ use crate::plans::{
     publish, set_arms, start,
 };
 
-fn ending(log: &Log) -> Ending {
+fn ending(log: &Log) -> RolloutOutcome {
     match log.trial().phase {
         RolloutPhase::Finished { ending, .. } => ending,
         phase => panic!("{phase:?}"),
@@ -42,13 +44,13 @@ fn the_winner_gets_everything_and_without_one_the_stable_version_does() {
     let mut log = Log::running(ab_test());
     let step = log.step();
     log.accept(conclude(step, Some(2)));
-    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], Ending::Promoted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], RolloutOutcome::Promoted));
 
     for winner in [None, Some(1)] {
         let mut log = Log::running(ab_test());
         let step = log.step();
         log.accept(conclude(step, winner));
-        assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], Ending::Completed));
+        assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Completed));
     }
 }
 
@@ -70,11 +72,11 @@ fn a_person_who_promotes_an_experiment_names_the_winner() {
     assert_eq!(log.refuse(promote("trial")), Rejection::WinnerNeeded("trial".parse().unwrap()));
     assert!(matches!(log.refuse(promote_winner("trial", "v3")), Rejection::NoSuchArm { .. }));
     log.accept(promote_winner("trial", "v2"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], Ending::Promoted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], RolloutOutcome::Promoted));
 
     let mut log = Log::running(ab_test());
     log.accept(promote_winner("trial", "v1"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], Ending::Completed));
+    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Completed));
 }
 
 #[test]

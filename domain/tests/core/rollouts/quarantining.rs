@@ -1,16 +1,16 @@
 //! Tests quarantine: a bad arm gets no more requests, and the other arms continue.
 
-use starling_domain::rollouts::{Ending, RolloutEvent, RolloutPhase, SpecProblem};
+use starling_domain::rollouts::{RolloutEvent, RolloutOutcome, RolloutPhase, SpecProblem};
 use starling_domain::{Event, FeatureLevel, Ordinal, Rejection};
 
 use crate::log::{Log, join, ppm, raise};
 use crate::plans::{
-    PERCENT, Plan, WHOLE, ab_test, arm, bandit, canary, feedback, pause, promote_winner, publish, quarantine,
-    set_arms, start,
+    PERCENT, TestPlan, WHOLE, ab_test, arm, bandit, canary, feedback, pause, promote_winner, publish,
+    quarantine, set_arms, start,
 };
 
 /// Gives the plan arms with 20 %, 30 % and 50 %. The first one is the stable version.
-fn three_arms(mut plan: Plan) -> Log {
+fn three_arms(mut plan: TestPlan) -> Log {
     use starling_domain::rollouts::spec::Strategy;
     let arms = vec![arm("old", "v1", 20), arm("new", "v2", 30), arm("third", "v3", 50)];
     match &mut plan.strategy {
@@ -57,7 +57,7 @@ fn when_only_the_stable_version_is_left_the_rollout_is_rolled_back() {
     log.accept(quarantine(step, &[2]));
     let step = log.step();
     log.accept(quarantine(step, &[3]));
-    assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: Ending::RolledBack, .. }));
+    assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: RolloutOutcome::RolledBack, .. }));
     assert_eq!(log.weights(), [(1, WHOLE)]);
 
     let mut log = three_arms(ab_test());

@@ -12,15 +12,16 @@ use starling_domain::{Rejection, Signature, VersionRef};
 
 use crate::log::{Log, mark_ready, ppm, register_with, set_route, signature};
 use crate::plans::{
-    PERCENT, Plan, WHOLE, ab_test, arm, bandit, blue_green, canary, gate, reward, shadowing, start, version,
+    PERCENT, TestPlan, WHOLE, ab_test, arm, bandit, blue_green, canary, gate, reward, shadowing, start,
+    version,
 };
 
 /// Returns the field that is wrong in a plan, and the problem.
-fn problem(plan: Plan) -> (String, SpecProblem) {
+fn problem(plan: TestPlan) -> (String, SpecProblem) {
     problem_in(&mut Log::for_rollouts(), plan)
 }
 
-fn problem_in(log: &mut Log, plan: Plan) -> (String, SpecProblem) {
+fn problem_in(log: &mut Log, plan: TestPlan) -> (String, SpecProblem) {
     match log.refuse(start("trial", plan)) {
         Rejection::InvalidRollout { rollout, field, problem } => {
             assert_eq!(rollout.as_str(), "trial");
@@ -34,43 +35,43 @@ fn out_of_range(found: i64, min: i64, max: i64) -> SpecProblem {
     SpecProblem::OutOfRange { found, min, max }
 }
 
-fn with_steps(percent: &[u32]) -> Plan {
+fn with_steps(percent: &[u32]) -> TestPlan {
     let step = |percent: &u32| CanaryStep {
         weight: ppm(percent * PERCENT),
         pause: Pause::UntilApproved,
         gates: vec![],
     };
     let steps = percent.iter().map(step).collect();
-    Plan { strategy: Strategy::Canary { to: version("v2"), steps }, ..canary() }
+    TestPlan { strategy: Strategy::Canary { to: version("v2"), steps }, ..canary() }
 }
 
-fn with_experiment(change: impl FnOnce(&mut Experiment<VersionRef>)) -> Plan {
+fn with_experiment(change: impl FnOnce(&mut Experiment<VersionRef>)) -> TestPlan {
     let mut plan = ab_test();
     let Strategy::AbTest(experiment) = &mut plan.strategy else { unreachable!() };
     change(experiment);
     plan
 }
 
-fn with_arms(arms: Vec<Arm<VersionRef>>) -> Plan {
+fn with_arms(arms: Vec<Arm<VersionRef>>) -> TestPlan {
     with_experiment(|experiment| experiment.arms = arms)
 }
 
-fn with_bandit(change: impl FnOnce(&mut Bandit<VersionRef>)) -> Plan {
+fn with_bandit(change: impl FnOnce(&mut Bandit<VersionRef>)) -> TestPlan {
     let mut plan = bandit();
     let Strategy::Bandit(found) = &mut plan.strategy else { unreachable!() };
     change(found);
     plan
 }
 
-fn with_validation(change: impl FnOnce(&mut Validation)) -> Plan {
+fn with_validation(change: impl FnOnce(&mut Validation)) -> TestPlan {
     let mut plan = shadowing();
     let Strategy::Shadow { validation, .. } = &mut plan.strategy else { unreachable!() };
     change(validation);
     plan
 }
 
-fn with_gate(test: GateTest, plan: Plan) -> Plan {
-    Plan { gates: vec![gate(test)], ..plan }
+fn with_gate(test: GateTest, plan: TestPlan) -> TestPlan {
+    TestPlan { gates: vec![gate(test)], ..plan }
 }
 
 #[test]
@@ -331,7 +332,7 @@ fn numbers_of_gates_have_limits() {
     assert_eq!(problem(certain), ("spec.gates[0].alpha".to_owned(), out_of_range(0, 1, 500_000)));
     let many = vec![gate(GateTest::ErrorRate { max: ppm(1) }); 33];
     assert_eq!(
-        problem(Plan { gates: many, ..canary() }),
+        problem(TestPlan { gates: many, ..canary() }),
         ("spec.gates".to_owned(), SpecProblem::TooMany { found: 33, max: 32 })
     );
 }
@@ -391,12 +392,12 @@ fn windows_and_losses_have_limits() {
 fn times_have_limits() {
     let year = 31_622_400_000;
     assert_eq!(
-        problem(Plan { interval: Millis(99), ..canary() }),
+        problem(TestPlan { interval: Millis(99), ..canary() }),
         ("spec.interval".to_owned(), out_of_range(99, 100, year))
     );
     let too_long = Millis(u64::MAX);
     assert_eq!(
-        problem(Plan { inconclusive_after: too_long, ..canary() }),
+        problem(TestPlan { inconclusive_after: too_long, ..canary() }),
         ("spec.inconclusiveAfter".to_owned(), out_of_range(i64::MAX, 0, year))
     );
     let mut stepwise = canary();
@@ -441,7 +442,7 @@ fn copies_have_limits() {
 
 #[test]
 fn webhooks_have_limits() {
-    let plan = |webhooks: Vec<String>| Plan { webhooks, ..canary() };
+    let plan = |webhooks: Vec<String>| TestPlan { webhooks, ..canary() };
     assert_eq!(
         problem(plan(vec!["http://a".to_owned(); 9])),
         ("spec.notify".to_owned(), SpecProblem::TooMany { found: 9, max: 8 })

@@ -1,7 +1,9 @@
 //! Stages follow log time, and each step happens once.
 
 use starling_domain::rollouts::stages::StageKind;
-use starling_domain::rollouts::{EVIDENCE_MAX, Ending, RolloutEvent, RolloutPhase, WHY_CHARACTERS_MAX};
+use starling_domain::rollouts::{
+    EVIDENCE_MAX, RolloutEvent, RolloutOutcome, RolloutPhase, WHY_CHARACTERS_MAX,
+};
 use starling_domain::{Event, LogIndex, Rejection};
 
 use crate::log::{Log, SECOND_MICROS};
@@ -141,7 +143,7 @@ fn a_gate_rolls_back_whatever_state_the_rollout_is_in() {
         assert_eq!(events.len(), 1, "one entry");
         assert_eq!(log.weights(), [(1, WHOLE)]);
         let trial = log.trial();
-        assert!(matches!(trial.phase, RolloutPhase::Finished { ending: Ending::RolledBack, .. }));
+        assert!(matches!(trial.phase, RolloutPhase::Finished { ending: RolloutOutcome::RolledBack, .. }));
         assert_eq!(trial.evidence, [evidence()]);
     }
 }
@@ -175,7 +177,7 @@ fn blue_stays_in_the_rollout_for_as_long_as_it_is_kept_warm_and_then_green_is_pr
     assert_eq!(log.refuse(conclude(step.clone(), None)), not_over(3));
     log.wait(1);
     log.accept(conclude(step, None));
-    assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: Ending::Promoted, .. }));
+    assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }));
     assert_eq!(log.weights(), [(2, WHOLE)]);
 }
 
@@ -196,7 +198,7 @@ fn a_shadow_answers_nobody_and_leaves_the_route_as_it_was() {
     let step = log.step();
     log.accept(conclude(step, None));
     let trial = log.trial();
-    assert!(matches!(trial.phase, RolloutPhase::Finished { ending: Ending::Completed, .. }));
+    assert!(matches!(trial.phase, RolloutPhase::Finished { ending: RolloutOutcome::Completed, .. }));
     assert_eq!((trial.shadow(), log.weights()), (None, vec![(1, WHOLE)]));
 }
 

@@ -4,7 +4,7 @@ use starling_domain::rollouts::commands::Steering;
 use starling_domain::{Command, FeatureLevel, LogIndex, Rejection, RolloutCommand};
 
 use crate::log::{Log, join, raise};
-use crate::plans::{Plan, bandit, canary, pause, publish, resume, start, version};
+use crate::plans::{TestPlan, bandit, canary, pause, publish, resume, start, version};
 
 fn steer(revision: u64, act: Steering) -> Command {
     let (name, expected_revision) = ("trial".parse().unwrap(), LogIndex::new(revision));
@@ -20,7 +20,7 @@ pub fn commands() -> Vec<(String, Command)> {
     vec![("command-0710-v1".to_owned(), steer(41, promote))]
 }
 
-fn running(plan: Plan) -> Log {
+fn running(plan: TestPlan) -> Log {
     let mut log = Log::for_rollouts();
     log.accept(join(1, 9));
     log.accept(raise(9));

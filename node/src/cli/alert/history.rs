@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use starling_node::told::{Answers, state_in_words};
+use starling_node::deliveries::{Deliveries, state_name};
 use starling_proto::admin::{ResourceChange, WatchResourcesRequest};
 
 use super::super::events::wall_time;
@@ -24,7 +24,7 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
         return output::print_done("no alert has been pending or firing");
     }
     // Read after the alerts, because a message follows the event that it is about.
-    let answers = Answers::of(&details(server, "Contact", String::new()).await?);
+    let answers = Deliveries::of(&details(server, "Contact", String::new()).await?);
     let declared = all(&mut resources(server).await?, "Contact".to_owned(), false).await?;
     let declared = declared.into_iter().map(|contact| contact.name).collect();
     output::print_table(COLUMNS, alerts.iter().map(|change| row(change, &answers, &declared)).collect())
@@ -47,17 +47,17 @@ async fn details(server: &str, kind: &str, name: String) -> Result<Vec<ResourceC
     Ok(details)
 }
 
-fn row(change: &ResourceChange, answers: &Answers, declared: &BTreeSet<String>) -> Vec<String> {
+fn row(change: &ResourceChange, answers: &Deliveries, declared: &BTreeSet<String>) -> Vec<String> {
     let episode: Value = serde_json::from_str(&change.json).unwrap_or_default();
     let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
-    let (told, not_told) = answers.told(change, declared);
+    let (told, not_told) = answers.recipients(change, declared);
     let listed =
         |names: &[String], between| if names.is_empty() { "-".to_owned() } else { names.join(between) };
     vec![
         wall_time(change.wall_time_us),
         change.name.clone(),
         change.about.clone(),
-        state_in_words(&text("state")).to_owned(),
+        state_name(&text("state")).to_owned(),
         listed(&told, ", "),
         listed(&not_told, "; "),
         text("why"),

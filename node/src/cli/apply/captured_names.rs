@@ -9,7 +9,7 @@ use super::current_model;
 use crate::cli::connection::Channel;
 
 /// Called after the versions from the same manifests have been uploaded.
-pub async fn mention(client: &mut AdminClient<Channel>, documents: &[Document]) -> Result<(), CliError> {
+pub async fn warn(client: &mut AdminClient<Channel>, documents: &[Document]) -> Result<(), CliError> {
     for capture in documents.iter().filter(|document| document.key.kind.as_str() == Capture::NAME) {
         if let Some(model) = current_model(client, capture.key.name.as_str()).await? {
             for line in captured_names::unknown(&capture.text, &model) {

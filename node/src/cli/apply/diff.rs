@@ -8,13 +8,13 @@ use starling_control::duration::from_millis;
 use starling_proto::admin::{Model, RouteFence, RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 
 use super::super::percent::Percent;
-use super::super::route_words::{fence, rule_line, shadow_line};
+use super::super::route_text::{fence, rule_line, shadow_line};
 use super::super::version_settings;
 use super::manifest::ModelManifest;
-use super::plan::{Plan, Step};
+use super::plan::{ApplyPlan, ApplyStep};
 
 /// Returns a diff, or a line that says that nothing would change.
-pub fn render(manifest: &ModelManifest, current: Option<&Model>, plan: &Plan) -> String {
+pub fn render(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) -> String {
     let name = &manifest.name;
     let kept = kept_line(plan);
     if plan.steps.is_empty() && !manifest.lists_versions {
@@ -31,7 +31,7 @@ pub fn render(manifest: &ModelManifest, current: Option<&Model>, plan: &Plan) ->
 }
 
 /// Names the versions that the cluster has and the manifest does not; empty if there are none.
-pub fn kept_line(plan: &Plan) -> String {
+pub fn kept_line(plan: &ApplyPlan) -> String {
     if plan.kept.is_empty() {
         return String::new();
     }
@@ -56,18 +56,18 @@ fn describe_current(model: &Model) -> String {
     text
 }
 
-fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &Plan) -> String {
+fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) -> String {
     let mut text = String::new();
     let mut lines = Lines(&mut text);
     let existing = current.map(|model| &model.versions[..]).unwrap_or_default();
     let is_pushed = |label: &String| {
-        plan.steps.iter().any(|step| matches!(step, Step::Push { label: pushed, .. } if pushed == label))
+        plan.steps.iter().any(|step| matches!(step, ApplyStep::Push { label: pushed, .. } if pushed == label))
     };
     let existing = existing.iter().filter(|version| !is_pushed(&version.label)).map(|version| {
         (version.label.as_str(), version.sha256.as_str(), version.settings.unwrap_or_default())
     });
     let pushed = plan.steps.iter().filter_map(|step| match step {
-        Step::Push { position, .. } => manifest.versions.get(*position),
+        ApplyStep::Push { position, .. } => manifest.versions.get(*position),
         _ => None,
     });
     let pushed =
@@ -86,7 +86,7 @@ fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &Pla
         .map(|route| (route.rules.clone(), route.shadows.clone()))
         .unwrap_or_default();
     for step in &plan.steps {
-        if let Step::Configure { rules: new_rules, shadows: new_shadows } = step {
+        if let ApplyStep::Configure { rules: new_rules, shadows: new_shadows } = step {
             rules = new_rules.clone().unwrap_or(rules);
             shadows = new_shadows.clone().unwrap_or(shadows);
         }

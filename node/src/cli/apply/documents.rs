@@ -19,7 +19,7 @@ const AT_ONCE_MAX: usize = 32;
 
 /// Writes the documents, or shows what would change. A document that somebody else has changed in the
 /// meantime is refused, not overwritten.
-pub async fn carry_out(server: &str, documents: &[Document], dry_run: bool) -> Result<(), CliError> {
+pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Result<(), CliError> {
     if documents.is_empty() {
         return Ok(());
     }

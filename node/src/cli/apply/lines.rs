@@ -9,14 +9,14 @@ use serde_saphyr::Spanned;
 
 /// Maps the path of each field, such as `spec.gates[0].errorRate`, to its line.
 #[derive(Debug, Default)]
-pub struct Lines(HashMap<String, u64>);
+pub struct LineIndex(HashMap<String, u64>);
 
-impl Lines {
+impl LineIndex {
     /// Returns an empty map if the text is not valid YAML.
     pub fn of(text: &str) -> Self {
         let mut lines = HashMap::new();
         if let Ok(value) = serde_saphyr::from_str::<LocatedValue>(text) {
-            value.note("", &mut lines);
+            value.record("", &mut lines);
         }
         Self(lines)
     }
@@ -41,15 +41,15 @@ struct LocatedValue {
 }
 
 impl LocatedValue {
-    fn note(&self, path: &str, lines: &mut HashMap<String, u64>) {
+    fn record(&self, path: &str, lines: &mut HashMap<String, u64>) {
         for (name, line, value) in &self.fields {
             let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-            value.note(&path, lines);
+            value.record(&path, lines);
             lines.insert(path, *line);
         }
         for (index, (line, value)) in self.items.iter().enumerate() {
             let path = format!("{path}[{index}]");
-            value.note(&path, lines);
+            value.record(&path, lines);
             lines.insert(path, *line);
         }
     }
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_field_is_found_in_its_line_and_what_is_missing_where_it_belongs() {
-        let lines = Lines::of(
+        let lines = LineIndex::of(
             "\n\nkind: Rollout\nspec:\n  strategy:\n    canary:\n      steps:\n        - weight: 10%\n        - { weight: 1 }\n  notify: [a]\n",
         );
         for (path, line) in [

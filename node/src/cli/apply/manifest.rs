@@ -12,19 +12,20 @@ use super::super::artefact::LocalArtefact;
 use super::super::percent::Percent;
 use super::super::text_input;
 use super::CliError;
-use super::lines::Lines;
-use super::reader::Read;
+use super::lines::LineIndex;
+use super::reader::Parsed;
 use super::rollout::{self, RolloutManifest};
-use super::{model, written};
+use super::{model, raw_values};
+use starling_control::catalog::KINDS;
 use starling_control::factors::Factors;
 use starling_control::record::Capture;
 use starling_control::resources::document::{self, API_VERSION};
-use starling_control::resources::{Document, FieldError, KINDS, Kind};
+use starling_control::resources::{Document, FieldError, Kind};
 
 /// Fields of a model that are resources of their own, with their kinds.
 const OF_MODELS: [(&str, &str); 2] = [("capture", Capture::NAME), ("factors", Factors::NAME)];
 
-pub enum Manifest {
+pub enum ParsedManifest {
     Model(ModelManifest),
     Rollout(Box<RolloutManifest>),
     /// A document that the log stores as it is, such as an alert.
@@ -52,7 +53,6 @@ pub struct ModelManifest {
     pub idle_millis: u64,
 }
 
-/// The desired state of a version.
 pub struct DesiredVersion {
     pub label: String,
     pub artefact: LocalArtefact,
@@ -74,7 +74,7 @@ struct SpecInOrder {
 }
 
 /// Reads a file, all `.yaml` and `.yml` files of a folder in order of their names, or standard input (`-`).
-pub fn read(path: &Path) -> Result<Vec<Manifest>, CliError> {
+pub fn read(path: &Path) -> Result<Vec<ParsedManifest>, CliError> {
     let cannot_read =
         |error: std::io::Error| CliError::Local(format!("{} cannot be read: {error}", path.display()));
     if path == Path::new("-") {
@@ -103,7 +103,7 @@ pub fn read(path: &Path) -> Result<Vec<Manifest>, CliError> {
 }
 
 /// Paths of artefacts are relative to `folder`.
-fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<Manifest>, CliError> {
+fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, CliError> {
     let wrong = |reason: String| CliError::Local(format!("{}: {reason}", file.display()));
     let cannot_parse = |error: &serde_saphyr::Error| wrong(in_words(error));
     // All kinds are checked first. Otherwise a document of another kind would be reported for wrong fields.
@@ -118,23 +118,25 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<Manifest>, CliErr
     let mut manifests = Vec::with_capacity(documents.len());
     for (source, document) in documents {
         let wrong = |error: FieldError| wrong(source.with_line(&error));
-        let written = written::texts(&source.text, &document);
+        let written = raw_values::texts(&source.text, &document);
         match document.get("kind").and_then(Value::as_str) {
             Some("Model") => {}
             Some("Rollout") => {
-                manifests
-                    .push(Manifest::Rollout(Box::new(rollout::read(&document, &written).map_err(wrong)?)));
+                manifests.push(ParsedManifest::Rollout(Box::new(
+                    rollout::read(&document, &written).map_err(wrong)?,
+                )));
                 continue;
             }
             _ => {
-                manifests.push(Manifest::Declared(written::resource(document, &written).map_err(wrong)?));
+                manifests
+                    .push(ParsedManifest::Declared(raw_values::resource(document, &written).map_err(wrong)?));
                 continue;
             }
         }
         let mut model = model::read(&document, &written, folder).map_err(wrong)?;
         for (field, kind) in OF_MODELS {
             let declared = beside(&model.name, field, kind, &document, &written).map_err(wrong)?;
-            manifests.extend(declared.map(Manifest::Declared));
+            manifests.extend(declared.map(ParsedManifest::Declared));
         }
         let InOrder { spec } = source.read().map_err(|error| cannot_parse(&error))?;
         let spec = spec.unwrap_or_default();
@@ -143,7 +145,7 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<Manifest>, CliErr
         if let Some((weights, in_order)) = model.route.as_mut().zip(spec.route) {
             weights.sort_by_key(|(version, _)| in_order.get_index_of(version));
         }
-        manifests.push(Manifest::Model(model));
+        manifests.push(ParsedManifest::Model(model));
     }
     Ok(manifests)
 }
@@ -170,7 +172,7 @@ impl DocumentSource {
     fn with_line(&self, error: &FieldError) -> String {
         let text = self.in_its_place();
         let begins = 1 + text.lines().take_while(|line| line.trim().is_empty()).count() as u64;
-        let line = Lines::of(&text).line(&error.path).unwrap_or(begins);
+        let line = LineIndex::of(&text).line(&error.path).unwrap_or(begins);
         format!("line {line}: {error}")
     }
 }
@@ -192,14 +194,14 @@ fn split(text: &str) -> Vec<DocumentSource> {
     documents
 }
 
-fn check_kind(document: &Value) -> Read<()> {
+fn check_kind(document: &Value) -> Parsed<()> {
     let known: Vec<&str> =
         ["Model", "Rollout"].into_iter().chain(KINDS.iter().map(|kind| kind.name)).collect();
     document::check_kind(document, &known).map(|_| ())
 }
 
 /// Returns a field of a model's `spec` as a resource of this kind with the model's name.
-fn beside(name: &str, field: &str, kind: &str, model: &Value, written: &Value) -> Read<Option<Document>> {
+fn beside(name: &str, field: &str, kind: &str, model: &Value, written: &Value) -> Parsed<Option<Document>> {
     if model["spec"][field].is_null() {
         return Ok(None);
     }
@@ -208,7 +210,7 @@ fn beside(name: &str, field: &str, kind: &str, model: &Value, written: &Value) -
             "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": name }, "spec": model["spec"][field],
         })
     };
-    let document = written::resource(of(model), &of(written)).map_err(|error| {
+    let document = raw_values::resource(of(model), &of(written)).map_err(|error| {
         let path = error.path.replacen("spec", &format!("spec.{field}"), 1);
         FieldError { path, ..error }
     })?;
@@ -238,8 +240,8 @@ mod tests {
         std::fs::write(folder.path().join("a.onnx"), b"\x08\x08").unwrap();
         let manifests = parse(text, Path::new("m.yaml"), folder.path()).map_err(|error| error.to_string())?;
         let model = |manifest| match manifest {
-            Manifest::Model(manifest) => Some(manifest),
-            Manifest::Rollout(_) | Manifest::Declared(_) => None,
+            ParsedManifest::Model(manifest) => Some(manifest),
+            ParsedManifest::Rollout(_) | ParsedManifest::Declared(_) => None,
         };
         Ok(manifests.into_iter().filter_map(model).collect())
     }
@@ -323,8 +325,8 @@ mod tests {
         assert!(said.contains(r#"["SE", "NO", "7"]"#), "{said}");
         let rollout = "apiVersion: starling/v1\nkind: Rollout\nmetadata: { name: r }\nspec: { model: no, to: 1.10, strategy: { shadow: {} } }\n";
         let read = parse(rollout, Path::new("m.yaml"), Path::new(".")).unwrap().remove(0);
-        let to = |manifest: Manifest| match manifest {
-            Manifest::Rollout(rollout) => match rollout.spec.strategy {
+        let to = |manifest: ParsedManifest| match manifest {
+            ParsedManifest::Rollout(rollout) => match rollout.spec.strategy {
                 Strategy::Shadow { to, .. } => to,
                 _ => None,
             },
@@ -366,9 +368,9 @@ mod tests {
         let kinds: Vec<&str> = manifests
             .iter()
             .map(|manifest| match manifest {
-                Manifest::Model(_) => "model",
-                Manifest::Rollout(_) => "rollout",
-                Manifest::Declared(_) => "declared",
+                ParsedManifest::Model(_) => "model",
+                ParsedManifest::Rollout(_) => "rollout",
+                ParsedManifest::Declared(_) => "declared",
             })
             .collect();
         assert_eq!(kinds, ["model", "rollout", "model"]);

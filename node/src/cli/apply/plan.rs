@@ -6,12 +6,11 @@ use starling_proto::admin::{
 };
 
 use super::super::percent::Percent;
-use super::super::version_settings;
 use super::manifest::{DesiredVersion, ModelManifest};
-use starling_node::version_limits::{self, SettingsRefused};
+use starling_node::version_settings::{self, SettingsRefused};
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
+pub enum ApplyStep {
     /// Uploads a version.
     Push {
         /// Index into the manifest's versions.
@@ -38,9 +37,9 @@ pub enum Step {
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Plan {
+pub struct ApplyPlan {
     /// Empty if the cluster already matches the manifest.
-    pub steps: Vec<Step>,
+    pub steps: Vec<ApplyStep>,
     /// Labels of versions that the cluster has and the manifest does not name. They are kept.
     pub kept: Vec<String>,
 }
@@ -95,7 +94,7 @@ pub enum PlanError {
     },
 }
 
-pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<Plan, PlanError> {
+pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<ApplyPlan, PlanError> {
     let mut steps = Vec::new();
     for (position, desired) in manifest.versions.iter().enumerate() {
         if let Some(existing) = current.and_then(|model| version(model, &desired.label)) {
@@ -107,7 +106,7 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<Plan, P
             }
         }
         require_possible(&manifest.name, desired)?;
-        steps.push(Step::Push { position, label: desired.label.clone() });
+        steps.push(ApplyStep::Push { position, label: desired.label.clone() });
     }
     let (current_replicas, current_idle) = current.map_or((0, 0), |model| (model.replicas, model.idle_ms));
     let idle_millis = (manifest.idle_millis != current_idle).then_some(manifest.idle_millis);
@@ -115,11 +114,11 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<Plan, P
     if let Some(replicas) = manifest.replicas.filter(differs) {
         // The placement follows the first upload, because a new model does not exist before.
         let after_first_push = usize::from(current.is_none()).min(steps.len());
-        steps.insert(after_first_push, Step::SetPlacement { replicas, idle_millis });
+        steps.insert(after_first_push, ApplyStep::SetPlacement { replicas, idle_millis });
     }
     let current_fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let current_fence = current_fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
-    steps.extend(manifest.fence.filter(|fence| *fence != current_fence).map(Step::SetFence));
+    steps.extend(manifest.fence.filter(|fence| *fence != current_fence).map(ApplyStep::SetFence));
     if let Some(route) = &manifest.route {
         for (named, _) in route {
             if !is_known(manifest, current, named) {
@@ -135,11 +134,11 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<Plan, P
             if let Some(rollout) = owner.filter(|owner| !owner.is_empty()) {
                 return Err(PlanError::RouteOwned { model: manifest.name.clone(), rollout });
             }
-            steps.push(Step::SetRoute(route.clone()));
+            steps.push(ApplyStep::SetRoute(route.clone()));
         }
     }
     steps.extend(configuration(manifest, current)?);
-    Ok(Plan { steps, kept: kept(manifest, current) })
+    Ok(ApplyPlan { steps, kept: kept(manifest, current) })
 }
 
 fn is_known(manifest: &ModelManifest, current: Option<&Model>, named: &str) -> bool {
@@ -148,7 +147,7 @@ fn is_known(manifest: &ModelManifest, current: Option<&Model>, named: &str) -> b
 }
 
 /// Returns a step for the rules and shadows that differ; `None` if all are the same.
-fn configuration(manifest: &ModelManifest, current: Option<&Model>) -> Result<Option<Step>, PlanError> {
+fn configuration(manifest: &ModelManifest, current: Option<&Model>) -> Result<Option<ApplyStep>, PlanError> {
     let named_by_rules = manifest.rules.iter().flatten().enumerate();
     let named_by_rules = named_by_rules.map(|(index, rule)| ("rules", index, &rule.version));
     let named_by_shadows = manifest.shadows.iter().flatten().enumerate();
@@ -181,7 +180,7 @@ fn configuration(manifest: &ModelManifest, current: Option<&Model>) -> Result<Op
     let current_rules = route.map(|route| &route.rules[..]).unwrap_or_default();
     let rules = rules.filter(|rules| rules != current_rules);
     let shadows = shadows.filter(|shadows| *shadows != current_shadows);
-    Ok((rules.is_some() || shadows.is_some()).then_some(Step::Configure { rules, shadows }))
+    Ok((rules.is_some() || shadows.is_some()).then_some(ApplyStep::Configure { rules, shadows }))
 }
 
 fn kept(manifest: &ModelManifest, current: Option<&Model>) -> Vec<String> {
@@ -197,7 +196,7 @@ fn version<'a>(model: &'a Model, named: &str) -> Option<&'a Version> {
 
 /// Called only for new versions. Versions that the cluster already has must only match their upload.
 fn require_possible(model: &str, desired: &DesiredVersion) -> Result<(), PlanError> {
-    version_limits::check(&desired.settings).map_err(|refused| PlanError::NewVersionRefused {
+    version_settings::check_new(&desired.settings).map_err(|refused| PlanError::NewVersionRefused {
         model: model.to_owned(),
         label: desired.label.clone(),
         refused,
@@ -303,10 +302,10 @@ mod tests {
         assert_eq!(
             steps,
             [
-                Step::Push { position: 0, label: "v1".into() },
-                Step::SetPlacement { replicas: 2, idle_millis: None },
-                Step::Push { position: 1, label: "v2".into() },
-                Step::SetRoute(manifest.route.unwrap()),
+                ApplyStep::Push { position: 0, label: "v1".into() },
+                ApplyStep::SetPlacement { replicas: 2, idle_millis: None },
+                ApplyStep::Push { position: 1, label: "v2".into() },
+                ApplyStep::SetRoute(manifest.route.unwrap()),
             ]
         );
     }
@@ -318,16 +317,19 @@ mod tests {
         let steps = |wanted: &ModelManifest, current: &ModelManifest| {
             plan(wanted, Some(&applied(current))).unwrap().steps
         };
-        assert_eq!(steps(&with, &without()), [Step::SetPlacement { replicas: 0, idle_millis: Some(60_000) }]);
+        assert_eq!(
+            steps(&with, &without()),
+            [ApplyStep::SetPlacement { replicas: 0, idle_millis: Some(60_000) }]
+        );
         assert_eq!(steps(&with, &with), []);
-        assert_eq!(steps(&without(), &with), [Step::SetPlacement { replicas: 0, idle_millis: Some(0) }]);
+        assert_eq!(steps(&without(), &with), [ApplyStep::SetPlacement { replicas: 0, idle_millis: Some(0) }]);
         assert_eq!(steps(&ModelManifest { replicas: None, ..without() }, &with), []);
     }
 
     #[test]
     fn applying_twice_changes_nothing() {
         let manifest = manifest(vec![desired("v1", b"1")], &[("v1", "100%")], 0);
-        assert_eq!(plan(&manifest, Some(&applied(&manifest))).unwrap(), Plan::default());
+        assert_eq!(plan(&manifest, Some(&applied(&manifest))).unwrap(), ApplyPlan::default());
     }
 
     #[test]
@@ -336,7 +338,7 @@ mod tests {
         let current = applied(&manifest(versions, &[("v1", "90%"), ("v2", "10%")], 2));
         let partial =
             ModelManifest { lists_versions: false, route: None, replicas: None, ..manifest(vec![], &[], 0) };
-        assert_eq!(plan(&partial, Some(&current)).unwrap(), Plan::default());
+        assert_eq!(plan(&partial, Some(&current)).unwrap(), ApplyPlan::default());
     }
 
     #[test]
@@ -360,7 +362,7 @@ mod tests {
         failed.versions[0].phase = "failed".into();
         let corrected = manifest(vec![desired("v1", b"2")], &[("v1", "100%")], 0);
         let steps = plan(&corrected, Some(&failed)).unwrap().steps;
-        assert_eq!(steps, [Step::Push { position: 0, label: "v1".into() }]);
+        assert_eq!(steps, [ApplyStep::Push { position: 0, label: "v1".into() }]);
         assert_eq!(plan(&before, Some(&failed)).unwrap().steps, []);
     }
 
@@ -372,7 +374,7 @@ mod tests {
             plan(&manifest, None).unwrap_err().to_string(),
             "version 'v1' of model 'digits': instances (--instances) is 300; at most 64 is possible"
         );
-        assert_eq!(plan(&manifest, Some(&applied(&manifest))).unwrap(), Plan::default());
+        assert_eq!(plan(&manifest, Some(&applied(&manifest))).unwrap(), ApplyPlan::default());
     }
 
     #[test]
@@ -389,7 +391,7 @@ mod tests {
         let before = manifest(vec![desired("v1", b"1")], &[("v1", "100%")], 0);
         let mut current = applied(&before);
         current.route.as_mut().unwrap().owner = "digits-v2".to_owned();
-        assert_eq!(plan(&before, Some(&current)).unwrap(), Plan::default());
+        assert_eq!(plan(&before, Some(&current)).unwrap(), ApplyPlan::default());
         let after = manifest(vec![desired("v3", b"3")], &[("v3", "100%")], 0);
         assert_eq!(
             plan(&after, Some(&current)).unwrap_err().to_string(),
@@ -408,15 +410,15 @@ mod tests {
         wanted.rules = Some(vec![gold("1")]);
         let rules = Some(vec![gold("v1")]);
         let steps = plan(&wanted, Some(&before)).unwrap().steps;
-        assert_eq!(steps, [Step::Configure { rules, shadows: None }]);
+        assert_eq!(steps, [ApplyStep::Configure { rules, shadows: None }]);
         let mut after = before;
         after.route.as_mut().unwrap().rules = vec![gold("v1")];
-        assert_eq!(plan(&wanted, Some(&after)).unwrap(), Plan::default());
+        assert_eq!(plan(&wanted, Some(&after)).unwrap(), ApplyPlan::default());
         wanted.rules = None;
-        assert_eq!(plan(&wanted, Some(&after)).unwrap(), Plan::default());
+        assert_eq!(plan(&wanted, Some(&after)).unwrap(), ApplyPlan::default());
         wanted.rules = Some(vec![]);
         let steps = plan(&wanted, Some(&after)).unwrap().steps;
-        assert_eq!(steps, [Step::Configure { rules: Some(vec![]), shadows: None }]);
+        assert_eq!(steps, [ApplyStep::Configure { rules: Some(vec![]), shadows: None }]);
     }
 
     #[test]
@@ -424,18 +426,18 @@ mod tests {
         let mut wanted = manifest(vec![desired("v1", b"1"), desired("v2", b"2")], &[("v1", "100%")], 0);
         let mut current = applied(&wanted);
         wanted.fence = Some(WhenCutOff::NoFence);
-        assert_eq!(plan(&wanted, Some(&current)).unwrap(), Plan::default());
+        assert_eq!(plan(&wanted, Some(&current)).unwrap(), ApplyPlan::default());
         wanted.fence = Some(WhenCutOff::Refuse);
         wanted.route = Some(vec![("v2".to_owned(), "100%".parse().unwrap())]);
         let steps = plan(&wanted, Some(&current)).unwrap().steps;
         assert_eq!(
             steps,
-            [Step::SetFence(WhenCutOff::Refuse), Step::SetRoute(wanted.route.clone().unwrap())]
+            [ApplyStep::SetFence(WhenCutOff::Refuse), ApplyStep::SetRoute(wanted.route.clone().unwrap())]
         );
         let fence = RouteFence { when_cut_off: WhenCutOff::Refuse.into(), ..RouteFence::default() };
         current.route.as_mut().unwrap().fence = Some(fence);
         wanted.route = None;
-        assert_eq!(plan(&wanted, Some(&current)).unwrap(), Plan::default());
+        assert_eq!(plan(&wanted, Some(&current)).unwrap(), ApplyPlan::default());
     }
 
     #[test]
@@ -446,7 +448,7 @@ mod tests {
         wanted.shadows = Some(vec![shadow("v2"), shadow("v3")]);
         let current = applied(&wanted);
         wanted.shadows = Some(vec![shadow("3"), shadow("v2")]);
-        assert_eq!(plan(&wanted, Some(&current)).unwrap(), Plan::default());
+        assert_eq!(plan(&wanted, Some(&current)).unwrap(), ApplyPlan::default());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use starling_proto::admin::{RouteRule, RouteShadow};
 
 use super::comparison::{ComparisonForm, comparison};
 use super::conditions::{ConditionForm, conditions};
-use super::reader::Read;
+use super::reader::Parsed;
 use super::values::{Portion, Text, at, each, portion_or_all};
 
 /// Requests that get a version of their own.
@@ -39,7 +39,7 @@ pub struct ShadowForm {
 }
 
 /// Returns the rules in the order in which they are tried.
-pub fn rules(forms: Vec<RuleForm>) -> Read<Vec<RouteRule>> {
+pub fn rules(forms: Vec<RuleForm>) -> Parsed<Vec<RouteRule>> {
     let rules = each(Some(forms), rule)?;
     let names: Vec<&str> = rules.iter().map(|rule| rule.name.as_str()).collect();
     if let Some((place, name)) = repeated(&names) {
@@ -48,7 +48,7 @@ pub fn rules(forms: Vec<RuleForm>) -> Read<Vec<RouteRule>> {
     Ok(rules)
 }
 
-pub fn shadows(forms: Vec<ShadowForm>) -> Read<Vec<RouteShadow>> {
+pub fn shadows(forms: Vec<ShadowForm>) -> Parsed<Vec<RouteShadow>> {
     let shadows = each(Some(forms), shadow)?;
     let versions: Vec<&str> = shadows.iter().map(|shadow| shadow.version.as_str()).collect();
     if let Some((place, version)) = repeated(&versions) {
@@ -64,7 +64,7 @@ fn repeated<'a>(names: &[&'a str]) -> Option<(String, &'a str)> {
     Some((format!("[{index}]"), names[index]))
 }
 
-fn rule(form: RuleForm) -> Read<RouteRule> {
+fn rule(form: RuleForm) -> Parsed<RouteRule> {
     Ok(RouteRule {
         name: form.name.0.to_string(),
         when: route_out::conditions(&at("when", conditions(form.when))?),
@@ -73,7 +73,7 @@ fn rule(form: RuleForm) -> Read<RouteRule> {
     })
 }
 
-fn shadow(form: ShadowForm) -> Read<RouteShadow> {
+fn shadow(form: ShadowForm) -> Parsed<RouteShadow> {
     Ok(RouteShadow {
         version: form.version.0.to_string(),
         when: route_out::conditions(&at("when", conditions(form.when))?),
@@ -87,7 +87,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
-    use super::super::super::route_words::{rule_line, shadow_line};
+    use super::super::super::route_text::{rule_line, shadow_line};
     use super::super::reader;
     use super::*;
 

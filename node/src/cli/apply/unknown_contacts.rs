@@ -16,7 +16,7 @@ const NAMING: [&str; 3] = ["Alert", "Automation", "Template"];
 type Named = BTreeMap<String, Vec<String>>;
 
 /// Reports the contacts that the cluster does not have either.
-pub async fn mention(
+pub async fn warn(
     server: &str,
     documents: &[Document],
     rollouts: &[RolloutManifest],

@@ -10,7 +10,7 @@ use super::current_model;
 use crate::cli::connection::Channel;
 
 /// `beside` names the models in the same manifests.
-pub async fn mention(
+pub async fn warn(
     client: &mut AdminClient<Channel>,
     documents: &[Document],
     beside: &[&str],

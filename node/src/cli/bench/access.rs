@@ -1,13 +1,13 @@
 //! Decides which credentials `starling bench` sends to a server, and which certificates it trusts. Any server
 //! may be measured, even one outside the cluster, so a token goes only to servers that it is meant for.
 
-use starling_bench::access::Access;
-use starling_bench::load::Protocol;
+use starling_bench::access::ServerAccess;
+use starling_bench::load::LoadProtocol;
 use starling_bench::tls::Tls;
 
 use super::{BenchArgs, ProtocolArg};
-use crate::cli::connection::{HTTPS, connect_with, is_here};
-use crate::cli::credentials::{Credentials, Login};
+use crate::cli::connection::{HTTPS, connect_with, is_loopback};
+use crate::cli::credentials::{Login, UserAuth};
 use crate::cli::known_nodes::KnownNodes;
 use crate::cli::{CliError, any_node, text_input};
 use starling_node::data_plane::certificates::client_config;
@@ -18,7 +18,7 @@ pub(super) async fn server(servers: &str, protocol: ProtocolArg) -> Result<Strin
         [] | [_] => servers.to_owned(),
         _ => {
             let connect =
-                |server: String| async move { connect_with(&server, &Credentials::of(&server)?).await };
+                |server: String| async move { connect_with(&server, &UserAuth::of(&server)?).await };
             any_node::reach(servers, connect).await?.0
         }
     };
@@ -31,14 +31,14 @@ pub(super) async fn server(servers: &str, protocol: ProtocolArg) -> Result<Strin
 
 /// Returns the user's credentials for a server. A token from the cluster's secret allows everything, so it
 /// goes only to a server that proves to be a node of the cluster.
-pub(super) async fn credentials(server: &str) -> Result<Credentials, CliError> {
-    let credentials = Credentials::of(server)?;
+pub(super) async fn credentials(server: &str) -> Result<UserAuth, CliError> {
+    let credentials = UserAuth::of(server)?;
     if !credentials.is_for_any_server {
         return Ok(credentials);
     }
-    let strict = Credentials { trusts_flock_only: true, ..credentials };
+    let strict = UserAuth { trusts_cluster_only: true, ..credentials };
     let is_node = server.starts_with(HTTPS) && connect_with(server, &strict).await.is_ok();
-    Ok(if is_node { strict } else { Credentials::default() })
+    Ok(if is_node { strict } else { UserAuth::default() })
 }
 
 /// `host` has neither scheme nor port. `--header` and `--ca` take precedence over the credentials.
@@ -46,23 +46,24 @@ pub(super) fn access(
     args: &BenchArgs,
     host: &str,
     is_private: bool,
-    credentials: &Credentials,
-) -> Result<Access, CliError> {
+    credentials: &UserAuth,
+) -> Result<ServerAccess, CliError> {
     let mut headers = args.header.clone();
     let says_who = headers.iter().any(|header| {
         header.split('=').next().is_some_and(|name| name.trim().eq_ignore_ascii_case("authorization"))
     });
-    if let Some(token) = credentials.token.as_ref().filter(|_| !says_who && (is_private || is_here(host))) {
+    if let Some(token) = credentials.token.as_ref().filter(|_| !says_who && (is_private || is_loopback(host)))
+    {
         headers.push(format!("authorization=Bearer {token}"));
     }
     let tls = is_private.then(|| tls(args, credentials)).transpose()?;
-    Ok(Access::new(&headers, tls)?)
+    Ok(ServerAccess::new(&headers, tls)?)
 }
 
-fn tls(args: &BenchArgs, credentials: &Credentials) -> Result<Tls, CliError> {
-    let protocol = Protocol::from(args.protocol);
+fn tls(args: &BenchArgs, credentials: &UserAuth) -> Result<Tls, CliError> {
+    let protocol = LoadProtocol::from(args.protocol);
     if args.ca.is_none() && !credentials.authorities.is_empty() {
-        let config = client_config(!credentials.trusts_flock_only, &credentials.authorities);
+        let config = client_config(!credentials.trusts_cluster_only, &credentials.authorities);
         return Ok(Tls::of(protocol, config.map_err(|error| CliError::Local(error.to_string()))?));
     }
     let pem = args.ca.as_deref().map(text_input::bytes).transpose()?;

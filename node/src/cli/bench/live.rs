@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use starling_bench::generator::Progress;
-use starling_bench::load::{Ending, LoadSpec};
+use starling_bench::generator::BenchProgress;
+use starling_bench::load::{EndCondition, LoadSpec};
 
 use super::report::{LoadName, per_second};
 use crate::cli::get::micros;
@@ -14,15 +14,15 @@ use crate::cli::get::micros;
 pub(super) struct LiveView {
     bar: ProgressBar,
     warm_up: Duration,
-    ending: Ending,
+    ending: EndCondition,
     rate: RateOfLately,
 }
 
 impl LiveView {
     pub(super) fn new(load: &LoadSpec) -> Self {
         let length = match load.ending {
-            Ending::After(duration) => as_millis(load.warm_up + duration),
-            Ending::Answers(answers) => answers,
+            EndCondition::After(duration) => as_millis(load.warm_up + duration),
+            EndCondition::Answers(answers) => answers,
         };
         let bar = ProgressBar::new(length).with_prefix(LoadName::of(load).to_string());
         if let Ok(style) = ProgressStyle::with_template("{prefix} [{bar:20}] {msg}") {
@@ -31,11 +31,11 @@ impl LiveView {
         Self { bar, warm_up: load.warm_up, ending: load.ending, rate: RateOfLately::default() }
     }
 
-    pub(super) fn show(&mut self, progress: &Progress) {
+    pub(super) fn show(&mut self, progress: &BenchProgress) {
         let rate = self.rate.after(progress.elapsed, progress.answered);
         self.bar.set_position(match self.ending {
-            Ending::After(_) => as_millis(progress.elapsed),
-            Ending::Answers(_) => progress.answered,
+            EndCondition::After(_) => as_millis(progress.elapsed),
+            EndCondition::Answers(_) => progress.answered,
         });
         self.bar.set_message(line(progress, rate, self.warm_up));
     }
@@ -47,7 +47,7 @@ impl Drop for LiveView {
     }
 }
 
-fn line(progress: &Progress, rate: f64, warm_up: Duration) -> String {
+fn line(progress: &BenchProgress, rate: f64, warm_up: Duration) -> String {
     let mut line = format!("{}/s, {} in flight", per_second(rate), progress.in_flight);
     if let (Some(p50), Some(p99)) = (progress.p50_us, progress.p99_us) {
         line.push_str(&format!(", p50 {}, p99 {}", micros(p50), micros(p99)));
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_line_says_what_is_known() {
-        let mut progress = Progress {
+        let mut progress = BenchProgress {
             elapsed: Duration::from_millis(400),
             warming_up: true,
             answered: 40,
@@ -116,8 +116,13 @@ mod tests {
         };
         let warm_up = Duration::from_secs(1);
         assert_eq!(line(&progress, 100.4, warm_up), "100/s, 16 in flight, warming up for 0.6 s");
-        progress =
-            Progress { warming_up: false, failed: 3, p50_us: Some(250.0), p99_us: Some(1_500.0), ..progress };
+        progress = BenchProgress {
+            warming_up: false,
+            failed: 3,
+            p50_us: Some(250.0),
+            p99_us: Some(1_500.0),
+            ..progress
+        };
         assert_eq!(line(&progress, 100.4, warm_up), "100/s, 16 in flight, p50 250 µs, p99 1.50 ms, 3 failed");
     }
 }

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_bench::generator::{self, Running};
+use starling_bench::generator::{self, RunningBench};
 use starling_bench::load::LoadSpec;
-use starling_bench::outcome::Outcome;
+use starling_bench::outcome::BenchResult;
 use starling_bench::payload::Payload;
 use starling_bench::server::{ServedModel, ServerTimes, Statistics};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::live::LiveView;
-use super::report::{Measured, Report};
+use super::report::{BenchReport, LoadResult};
 use crate::cli::CliError;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ pub(super) async fn measure_all(
     served: &ServedModel,
     payload: &Arc<Payload>,
     loads: &[LoadSpec],
-    report: &mut Report,
+    report: &mut BenchReport,
 ) -> Result<(), CliError> {
     let mut ctrl_c = CtrlC::listen()?;
     for load in loads {
@@ -52,14 +52,14 @@ pub(super) async fn measure_all(
         let at_window = ask_at_window(served, &running, load);
         let stopped = watch(&running, load, &mut ctrl_c).await;
         if stopped && !ended_after_stop(&running, &mut ctrl_c).await {
-            report.measurements.push(Measured::new(load, running.abandon()));
+            report.measurements.push(LoadResult::new(load, running.abandon()));
             return Err(CliError::TimedOut(
                 "stopped before the requests in flight were answered; they are not counted".to_owned(),
             ));
         }
         let mut outcome = running.finish()?;
         add_server_times(&mut outcome, served, [given(at_window).await, at_start]).await;
-        report.measurements.push(Measured::new(load, outcome));
+        report.measurements.push(LoadResult::new(load, outcome));
         if stopped {
             return Ok(());
         }
@@ -71,7 +71,7 @@ async fn begin(
     served: &ServedModel,
     payload: &Arc<Payload>,
     load: &LoadSpec,
-) -> Result<(Option<Statistics>, Running), CliError> {
+) -> Result<(Option<Statistics>, RunningBench), CliError> {
     let at_start = served.statistics().await;
     let (server, payload, load) = (served.server.clone(), payload.clone(), load.clone());
     let (tell, told) = oneshot::channel();
@@ -92,7 +92,7 @@ async fn begin(
 /// Reads the server's counts at the end of the warm-up, which must not affect the means.
 fn ask_at_window(
     served: &ServedModel,
-    running: &Running,
+    running: &RunningBench,
     load: &LoadSpec,
 ) -> Option<JoinHandle<Option<Statistics>>> {
     let (served, warm_up) = (served.clone(), running.until_window());
@@ -115,7 +115,11 @@ async fn given(asked: Option<JoinHandle<Option<Statistics>>>) -> Option<Statisti
 
 /// Counts from the latest reading that was followed by an answer, because a window may be over before the
 /// server has returned its counts.
-async fn add_server_times(outcome: &mut Outcome, served: &ServedModel, readings: [Option<Statistics>; 2]) {
+async fn add_server_times(
+    outcome: &mut BenchResult,
+    served: &ServedModel,
+    readings: [Option<Statistics>; 2],
+) {
     if readings.iter().all(Option::is_none) {
         return;
     }
@@ -124,7 +128,7 @@ async fn add_server_times(outcome: &mut Outcome, served: &ServedModel, readings:
 }
 
 /// Shows the progress of a load. Returns true if Ctrl-C ended it.
-async fn watch(running: &Running, load: &LoadSpec, ctrl_c: &mut CtrlC) -> bool {
+async fn watch(running: &RunningBench, load: &LoadSpec, ctrl_c: &mut CtrlC) -> bool {
     let mut view = LiveView::new(load);
     while !running.is_over() {
         view.show(&running.progress());
@@ -140,7 +144,7 @@ async fn watch(running: &Running, load: &LoadSpec, ctrl_c: &mut CtrlC) -> bool {
 }
 
 /// Waits for requests in flight. Returns false on another Ctrl-C.
-async fn ended_after_stop(running: &Running, ctrl_c: &mut CtrlC) -> bool {
+async fn ended_after_stop(running: &RunningBench, ctrl_c: &mut CtrlC) -> bool {
     while !running.is_over() {
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}

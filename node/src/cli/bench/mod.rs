@@ -12,23 +12,23 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use starling_bench::BenchError;
-use starling_bench::load::{Arrivals, Ending, IN_FLIGHT_DEFAULT, LoadSpec, Protocol, Spacing};
+use starling_bench::load::{Arrivals, EndCondition, IN_FLIGHT_DEFAULT, LoadProtocol, LoadSpec, Spacing};
 use starling_bench::payload::{Inputs, Payload, random_request, rows_of};
 use starling_bench::plot::{self, Labelled};
-use starling_bench::server::{ServedModel, Signature};
+use starling_bench::server::{ModelInputs, ServedModel};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 
 use super::CliError;
 use super::connection::{HTTPS, HTTPS_PORT};
-use super::credentials::Credentials;
+use super::credentials::UserAuth;
 use super::output::OutputFormat;
 use super::request_file::RequestFile;
 use super::server_address::{GRPC_PORT, REST_PORT, host_and_port};
 use starling_node::config;
 
 use measure::measure_all;
-use report::{Measured, Report};
+use report::{BenchReport, LoadResult};
 
 /// Number of different random requests. A single one could be answered from a cache, which would distort the
 /// result.
@@ -184,7 +184,7 @@ pub async fn run(server: &str, args: BenchArgs) -> Result<(), CliError> {
         check_writable(path)?;
     }
     let rows = requests.first().map_or(1, |request| rows_of(request, &signature));
-    let mut report = Report::new(&served, rows, payload.body_bytes());
+    let mut report = BenchReport::new(&served, rows, payload.body_bytes());
     let ended = measure_all(&served, &Arc::new(payload), &loads, &mut report).await;
     if report.measurements.is_empty() {
         return ended.and(Err(CliError::No("stopped before anything was measured".to_owned())));
@@ -197,7 +197,7 @@ pub async fn run(server: &str, args: BenchArgs) -> Result<(), CliError> {
     report.nothing_answered().map_or(Ok(()), |reason| Err(CliError::No(reason)))
 }
 
-fn served(server: &str, args: &BenchArgs, credentials: &Credentials) -> Result<ServedModel, CliError> {
+fn served(server: &str, args: &BenchArgs, credentials: &UserAuth) -> Result<ServedModel, CliError> {
     let protocol = args.protocol.into();
     let (server, is_private, default_port) = match server.strip_prefix(HTTPS) {
         Some(server) => (server, true, HTTPS_PORT),
@@ -245,7 +245,7 @@ fn loads(args: &BenchArgs) -> Result<Vec<LoadSpec>, CliError> {
         let load = LoadSpec {
             arrivals,
             warm_up: args.warm_up,
-            ending: args.requests.map_or(Ending::After(args.duration), Ending::Answers),
+            ending: args.requests.map_or(EndCondition::After(args.duration), EndCondition::Answers),
             timeout: args.timeout,
             connections: args.connections,
             threads: args.threads,
@@ -260,7 +260,7 @@ fn loads(args: &BenchArgs) -> Result<Vec<LoadSpec>, CliError> {
 fn requests(
     args: &BenchArgs,
     file: Option<RequestFile>,
-    signature: &Signature,
+    signature: &ModelInputs,
 ) -> Result<Vec<ModelInferRequest>, CliError> {
     if let Some(file) = file {
         let tensors = signature.inputs.iter().map(|input| TensorMetadata {
@@ -283,8 +283,8 @@ fn requests(
     Ok(requests.collect::<Result<_, _>>()?)
 }
 
-fn draw(path: &Path, report: &Report) -> Result<(), CliError> {
-    let mut by_load: Vec<&Measured> = report.measurements.iter().collect();
+fn draw(path: &Path, report: &BenchReport) -> Result<(), CliError> {
+    let mut by_load: Vec<&LoadResult> = report.measurements.iter().collect();
     by_load.sort_by(|one, other| one.load.size().total_cmp(&other.load.size()));
     let labels: Vec<String> = by_load.iter().map(|measured| measured.load.to_string()).collect();
     let labelled: Vec<Labelled<'_>> = labels
@@ -296,7 +296,7 @@ fn draw(path: &Path, report: &Report) -> Result<(), CliError> {
     std::fs::write(path, plot::svg(&title, &labelled)).map_err(|error| cannot_be_written(path, &error))
 }
 
-impl From<ProtocolArg> for Protocol {
+impl From<ProtocolArg> for LoadProtocol {
     fn from(protocol: ProtocolArg) -> Self {
         match protocol {
             ProtocolArg::Grpc => Self::Grpc,
@@ -362,7 +362,7 @@ mod tests {
         let loads = loads_of(&["--rate", "100,2.5", "--spacing", "constant", "--duration", "2s"]).unwrap();
         let open = |rate| Arrivals::Open { rate, spacing: Spacing::Constant, in_flight_max: 2_048 };
         assert_eq!(loads.iter().map(|load| load.arrivals).collect::<Vec<_>>(), [open(100.0), open(2.5)]);
-        assert_eq!(loads[0].ending, Ending::After(Duration::from_secs(2)));
+        assert_eq!(loads[0].ending, EndCondition::After(Duration::from_secs(2)));
     }
 
     #[test]
@@ -386,17 +386,17 @@ mod tests {
     #[test]
     fn authorities_are_for_tls() {
         let line = Line::try_parse_from(["bench", "m", "--ca", "ca.pem"]).unwrap();
-        let served = |server: &str| served(server, &line.args, &Credentials::default());
+        let served = |server: &str| served(server, &line.args, &UserAuth::default());
         let refused = served("localhost:8001").unwrap_err().to_string();
         assert_eq!(refused, "--ca is for servers that speak TLS: --server https://HOST:PORT");
         let refused = served("https://localhost:8001").unwrap_err().to_string();
         assert!(refused.starts_with("ca.pem cannot be read: "), "{refused}");
     }
 
-    /// Looks for the token in the debug output of `Access`, which does not expose its headers.
+    /// Looks for the token in the debug output of `ServerAccess`, which does not expose its headers.
     #[test]
     fn a_token_is_shown_under_tls_or_on_this_machine_unless_a_header_says_who_asks() {
-        let credentials = Credentials { token: Some("stl_x".to_owned()), ..Credentials::default() };
+        let credentials = UserAuth { token: Some("stl_x".to_owned()), ..UserAuth::default() };
         for (server, header, is_shown) in [
             ("https://10.0.0.1:8001", None, true),
             ("localhost:8001", None, true),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 use starling_bench::load::{Arrivals, LoadSpec, Spacing};
-use starling_bench::outcome::Outcome;
+use starling_bench::outcome::BenchResult;
 use starling_bench::server::ServedModel;
 
 use crate::cli::CliError;
@@ -12,21 +12,20 @@ use crate::cli::get::micros;
 use crate::cli::output::{self, OutputFormat};
 
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct BenchReport {
     pub(super) model: String,
     pub(super) server: String,
     pub(super) protocol: &'static str,
     rows_per_request: u64,
     request_bytes: usize,
-    pub(super) measurements: Vec<Measured>,
+    pub(super) measurements: Vec<LoadResult>,
 }
 
-/// A load and its result.
 #[derive(Debug, Serialize)]
-pub(super) struct Measured {
+pub(super) struct LoadResult {
     pub(super) load: LoadName,
     #[serde(flatten)]
-    pub(super) outcome: Outcome,
+    pub(super) outcome: BenchResult,
 }
 
 /// A load as reports name it.
@@ -67,13 +66,13 @@ impl fmt::Display for LoadName {
     }
 }
 
-impl Measured {
-    pub(super) fn new(load: &LoadSpec, outcome: Outcome) -> Self {
+impl LoadResult {
+    pub(super) fn new(load: &LoadSpec, outcome: BenchResult) -> Self {
         Self { load: LoadName::of(load), outcome }
     }
 }
 
-impl Report {
+impl BenchReport {
     pub(super) fn new(served: &ServedModel, rows_per_request: u64, request_bytes: usize) -> Self {
         Self {
             model: served.model.clone(),
@@ -102,7 +101,7 @@ const SERVER_COLUMNS: &[&str] = &["in server", "queue", "input", "infer", "outpu
 const ROWS_COLUMN: &str = "rows/s";
 
 /// Prints a table with remarks below it, or a document.
-pub(super) fn print(format: OutputFormat, report: &Report) -> Result<(), CliError> {
+pub(super) fn print(format: OutputFormat, report: &BenchReport) -> Result<(), CliError> {
     if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
         return output::print_document(format, report);
     }
@@ -111,7 +110,7 @@ pub(super) fn print(format: OutputFormat, report: &Report) -> Result<(), CliErro
     report.measurements.iter().flat_map(remarks).try_for_each(|remark| output::print_line(&remark))
 }
 
-fn table(report: &Report, wide: bool) -> (Vec<&'static str>, Vec<Vec<String>>) {
+fn table(report: &BenchReport, wide: bool) -> (Vec<&'static str>, Vec<Vec<String>>) {
     let with_server = report.measurements.iter().any(|measured| measured.outcome.server.is_some());
     let with_rows = report.rows_per_request > 1;
     let mut columns = COLUMNS.to_vec();
@@ -149,7 +148,7 @@ pub(super) fn per_second(rate: f64) -> String {
     }
 }
 
-fn cells(measured: &Measured) -> Vec<String> {
+fn cells(measured: &LoadResult) -> Vec<String> {
     let outcome = &measured.outcome;
     let mut cells = vec![measured.load.to_string(), per_second(outcome.requests_per_second)];
     cells.extend(match outcome.latency {
@@ -162,7 +161,7 @@ fn cells(measured: &Measured) -> Vec<String> {
     cells
 }
 
-fn server_cells(outcome: &Outcome) -> Vec<String> {
+fn server_cells(outcome: &BenchResult) -> Vec<String> {
     let Some(server) = outcome.server else { return vec!["-".to_owned(); SERVER_COLUMNS.len()] };
     let times = [server.request_us, server.queue_us, server.input_us, server.infer_us, server.output_us];
     let mut cells: Vec<String> = times.map(micros).to_vec();
@@ -170,7 +169,7 @@ fn server_cells(outcome: &Outcome) -> Vec<String> {
     cells
 }
 
-fn wide_cells(outcome: &Outcome) -> Vec<String> {
+fn wide_cells(outcome: &BenchResult) -> Vec<String> {
     let mut cells = match outcome.latency {
         None => vec!["-".to_owned(); 3],
         Some(latency) => [latency.min_us, latency.mean_us, latency.p95_us].map(micros).to_vec(),
@@ -185,7 +184,7 @@ fn wide_cells(outcome: &Outcome) -> Vec<String> {
 }
 
 /// Returns errors and doubts about a measurement, which the table does not show.
-fn remarks(measured: &Measured) -> Vec<String> {
+fn remarks(measured: &LoadResult) -> Vec<String> {
     let (load, outcome) = (&measured.load, &measured.outcome);
     let mut remarks = Vec::new();
     for (code, failures) in &outcome.errors {

@@ -3,8 +3,8 @@
 use indicatif::{HumanCount, HumanDuration};
 use jiff::Timestamp;
 use serde_json::Value;
-use starling_control::jobs::run::Part;
-use starling_node::job_runs::Seen;
+use starling_control::jobs::run::Partition;
+use starling_node::job_runs::RunView;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{GetResourceRequest, Resource};
 
@@ -18,13 +18,13 @@ const PARTS_SHOWN: usize = 20;
 pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
     let request = GetResourceRequest { kind: "Job".to_owned(), name, stale: false };
     let job = resources(server).await?.get_resource(request).await?.into_inner();
-    let series = plots::ask(server, About::Job(job.name.clone())).await;
+    let series = plots::fetch(server, About::Job(job.name.clone())).await;
     let lines = [lines(&job, Timestamp::now()), plots::section(&series, "")].concat();
     output::print_line(&lines.join("\n"))
 }
 
 /// Describes a run in one line.
-pub fn summary(seen: &Seen, now: Timestamp) -> String {
+pub fn summary(seen: &RunView, now: Timestamp) -> String {
     let run = &seen.run;
     let mut said = vec![run.state.name().to_owned()];
     if run.parts > 0 && !run.state.is_over() {
@@ -57,12 +57,12 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     if !text("reason").is_empty() {
         lines.push(format!("  {}", text("reason")));
     }
-    let runs = Seen::all(job);
+    let runs = RunView::all(job);
     if runs.is_empty() {
         lines.extend([String::new(), format!("it has never run; `starling job run {}` starts it", job.name)]);
         return lines;
     }
-    let row = |seen: &Seen| {
+    let row = |seen: &RunView| {
         let run = &seen.run;
         vec![
             seen.id.clone(),
@@ -91,7 +91,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
             return lines;
         }
         let open = seen.parts.iter().filter(|(_, part)| !part.is_done());
-        let row = |(number, part): &(String, Part)| {
+        let row = |(number, part): &(String, Partition)| {
             let on = part.on.map_or_else(|| "waits".to_owned(), |on| on.node.to_string());
             vec![
                 number.clone(),
@@ -112,7 +112,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
 const STREAM_COLUMNS: &[&str] =
     &["node", "partitions", "messages", "per second", "behind", "latency", "dead letters", "waits for"];
 
-fn stream_row((node, part): &(String, Part)) -> Vec<String> {
+fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
     let stream = part.stream.clone().unwrap_or_default();
     let partitions: Vec<String> = stream.partitions.iter().map(ToString::to_string).collect();
     // `part.why` is the reason why the last process ended. It says nothing about a process that works now.

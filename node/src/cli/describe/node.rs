@@ -18,7 +18,7 @@ pub async fn describe(server: &str, id: &str) -> Result<(), CliError> {
         CliError::from(tonic::Status::not_found(text))
     })?;
     let versions = client.list_versions(ListRequest::default()).await?.into_inner().versions;
-    let series = plots::ask(server, About::NodeId(id)).await;
+    let series = plots::fetch(server, About::NodeId(id)).await;
     let mut lines = lines(&node, &versions);
     lines.extend(section("now", signals::lines(&mut client, "node", &id.to_string()).await.into_iter()));
     lines.extend(plots::section(&series, ""));

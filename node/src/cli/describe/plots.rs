@@ -12,7 +12,7 @@ const SPAN_S: u64 = 3_600;
 const POINTS: u32 = 30;
 
 /// Returns nothing if the cluster does not say it, for example because its release is older.
-pub(super) async fn ask(server: &str, about: About) -> SeriesResponse {
+pub(super) async fn fetch(server: &str, about: About) -> SeriesResponse {
     let about = Some(about);
     let request = SeriesRequest { about, span_s: SPAN_S, points: POINTS, ..SeriesRequest::default() };
     let Ok(mut client) = admin(server).await else { return SeriesResponse::default() };

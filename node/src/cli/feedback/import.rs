@@ -233,7 +233,7 @@ async fn send(
             }
             Err(status) => CliError::from(status),
         };
-        if !error.may_pass() || Instant::now() + RETRY_DELAY >= deadline {
+        if !error.is_transient() || Instant::now() + RETRY_DELAY >= deadline {
             return Err(error);
         }
         tokio::time::sleep(RETRY_DELAY).await;

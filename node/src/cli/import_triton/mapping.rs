@@ -3,7 +3,7 @@
 
 use starling_proto::admin::{BatchingSettings, DeviceKind, VersionSettings};
 
-use super::text_format::{Field, Value};
+use super::text_format::{TextField, TextValue};
 
 /// A setting that is dropped or changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,9 +16,8 @@ pub struct Remark {
     pub text: String,
 }
 
-/// The settings of a model, and where its versions are.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Mapped {
+pub struct MappedConfig {
     /// `None` if the file gives no name.
     pub name: Option<String>,
     /// The same for every version.
@@ -28,7 +27,7 @@ pub struct Mapped {
     /// Versions that Triton would serve.
     pub policy: VersionPolicy,
     /// Whether Triton could respect a client's `timeout`.
-    pub heeds_timeouts: bool,
+    pub honors_timeouts: bool,
     /// In the order of the file.
     pub remarks: Vec<Remark>,
 }
@@ -57,10 +56,9 @@ impl VersionPolicy {
     }
 }
 
-/// The reason why a model cannot be imported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {reason}")]
-pub struct Unfit {
+pub struct ImportError {
     /// Counted from 1; 0 for the whole file.
     pub line: u32,
     /// The setting at fault.
@@ -72,7 +70,7 @@ pub struct Unfit {
 pub const FILE_NAME: &str = "model.onnx";
 const BACKENDS: [&str; 2] = ["onnxruntime", "onnxruntime_onnx"];
 
-pub fn map(fields: &[Field]) -> Result<Mapped, Unfit> {
+pub fn map(fields: &[TextField]) -> Result<MappedConfig, ImportError> {
     let mut mapping = Mapping::default();
     for field in fields {
         mapping.top_level(field)?;
@@ -98,7 +96,7 @@ struct Mapping {
 }
 
 impl Mapping {
-    fn top_level(&mut self, field: &Field) -> Result<(), Unfit> {
+    fn top_level(&mut self, field: &TextField) -> Result<(), ImportError> {
         match field.name.as_str() {
             "name" => self.name = text(field).filter(|name| !name.is_empty()),
             "platform" | "backend" => require_onnx(field)?,
@@ -146,7 +144,7 @@ impl Mapping {
         Ok(())
     }
 
-    fn finish(self) -> Mapped {
+    fn finish(self) -> MappedConfig {
         let Self { batching, mut settings, groups, max_batch_size, mut remarks, .. } = self;
         let batching = match max_batch_size {
             None => batching,
@@ -160,19 +158,19 @@ impl Mapping {
             settings.device = if alike { *first } else { DeviceKind::Any }.into();
         }
         remarks.sort_by_key(|remark| remark.line);
-        Mapped {
+        MappedConfig {
             name: self.name,
             settings,
             file_name: self.file_name.unwrap_or_else(|| FILE_NAME.to_owned()),
             policy: self.policy.unwrap_or(VersionPolicy::Latest(1)),
             // Triton accepts only a timeout that is shorter than the default. Without a default it accepts
             // none.
-            heeds_timeouts: self.allows_timeouts && settings.queue_timeout_us > 0,
+            honors_timeouts: self.allows_timeouts && settings.queue_timeout_us > 0,
             remarks,
         }
     }
 
-    fn instance_group(&mut self, group: &Field) -> Result<(), Unfit> {
+    fn instance_group(&mut self, group: &TextField) -> Result<(), ImportError> {
         self.remarks_of_message = self.remarks.len();
         let mut count = 1;
         let mut kind = DeviceKind::Any;
@@ -207,7 +205,7 @@ impl Mapping {
         Ok(())
     }
 
-    fn dynamic_batching(&mut self, batching: &Field) -> Result<(), Unfit> {
+    fn dynamic_batching(&mut self, batching: &TextField) -> Result<(), ImportError> {
         for field in batching.value.fields() {
             match field.name.as_str() {
                 "max_queue_delay_microseconds" => self.batching.max_queue_delay_us = unsigned(field)?,
@@ -235,7 +233,7 @@ impl Mapping {
         Ok(())
     }
 
-    fn queue_policy(&mut self, policy: &Field) -> Result<(), Unfit> {
+    fn queue_policy(&mut self, policy: &TextField) -> Result<(), ImportError> {
         let path = |name: &str| format!("dynamic_batching.default_queue_policy.{name}");
         for field in policy.value.fields() {
             match field.name.as_str() {
@@ -268,7 +266,7 @@ impl Mapping {
     }
 
     /// Reads a map entry: `{ key: "…" value: { string_value: "…" } }`.
-    fn parameter(&mut self, entry: &Field) -> Result<(), Unfit> {
+    fn parameter(&mut self, entry: &TextField) -> Result<(), ImportError> {
         let inner = |name: &str| entry.value.fields().iter().find(|field| field.name == name);
         let key = inner("key").and_then(|field| field.value.scalar()).unwrap_or_default();
         let value = inner("value").and_then(|value| value.value.fields().first());
@@ -286,7 +284,7 @@ impl Mapping {
     }
 
     /// Starling reads names, types and shapes from the model itself. All other fields get a remark.
-    fn tensor(&mut self, tensor: &Field) {
+    fn tensor(&mut self, tensor: &TextField) {
         self.remarks_of_message = self.remarks.len();
         let name = tensor.value.fields().iter().find(|field| field.name == "name");
         let name = name.and_then(|name| name.value.scalar()).unwrap_or_default();
@@ -310,11 +308,12 @@ impl Mapping {
     }
 
     /// Adds a remark if the order of the outputs changes, because clients may take outputs by position.
-    fn order_of_outputs(&mut self, fields: &[Field]) {
-        let name =
-            |output: &Field| output.value.fields().iter().find(|field| field.name == "name").and_then(text);
+    fn order_of_outputs(&mut self, fields: &[TextField]) {
+        let name = |output: &TextField| {
+            output.value.fields().iter().find(|field| field.name == "name").and_then(text)
+        };
         let outputs = fields.iter().filter(|field| field.name == "output");
-        let named: Vec<(&Field, String)> =
+        let named: Vec<(&TextField, String)> =
             outputs.filter_map(|output| name(output).map(|name| (output, name))).collect();
         let misplaced = named.iter().zip(named.iter().skip(1)).find(|((_, name), (_, next))| name > next);
         if let Some((_, (output, name))) = misplaced {
@@ -323,7 +322,7 @@ impl Mapping {
         }
     }
 
-    fn optimization(&mut self, optimization: &Field) -> Result<(), Unfit> {
+    fn optimization(&mut self, optimization: &TextField) -> Result<(), ImportError> {
         for field in optimization.value.fields() {
             let text = match field.name.as_str() {
                 "execution_accelerators" => {
@@ -338,7 +337,7 @@ impl Mapping {
     }
 
     /// Adds a remark. If several elements of a list have the same problem, only the first gets one.
-    fn remark(&mut self, at: &Field, field: &str, text: &str) {
+    fn remark(&mut self, at: &TextField, field: &str, text: &str) {
         let of_message = self.remarks.get(self.remarks_of_message..).unwrap_or_default();
         if !of_message.iter().any(|remark| remark.field == field && remark.text == text) {
             self.remarks.push(Remark { line: at.line, field: field.to_owned(), text: text.to_owned() });
@@ -346,7 +345,7 @@ impl Mapping {
     }
 }
 
-fn require_onnx(field: &Field) -> Result<(), Unfit> {
+fn require_onnx(field: &TextField) -> Result<(), ImportError> {
     let name = text(field).unwrap_or_default();
     match name.as_str() {
         "" => Ok(()),
@@ -364,7 +363,7 @@ fn require_onnx(field: &Field) -> Result<(), Unfit> {
     }
 }
 
-fn version_policy(policy: &Field) -> Result<VersionPolicy, Unfit> {
+fn version_policy(policy: &TextField) -> Result<VersionPolicy, ImportError> {
     let Some(choice) = policy.value.fields().first() else {
         return Ok(VersionPolicy::Latest(1));
     };
@@ -383,7 +382,7 @@ fn version_policy(policy: &Field) -> Result<VersionPolicy, Unfit> {
     }
 }
 
-fn device(field: &Field) -> Result<DeviceKind, Unfit> {
+fn device(field: &TextField) -> Result<DeviceKind, ImportError> {
     match field.value.scalar().unwrap_or_default() {
         "KIND_AUTO" | "KIND_MODEL" | "0" | "3" => Ok(DeviceKind::Any),
         "KIND_GPU" | "1" => Ok(DeviceKind::Gpu),
@@ -394,14 +393,14 @@ fn device(field: &Field) -> Result<DeviceKind, Unfit> {
     }
 }
 
-fn text(field: &Field) -> Option<String> {
+fn text(field: &TextField) -> Option<String> {
     match &field.value {
-        Value::Text(text) => Some(text.clone()),
-        Value::Word(_) | Value::Message(_) => None,
+        TextValue::Text(text) => Some(text.clone()),
+        TextValue::Word(_) | TextValue::Message(_) => None,
     }
 }
 
-fn number(field: &Field) -> Result<i64, Unfit> {
+fn number(field: &TextField) -> Result<i64, ImportError> {
     let word = field.value.scalar().unwrap_or("{…}");
     whole_number(word).ok_or_else(|| unfit(field, &format!("'{word}' is not a whole number")))
 }
@@ -419,20 +418,20 @@ fn whole_number(word: &str) -> Option<i64> {
     is_number.then(|| i64::from_str_radix(&format!("{sign}{digits}"), radix).ok()).flatten()
 }
 
-fn unsigned(field: &Field) -> Result<u64, Unfit> {
+fn unsigned(field: &TextField) -> Result<u64, ImportError> {
     u64::try_from(number(field)?).map_err(|_| unfit(field, "is below zero"))
 }
 
-fn small(field: &Field) -> Result<u32, Unfit> {
+fn small(field: &TextField) -> Result<u32, ImportError> {
     u32::try_from(number(field)?).map_err(|_| unfit(field, "is out of range"))
 }
 
-fn is_set(message: &Field, name: &str) -> bool {
+fn is_set(message: &TextField, name: &str) -> bool {
     message.value.fields().iter().any(|field| field.name == name && field.value.scalar() == Some("true"))
 }
 
-fn unfit(field: &Field, reason: &str) -> Unfit {
-    Unfit { line: field.line, field: field.name.clone(), reason: reason.to_owned() }
+fn unfit(field: &TextField, reason: &str) -> ImportError {
+    ImportError { line: field.line, field: field.name.clone(), reason: reason.to_owned() }
 }
 
 #[cfg(test)]
@@ -442,7 +441,7 @@ mod tests {
     use super::*;
     use crate::cli::version_settings::describe;
 
-    fn mapped(text: &str) -> Mapped {
+    fn mapped(text: &str) -> MappedConfig {
         map(&parse(text).unwrap()).unwrap()
     }
 

@@ -17,7 +17,7 @@ use self::repository::{Candidate, ImportPlan};
 use super::artefact::LocalArtefact;
 use super::connection::{admin, new_request_id};
 use super::model::upload;
-use super::route::say_notice;
+use super::route::print_notice;
 use super::wait_ready::wait_until_ready;
 use super::{CliError, duration, output, version_settings};
 use crate::cli::connection::Channel;
@@ -99,7 +99,7 @@ impl Summary {
         if plan.mapped.settings.max_queue == 0 {
             self.without_limit.push(candidate.name.clone());
         }
-        if !plan.mapped.heeds_timeouts {
+        if !plan.mapped.honors_timeouts {
             self.without_timeouts.push(candidate.name.clone());
         }
     }
@@ -235,7 +235,7 @@ async fn route(
     });
     request.set_timeout(timeout);
     let answer = client.set_route(request).await?;
-    say_notice(model, answer.get_ref());
+    print_notice(model, answer.get_ref());
     output::print_done(&format!("  {latest} answers"))
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use starling_serving::text_file::{self, TextError};
 
-use super::mapping::{self, FILE_NAME, Mapped};
+use super::mapping::{self, FILE_NAME, MappedConfig};
 use super::text_format;
 use crate::cli::CliError;
 
@@ -25,7 +25,7 @@ pub struct Candidate {
 /// A model that can be imported.
 pub struct ImportPlan {
     /// Settings from the configuration.
-    pub mapped: Mapped,
+    pub mapped: MappedConfig,
     /// In ascending order.
     pub versions: Vec<VersionFolder>,
     /// Numbers of versions that exist and that the version policy does not serve.
@@ -99,7 +99,7 @@ fn version_number(path: &Path) -> Option<u64> {
 }
 
 /// Without a file, Triton reads everything from the model, and so does Starling.
-fn configuration(path: &Path) -> Result<Mapped, String> {
+fn configuration(path: &Path) -> Result<MappedConfig, String> {
     let text = match text_file::read_file(path, CONFIG_BYTES_MAX) {
         Ok(text) => text,
         Err(TextError::Io(error)) if error.kind() == std::io::ErrorKind::NotFound => String::new(),

@@ -6,24 +6,24 @@ const DEPTH_MAX: u32 = 32;
 
 /// A field and its line. A list is several fields with the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Field {
+pub struct TextField {
     pub name: String,
     /// Counted from 1.
     pub line: u32,
-    pub value: Value,
+    pub value: TextValue,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Value {
+pub enum TextValue {
     /// A number, an enumeration's word, or `true` and `false`.
     Word(String),
     /// A text in quotes.
     Text(String),
     /// The fields between braces.
-    Message(Vec<Field>),
+    Message(Vec<TextField>),
 }
 
-impl Value {
+impl TextValue {
     /// Returns the word or the text; `None` for a message.
     pub fn scalar(&self) -> Option<&str> {
         match self {
@@ -33,7 +33,7 @@ impl Value {
     }
 
     /// Returns the fields of a message; none for any other value.
-    pub fn fields(&self) -> &[Field] {
+    pub fn fields(&self) -> &[TextField] {
         match self {
             Self::Message(fields) => fields,
             Self::Word(_) | Self::Text(_) => &[],
@@ -49,7 +49,7 @@ pub struct SyntaxError {
     pub problem: String,
 }
 
-pub fn parse(text: &str) -> Result<Vec<Field>, SyntaxError> {
+pub fn parse(text: &str) -> Result<Vec<TextField>, SyntaxError> {
     let mut parser = Parser { rest: text, line: 1 };
     let fields = parser.fields(0)?;
     match parser.peek() {
@@ -65,7 +65,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     /// Reads fields up to the end of the text, or of the message.
-    fn fields(&mut self, depth: u32) -> Result<Vec<Field>, SyntaxError> {
+    fn fields(&mut self, depth: u32) -> Result<Vec<TextField>, SyntaxError> {
         if depth > DEPTH_MAX {
             return Err(self.wrong(format!("messages are nested more than {DEPTH_MAX} deep")));
         }
@@ -79,7 +79,7 @@ impl Parser<'_> {
         Ok(fields)
     }
 
-    fn field(&mut self, fields: &mut Vec<Field>, depth: u32) -> Result<(), SyntaxError> {
+    fn field(&mut self, fields: &mut Vec<TextField>, depth: u32) -> Result<(), SyntaxError> {
         let line = self.line;
         let name = self.name()?;
         let colon = self.eat(':');
@@ -89,7 +89,7 @@ impl Parser<'_> {
                 while !self.eat(']') {
                     let line = self.line;
                     let value = self.value(depth)?;
-                    fields.push(Field { name: name.clone(), line, value });
+                    fields.push(TextField { name: name.clone(), line, value });
                     if !self.eat(',') && self.peek() != Some(']') {
                         return Err(self.wrong(format!("the list '{name}' is not closed by ']'")));
                     }
@@ -97,11 +97,11 @@ impl Parser<'_> {
             }
             Some('{' | '<') => {
                 let value = self.value(depth)?;
-                fields.push(Field { name, line, value });
+                fields.push(TextField { name, line, value });
             }
             Some(_) if colon => {
                 let value = self.value(depth)?;
-                fields.push(Field { name, line, value });
+                fields.push(TextField { name, line, value });
             }
             _ => return Err(self.wrong(format!("'{name}' is followed by neither ':' nor '{{'"))),
         }
@@ -125,7 +125,7 @@ impl Parser<'_> {
         Ok(name)
     }
 
-    fn value(&mut self, depth: u32) -> Result<Value, SyntaxError> {
+    fn value(&mut self, depth: u32) -> Result<TextValue, SyntaxError> {
         match self.peek() {
             Some(open @ ('{' | '<')) => {
                 let close = if open == '{' { '}' } else { '>' };
@@ -134,21 +134,21 @@ impl Parser<'_> {
                 if !self.eat(close) {
                     return Err(self.wrong(format!("a message is not closed by '{close}'")));
                 }
-                Ok(Value::Message(fields))
+                Ok(TextValue::Message(fields))
             }
             Some('"' | '\'') => {
                 let mut text = self.quoted()?;
                 while matches!(self.peek(), Some('"' | '\'')) {
                     text.push_str(&self.quoted()?);
                 }
-                Ok(Value::Text(text))
+                Ok(TextValue::Text(text))
             }
             _ => {
                 let word = self.word();
                 if word.is_empty() {
                     return Err(self.wrong("a value is missing".to_owned()));
                 }
-                Ok(Value::Word(word))
+                Ok(TextValue::Word(word))
             }
         }
     }
@@ -278,12 +278,12 @@ mod tests {
 
     use super::*;
 
-    fn word(name: &str, line: u32, text: &str) -> Field {
-        Field { name: name.to_owned(), line, value: Value::Word(text.to_owned()) }
+    fn word(name: &str, line: u32, text: &str) -> TextField {
+        TextField { name: name.to_owned(), line, value: TextValue::Word(text.to_owned()) }
     }
 
-    fn text(name: &str, line: u32, text: &str) -> Field {
-        Field { name: name.to_owned(), line, value: Value::Text(text.to_owned()) }
+    fn text(name: &str, line: u32, text: &str) -> TextField {
+        TextField { name: name.to_owned(), line, value: TextValue::Text(text.to_owned()) }
     }
 
     #[test]
@@ -292,7 +292,8 @@ mod tests {
             "name: \"digits\" # a comment\nmax_batch_size: 8\ninput [\n  { name: 'x' dims: [ 1, -1 ] },\n  < name: \"y\" >\n]\nfloat: -1.5e3;",
         )
         .unwrap();
-        let message = |line, fields| Field { name: "input".into(), line, value: Value::Message(fields) };
+        let message =
+            |line, fields| TextField { name: "input".into(), line, value: TextValue::Message(fields) };
         let expected = [
             text("name", 1, "digits"),
             word("max_batch_size", 2, "8"),

@@ -14,7 +14,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const CELLS: usize = 24;
 
 /// Returns nothing if the node does not know what the gates saw.
-pub(super) async fn ask(server: &str, name: &str, stale: bool, limit: Duration) -> Vec<String> {
+pub(super) async fn fetch(server: &str, name: &str, stale: bool, limit: Duration) -> Vec<String> {
     let request = GateHistoryRequest { name: name.to_owned(), stale };
     let answer =
         async { Ok::<_, CliError>(rollouts(server).await?.gate_history(request).await?.into_inner()) };
@@ -39,7 +39,7 @@ fn row(series: &GateSeries) -> Option<Vec<String>> {
     let (gate, guardrail) = (series.gate, series.guardrail.clone());
     let shown = if gate.as_ref().is_some_and(words::is_rate) { words::rate } else { words::number };
     Some(vec![
-        words::asked(&RolloutGateReport { gate, guardrail, ..RolloutGateReport::default() }),
+        words::requirement(&RolloutGateReport { gate, guardrail, ..RolloutGateReport::default() }),
         series.version.clone(),
         plot(&series.points, lowest, highest),
         shown(lowest),

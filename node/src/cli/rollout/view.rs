@@ -160,7 +160,7 @@ fn evidence_lines(rollout: &Rollout) -> Vec<String> {
         rollout
             .gates
             .iter()
-            .any(|gate| gate.version == measure.version && words::asked(gate).starts_with(&name))
+            .any(|gate| gate.version == measure.version && words::requirement(gate).starts_with(&name))
     };
     let others = rollout.evidence.iter().filter(|measure| !has_line(measure));
     others.map(|measure| format!("  {}", words::measure(measure))).collect()
@@ -446,6 +446,6 @@ pub(super) mod tests {
         let max_drop = Some(MaxDrop::MaxDropPpm(20_000));
         let guardrail = RolloutGuardrail { metric: "basket".into(), max_drop, ..RolloutGuardrail::default() };
         let report = RolloutGateReport { guardrail: Some(guardrail), ..RolloutGateReport::default() };
-        assert_eq!(words::asked(&report), "basket drop <= 2%");
+        assert_eq!(words::requirement(&report), "basket drop <= 2%");
     }
 }

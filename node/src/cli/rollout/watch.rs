@@ -57,7 +57,7 @@ async fn follow(server: &str, args: &WatchArgs, screen: &mut Screen) -> Result<R
         // The connected node may have restarted, so the command connects again.
         failures += 1;
         match failure {
-            Some(error) if !error.may_pass() || failures > RECONNECTS_MAX => return Err(error),
+            Some(error) if !error.is_transient() || failures > RECONNECTS_MAX => return Err(error),
             _ => tokio::time::sleep(RECONNECT_PAUSE).await,
         }
     }

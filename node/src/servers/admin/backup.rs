@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::Stream;
 use starling_proto::admin::BackupResponse;
 use starling_proto::admin::backup_response::{Header, Part};
-use starling_raft::flock::backup::{Backup, BackupFile, END_NAME};
+use starling_raft::cluster_node::backup::{Backup, BackupFile, END_NAME};
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
 
@@ -21,20 +21,20 @@ const CHUNKS_WAITING_MAX: usize = 4;
 /// Only the owner may read the files, since they contain the whole state of the cluster.
 const MODE: u32 = 0o600;
 
-type Answer = Result<BackupResponse, Status>;
+type ChunkResult = Result<BackupResponse, Status>;
 
 pub(super) fn stream(
     node: &Arc<Node>,
     timeout: Duration,
-) -> Result<impl Stream<Item = Answer> + use<>, Starting> {
+) -> Result<impl Stream<Item = ChunkResult> + use<>, Starting> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
         send(&node, timeout, sender).await
     })
 }
 
-async fn send(node: &Node, timeout: Duration, sender: Sender<Answer>) -> Result<(), Status> {
+async fn send(node: &Node, timeout: Duration, sender: Sender<ChunkResult>) -> Result<(), Status> {
     let running = node.running()?;
-    let source = running.flock.read().await.as_ref().map(|flock| flock.backups());
+    let source = running.cluster.read().await.as_ref().map(|cluster| cluster.backups());
     let source = source.ok_or_else(|| Status::unavailable("this node is stopping; ask another one"))?;
     let backup = source.collect(timeout).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let Backup { log_index, files, missing } = backup;
@@ -53,7 +53,7 @@ async fn send(node: &Node, timeout: Duration, sender: Sender<Answer>) -> Result<
 }
 
 /// Blocks.
-fn write(files: Vec<BackupFile>, sender: &Sender<Answer>) -> io::Result<()> {
+fn write(files: Vec<BackupFile>, sender: &Sender<ChunkResult>) -> io::Result<()> {
     let mut archive = tar::Builder::new(io::BufWriter::with_capacity(CHUNK_BYTES, Chunks(sender)));
     let header = |size_bytes| {
         let mut header = tar::Header::new_gnu();
@@ -68,7 +68,7 @@ fn write(files: Vec<BackupFile>, sender: &Sender<Answer>) -> io::Result<()> {
     archive.into_inner()?.flush()
 }
 
-struct Chunks<'a>(&'a Sender<Answer>);
+struct Chunks<'a>(&'a Sender<ChunkResult>);
 
 impl Write for Chunks<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

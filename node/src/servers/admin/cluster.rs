@@ -15,7 +15,7 @@ use tonic::Status;
 use super::{Caller, DEEP_CHECK_MAX, lists, overview};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
-use crate::servers::health::shortcoming;
+use crate::servers::health::not_ready_reason;
 
 /// Also answers without a quorum, since it is needed most then.
 pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Status> {
@@ -37,7 +37,7 @@ pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Sta
         voters: numbers(&raft.voters),
         learners: numbers(&raft.learners),
         quorum: raft.has_quorum,
-        problem: problem(consensus.node_id(), &raft, &overview::live(running), shortcoming(&node)),
+        problem: problem(consensus.node_id(), &raft, &overview::live(running), not_ready_reason(&node)),
         nodes: lists::all_nodes(running, &applied.state),
         snapshots_installed: raft.snapshots_installed,
         log_time_us: applied.state.cluster.log_time.as_micros(),

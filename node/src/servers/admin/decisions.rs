@@ -9,14 +9,14 @@ use starling_proto::admin::{
     DecisionRecord as DecisionRecordWire, DecisionVariable, ListDecisionsRequest, ListDecisionsResponse,
 };
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::request::decision_records::{DecisionRecord, KeySource, RecordFilter};
+use starling_serving::request::decision_records::{DecisionRecord, KeyOrigin, RecordFilter};
 use tonic::Status;
 
-use super::other_nodes::{OtherNode, ask_those};
+use super::other_nodes::{OtherNode, query_selected};
 use super::{invalid, lists};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::node::Running;
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::RunningNode;
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;
@@ -32,7 +32,7 @@ pub(super) async fn list(
         async move { other.list_decisions(request).await }
     };
     let whose = (request.node_id, request.all_nodes);
-    let (answers, silent) = ask_those(running, timeout, whose, || own(running, &request), ask).await?;
+    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), ask).await?;
     let mut records: Vec<_> = answers.into_iter().flat_map(|answer| answer.records).collect();
     // Records of a deleted model can still be listed, so the model is checked only if there are none.
     if records.is_empty() && request.decision.is_empty() {
@@ -47,7 +47,7 @@ pub(super) async fn list(
 
 /// The decisions of this node.
 pub(super) fn own(
-    running: &Running,
+    running: &RunningNode,
     request: &ListDecisionsRequest,
 ) -> Result<ListDecisionsResponse, Status> {
     let decision = match request.decision.as_str() {
@@ -78,9 +78,9 @@ fn record_wire(record: DecisionRecord) -> DecisionRecordWire {
         request_id: record.request_id,
         principal: record.principal.as_str().to_owned(),
         routing_key: match record.key {
-            KeySource::Absent => "absent",
-            KeySource::Header => "header",
-            KeySource::Parameter => "parameter",
+            KeyOrigin::Absent => "absent",
+            KeyOrigin::Header => "header",
+            KeyOrigin::Parameter => "parameter",
         }
         .into(),
         parameters: record.parameters.into_iter().map(variable_wire).collect(),

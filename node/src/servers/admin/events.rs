@@ -13,12 +13,12 @@ use starling_raft::log::history::HistoryRecord;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::event_words::{about, model_of, new_weights, words};
-use super::pages::{Of, page, page_back};
+use super::event_text::{about, describe, model_of, new_weights};
+use super::pages::{EventFilter, page, page_back};
 use super::{route_out, streams, visible};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::node::{Running, Starting};
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::{RunningNode, Starting};
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
@@ -69,7 +69,7 @@ async fn send_history(
     let (mut from, mut routes) = (request.from_index, Routes::default());
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
-        let page = page(running, Of::All, from, PAGE).await?;
+        let page = page(running, EventFilter::All, from, PAGE).await?;
         let is_end = page.is_empty();
         for mut record in page {
             from = record.log_index.get() + 1;
@@ -119,7 +119,7 @@ async fn send_newest(
         next = older.before;
     }
     found.retain_mut(|record| visible::cut(&mut record.event, &state, models));
-    for record in told_backwards(running, &state, &found).await? {
+    for record in to_wire_reversed(running, &state, &found).await? {
         if sender.send(Ok(record)).await.is_err() {
             return Ok(());
         }
@@ -133,8 +133,8 @@ async fn send_newest(
 }
 
 /// Converts events that stand in order from new to old.
-pub(super) async fn told_backwards(
-    running: &Running,
+pub(super) async fn to_wire_reversed(
+    running: &RunningNode,
     state: &Arc<State>,
     found: &[HistoryRecord],
 ) -> Result<Vec<EventRecord>, Status> {
@@ -152,7 +152,11 @@ struct Routes(BTreeMap<String, Weights>);
 impl Routes {
     /// Looks for the weights before the last of these events, which is the oldest. What was set long before
     /// is not found.
-    async fn before(running: &Running, state: &Arc<State>, found: &[HistoryRecord]) -> Result<Self, Status> {
+    async fn before(
+        running: &RunningNode,
+        state: &Arc<State>,
+        found: &[HistoryRecord],
+    ) -> Result<Self, Status> {
         let changed = found
             .iter()
             .map(|record| &record.event)
@@ -195,7 +199,7 @@ impl Routes {
             Some(model) => route_out::label(model, ordinal),
             None => ordinal.to_string(),
         };
-        let words = words(event, name.and_then(|name| self.0.get(name)), &label);
+        let words = describe(event, name.and_then(|name| self.0.get(name)), &label);
         if let Some((name, weights)) = name.zip(new_weights(event)) {
             self.0.insert(name.to_owned(), weights.clone());
         }

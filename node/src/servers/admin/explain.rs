@@ -6,23 +6,23 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use starling_control::rollout::explain::explain as explain_decision;
-use starling_control::rollout::explain::{Explanation, NotExplained, explain_key, model_of, routed_model};
+use starling_control::rollout::explain::{ExplainError, Explanation, explain_key, model_of, routed_model};
 use starling_domain::decision::Decision;
 use starling_domain::{EntryContext, LogIndex, State};
 use starling_proto::admin::{ExplainRequest, ExplainStep, Explanation as ExplanationWire};
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_raft::log::history::HistoryRecord;
-use starling_serving::Parameters;
+use starling_serving::ParameterMap;
 use starling_serving::routing::routing_table::RoutedModel;
 use starling_serving::routing::rule_matching::Attributes;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::invalid;
-use super::pages::{Of, page};
+use super::pages::{EventFilter, page};
 use crate::servers::Node;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 16_384;
@@ -40,7 +40,7 @@ pub(super) async fn explain(node: Arc<Node>, request: ExplainRequest) -> Result<
     Ok(wire(&explanation))
 }
 
-async fn of_decision(running: &Running, decision: Decision) -> Result<Explanation, Status> {
+async fn of_decision(running: &RunningNode, decision: Decision) -> Result<Explanation, Status> {
     let applied = running.consensus.applied();
     let epoch = decision.epoch.get();
     if epoch > applied.index.get() {
@@ -60,7 +60,7 @@ async fn of_decision(running: &Running, decision: Decision) -> Result<Explanatio
     explain_decision(&model, &decision).map_err(|error| refusal(&error))
 }
 
-async fn of_key(running: &Running, request: &ExplainRequest) -> Result<Explanation, Status> {
+async fn of_key(running: &RunningNode, request: &ExplainRequest) -> Result<Explanation, Status> {
     if request.model.is_empty() || request.key.is_empty() {
         return Err(Status::invalid_argument("name a decision, or a model and a key"));
     }
@@ -92,7 +92,7 @@ async fn of_key(running: &Running, request: &ExplainRequest) -> Result<Explanati
     explain_key(&model, &request.key, attributes).map_err(|error| refusal(&error))
 }
 
-fn parameters(texts: &BTreeMap<String, String>) -> Parameters {
+fn parameters(texts: &BTreeMap<String, String>) -> ParameterMap {
     let parameter =
         |text: &String| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.clone())) };
     texts.iter().map(|(name, text)| (name.clone(), parameter(text))).collect()
@@ -110,14 +110,14 @@ fn metadata(texts: &BTreeMap<String, String>) -> Result<HeaderMap, Status> {
 
 /// Rebuilds the state at an index from the audited events. It is complete for routes, but not for rewards.
 /// The caller sets a deadline.
-async fn state_at(running: &Running, index: LogIndex) -> Result<State, Status> {
+async fn state_at(running: &RunningNode, index: LogIndex) -> Result<State, Status> {
     let _turn = FOLDS.try_acquire().map_err(|_| {
         Status::resource_exhausted("this node is walking through its history for others already; try again")
     })?;
     let mut past = Past { index, state: State::default(), events: 0 };
     let mut from = Some(0);
     while let Some(next) = from {
-        from = past.take(page(running, Of::Audit, next, PAGE).await?)?;
+        from = past.take(page(running, EventFilter::Audit, next, PAGE).await?)?;
     }
     Ok(past.state)
 }
@@ -161,9 +161,9 @@ impl Past {
     }
 }
 
-fn refusal(error: &NotExplained) -> Status {
+fn refusal(error: &ExplainError) -> Status {
     match error {
-        NotExplained::NoRoute(_) => Status::failed_precondition(error.to_string()),
+        ExplainError::NoRoute(_) => Status::failed_precondition(error.to_string()),
         _ => Status::not_found(error.to_string()),
     }
 }

@@ -1,6 +1,6 @@
 //! Writes to routes with a fence. Such a write is answered once no node uses the old route any more.
 
-use starling_domain::routes::fence::{Awaited, Fence, FenceCommand, WhenCutOff};
+use starling_domain::routes::fence::{Fence, FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{
     Accepted, Command, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Route, RouteCommand, VersionRef,
 };
@@ -10,12 +10,12 @@ use starling_proto::admin::{
 use starling_raft::consensus::AppliedState;
 use tonic::Status;
 
-use super::stand_in;
-use super::writes::{Write, answer, propose};
+use super::signature_compatibility;
+use super::writes::{AdminWrite, answer, propose};
 use super::{Caller, invalid, route_out};
 use crate::servers::Node;
 
-pub(super) fn set_fence(request: &SetFenceRequest) -> Result<Write, Status> {
+pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     let when_cut_off = match WhenCutOffWire::try_from(request.when_cut_off) {
         Ok(WhenCutOffWire::NoFence) => None,
@@ -30,7 +30,7 @@ pub(super) fn set_fence(request: &SetFenceRequest) -> Result<Write, Status> {
         }
     };
     let command = FenceCommand::Set { model, when_cut_off };
-    Write::new(&request.request_id, Command::Route(RouteCommand::Fence(command)))
+    AdminWrite::new(&request.request_id, Command::Route(RouteCommand::Fence(command)))
 }
 
 /// Proposes a change of a route, after checking that callers are prepared for it or that it is forced. If the
@@ -38,16 +38,17 @@ pub(super) fn set_fence(request: &SetFenceRequest) -> Result<Write, Status> {
 pub(super) async fn write_route(
     node: &Node,
     caller: &Caller,
-    write: Write,
+    write: AdminWrite,
     force: bool,
 ) -> Result<WriteResponse, Status> {
-    let notice = stand_in::check(&node.running()?.consensus.applied().state, &write.command, force)?;
+    let notice =
+        signature_compatibility::check(&node.running()?.consensus.applied().state, &write.command, force)?;
     let accepted = write_until_in_force(node, caller, write).await?;
     let notice = if accepted.changed { notice } else { String::new() };
     Ok(WriteResponse { notice, ..answer(&accepted) })
 }
 
-async fn write_until_in_force(node: &Node, caller: &Caller, write: Write) -> Result<Accepted, Status> {
+async fn write_until_in_force(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
     let (model, weights) = match &write.command {
         Command::Route(RouteCommand::Set { model, weights, .. }) => (model.clone(), Some(weights.clone())),
         Command::Route(
@@ -101,7 +102,7 @@ async fn settled(
 fn held_up(route: &Route) -> String {
     let waits_for = route.fence.as_ref().map(|fence| &fence.waits_for[..]).unwrap_or_default();
     let nodes: Vec<String> =
-        waits_for.iter().map(|Awaited { node, why }| format!("node {node} ({why})")).collect();
+        waits_for.iter().map(|PendingNode { node, why }| format!("node {node} ({why})")).collect();
     if nodes.is_empty() { String::new() } else { format!(": it waits for {}", nodes.join(", ")) }
 }
 

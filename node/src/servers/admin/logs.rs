@@ -16,7 +16,7 @@ use super::other_nodes::{NODE_TIMEOUT, another, client, others, silent_node};
 use super::streams;
 use crate::servers::Node;
 use crate::servers::node::Starting;
-use crate::telemetry::{KeptLine, level_of, newest_lines};
+use crate::telemetry::{BufferedLine, level_of, newest_lines};
 
 const LINES_WAITING_MAX: usize = 256;
 
@@ -71,7 +71,7 @@ async fn send(
             wanted if is_first && wanted > 0 => found.len().saturating_sub(wanted as usize),
             _ => 0,
         };
-        for KeptLine { unix_us, line, .. } in found.into_iter().skip(skipped) {
+        for BufferedLine { unix_us, line, .. } in found.into_iter().skip(skipped) {
             let line =
                 LogsResponse { unix_us, line: line.to_string(), node_id: this.get(), problem: String::new() };
             if sender.send(Ok(line)).await.is_err() {
@@ -97,7 +97,7 @@ fn wanted_level(level: &str) -> Result<Option<Level>, Status> {
     })
 }
 
-fn is_wanted(line: &KeptLine, request: &LogsRequest, level: Option<Level>) -> bool {
+fn is_wanted(line: &BufferedLine, request: &LogsRequest, level: Option<Level>) -> bool {
     let LogsRequest { since_unix_us, until_unix_us, about, .. } = request;
     // Graver levels are smaller.
     line.unix_us >= *since_unix_us
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_line_is_wanted_by_its_level_time_and_text() {
         let line = r#"{"timestamp":"2026-12-22T14:32:07Z","level":"WARN","message":"<b>&"}"#;
-        let line = KeptLine { number: 0, unix_us: 20, line: line.into() };
+        let line = BufferedLine { number: 0, unix_us: 20, line: line.into() };
         for (level, since_unix_us, until_unix_us, about, expected) in [
             ("", 0, 0, "", true),
             ("warn", 20, 21, "<b>&", true),

@@ -6,11 +6,11 @@ use starling_domain::Ordinal;
 use starling_proto::admin::{ModelSampleRequest, ModelSampleResponse};
 use tonic::Status;
 
-use super::other_nodes::{OtherNode, ask_those};
+use super::other_nodes::{OtherNode, query_selected};
 use super::{Caller, lists};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::node::Running;
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::RunningNode;
 
 pub(super) async fn get(
     node: Arc<Node>,
@@ -30,18 +30,21 @@ pub(super) async fn get(
         let request = request.clone();
         async move { other.model_sample(request).await }
     };
-    let (mut answers, _) = ask_those(running, timeout, (holder.get(), false), || here, ask).await?;
+    let (mut answers, _) = query_selected(running, timeout, (holder.get(), false), || here, ask).await?;
     Ok(answers.pop().unwrap_or_default())
 }
 
 /// Fails if this node does not have the version loaded.
-pub(super) fn own(running: &Running, request: &ModelSampleRequest) -> Result<ModelSampleResponse, Status> {
+pub(super) fn own(
+    running: &RunningNode,
+    request: &ModelSampleRequest,
+) -> Result<ModelSampleResponse, Status> {
     let ModelSampleRequest { model: name, ordinal } = request;
     let state = running.consensus.applied().state;
     let found = lists::selected(&state, name, &ModelPatterns::default())?;
     let model = found.first().filter(|_| !name.is_empty());
     let model = model.ok_or_else(|| Status::invalid_argument("a model name is required"))?;
-    let sample = running.inference.own_sample(model.id, Ordinal::new(*ordinal));
+    let sample = running.inference.example_input(model.id, Ordinal::new(*ordinal));
     sample.ok_or_else(|| {
         Status::failed_precondition(format!("version {ordinal} of model '{name}' is not loaded"))
     })

@@ -17,7 +17,7 @@ pub(super) fn open_page(node: &Node, request: &Request<OpenPageRequest>) -> Resu
     let session = shown.and_then(|(peer, token)| node.security.sign_in(peer, token).ok());
     Ok(OpenPageResponse {
         rest_address: own.map(|own| own.rest_address).unwrap_or_default(),
-        code: session.map(|session| node.page_codes.make(session)).unwrap_or_default(),
+        code: session.map(|session| node.sign_in_codes.make(session)).unwrap_or_default(),
         has_own_certificate: node.settings.tls_cert.is_some(),
     })
 }

@@ -4,23 +4,23 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use starling_control::jobs::runner;
+use starling_control::jobs;
 use starling_proto::admin::ResourceDetail;
 
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 /// After this time, the answer contains only what the log knows.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds the current `rows` and `badRows` to the parts that are being scored.
-pub(super) async fn add(running: &Running, job: u64, details: &mut [ResourceDetail], timeout: Duration) {
-    let is_going =
+pub(super) async fn add(running: &RunningNode, job: u64, details: &mut [ResourceDetail], timeout: Duration) {
+    let has_assignment =
         details.iter().any(|detail| detail.about.starts_with("part ") && detail.json.contains("\"on\""));
-    if !is_going {
+    if !has_assignment {
         return;
     }
     let reports = running.inference.reports().ask_leader(LEADER_TIMEOUT.min(timeout / 2)).await;
-    for progress in runner::progress(reports.iter().flatten()) {
+    for progress in jobs::progress(reports.iter().flatten()) {
         let is_meant = |detail: &&mut ResourceDetail| progress.uid == job && detail.about == progress.about;
         let Some(detail) = details.iter_mut().find(is_meant) else { continue };
         let Ok(Value::Object(mut part)) = serde_json::from_str(&detail.json) else { continue };

@@ -8,7 +8,7 @@ use futures::Stream;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_control::record::Capture;
-use starling_control::record::keeper::RecordError;
+use starling_control::record::inference_log::RecordError;
 use starling_control::resources::all_of;
 use starling_domain::resources::StatusUpdate;
 use starling_domain::{Command, RequestId, Resource, ResourceCommand};
@@ -21,29 +21,29 @@ use uuid::Uuid;
 
 use super::{Caller, streams};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::node::{Running, Starting};
-use crate::servers::record::{self, Answered};
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::{RunningNode, Starting};
+use crate::servers::record::{self, QueryFile};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
 
-type Answer = Result<QueryResponse, Status>;
+type ChunkResult = Result<QueryResponse, Status>;
 
 pub(super) fn stream(
     node: &Arc<Node>,
     request: QueryRequest,
     models: ModelPatterns,
     timeout: Option<Duration>,
-) -> Result<impl Stream<Item = Answer> + use<>, Starting> {
+) -> Result<impl Stream<Item = ChunkResult> + use<>, Starting> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
         let format = request.format();
-        let answered = record::ask(node.running()?, &models, request.sql, format, timeout).await;
+        let answered = record::query(node.running()?, &models, request.sql, format, timeout).await;
         send(answered.map_err(status)?, &sender).await
     })
 }
 
-async fn send(mut answered: Answered, sender: &Sender<Answer>) -> Result<(), Status> {
+async fn send(mut answered: QueryFile, sender: &Sender<ChunkResult>) -> Result<(), Status> {
     let notes = std::mem::take(&mut answered.notes);
     let columns = std::mem::take(&mut answered.columns).into_iter();
     let columns = columns.map(|(name, datatype)| Column { name, datatype }).collect();
@@ -75,7 +75,7 @@ pub(super) async fn forget(
 
 /// Writes a status for the document that declares the recording, so that the deletion appears in the event
 /// history.
-async fn note_forgotten(running: &Running, caller: &Caller, model: &str, rows: u64) {
+async fn note_forgotten(running: &RunningNode, caller: &Caller, model: &str, rows: u64) {
     let state = running.consensus.applied().state;
     let mut captures = all_of::<Capture>(&state);
     let Some(capture) = captures.find(|capture| capture.key.name.as_str() == model) else { return };

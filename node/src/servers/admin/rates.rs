@@ -6,18 +6,18 @@ use starling_control::resources::Kind;
 use starling_domain::{NodeId, ResourceKey, State};
 use starling_proto::admin::series_response::Line;
 use starling_proto::peer::Piece;
-use starling_serving::traffic::history::Steps;
+use starling_serving::traffic::history::PlotSteps;
 use tonic::Status;
 
 use super::series::{STREAM_RATE, line, per_second};
 use super::visible::is_visible;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 
 const THINGS_MAX: usize = 100;
 
 /// The id by which the pieces of nodes know a thing.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Id {
+pub(super) enum SeriesId {
     Model(u64),
     Node(NodeId),
     Stream(u64),
@@ -28,17 +28,17 @@ pub(super) fn found(
     things: &[String],
     state: &State,
     models: &ModelPatterns,
-) -> Result<Vec<(String, Id)>, Status> {
+) -> Result<Vec<(String, SeriesId)>, Status> {
     if things.len() > THINGS_MAX {
         return Err(Status::invalid_argument(format!("rates_of has more than {THINGS_MAX} things")));
     }
     let mut found = Vec::with_capacity(things.len());
     for thing in things {
         let id = match thing.split_once('/') {
-            Some(("model", name)) => state.models.get(name).map(|model| Id::Model(model.id)),
+            Some(("model", name)) => state.models.get(name).map(|model| SeriesId::Model(model.id)),
             Some(("node", id)) => {
                 let node_id = id.parse().ok().map(NodeId::new);
-                node_id.filter(|node_id| state.members.get(*node_id).is_some()).map(Id::Node)
+                node_id.filter(|node_id| state.members.get(*node_id).is_some()).map(SeriesId::Node)
             }
             Some(("job", name)) => job(name, state),
             _ => {
@@ -53,13 +53,13 @@ pub(super) fn found(
     Ok(found)
 }
 
-fn job(name: &str, state: &State) -> Option<Id> {
+fn job(name: &str, state: &State) -> Option<SeriesId> {
     let key = ResourceKey { kind: Job::NAME.parse().ok()?, name: name.parse().ok()? };
-    Some(Id::Stream(state.resources.get(&key)?.uid.get()))
+    Some(SeriesId::Stream(state.resources.get(&key)?.uid.get()))
 }
 
 /// Adds up what the nodes counted of a thing.
-pub(super) fn rate(steps: &Steps, nodes: &[(NodeId, Vec<Piece>)], thing: String, id: Id) -> Line {
+pub(super) fn rate(steps: &PlotSteps, nodes: &[(NodeId, Vec<Piece>)], thing: String, id: SeriesId) -> Line {
     let mut sums: Vec<Option<f64>> = vec![None; steps.count];
     for (node_id, pieces) in nodes {
         for piece in pieces {
@@ -68,18 +68,18 @@ pub(super) fn rate(steps: &Steps, nodes: &[(NodeId, Vec<Piece>)], thing: String,
             }
         }
     }
-    let signal = if matches!(id, Id::Stream(_)) { STREAM_RATE } else { Signal::RequestRate.name() };
+    let signal = if matches!(id, SeriesId::Stream(_)) { STREAM_RATE } else { Signal::RequestRate.name() };
     Line { about: thing, ..line(signal, Unit::Rate, sums.into_iter()) }
 }
 
 /// `None` if the node did not count it.
-fn of_piece(piece: &Piece, node_id: NodeId, id: Id) -> Option<f64> {
+fn of_piece(piece: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
     match id {
-        Id::Node(wanted) => (wanted == node_id).then(|| per_second(piece.requests, piece)),
-        Id::Stream(uid) => {
+        SeriesId::Node(wanted) => (wanted == node_id).then(|| per_second(piece.requests, piece)),
+        SeriesId::Stream(uid) => {
             piece.streams.iter().find(|stream| stream.uid == uid).map(|stream| stream.per_second)
         }
-        Id::Model(model_id) => {
+        SeriesId::Model(model_id) => {
             let of_model = piece.versions.iter().filter(|version| version.model_id == model_id);
             let requests: Vec<u64> = of_model.map(|version| version.requests).collect();
             // If the list was cut, it has only the busiest models, and the rate of any other is unknown.
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    const STEPS: Steps = Steps { start_s: 600, step_s: 60, count: 3 };
+    const STEPS: PlotSteps = PlotSteps { start_s: 600, step_s: 60, count: 3 };
 
     #[test]
     fn each_thing_has_the_sum_of_what_the_nodes_counted() {
@@ -115,10 +115,10 @@ mod tests {
             format!("{} {} {:?}", line.about, line.signal, line.values)
         };
         for (id, expected) in [
-            (Id::Model(7), "x requestRate [3.0, NaN, 0.0]"),
-            (Id::Model(8), "x requestRate [0.0, NaN, 0.0]"),
-            (Id::Node(NodeId::new(2)), "x requestRate [10.0, NaN, 0.0]"),
-            (Id::Stream(9), "x streamRate [8.0, NaN, NaN]"),
+            (SeriesId::Model(7), "x requestRate [3.0, NaN, 0.0]"),
+            (SeriesId::Model(8), "x requestRate [0.0, NaN, 0.0]"),
+            (SeriesId::Node(NodeId::new(2)), "x requestRate [10.0, NaN, 0.0]"),
+            (SeriesId::Stream(9), "x streamRate [8.0, NaN, NaN]"),
         ] {
             assert_eq!(shown(id), expected);
         }

@@ -10,7 +10,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::Caller;
-use super::writes::{Write, submit};
+use super::writes::{AdminWrite, submit};
 use crate::servers::Node;
 
 /// Loads the retired versions that prevent a command, one after the other. Other reasons to reject the
@@ -23,7 +23,7 @@ pub(super) async fn load_retired(node: &Node, caller: &Caller, command: &Command
         let Some((model, version)) = retired_in_the_way(&state, command) else { return Ok(()) };
         let recall = ModelCommand::Recall { model: model.clone(), version: version.clone() };
         let request_id = RequestId::new(Uuid::now_v7());
-        submit(node, caller, Write { request_id, command: Command::Model(recall) }).await?;
+        submit(node, caller, AdminWrite { request_id, command: Command::Model(recall) }).await?;
         let is_settled = |state: &State| {
             !matches!(phase(state, &model, &version), Some(Phase::Retired | Phase::Registered))
         };

@@ -8,12 +8,12 @@ use starling_proto::admin::{ListErrorsRequest, ListErrorsResponse, RequestError}
 use starling_serving::request::error_texts::{ErrorText, reason_of};
 use tonic::Status;
 
-use super::other_nodes::{OtherNode, ask_all};
+use super::other_nodes::{OtherNode, query_all};
 use super::route_out::label;
 use super::{Caller, lists};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::node::Running;
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::RunningNode;
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;
@@ -29,7 +29,7 @@ pub(super) async fn list(
         let request = request.clone();
         async move { other.list_errors(request).await }
     };
-    let (answers, silent) = ask_all(running, timeout, own, ask).await;
+    let (answers, silent) = query_all(running, timeout, own, ask).await;
     let errors = answers.into_iter().flat_map(|answer| answer.errors);
     let errors = errors.filter(|error| models.have(&error.model));
     Ok(ListErrorsResponse { errors: newest(errors, request.limit), silent })
@@ -37,7 +37,7 @@ pub(super) async fn list(
 
 /// The errors of this node.
 pub(super) fn own(
-    running: &Running,
+    running: &RunningNode,
     request: &ListErrorsRequest,
     models: &ModelPatterns,
 ) -> Result<ListErrorsResponse, Status> {

@@ -15,12 +15,12 @@ use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line;
 use starling_proto::admin::{SeriesRequest, SeriesResponse};
 use starling_proto::peer::{Piece, PiecesRequest};
-use starling_serving::traffic::history::Steps;
+use starling_serving::traffic::history::PlotSteps;
 use starling_serving::traffic::history::merging::counted;
-use starling_serving::traffic::windows::Recent;
+use starling_serving::traffic::windows::WindowCounts;
 use tonic::Status;
 
-use super::rates::Id;
+use super::rates::SeriesId;
 use super::{Caller, invalid, lists, rates, resources};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
@@ -48,7 +48,7 @@ pub(super) const STREAM_RATE: &str = "streamRate";
 #[derive(Debug, Clone, Default)]
 struct Counted {
     per_second: f64,
-    recent: Recent,
+    recent: WindowCounts,
 }
 
 pub(super) async fn series(
@@ -61,7 +61,8 @@ pub(super) async fn series(
     let state = running.consensus.applied().state;
     let now_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
     let or_else = |asked: u64, default| if asked == 0 { default } else { asked };
-    let steps = Steps::until(now_s, or_else(request.span_s, SPAN_S), or_else(request.points.into(), POINTS));
+    let steps =
+        PlotSteps::until(now_s, or_else(request.span_s, SPAN_S), or_else(request.points.into(), POINTS));
     let wanted = PiecesRequest {
         now_s,
         from_s: steps.start_s,
@@ -75,10 +76,11 @@ pub(super) async fn series(
     let (lines, missing) = match request.about {
         None if !request.rates_of.is_empty() => {
             let things = rates::found(&request.rates_of, &state, &models)?;
-            let model_id = |(_, id): &(String, Id)| if let Id::Model(id) = id { Some(*id) } else { None };
+            let model_id =
+                |(_, id): &(String, SeriesId)| if let SeriesId::Model(id) = id { Some(*id) } else { None };
             let model_ids = things.iter().filter_map(model_id).collect();
             let wanted = PiecesRequest { rates: true, model_ids, ..wanted };
-            let (nodes, missing) = reports.ask_for_pieces(members.clone(), wanted, timeout).await;
+            let (nodes, missing) = reports.fetch_history(members.clone(), wanted, timeout).await;
             let heard = members.into_iter().filter(|node_id| !missing.contains(node_id));
             let nodes: Vec<(NodeId, Vec<Piece>)> = heard.zip(nodes).collect();
             (things.into_iter().map(|(thing, id)| rates::rate(&steps, &nodes, thing, id)).collect(), missing)
@@ -87,7 +89,7 @@ pub(super) async fn series(
             let found = lists::selected(&state, &name, &models)?;
             let model = found.first().filter(|_| !name.is_empty()).ok_or_else(nothing_named)?;
             let wanted = PiecesRequest { model_id: model.id, ..wanted };
-            let (nodes, missing) = reports.ask_for_pieces(members, wanted, timeout).await;
+            let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             let label = |ordinal: Ordinal| Some(model.versions.get(&ordinal)?.label.to_string());
             (of_model(&steps, &nodes, label), missing)
         }
@@ -96,7 +98,7 @@ pub(super) async fn series(
             if state.members.get(node_id).is_none() {
                 return Err(propose_status(&Rejection::UnknownNode(node_id).into()));
             }
-            let (nodes, missing) = reports.ask_for_pieces(vec![node_id], wanted, timeout).await;
+            let (nodes, missing) = reports.fetch_history(vec![node_id], wanted, timeout).await;
             (of_node(&steps, &nodes), missing)
         }
         Some(About::Job(name)) => {
@@ -106,7 +108,7 @@ pub(super) async fn series(
             };
             let job_uid = resources::find(&state, &key)?.uid.get();
             let wanted = PiecesRequest { job_uid, ..wanted };
-            let (nodes, missing) = reports.ask_for_pieces(members, wanted, timeout).await;
+            let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             (of_stream(&steps, &nodes), missing)
         }
         None => return Err(nothing_named()),
@@ -120,7 +122,7 @@ pub(super) async fn series(
 }
 
 impl Counted {
-    fn add(&mut self, piece: &Piece, recent: &Recent) {
+    fn add(&mut self, piece: &Piece, recent: &WindowCounts) {
         self.per_second += per_second(recent.requests, piece);
         self.recent.merge(recent);
     }
@@ -129,7 +131,7 @@ impl Counted {
         let quantile = |quantile| Some(self.recent.latency.quantile_micros(quantile)? / 1e6);
         match signal {
             Signal::ErrorRatio => self.recent.error_ratio(),
-            Signal::TurnedAwayRatio => self.recent.turned_away_ratio(),
+            Signal::TurnedAwayRatio => self.recent.rejected_ratio(),
             Signal::LatencyP50 => quantile(0.5),
             Signal::LatencyP99 => quantile(0.99),
             _ => Some(self.per_second),
@@ -142,7 +144,7 @@ pub(super) fn per_second(requests: u64, piece: &Piece) -> f64 {
 }
 
 /// Lines for all versions together, then for each of the busiest. Deleted ones have no label.
-fn of_model(steps: &Steps, nodes: &[Vec<Piece>], label: impl Fn(Ordinal) -> Option<String>) -> Vec<Line> {
+fn of_model(steps: &PlotSteps, nodes: &[Vec<Piece>], label: impl Fn(Ordinal) -> Option<String>) -> Vec<Line> {
     let mut whole: Vec<Option<Counted>> = vec![None; steps.count];
     let mut by_version: BTreeMap<Ordinal, Vec<Counted>> = BTreeMap::new();
     for (place, piece) in placed(steps, nodes) {
@@ -177,7 +179,7 @@ fn of_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted
 }
 
 /// GPUs have lines only where there are some.
-fn of_node(steps: &Steps, nodes: &[Vec<Piece>]) -> Vec<Line> {
+fn of_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut pieces: Vec<Option<&Piece>> = vec![None; steps.count];
     placed(steps, nodes).for_each(|(place, piece)| pieces[place] = Some(piece));
     let of_machine = |signal: Signal| {
@@ -200,7 +202,7 @@ fn of_node(steps: &Steps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     lines
 }
 
-fn of_stream(steps: &Steps, nodes: &[Vec<Piece>]) -> Vec<Line> {
+fn of_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut sums: Vec<Option<(f64, f64)>> = vec![None; steps.count];
     for (place, piece) in placed(steps, nodes) {
         for stream in &piece.streams {
@@ -216,7 +218,7 @@ fn of_stream(steps: &Steps, nodes: &[Vec<Piece>]) -> Vec<Line> {
 }
 
 /// All pieces with the index of their step.
-fn placed<'a>(steps: &Steps, nodes: &'a [Vec<Piece>]) -> impl Iterator<Item = (usize, &'a Piece)> {
+fn placed<'a>(steps: &PlotSteps, nodes: &'a [Vec<Piece>]) -> impl Iterator<Item = (usize, &'a Piece)> {
     nodes.iter().flatten().filter_map(move |piece| Some((steps.place(piece.start_s)?, piece)))
 }
 
@@ -236,7 +238,7 @@ mod tests {
 
     use super::*;
 
-    const STEPS: Steps = Steps { start_s: 600, step_s: 60, count: 3 };
+    const STEPS: PlotSteps = PlotSteps { start_s: 600, step_s: 60, count: 3 };
 
     fn piece(start_s: u64, seen_ms: u64, versions: &[(u64, u64, u64)]) -> Piece {
         let version = |(ordinal, answered, errors): &(u64, u64, u64)| Version {

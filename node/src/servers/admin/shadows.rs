@@ -10,15 +10,15 @@ use starling_proto::admin::{
     OutputDifference, ShadowExample as ShadowExampleWire, ShadowExamplesRequest, ShadowExamplesResponse,
     TensorExcerpt,
 };
-use starling_serving::shadowing::comparison::{Difference, OutputVerdict};
+use starling_serving::shadowing::comparison::{OutputMismatch, OutputVerdict};
 use starling_serving::shadowing::examples::{Excerpt, ShadowExample};
 use tonic::Status;
 
-use super::other_nodes::{OtherNode, ask_those};
+use super::other_nodes::{OtherNode, query_selected};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::infer_status;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 const LIMIT_DEFAULT: u32 = 32;
 const LIMIT_MAX: u32 = 10_000;
@@ -38,7 +38,7 @@ pub(super) async fn examples(
         async move { other.shadow_examples(request).await }
     };
     let whose = (request.node_id, request.all_nodes);
-    let (answers, silent) = ask_those(running, timeout, whose, || own(running, &request), ask).await?;
+    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), ask).await?;
     let mut examples: Vec<_> = answers.into_iter().flat_map(|answer| answer.examples).collect();
     if request.all_nodes {
         examples.sort_by_key(|example| Reverse(example.compared_unix_us));
@@ -49,7 +49,7 @@ pub(super) async fn examples(
 
 /// The examples of this node.
 pub(super) fn own(
-    running: &Running,
+    running: &RunningNode,
     request: &ShadowExamplesRequest,
 ) -> Result<ShadowExamplesResponse, Status> {
     let state = running.consensus.applied().state;
@@ -97,7 +97,7 @@ fn wire(example: ShadowExample, node_id: u64) -> ShadowExampleWire {
 fn difference(verdict: &OutputVerdict) -> Option<OutputDifference> {
     let difference = verdict.difference.as_ref()?;
     let (index, live, shadow) = match difference {
-        Difference::Values { index, live, shadow, .. } => {
+        OutputMismatch::Values { index, live, shadow, .. } => {
             (Some(*index as u64), live.as_str(), shadow.as_str())
         }
         _ => (None, "", ""),

@@ -5,8 +5,8 @@ use starling_control::resources::Kind;
 use starling_control::resources::document::spec_of;
 use starling_domain::{Event, ResourceEvent, ResourceKey, RolloutEvent, State};
 
-use super::event_words::{about, model_of, named};
-use crate::servers::asker::ModelPatterns;
+use super::event_text::{about, model_of, named};
+use crate::servers::auth_context::ModelPatterns;
 
 /// Whether a thing such as `version eta v5` or `job/nightly` is about a model of the token. Nodes, alerts and
 /// contacts are about all models.

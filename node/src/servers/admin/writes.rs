@@ -22,12 +22,12 @@ use crate::servers::errors::propose_status;
 
 /// A command with its request id. A retry with the same id gets the first answer.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Write {
+pub(super) struct AdminWrite {
     pub(super) request_id: RequestId,
     pub(super) command: Command,
 }
 
-impl Write {
+impl AdminWrite {
     pub(super) fn new(id: &str, command: Command) -> Result<Self, Status> {
         Ok(Self { request_id: request_id(id)?, command })
     }
@@ -37,7 +37,7 @@ impl AdminService {
     pub(super) async fn write(
         &self,
         caller: Caller,
-        write: Write,
+        write: AdminWrite,
     ) -> Result<Response<WriteResponse>, Status> {
         let node = self.node.clone();
         let timeout = self.time_to_write(&caller);
@@ -48,7 +48,7 @@ impl AdminService {
     pub(super) async fn write_route(
         &self,
         caller: Caller,
-        write: Write,
+        write: AdminWrite,
         force: bool,
     ) -> Result<Response<WriteResponse>, Status> {
         let node = self.node.clone();
@@ -65,16 +65,16 @@ impl AdminService {
 }
 
 /// Loads the retired versions that the command names, proposes it, and waits for the decision.
-pub(super) async fn propose(node: &Node, caller: &Caller, write: Write) -> Result<Accepted, Status> {
+pub(super) async fn propose(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
     load_retired(node, caller, &write.command).await?;
     submit(node, caller, write).await
 }
 
 /// Proposes a command, and waits for the decision.
-pub(super) async fn submit(node: &Node, caller: &Caller, write: Write) -> Result<Accepted, Status> {
-    let Write { request_id, command } = write;
+pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
+    let AdminWrite { request_id, command } = write;
     let consensus = &node.running()?.consensus;
-    // `resource_rights.rs` has compared the models of resources.
+    // `resource_permissions.rs` has compared the models of resources.
     if !caller.models.are_all() && !matches!(command, Command::Resource(_)) {
         let state = &consensus.applied().state;
         caller.models.check(model_of(&command, state)?)?;
@@ -133,18 +133,18 @@ pub(super) fn answer(accepted: &Accepted) -> WriteResponse {
     WriteResponse { log_index, changed, notice: String::new() }
 }
 
-pub(super) fn delete_model(request: DeleteModelRequest) -> Result<Write, Status> {
+pub(super) fn delete_model(request: DeleteModelRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
-    Write::new(&request.request_id, Command::Model(ModelCommand::DeleteModel { model }))
+    AdminWrite::new(&request.request_id, Command::Model(ModelCommand::DeleteModel { model }))
 }
 
-pub(super) fn delete_version(request: DeleteVersionRequest) -> Result<Write, Status> {
+pub(super) fn delete_version(request: DeleteVersionRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     let version = request.version.parse().map_err(invalid)?;
-    Write::new(&request.request_id, Command::Model(ModelCommand::DeleteVersion { model, version }))
+    AdminWrite::new(&request.request_id, Command::Model(ModelCommand::DeleteVersion { model, version }))
 }
 
-pub(super) fn set_route(request: SetRouteRequest) -> Result<Write, Status> {
+pub(super) fn set_route(request: SetRouteRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     let mut weights: Vec<(VersionRef, PartsPerMillion)> = Vec::with_capacity(request.weights.len());
     for weighted in &request.weights {
@@ -153,40 +153,40 @@ pub(super) fn set_route(request: SetRouteRequest) -> Result<Write, Status> {
     }
     let expected_epoch = (request.expected_epoch > 0).then(|| Epoch::new(request.expected_epoch));
     let command = Command::Route(RouteCommand::Set { model, weights, expected_epoch });
-    Write::new(&request.request_id, command)
+    AdminWrite::new(&request.request_id, command)
 }
 
-pub(super) fn configure_route(request: &ConfigureRouteRequest) -> Result<Write, Status> {
+pub(super) fn configure_route(request: &ConfigureRouteRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     let (rules, shadows) = route_in::configuration(request)?;
     let expected_epoch = (request.expected_epoch > 0).then(|| Epoch::new(request.expected_epoch));
     let command = Command::Route(RouteCommand::Configure { model, rules, shadows, expected_epoch });
-    Write::new(&request.request_id, command)
+    AdminWrite::new(&request.request_id, command)
 }
 
-pub(super) fn set_placement(request: SetPlacementRequest) -> Result<Write, Status> {
+pub(super) fn set_placement(request: SetPlacementRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     let (replicas, idle_millis) = (request.replicas, request.idle_ms);
     if let Some(millis @ 1..1_000) = idle_millis {
         return Err(Status::invalid_argument(format!("idle_ms is {millis} and must be 0, or at least 1000")));
     }
     let command = Command::Model(ModelCommand::SetPlacement { model, replicas, idle_millis });
-    Write::new(&request.request_id, command)
+    AdminWrite::new(&request.request_id, command)
 }
 
-pub(super) fn drain_node(request: DrainNodeRequest) -> Result<Write, Status> {
+pub(super) fn drain_node(request: DrainNodeRequest) -> Result<AdminWrite, Status> {
     let node_id = NodeId::new(request.node_id);
-    Write::new(&request.request_id, Command::Member(MemberCommand::Drain { node_id }))
+    AdminWrite::new(&request.request_id, Command::Member(MemberCommand::Drain { node_id }))
 }
 
-pub(super) fn undrain_node(request: UndrainNodeRequest) -> Result<Write, Status> {
+pub(super) fn undrain_node(request: UndrainNodeRequest) -> Result<AdminWrite, Status> {
     let node_id = NodeId::new(request.node_id);
-    Write::new(&request.request_id, Command::Member(MemberCommand::Undrain { node_id }))
+    AdminWrite::new(&request.request_id, Command::Member(MemberCommand::Undrain { node_id }))
 }
 
-pub(super) fn remove_node(request: RemoveNodeRequest) -> Result<Write, Status> {
+pub(super) fn remove_node(request: RemoveNodeRequest) -> Result<AdminWrite, Status> {
     let node_id = NodeId::new(request.node_id);
-    Write::new(&request.request_id, Command::Member(MemberCommand::Remove { node_id }))
+    AdminWrite::new(&request.request_id, Command::Member(MemberCommand::Remove { node_id }))
 }
 
 #[cfg(test)]
@@ -218,7 +218,7 @@ mod tests {
             weights: vec![(VersionRef::Ordinal(Ordinal::new(2)), PartsPerMillion::WHOLE)],
             expected_epoch: None,
         });
-        assert_eq!(write, Write { request_id: ID.parse().unwrap(), command: expected });
+        assert_eq!(write, AdminWrite { request_id: ID.parse().unwrap(), command: expected });
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Passes the body of a gRPC call to its decoder, message by message. The time limits are those of REST
-//! ([`crate::servers::arriving`]), except that the sender of a stream may pause between two messages for any
+//! ([`crate::servers::read_timeouts`]), except that the sender of a stream may pause between two messages for any
 //! time. Messages that take long to read are read on separate threads, where they block no other request.
 
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use tonic::Status;
 use super::is_compressed;
 use super::long_stream::LongStream;
 use crate::servers::Node;
-use crate::servers::arriving::{Terms, Waiting};
 use crate::servers::endpoints::Endpoint;
 use crate::servers::errors::infer_status;
 use crate::servers::large_messages::MESSAGE_BYTES_MAX;
+use crate::servers::read_timeouts::{ReadLimits, ReadTimer};
 
 /// Length of the prefix of each message: a byte that says whether it is compressed, and its length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -37,7 +37,7 @@ pub(super) struct CallBody<B> {
     held_back: Option<Bytes>,
     /// Number of bytes that the decoder holds.
     kept_bytes: usize,
-    waiting: Waiting,
+    waiting: ReadTimer,
     patience: Duration,
     /// `None` for administration, which continues when there is no room for predictions.
     admission: Option<Arc<Admission>>,
@@ -61,7 +61,7 @@ impl<B> CallBody<B> {
             long,
             held_back: None,
             kept_bytes: 0,
-            waiting: Waiting::default(),
+            waiting: ReadTimer::default(),
             patience: node.settings.header_read_timeout,
             admission: running.map(|running| Arc::clone(running.inference.admission())),
         }
@@ -79,11 +79,11 @@ impl<B> CallBody<B> {
         })
     }
 
-    fn note(&mut self, data: &[u8]) {
+    fn record(&mut self, data: &[u8]) {
         self.kept_bytes += data.len();
         if self.messages.read(data) && self.takes_stream {
             // Complete messages belong to their handler, which counts them.
-            self.waiting = Waiting::default();
+            self.waiting = ReadTimer::default();
             self.kept_bytes = self.messages.begun_bytes;
         }
     }
@@ -108,7 +108,7 @@ where
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context) {
             if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
                 let good_before = this.messages.good;
-                this.note(data);
+                this.record(data);
                 if let Some(too_long) = this.too_long(good_before) {
                     return Poll::Ready(Some(Err(too_long.into())));
                 }
@@ -124,7 +124,7 @@ where
         if this.takes_stream && this.messages.begun_bytes == 0 {
             return Poll::Pending;
         }
-        let terms = Terms { patience: this.patience, admission: this.admission.as_ref() };
+        let terms = ReadLimits { patience: this.patience, admission: this.admission.as_ref() };
         let given_up = ready!(this.waiting.poll(this.kept_bytes, terms, context));
         Poll::Ready(Some(Err(infer_status(&given_up.into()).into())))
     }
@@ -224,7 +224,7 @@ mod tests {
             long: None,
             held_back: None,
             kept_bytes: 0,
-            waiting: Waiting::default(),
+            waiting: ReadTimer::default(),
             patience,
             admission: Some(Arc::clone(admission)),
         }

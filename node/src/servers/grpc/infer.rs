@@ -12,44 +12,43 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use hyper::body::{Body as HttpBody, Frame, Incoming};
 use prost::Message;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_serving::{Account, DecisionParameters, InferError, Inference, Prediction, RequestContext};
+use starling_serving::{DecisionParameters, InferError, Inference, Prediction, RequestContext, RequestTimer};
 use tonic::Status;
 
 use super::{PREFIX_BYTES, is_compressed};
-use crate::servers::answer_body::AnswerBody;
-use crate::servers::arriving::{GivenUp, Terms, Waiting};
+use crate::servers::answer_body::ResponseBody;
+use crate::servers::body_buffer::BodyBuffer;
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::errors::infer_status;
 use crate::servers::large_messages::MESSAGE_BYTES_MAX;
-use crate::servers::pieces::Pieces;
+use crate::servers::read_timeouts::{ReadAbort, ReadLimits, ReadTimer};
 use crate::servers::{Node, starling_headers};
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// A request that tonic has to read.
 #[derive(Debug, Default)]
-pub(in crate::servers) struct NotTaken {
+pub(in crate::servers) struct Fallback {
     /// Bytes that were already read from the body.
     pub(super) read: Bytes,
 }
 
-/// Reason why there is no message to answer.
 #[derive(Debug, thiserror::Error)]
 enum NoMessage {
     #[error("tonic reads this request")]
-    NotTaken(NotTaken),
+    NotTaken(Fallback),
     #[error(transparent)]
-    GivenUp(#[from] GivenUp),
+    GivenUp(#[from] ReadAbort),
 }
 
-/// Answers a prediction. If it returns `NotTaken`, the request stays in `request`.
+/// Answers a prediction. If it returns `Fallback`, the request stays in `request`.
 pub(in crate::servers) async fn answer(
     node: &Node,
     request: &mut Request<Incoming>,
     caller: &Caller<'_>,
-) -> Result<Response<AnswerBody>, NotTaken> {
+) -> Result<Response<ResponseBody>, Fallback> {
     if !is_plain(request) {
-        return Err(NotTaken::default());
+        return Err(Fallback::default());
     }
     let inference = match node.running() {
         Ok(running) => &running.inference,
@@ -57,7 +56,7 @@ pub(in crate::servers) async fn answer(
     };
     let limit_bytes = usize::try_from(node.settings.max_request_bytes)
         .map_or(MESSAGE_BYTES_MAX, |limit| limit.min(MESSAGE_BYTES_MAX));
-    let answer = match read_message(request.body_mut(), limit_bytes, Terms::of(node, inference)).await {
+    let answer = match read_message(request.body_mut(), limit_bytes, ReadLimits::of(node, inference)).await {
         Ok(message) => predict(inference, message, request.headers(), caller).await,
         Err(NoMessage::NotTaken(not_taken)) => return Err(not_taken),
         Err(NoMessage::GivenUp(given_up)) => Err(given_up.into()),
@@ -70,12 +69,12 @@ async fn predict(
     request: Box<ModelInferRequest>,
     headers: &HeaderMap,
     caller: &Caller<'_>,
-) -> Result<Response<AnswerBody>, InferError> {
-    let context = starling_headers::request_context(headers, &request, &caller.asker)?;
+) -> Result<Response<ResponseBody>, InferError> {
+    let context = starling_headers::request_context(headers, &request, &caller.auth)?;
     let context = RequestContext { traced: caller.traced.map(Arc::as_ref), ..context };
     let as_metadata = starling_headers::metadata_is_wanted(headers);
     let Prediction { response, decided, mut account, copies } = inference.predict(request, &context).await?;
-    let mut answer = Response::new(AnswerBody::Nothing);
+    let mut answer = Response::new(ResponseBody::Nothing);
     answer.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
     if let Some(decided) = decided.as_ref().filter(|_| as_metadata) {
         let list = decided.list();
@@ -84,10 +83,10 @@ async fn predict(
             answer.headers_mut(),
         );
     }
-    Account::stop_clock(&mut account);
+    RequestTimer::stop_clock(&mut account);
     let message = encode(&response, decided.as_ref());
-    Account::close(account, caller.peer.unsent.check_room(message.len()))?;
-    *answer.body_mut() = AnswerBody::Message(message, copies.map(Box::new));
+    RequestTimer::close(account, caller.peer.unsent.check_budget(message.len()))?;
+    *answer.body_mut() = ResponseBody::Message(message, copies.map(Box::new));
     Ok(answer)
 }
 
@@ -120,30 +119,30 @@ fn is_grpc(content_type: &HeaderValue) -> bool {
 async fn read_message<B>(
     body: &mut B,
     limit_bytes: usize,
-    terms: Terms<'_>,
+    terms: ReadLimits<'_>,
 ) -> Result<Box<ModelInferRequest>, NoMessage>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    let (mut pieces, mut waiting) = (Pieces::default(), Waiting::default());
+    let (mut pieces, mut waiting) = (BodyBuffer::default(), ReadTimer::default());
     loop {
         let frame = match waiting.next_frame(body, pieces.len(), terms).await? {
             Some(Ok(frame)) => frame,
             None => break,
             // Tonic gets the same error when it continues to read, and reports it.
-            Some(Err(_)) => return Err(NoMessage::NotTaken(NotTaken { read: pieces.into_bytes() })),
+            Some(Err(_)) => return Err(NoMessage::NotTaken(Fallback { read: pieces.into_bytes() })),
         };
         let Ok(data) = frame.into_data() else { continue };
         pieces.push(data);
         let is_too_long = |bytes| bytes > limit_bytes || pieces.len() > PREFIX_BYTES + bytes;
         if announced_bytes(pieces.as_slice()).is_some_and(is_too_long) {
-            return Err(NoMessage::NotTaken(NotTaken { read: pieces.into_bytes() }));
+            return Err(NoMessage::NotTaken(Fallback { read: pieces.into_bytes() }));
         }
     }
     let read = pieces.into_bytes();
     match decode(&read) {
         Some(message) => Ok(Box::new(message)),
-        None => Err(NoMessage::NotTaken(NotTaken { read })),
+        None => Err(NoMessage::NotTaken(Fallback { read })),
     }
 }
 
@@ -230,7 +229,7 @@ mod tests {
         let mut body = body(pieces);
         match read_message(&mut body, limit_bytes, PATIENCE.into()).await {
             Ok(message) => Ok(*message),
-            Err(NoMessage::NotTaken(NotTaken { read })) => {
+            Err(NoMessage::NotTaken(Fallback { read })) => {
                 Err(Replayed { read, rest: body }.collect().await.unwrap().to_bytes())
             }
             Err(NoMessage::GivenUp(given_up)) => panic!("{given_up}"),
@@ -240,7 +239,7 @@ mod tests {
     /// Returns the bytes that were read until it was clear that tonic has to read the message.
     async fn not_taken(body: &mut (impl HttpBody<Data = Bytes> + Unpin), limit_bytes: usize) -> Bytes {
         match read_message(body, limit_bytes, PATIENCE.into()).await.unwrap_err() {
-            NoMessage::NotTaken(NotTaken { read }) => read,
+            NoMessage::NotTaken(Fallback { read }) => read,
             NoMessage::GivenUp(given_up) => panic!("{given_up}"),
         }
     }
@@ -289,7 +288,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_is_a_message_and_trailers() {
         let response = ModelInferResponse { model_name: "m".into(), ..ModelInferResponse::default() };
-        let collected = AnswerBody::Message(encode(&response, None), None).collect().await.unwrap();
+        let collected = ResponseBody::Message(encode(&response, None), None).collect().await.unwrap();
         assert_eq!(collected.trailers().unwrap()[Status::GRPC_STATUS], "0");
         let bytes = collected.to_bytes();
         assert_eq!(bytes, framed(0, &response.encode_to_vec()));

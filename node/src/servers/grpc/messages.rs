@@ -11,7 +11,7 @@ use starling_serving::scheduling::local::core::ReadRequest;
 use tonic::{Request, Response, Status};
 
 use super::one_task::Outcomes;
-use super::stream::{STREAM_CONCURRENCY, StreamAnswer, StreamCaller, in_stream_form};
+use super::stream::{STREAM_CONCURRENCY, StreamCaller, StreamResponse, in_stream_form};
 use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, Node};
 
@@ -57,7 +57,7 @@ impl MessagesService {
     }
 }
 
-fn in_one_message(ready: Result<Vec<StreamAnswer>, Status>) -> Result<InferAllResponse, Status> {
+fn in_one_message(ready: Result<Vec<StreamResponse>, Status>) -> Result<InferAllResponse, Status> {
     let answers = ready?.into_iter().map(|answer| in_stream_form(Ok(answer), false));
     Ok(InferAllResponse { answers: answers.collect::<Result<_, _>>()? })
 }

@@ -12,17 +12,17 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::*;
 use starling_serving::error::bounded;
 use starling_serving::scheduling::local::core::ReadRequest;
-use starling_serving::spans::{OpenSpan, Work};
-use starling_serving::{Account, InferError, Inference, RequestContext};
+use starling_serving::spans::{OpenSpan, SpanWork};
+use starling_serving::{InferError, Inference, RequestContext, RequestTimer};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 use tracing::Span;
 
-use super::asker;
+use super::auth;
 use super::in_order::in_order;
-use crate::servers::answer_backpressure::{Unread, UnsentAnswers};
-use crate::servers::asker::Asker;
+use crate::servers::answer_backpressure::{UnreadResponse, UnsentResponses};
+use crate::servers::auth_context::AuthContext;
 use crate::servers::errors::infer_status;
 use crate::servers::{Node, Peer, STREAM_STATUS_CODE, Security, starling_headers};
 
@@ -42,7 +42,7 @@ pub(super) struct StreamCaller {
     has_begun: AtomicBool,
     /// Metadata of the stream, which applies to each of its requests.
     headers: HeaderMap,
-    asker: Asker,
+    auth: AuthContext,
     peer: Option<Peer>,
     /// The span of the stream; `None` if it is not traced.
     traced: Option<Arc<OpenSpan>>,
@@ -81,10 +81,10 @@ pub(super) fn answers(
 }
 
 /// Outcome of one request of a stream, which waits for its turn and then for its client.
-pub(super) struct StreamAnswer {
+pub(super) struct StreamResponse {
     outcome: Result<ModelInferResponse, Failed>,
     bytes: usize,
-    _unread: Option<Unread>,
+    _unread: Option<UnreadResponse>,
 }
 
 /// An error in a stream. Both fields are limited in length, whatever the client has sent.
@@ -94,7 +94,7 @@ struct Failed {
     status: Status,
 }
 
-impl StreamAnswer {
+impl StreamResponse {
     /// Number of answers of this size that fit into `max_bytes`.
     fn at_once(&self, max_bytes: u64) -> usize {
         usize::try_from(max_bytes / self.bytes.max(1) as u64)
@@ -116,14 +116,14 @@ impl StreamCaller {
             security: node.security.clone(),
             has_begun: AtomicBool::new(false),
             headers,
-            asker: asker(extensions)?.clone(),
+            auth: auth(extensions)?.clone(),
             peer: extensions.get::<Peer>().cloned(),
             traced: extensions.get::<Arc<OpenSpan>>().cloned(),
             span: Span::current(),
         })
     }
 
-    pub(super) async fn answer(&self, request: ModelInferRequest) -> StreamAnswer {
+    pub(super) async fn answer(&self, request: ModelInferRequest) -> StreamResponse {
         let _running = self.unsent().map(|unsent| unsent.run());
         let id = bounded(request.id.clone());
         if self.has_begun.swap(true, Relaxed)
@@ -134,11 +134,11 @@ impl StreamCaller {
         self.infer(request).await.unwrap_or_else(|error| self.failed(id, &error))
     }
 
-    async fn infer(&self, request: ModelInferRequest) -> Result<StreamAnswer, InferError> {
-        let span = self.traced.as_ref().map(|stream| stream.begin(Work::Message));
+    async fn infer(&self, request: ModelInferRequest) -> Result<StreamResponse, InferError> {
+        let span = self.traced.as_ref().map(|stream| stream.begin(SpanWork::Message));
         let answer = self.predict(request, span.as_deref()).await;
         if let Some(span) = &span {
-            span.note_outcome(&answer);
+            span.set_outcome(&answer);
         }
         answer
     }
@@ -147,36 +147,36 @@ impl StreamCaller {
         &self,
         request: ModelInferRequest,
         traced: Option<&OpenSpan>,
-    ) -> Result<StreamAnswer, InferError> {
-        let context = starling_headers::request_context(&self.headers, &request, &self.asker)?;
+    ) -> Result<StreamResponse, InferError> {
+        let context = starling_headers::request_context(&self.headers, &request, &self.auth)?;
         let context = RequestContext { traced, ..context };
         let mut answer = self.inference.predict(Box::new(request), &context).await?;
         let bytes = answer.response.encoded_len();
         let unread = self.unsent().map_or(Ok(None), |unsent| unsent.leave_unread(bytes));
-        let unread = Account::close(answer.account.take(), unread)?;
-        Ok(StreamAnswer { outcome: Ok(answer.into_response()), bytes, _unread: unread })
+        let unread = RequestTimer::close(answer.account.take(), unread)?;
+        Ok(StreamResponse { outcome: Ok(answer.into_response()), bytes, _unread: unread })
     }
 
-    fn failed(&self, id: String, error: &InferError) -> StreamAnswer {
+    fn failed(&self, id: String, error: &InferError) -> StreamResponse {
         if let InferError::Internal(reason) = error {
             tracing::error!(parent: &self.span, id, reason, "prediction failed");
         }
         self.refused(id, infer_status(error))
     }
 
-    fn refused(&self, id: String, status: Status) -> StreamAnswer {
+    fn refused(&self, id: String, status: Status) -> StreamResponse {
         let bytes = id.len() + status.message().len();
         let unread = self.unsent().and_then(|unsent| unsent.count_unread(bytes));
-        StreamAnswer { outcome: Err(Failed { id, status }), bytes, _unread: unread }
+        StreamResponse { outcome: Err(Failed { id, status }), bytes, _unread: unread }
     }
 
-    fn unsent(&self) -> Option<&Arc<UnsentAnswers>> {
+    fn unsent(&self) -> Option<&Arc<UnsentResponses>> {
         self.peer.as_ref().map(|peer| &peer.unsent)
     }
 }
 
 pub(super) fn in_stream_form(
-    answer: Result<StreamAnswer, Status>,
+    answer: Result<StreamResponse, Status>,
     status_wanted: bool,
 ) -> Result<ModelStreamInferResponse, Status> {
     match answer?.outcome {
@@ -217,13 +217,13 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
-    fn answer_of(bytes: usize) -> StreamAnswer {
-        StreamAnswer { outcome: Ok(ModelInferResponse::default()), bytes, _unread: None }
+    fn answer_of(bytes: usize) -> StreamResponse {
+        StreamResponse { outcome: Ok(ModelInferResponse::default()), bytes, _unread: None }
     }
 
-    fn failed_answer() -> Result<StreamAnswer, Status> {
+    fn failed_answer() -> Result<StreamResponse, Status> {
         let failed = Failed { id: "7".into(), status: Status::not_found("no m") };
-        Ok(StreamAnswer { outcome: Err(failed), bytes: 5, _unread: None })
+        Ok(StreamResponse { outcome: Err(failed), bytes: 5, _unread: None })
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use starling_proto::inference::{InferStatistics, ModelStatistics, StatisticDuration};
-use starling_serving::Failures;
+use starling_serving::FailureCounts;
 
 /// A counter with its name, its help text and its value.
 type Series = (&'static str, &'static str, fn(&ModelStatistics) -> u64);
@@ -33,7 +33,7 @@ const SERIES: [Series; 8] = [
 ];
 
 /// Appends the counters in Prometheus' text format.
-pub(super) fn write(counted: &[(ModelStatistics, Failures)], text: &mut String) {
+pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut String) {
     for (name, help, value) in SERIES {
         head(name, help, text);
         for (counts, _) in counted {
@@ -100,7 +100,7 @@ mod tests {
             }),
             ..ModelStatistics::default()
         };
-        let failures = Failures { rejected: 4, cancelled: 1, ..Failures::default() };
+        let failures = FailureCounts { rejected: 4, cancelled: 1, ..FailureCounts::default() };
         let mut text = String::new();
         write(&[(counts, failures)], &mut text);
         for line in [

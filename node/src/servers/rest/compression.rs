@@ -11,7 +11,7 @@ use tower::{Layer, Service, service_fn};
 use tower_http::compression::CompressionLayer;
 use tower_http::compression::predicate::SizeAbove;
 
-use crate::servers::answer_body::AnswerBody;
+use crate::servers::answer_body::ResponseBody;
 
 /// Smaller answers are never compressed.
 const COMPRESSED_BYTES_MIN: u64 = 1024;
@@ -23,13 +23,13 @@ fn layer() -> CompressionLayer<SizeAbove> {
 }
 
 /// Compresses the answer if the request headers allow it.
-pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) -> Response<AnswerBody> {
+pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) -> Response<ResponseBody> {
     let Some(accepted) = headers.get(header::ACCEPT_ENCODING) else {
         // The answer would be compressed for other clients, so caches must know that it varies.
         if answer.body().len() as u64 >= COMPRESSED_BYTES_MIN {
             answer.headers_mut().append(header::VARY, HeaderValue::from(header::ACCEPT_ENCODING));
         }
-        return answer.map(AnswerBody::Whole);
+        return answer.map(ResponseBody::Whole);
     };
     let mut request = Request::new(());
     request.headers_mut().insert(header::ACCEPT_ENCODING, accepted.clone());
@@ -40,7 +40,7 @@ pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) 
     let mut service =
         layer().layer(service_fn(|_| ready(Ok::<_, Infallible>(answer.take().unwrap_or_default()))));
     let Ok(encoded) = service.call(request).await;
-    encoded.map(|body| AnswerBody::Routed(Body::new(body)))
+    encoded.map(|body| ResponseBody::Routed(Body::new(body)))
 }
 
 #[cfg(test)]

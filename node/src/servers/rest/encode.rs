@@ -22,24 +22,23 @@ pub struct Encoded {
 }
 
 /// Parameters that describe the decision, in addition to the answer's own.
-pub(crate) type Decided<'a> = &'a [(&'static str, ParameterChoice)];
+pub(crate) type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
 
-/// Form in which a client wants an answer.
-pub(super) trait AnswerForm: Send + 'static {
+pub(super) trait ResponseFormat: Send + 'static {
     /// Number of raw bytes in the outputs that are written as JSON.
     fn json_contents(&self, answer: &ModelInferResponse) -> usize;
 
     /// Writes the body of an answer with raw outputs. An error says what cannot be written.
-    fn encode(&self, answer: &ModelInferResponse, decided: Decided<'_>) -> Result<Encoded, String>;
+    fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String>;
 }
 
-impl AnswerForm for OutputForm {
+impl ResponseFormat for OutputForm {
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
         outputs.filter(|(output, _)| !self.is_binary(&output.name)).map(|(_, raw)| raw.len()).sum()
     }
 
-    fn encode(&self, answer: &ModelInferResponse, decided: Decided<'_>) -> Result<Encoded, String> {
+    fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String> {
         encode(answer, decided, self)
     }
 }
@@ -47,7 +46,7 @@ impl AnswerForm for OutputForm {
 /// Encodes an answer with raw outputs. An error names the output.
 pub fn encode(
     response: &ModelInferResponse,
-    decided: Decided<'_>,
+    decided: DecisionFields<'_>,
     form: &OutputForm,
 ) -> Result<Encoded, String> {
     if response.raw_output_contents.len() != response.outputs.len() {
@@ -145,7 +144,7 @@ fn push_number(number: impl Display, json: &mut String) {
 /// is the size of a tensor whose data follows the JSON.
 fn push_parameters(
     parameters: &HashMap<String, InferParameter>,
-    decided: Decided<'_>,
+    decided: DecisionFields<'_>,
     binary_bytes: Option<usize>,
     json: &mut String,
 ) {

@@ -12,10 +12,10 @@ use starling_control::feedback::FeedbackError;
 use starling_serving::InferError;
 use starling_serving::error::bounded;
 
-use crate::servers::arriving::GivenUp;
 use crate::servers::errors::{feedback_http, infer_http};
 use crate::servers::limits::BodyError;
 use crate::servers::node::Starting;
+use crate::servers::read_timeouts::ReadAbort;
 use crate::servers::unsupported::Unsupported;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,8 +82,8 @@ impl From<BodyError> for RestError {
         let status = match error {
             BodyError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             BodyError::Encoding(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            BodyError::GivenUp(GivenUp::NoRoom(error)) => return error.into(),
-            BodyError::GivenUp(GivenUp::Stalled { .. }) => StatusCode::REQUEST_TIMEOUT,
+            BodyError::GivenUp(ReadAbort::NoRoom(error)) => return error.into(),
+            BodyError::GivenUp(ReadAbort::Stalled { .. }) => StatusCode::REQUEST_TIMEOUT,
             BodyError::Broken(_) => StatusCode::BAD_REQUEST,
         };
         Self::new(status, error.to_string())

@@ -9,7 +9,7 @@ use axum::response::Response;
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_control::feedback::item::{Answer, Feedback, ITEMS_MAX, Verdict};
+use starling_control::feedback::item::{Disposition, Feedback, ITEMS_MAX, Receipt};
 use starling_control::feedback::wire::from_wire;
 use starling_proto::feedback::FeedbackItem;
 use starling_serving::python_json;
@@ -17,34 +17,34 @@ use starling_serving::python_json;
 use super::error::RestError;
 use super::json_response;
 use crate::feedback_json::{item_of_text, item_of_value};
-use crate::servers::arriving::Terms;
-use crate::servers::asker::Asker;
-use crate::servers::limits::Limit;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::limits::BodyLimit;
+use crate::servers::read_timeouts::ReadLimits;
 use crate::servers::{Node, feedback, limits};
 
 /// Enough for about a hundred thousand pieces of feedback.
-const BODY_MAX: Limit = Limit::Fixed(16 << 20);
+const BODY_MAX: BodyLimit = BodyLimit::Fixed(16 << 20);
 const LINES: [&str; 4] =
     ["application/x-ndjson", "application/ndjson", "application/jsonl", "application/x-jsonlines"];
 
 /// Query parameters, such as `?wait=counted`.
 #[derive(Debug, Deserialize)]
-pub(super) struct Wishes {
+pub(super) struct FeedbackParams {
     wait: Option<String>,
 }
 
 /// Content of a body.
 enum Sent {
-    One(Box<Result<Feedback, Answer>>),
-    Many(Vec<Result<Feedback, Answer>>),
+    One(Box<Result<Feedback, Receipt>>),
+    Many(Vec<Result<Feedback, Receipt>>),
 }
 
 /// Answers each piece in order. For several pieces the status is 200, and the verdicts say which ones were
 /// refused.
 pub(super) async fn record(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
-    Query(Wishes { wait }): Query<Wishes>,
+    Extension(auth): Extension<AuthContext>,
+    Query(FeedbackParams { wait }): Query<FeedbackParams>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, RestError> {
@@ -54,7 +54,7 @@ pub(super) async fn record(
         Some(other) => return Err(RestError::bad_request(format!("wait is '{other}', must be 'counted'"))),
     };
     limits::check_head(&headers, BODY_MAX)?;
-    let body = limits::read(body, BODY_MAX, Terms::of(&node, &node.running()?.inference)).await?;
+    let body = limits::read(body, BODY_MAX, ReadLimits::of(&node, &node.running()?.inference)).await?;
     let sent = match has_lines(&headers) {
         true => Sent::Many(of_lines(&body)?),
         false => of_document(&body)?,
@@ -62,7 +62,7 @@ pub(super) async fn record(
     let timeout = node.settings.admin_timeout;
     match sent {
         Sent::One(item) => {
-            let answers = feedback::record(&node, &asker.models, vec![*item], wait_counted, timeout).await?;
+            let answers = feedback::record(&node, &auth.models, vec![*item], wait_counted, timeout).await?;
             let answer = answers.first().ok_or_else(|| RestError::bad_request("there is no feedback"))?;
             Ok(json_response(status_of(answer.verdict), &shown(answer)))
         }
@@ -70,7 +70,7 @@ pub(super) async fn record(
             let mut results = Vec::with_capacity(items.len());
             while !items.is_empty() {
                 let rest = items.split_off(items.len().min(ITEMS_MAX));
-                let answers = feedback::record(&node, &asker.models, items, wait_counted, timeout).await?;
+                let answers = feedback::record(&node, &auth.models, items, wait_counted, timeout).await?;
                 results.extend(answers.iter().map(shown));
                 items = rest;
             }
@@ -85,7 +85,7 @@ fn has_lines(headers: &HeaderMap) -> bool {
     LINES.iter().any(|lines| kind.eq_ignore_ascii_case(lines))
 }
 
-fn of_lines(body: &[u8]) -> Result<Vec<Result<Feedback, Answer>>, RestError> {
+fn of_lines(body: &[u8]) -> Result<Vec<Result<Feedback, Receipt>>, RestError> {
     let text = std::str::from_utf8(body)
         .map_err(|error| RestError::bad_request(format!("the body is not UTF-8: {error}")))?;
     let lines = text.lines().filter(|line| !line.trim().is_empty());
@@ -104,11 +104,11 @@ fn of_document(body: &[u8]) -> Result<Sent, RestError> {
     }
 }
 
-fn parsed(item: Result<FeedbackItem, String>) -> Result<Feedback, Answer> {
-    item.map_err(|reason| Answer::because(Verdict::Invalid, reason)).and_then(from_wire)
+fn parsed(item: Result<FeedbackItem, String>) -> Result<Feedback, Receipt> {
+    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason)).and_then(from_wire)
 }
 
-fn shown(answer: &Answer) -> Value {
+fn shown(answer: &Receipt) -> Value {
     let mut shown = json!({ "verdict": answer.verdict.name(), "counted": answer.counted });
     if !answer.reason.is_empty() {
         shown["reason"] = Value::from(answer.reason.as_str());
@@ -116,15 +116,16 @@ fn shown(answer: &Answer) -> Value {
     shown
 }
 
-fn status_of(verdict: Verdict) -> StatusCode {
+fn status_of(verdict: Disposition) -> StatusCode {
     match verdict {
-        Verdict::Recorded | Verdict::Duplicate | Verdict::Retracted | Verdict::NotInExperiment => {
-            StatusCode::OK
-        }
-        Verdict::Stored => StatusCode::ACCEPTED,
-        Verdict::Late => StatusCode::GONE,
-        Verdict::Unknown => StatusCode::NOT_FOUND,
-        Verdict::OutOfRange | Verdict::Invalid => StatusCode::BAD_REQUEST,
+        Disposition::Recorded
+        | Disposition::Duplicate
+        | Disposition::Retracted
+        | Disposition::NotInExperiment => StatusCode::OK,
+        Disposition::Stored => StatusCode::ACCEPTED,
+        Disposition::Late => StatusCode::GONE,
+        Disposition::Unknown => StatusCode::NOT_FOUND,
+        Disposition::OutOfRange | Disposition::Invalid => StatusCode::BAD_REQUEST,
     }
 }
 
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_verdict_on_one_piece_is_a_status() {
-        let statuses: Vec<u16> = Verdict::ALL.iter().map(|verdict| status_of(*verdict).as_u16()).collect();
+        let statuses: Vec<u16> =
+            Disposition::ALL.iter().map(|verdict| status_of(*verdict).as_u16()).collect();
         assert_eq!(statuses, [200, 202, 200, 200, 200, 410, 400, 404, 400]);
     }
 }

@@ -6,7 +6,6 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 const FORMAT: HeaderName = HeaderName::from_static("endpoint-load-metrics-format");
 const METRICS: HeaderName = HeaderName::from_static("endpoint-load-metrics");
 
-/// Format of the load report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoadFormat {
     Text,

@@ -23,7 +23,6 @@ pub(super) enum Scalar {
     Other(&'static str),
 }
 
-/// Parameters by name.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct ParametersJson(HashMap<String, Scalar>);
 

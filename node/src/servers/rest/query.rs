@@ -9,16 +9,16 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
-use starling_control::record::keeper::RecordError;
+use starling_control::record::inference_log::RecordError;
 use starling_proto::admin::AnswerFormat;
 use tokio_util::io::ReaderStream;
 
 use super::error::RestError;
-use crate::servers::asker::Asker;
-use crate::servers::limits::Limit;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::limits::BodyLimit;
 use crate::servers::{Node, limits, record};
 
-const BODY_MAX: Limit = Limit::Fixed(1024 * 1024);
+const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 
 /// Body of a query.
 #[derive(Deserialize)]
@@ -36,7 +36,7 @@ fn json() -> AnswerFormat {
 
 pub(super) async fn answer(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
+    Extension(auth): Extension<AuthContext>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, RestError> {
@@ -55,7 +55,7 @@ pub(super) async fn answer(
     let (control, node) = (node.control.clone(), Arc::clone(&node));
     // The query ends when its caller disconnects.
     let answered = tokio_util::task::AbortOnDropHandle::new(control.spawn(async move {
-        record::ask(node.running()?, &asker.models, asked.sql, asked.format, timeout).await.map_err(refused)
+        record::query(node.running()?, &auth.models, asked.sql, asked.format, timeout).await.map_err(refused)
     }));
     let answered = answered
         .await

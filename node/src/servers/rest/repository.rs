@@ -12,13 +12,13 @@ use serde_json::{Map, Value, json};
 
 use super::error::RestError;
 use super::json_response;
-use super::target::Target;
-use crate::servers::asker::Asker;
-use crate::servers::limits::Limit;
+use super::target::ModelPath;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::limits::BodyLimit;
 use crate::servers::{Node, limits, repository};
 
 /// Bodies of these requests are only a few words long.
-const BODY_MAX: Limit = Limit::Fixed(1024 * 1024);
+const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 
 #[derive(Deserialize, Default)]
 struct IndexRequest {
@@ -33,7 +33,7 @@ struct LoadRequest {
 /// Answers with a bare list, like Triton.
 pub(super) async fn index(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
+    Extension(auth): Extension<AuthContext>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, RestError> {
@@ -42,7 +42,7 @@ pub(super) async fn index(
     let models: Vec<Value> = index
         .models
         .iter()
-        .filter(|model| asker.models.have(&model.name))
+        .filter(|model| auth.models.have(&model.name))
         .map(|model| {
             let mut entry = json!({ "name": model.name, "version": model.version, "state": model.state });
             if !model.reason.is_empty() {
@@ -56,7 +56,7 @@ pub(super) async fn index(
 
 pub(super) async fn load(
     State(node): State<Arc<Node>>,
-    Target { model, .. }: Target,
+    ModelPath { model, .. }: ModelPath,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, RestError> {
@@ -67,7 +67,7 @@ pub(super) async fn load(
     Ok(json_response(StatusCode::OK, &json!({ "name": model, "load": true })))
 }
 
-pub(super) async fn unload(State(node): State<Arc<Node>>, target: Target) -> RestError {
+pub(super) async fn unload(State(node): State<Arc<Node>>, target: ModelPath) -> RestError {
     repository::unload(&node, &target.model).into()
 }
 

@@ -7,19 +7,19 @@ use serde::Deserialize;
 use starling_serving::InferError;
 
 use super::error::RestError;
-use crate::servers::asker::Asker;
+use crate::servers::auth_context::AuthContext;
 
 /// Model and version of a path, percent-decoded. If a handler takes it as an argument, the caller is allowed
 /// to use the model.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(in crate::servers) struct Target {
+pub(in crate::servers) struct ModelPath {
     pub(in crate::servers) model: String,
     /// Label or ordinal. If it is empty, the route decides.
     #[serde(default)]
     pub(in crate::servers) version: String,
 }
 
-impl Target {
+impl ModelPath {
     /// Reads the path of a prediction. `None` if it is another path, or if only the router can decode it.
     pub(in crate::servers) fn of_prediction(path: &str) -> Option<Self> {
         let named = path.strip_prefix("/v2/models/")?.strip_suffix("/infer")?;
@@ -37,15 +37,15 @@ fn is_plain(part: &str) -> bool {
     !part.is_empty() && !part.contains(['/', '%'])
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Target {
+impl<S: Send + Sync> FromRequestParts<S> for ModelPath {
     type Rejection = RestError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, RestError> {
         let path: Result<Path<Self>, PathRejection> = Path::from_request_parts(parts, state).await;
         match path {
             Ok(Path(target)) => {
-                if let Some(asker) = parts.extensions.get::<Asker>() {
-                    asker.models.check(&target.model).map_err(InferError::from)?;
+                if let Some(auth) = parts.extensions.get::<AuthContext>() {
+                    auth.models.check(&target.model).map_err(InferError::from)?;
                 }
                 Ok(target)
             }
@@ -70,7 +70,7 @@ mod tests {
     use crate::servers::endpoints::{REST_INFER, REST_INFER_VERSION};
 
     async fn of_router(path: &str) -> String {
-        let say = async |target: Target| format!("{target:?}");
+        let say = async |target: ModelPath| format!("{target:?}");
         let mut router = Router::new().route(REST_INFER, post(say)).route(REST_INFER_VERSION, post(say));
         let Ok(answer) = router.call(Request::post(path).body(Body::empty()).unwrap()).await;
         String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()
@@ -86,7 +86,7 @@ mod tests {
             ("/v2/models/infer/versions/infer/infer", "infer", "infer"),
             ("/v2/models/a+b~.c/versions/v1-x/infer", "a+b~.c", "v1-x"),
         ] {
-            let target = Target::of_prediction(path).unwrap();
+            let target = ModelPath::of_prediction(path).unwrap();
             assert_eq!((target.model.as_str(), target.version.as_str()), (model, version), "{path}");
             assert_eq!(of_router(path).await, format!("{target:?}"), "{path}");
         }
@@ -108,7 +108,7 @@ mod tests {
             "/v3/models/m/infer",
             "",
         ] {
-            assert_eq!(Target::of_prediction(path), None, "{path}");
+            assert_eq!(ModelPath::of_prediction(path), None, "{path}");
         }
     }
 }

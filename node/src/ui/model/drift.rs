@@ -9,20 +9,20 @@ use http::HeaderMap;
 use maud::{Markup, html};
 use serde_json::Value;
 use starling_proto::admin::{Model, Version};
-use starling_statistics::drift::{Values, drift};
+use starling_statistics::drift::{ColumnValues, drift};
 use tonic::Status;
 
-use super::super::ask::Ask;
-use super::super::frame::{Page, Visit};
+use super::super::admin_client::AdminApi;
+use super::super::formatting::{percent, several};
+use super::super::frame::{Page, PageRequest};
 use super::super::layout;
-use super::super::parts::{Look, command, state};
+use super::super::parts::{Tone, command, state};
 use super::super::query;
 use super::super::recorded::{Row, quoted, rows};
-use super::super::section::or_why;
-use super::super::view::View;
-use super::super::words::{percent, several};
+use super::super::section::or_error;
+use super::super::view::PageContext;
 use super::find;
-use super::trial::elements;
+use super::try_it::elements;
 
 /// Rows of each week, drawn by chance.
 const ROWS_MAX: usize = 5_000;
@@ -84,8 +84,8 @@ impl Feature {
             false => in_words(&self.words)?,
         };
         let [before, last] = match are_numbers {
-            true => self.numbers.map(Values::Numbers),
-            false => self.words.map(Values::Words),
+            true => self.numbers.map(ColumnValues::Numbers),
+            false => self.words.map(ColumnValues::Words),
         };
         Some(Compared { name, has_drifted: drift(&before, &last).ok()?.has_drifted, shares })
     }
@@ -164,7 +164,7 @@ fn question(model: &str) -> String {
     format!("{last} UNION ALL {before}")
 }
 
-async fn gather(ask: &Ask, model: &Model) -> Result<Vec<Compared>, Status> {
+async fn gather(api: &AdminApi, model: &Model) -> Result<Vec<Compared>, Status> {
     let of_version = |version: &Version| {
         version.inputs.iter().fold(0, |sum: i64, input| sum.saturating_add(elements(input)))
     };
@@ -173,13 +173,13 @@ async fn gather(ask: &Ask, model: &Model) -> Result<Vec<Compared>, Status> {
             "This model has too many input values for the web UI. Use `starling drift` instead.",
         ));
     }
-    let rows = rows(ask, question(&model.name)).await?;
+    let rows = rows(api, question(&model.name)).await?;
     // Sorting and testing take a moment.
     let compared = tokio::task::spawn_blocking(move || compare(&rows)).await;
     compared.map_err(|error| Status::internal(error.to_string()))?
 }
 
-fn show(name: &str, compared: Option<&Result<Vec<Compared>, Status>>, view: &View) -> Markup {
+fn show(name: &str, compared: Option<&Result<Vec<Compared>, Status>>, view: &PageContext) -> Markup {
     html! {
         div.lead {
             div {
@@ -196,7 +196,7 @@ fn show(name: &str, compared: Option<&Result<Vec<Compared>, Status>>, view: &Vie
             (command(&format!("starling drift {name} --against 14d --last 7d")))
         }
         @match compared {
-            Some(compared) => (or_why(compared, |compared| html! {
+            Some(compared) => (or_error(compared, |compared| html! {
                 div.plots { @for compared in compared { (distribution(compared)) } }
             })),
             None => { p { a.button href=(view.link(&["models", name, "drift"])) { "Compare" } } }
@@ -209,7 +209,7 @@ fn distribution(compared: &Compared) -> Markup {
         figure.plot {
             figcaption {
                 b.long { (compared.name) }
-                @if compared.has_drifted { (state(Look::Waits, "drifted")) }
+                @if compared.has_drifted { (state(Tone::Waits, "drifted")) }
                 @for (class, week) in [("old", "the week before"), ("new", "last week")] {
                     span.key { svg aria-hidden="true" { line.(class) x2="100%" y1="50%" y2="50%" {} } (week) }
                 }
@@ -264,14 +264,14 @@ fn short(number: f64) -> String {
 }
 
 pub(crate) async fn page(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Page {
-    let model = find(&visit.ask, &name).await?;
+    let model = find(&visit.api, &name).await?;
     // A link from another site reads nothing by itself.
     let compared = match query::is_own(&headers) {
-        true => Some(gather(&visit.ask, &model).await),
+        true => Some(gather(&visit.api, &model).await),
         false => None,
     };
     Ok(layout::page(&visit.view, &name, false, &show(&name, compared.as_ref(), &visit.view)))
@@ -334,7 +334,7 @@ mod tests {
             Compared { name: "<b>&\"".to_owned(), has_drifted: true, shares: numbers },
             Compared { name: "vehicle".to_owned(), has_drifted: false, shares: words },
         ];
-        let view = View::of_test("/ui/models/eta/drift", Role::Deployer);
+        let view = PageContext::of_test("/ui/models/eta/drift", Role::Deployer);
         let shown = show("eta", Some(&Ok(compared)), &view).into_string();
         for part in [
             "1 of 2 inputs have drifted",

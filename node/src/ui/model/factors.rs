@@ -9,14 +9,14 @@ use starling_proto::admin::model_factors_response::Version as OfVersion;
 use starling_proto::admin::{Model, ModelFactorsRequest, ModelFactorsResponse};
 use tonic::Status;
 
-use super::super::frame::{Page, Visit};
+use super::super::frame::{Page, PageRequest};
 use super::super::layout;
 use super::super::parts::{bar, command};
 use super::super::query;
-use super::super::section::or_why;
-use super::super::view::View;
+use super::super::section::or_error;
+use super::super::view::PageContext;
 use super::find;
-use super::trial::loaded;
+use super::try_it::loaded;
 
 /// Inputs that are shown.
 const INPUTS_MAX: usize = 30;
@@ -32,7 +32,7 @@ fn show(
     name: &str,
     versions: &[String],
     answer: Option<&Result<ModelFactorsResponse, Status>>,
-    view: &View,
+    view: &PageContext,
 ) -> Markup {
     html! {
         div.lead {
@@ -46,7 +46,7 @@ fn show(
             (command(&format!("starling factors {name} {}", versions.join(" "))))
         }
         @match answer {
-            Some(answer) => (or_why(answer, |answer| table(&answer.versions))),
+            Some(answer) => (or_error(answer, |answer| table(&answer.versions))),
             None => { p { a.button href=(view.link(&["models", name, "factors"])) { "Compute from the inference log" } } }
         }
     }
@@ -86,16 +86,16 @@ fn table(versions: &[OfVersion]) -> Markup {
 }
 
 pub(crate) async fn page(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Page {
-    let versions = newest(&find(&visit.ask, &name).await?);
+    let versions = newest(&find(&visit.api, &name).await?);
     // A link from another site reads nothing by itself.
     let answer = match query::is_own(&headers) {
         true => {
             let request = ModelFactorsRequest { model: name.clone(), versions: versions.clone() };
-            Some(visit.ask.model_factors(request).await)
+            Some(visit.api.model_factors(request).await)
         }
         false => None,
     };
@@ -123,7 +123,7 @@ mod tests {
         let versions =
             vec![version("v1", &[("age", 0.5)]), version("v2", &[("<b>debt", 0.5), ("age", 0.125)])];
         let labels = ["v1".to_owned(), "v2".to_owned()];
-        let view = View::of_test("/ui/models/churn/factors", Role::Deployer);
+        let view = PageContext::of_test("/ui/models/churn/factors", Role::Deployer);
         let shown = show("churn", &labels, Some(&Ok(ModelFactorsResponse { versions })), &view).into_string();
         for part in [
             "starling factors churn v1 v2",

@@ -2,12 +2,12 @@
 
 mod drift;
 mod factors;
-mod past;
+mod history;
 mod plots;
 mod rollback;
 mod route;
 mod sample;
-mod trial;
+mod try_it;
 mod versions;
 
 use std::sync::Arc;
@@ -27,23 +27,23 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::ask::Ask;
+use super::admin_client::AdminApi;
 use super::factors::are_declared;
-use super::frame::{Page, Problem, Visit};
-use super::parts::{self, Look, heading, nothing, state};
-use super::section::or_why;
-use super::span::Span;
+use super::formatting::{count, duration, moment};
+use super::frame::{Page, PageError, PageRequest};
+use super::parts::{self, Tone, heading, nothing, state};
+use super::section::or_error;
+use super::span::TimeRange;
 use super::subject;
-use super::view::{View, encoded};
-use super::words::{count, lasting, moment};
-use past::Past;
-use plots::Limit;
+use super::view::{PageContext, encoded};
+use history::ModelHistory;
+use plots::AlertLimit;
 
 pub(super) use drift::page as drift_page;
 pub(super) use factors::page as factors_page;
-pub(super) use past::KnownPasts;
+pub(super) use history::ModelHistoryCache;
 pub(super) use route::set as set_route;
-pub(super) use trial::{ask as try_out, page as trial_page};
+pub(super) use try_it::{page as trial_page, submit as try_out};
 
 /// Reasons for failures that are listed.
 const ERRORS_MAX: u32 = 10;
@@ -56,8 +56,8 @@ struct Model {
     /// Present time by the leader's clock, as the times of findings are.
     leaders_time: Option<Timestamp>,
     series: Result<SeriesResponse, Status>,
-    limits: Vec<Limit>,
-    past: Result<Arc<Past>, Status>,
+    limits: Vec<AlertLimit>,
+    past: Result<Arc<ModelHistory>, Status>,
     errors: Result<ListErrorsResponse, Status>,
     /// Results of the copies that shadows got.
     copies: Vec<ShadowTraffic>,
@@ -72,24 +72,24 @@ struct Model {
 }
 
 /// The model as this node knows it.
-async fn find(ask: &Ask, name: &str) -> Result<admin::Model, Status> {
-    let known = ask.list_models(ListRequest { model: name.to_owned(), stale: true }).await?;
+async fn find(api: &AdminApi, name: &str) -> Result<admin::Model, Status> {
+    let known = api.list_models(ListRequest { model: name.to_owned(), stale: true }).await?;
     known.models.into_iter().next().ok_or_else(|| Status::not_found(format!("there is no model '{name}'")))
 }
 
-async fn gather(ask: &Ask, name: &str, span: &Span) -> Result<Model, Status> {
-    let model = find(ask, name).await?;
+async fn gather(api: &AdminApi, name: &str, span: &TimeRange) -> Result<Model, Status> {
+    let model = find(api, name).await?;
     let errors = ListErrorsRequest { model: name.to_owned(), limit: ERRORS_MAX };
     let (overview, routes, series, past, errors, alerts, is_recorded, has_factors, sample) = tokio::join!(
-        ask.overview(),
-        ask.list_routes(),
-        ask.series(plots::question(name, span)),
-        past::gather(ask, &model),
-        ask.list_errors(errors),
-        ask.all_resources(Alert::NAME),
-        is_recorded(ask, name),
-        are_declared(ask, name),
-        sample::gather(ask, &model),
+        api.overview(),
+        api.list_routes(),
+        api.series(plots::question(name, span)),
+        history::gather(api, &model),
+        api.list_errors(errors),
+        api.all_resources(Alert::NAME),
+        is_recorded(api, name),
+        are_declared(api, name),
+        sample::gather(api, &model),
     );
     let overview = overview.unwrap_or_default();
     let routes = routes.unwrap_or_default();
@@ -97,7 +97,7 @@ async fn gather(ask: &Ask, name: &str, span: &Span) -> Result<Model, Status> {
     Ok(Model {
         findings: overview.findings.iter().filter(|finding| is_about(finding, name)).cloned().collect(),
         leaders_time: overview.leader_unix_us.and_then(moment),
-        limits: alerts.unwrap_or_default().iter().filter_map(|alert| Limit::of(alert, name)).collect(),
+        limits: alerts.unwrap_or_default().iter().filter_map(|alert| AlertLimit::of(alert, name)).collect(),
         copies: route.map(|route| route.shadow_traffic.clone()).unwrap_or_default(),
         traffic: route.map(|route| route.traffic.clone()).unwrap_or_default(),
         sample,
@@ -110,9 +110,9 @@ async fn gather(ask: &Ask, name: &str, span: &Span) -> Result<Model, Status> {
     })
 }
 
-async fn is_recorded(ask: &Ask, name: &str) -> bool {
+async fn is_recorded(api: &AdminApi, name: &str) -> bool {
     let capture = GetResourceRequest { kind: Capture::NAME.to_owned(), name: name.to_owned(), stale: true };
-    ask.get_resource(capture).await.is_ok()
+    api.get_resource(capture).await.is_ok()
 }
 
 fn is_about(finding: &Finding, model: &str) -> bool {
@@ -124,8 +124,8 @@ fn is_about(finding: &Finding, model: &str) -> bool {
     }
 }
 
-fn show(page: &Model, span: &Span, view: &View) -> Markup {
-    let (model, no_past, no_series) = (&page.model, Past::default(), SeriesResponse::default());
+fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
+    let (model, no_past, no_series) = (&page.model, ModelHistory::default(), SeriesResponse::default());
     let past = page.past.as_deref().unwrap_or(&no_past);
     let series = page.series.as_ref().unwrap_or(&no_series);
     let versions = versions::of(model, past, series, &page.limits);
@@ -150,7 +150,7 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
         }
         section {
             header { h2 { (span.title) } (span.choice(view)) }
-            (or_why(&page.series, |series| html! {
+            (or_error(&page.series, |series| html! {
                 (plots::show(series, &page.limits, past, model, &present, view))
                 (silent(series.missing.iter().copied()))
                 p.more { a href=(plots::numbers(name, span, view)) { "Download as CSV" } }
@@ -158,7 +158,7 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
         }
         section {
             (heading("Why requests fail", &format!("starling describe model {name}")))
-            (or_why(&page.errors, |errors| reasons(errors, page, view)))
+            (or_error(&page.errors, |errors| reasons(errors, page, view)))
         }
         section {
             (heading("Versions", &format!("starling get versions {name}")))
@@ -168,7 +168,7 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
                 (versions::show(&versions, view))
                 p.more.soft { "The error rate covers the plotted time. Latencies are those of the last plotted requests." }
             }
-            (or_why(&page.past, |_| html! {}))
+            (or_error(&page.past, |_| html! {}))
         }
         section #route {
             (heading("Traffic split", &format!("starling route show {name}")))
@@ -196,7 +196,7 @@ fn show(page: &Model, span: &Span, view: &View) -> Markup {
         }
         section #try {
             header { h2 { "Try it" } }
-            (trial::form(model, &page.sample, view))
+            (try_it::form(model, &page.sample, view))
         }
     }
 }
@@ -209,8 +209,8 @@ fn silent(nodes: impl Iterator<Item = u64>) -> Markup {
     } }
 }
 
-fn found(finding: &Finding, now: Timestamp, view: &View) -> Markup {
-    let look = if finding.severity == "info" { Look::Waits } else { Look::Wrong };
+fn found(finding: &Finding, now: Timestamp, view: &PageContext) -> Markup {
+    let look = if finding.severity == "info" { Tone::Waits } else { Tone::Wrong };
     let is_alert = finding.about.starts_with("alert ");
     html! {
         p.long {
@@ -218,13 +218,13 @@ fn found(finding: &Finding, now: Timestamp, view: &View) -> Markup {
             @if is_alert { (subject::link(&finding.about, view)) ": " }
             (subject::reason(finding))
             @if let Some(since) = finding.since_unix_us.and_then(moment) {
-                ", for " (lasting(now.duration_since(since)))
+                ", for " (duration(now.duration_since(since)))
             }
         }
     }
 }
 
-fn reasons(errors: &ListErrorsResponse, page: &Model, view: &View) -> Markup {
+fn reasons(errors: &ListErrorsResponse, page: &Model, view: &PageContext) -> Markup {
     let name = &page.model.name;
     let inputs = format!(
         "SELECT time, version, error, inputs FROM \"{name}\" WHERE outcome <> 'OK' ORDER BY time DESC LIMIT 100"
@@ -263,18 +263,18 @@ fn reasons(errors: &ListErrorsResponse, page: &Model, view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, Path(name): Path<String>) -> Page {
-    let span = Span::of(&visit.view);
-    let model = gather(&visit.ask, &name, span).await?;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+    let span = TimeRange::of(&visit.view);
+    let model = gather(&visit.api, &name, span).await?;
     visit.page(&name, &show(&model, span, &visit.view))
 }
 
 /// The numbers of the plots as a file.
 pub(super) async fn numbers(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
-) -> Result<impl IntoResponse, Problem> {
-    let series = visit.ask.series(plots::question(&name, Span::of(&visit.view))).await?;
+) -> Result<impl IntoResponse, PageError> {
+    let series = visit.api.series(plots::question(&name, TimeRange::of(&visit.view))).await?;
     Ok(([(header::CONTENT_TYPE, "text/csv; charset=utf-8")], plots::csv(&series)))
 }
 
@@ -325,8 +325,8 @@ mod tests {
     }
 
     fn shown(model: &Model, role: Role) -> String {
-        let view = View::of_test("/ui/models/eta?span=6h", role);
-        show(model, Span::of(&view), &view).into_string()
+        let view = PageContext::of_test("/ui/models/eta?span=6h", role);
+        show(model, TimeRange::of(&view), &view).into_string()
     }
 
     #[test]

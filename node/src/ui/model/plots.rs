@@ -3,17 +3,17 @@
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
-use starling_control::alerts::{condition_of, is_meant};
+use starling_control::alerts::{condition_of, matches_pattern};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line as Series;
 use starling_proto::admin::{Model, Resource, SeriesRequest, SeriesResponse, VersionTraffic};
 
-use super::super::plot::{COLOURS, Line, Plot, colour};
-use super::super::span::Span;
-use super::super::view::View;
-use super::super::words::{number, weight};
-use super::past::{Past, labelled};
-use crate::route_words::weights;
+use super::super::formatting::{number, weight};
+use super::super::plot::{COLOURS, Plot, PlotLine, colour};
+use super::super::span::TimeRange;
+use super::super::view::PageContext;
+use super::history::{ModelHistory, labelled};
+use crate::route_text::weights;
 
 /// Values of each line.
 const POINTS: u32 = 60;
@@ -27,13 +27,13 @@ pub(super) const ERRORS: &str = "errorRatio";
 pub(super) const P50: &str = "latencyP50";
 pub(super) const P99: &str = "latencyP99";
 
-pub(super) fn question(model: &str, span: &Span) -> SeriesRequest {
+pub(super) fn question(model: &str, span: &TimeRange) -> SeriesRequest {
     let about = Some(About::Model(model.to_owned()));
     SeriesRequest { about, span_s: span.seconds, points: POINTS, ..SeriesRequest::default() }
 }
 
 /// Address of the numbers of the plots.
-pub(super) fn numbers(model: &str, span: &Span, view: &View) -> String {
+pub(super) fn numbers(model: &str, span: &TimeRange, view: &PageContext) -> String {
     format!("{}?span={}", view.link(&["models", model, "numbers.csv"]), span.name)
 }
 
@@ -52,22 +52,21 @@ const DRAWN: [Drawn; 3] = [
     Drawn { title: "Latency p99", signal: P99, unit: " ms", times: 1_000.0 },
 ];
 
-/// The limit of an alert.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Limit {
+pub(super) struct AlertLimit {
     pub(super) signal: &'static str,
     pub(super) value: f64,
     /// Such as `alert above 1%`.
     pub(super) words: String,
 }
 
-impl Limit {
+impl AlertLimit {
     /// `None` if the alert has no limit, or watches other models.
     pub(super) fn of(alert: &Resource, model: &str) -> Option<Self> {
         let condition = condition_of(&alert.document).ok()?;
-        let is_meant = condition.only.as_ref().is_none_or(|only| is_meant(only, model));
+        let is_meant = condition.only.as_ref().is_none_or(|only| matches_pattern(only, model));
         let (value, signal) = (condition.limit().filter(|_| is_meant)?, condition.signal.name());
-        let words = condition.in_words();
+        let words = condition.describe();
         // The plot says which signal it is, and the alert's own page over which time it counts.
         let words = words.strip_prefix(signal)?.split(" over ").next()?;
         Some(Self { signal, value, words: format!("alert{words}") })
@@ -119,7 +118,7 @@ fn shown<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<Shown<'a>> {
 }
 
 /// Time of the newest change of the traffic split, if the last values of the plots count requests from before it.
-fn changed_within_last_step(past: &Past, series: &SeriesResponse) -> Option<Timestamp> {
+fn changed_within_last_step(past: &ModelHistory, series: &SeriesResponse) -> Option<Timestamp> {
     let steps = series.lines.first()?.values.len() as u64;
     let last_step_s = series.start_unix_s + series.step_s * steps.saturating_sub(1);
     let at = past.changes.first()?.at;
@@ -127,7 +126,7 @@ fn changed_within_last_step(past: &Past, series: &SeriesResponse) -> Option<Time
 }
 
 /// The changes of the weights within the plots and after them, with their words.
-fn changes(past: &Past, model: &Model, series: &SeriesResponse) -> Vec<(Timestamp, String)> {
+fn changes(past: &ModelHistory, model: &Model, series: &SeriesResponse) -> Vec<(Timestamp, String)> {
     let is_seen = |at: Timestamp| u64::try_from(at.as_second()).is_ok_and(|at| at >= series.start_unix_s);
     let mut seen: Vec<_> = past.changes.iter().filter(|change| is_seen(change.at)).collect();
     // The words of changes within one step would cover each other. The newest change is the one that holds.
@@ -141,11 +140,11 @@ fn changes(past: &Past, model: &Model, series: &SeriesResponse) -> Vec<(Timestam
 /// last values of the lines still describe the split before it.
 pub(super) fn show(
     series: &SeriesResponse,
-    limits: &[Limit],
-    past: &Past,
+    limits: &[AlertLimit],
+    past: &ModelHistory,
     model: &Model,
     present: &[VersionTraffic],
-    view: &View,
+    view: &PageContext,
 ) -> Markup {
     let (shown, changes) = (shown(series, model), changes(past, model, series));
     let changed = changed_within_last_step(past, series);
@@ -191,9 +190,9 @@ impl Drawn {
         series: &SeriesResponse,
         shown: &[Shown<'_>],
         legend: &[String],
-        limits: &[Limit],
+        limits: &[AlertLimit],
         changes: &[(Timestamp, String)],
-        view: &View,
+        view: &PageContext,
     ) -> Markup {
         let scaled = |value: &f64| value.is_finite().then_some(value * self.times);
         let scaled = |line: &Shown<'_>| -> Vec<Option<f64>> {
@@ -206,8 +205,8 @@ impl Drawn {
         let newest: Vec<String> =
             shown.iter().zip(legend).map(|(line, text)| format!("{} {text}", line.name)).collect();
         let lines = shown.iter().zip(&values);
-        let lines: Vec<Line<'_>> = lines
-            .map(|(line, values)| Line { name: line.name, class: line.class, values, band: &[] })
+        let lines: Vec<PlotLine<'_>> = lines
+            .map(|(line, values)| PlotLine { name: line.name, class: line.class, values, band: &[] })
             .collect();
         let limits = limits.iter().filter(|limit| limit.signal == self.signal);
         let limit = limits.min_by(|one, other| one.value.total_cmp(&other.value));
@@ -265,7 +264,7 @@ mod tests {
     use starling_control::tokens::Role;
     use starling_proto::admin::{Route, Version, WeightedVersion};
 
-    use super::super::past::Change;
+    use super::super::history::RouteChange;
     use super::*;
 
     fn series() -> SeriesResponse {
@@ -290,13 +289,15 @@ mod tests {
         let version = |ordinal| Version { ordinal, label: format!("v{ordinal}"), ..Version::default() };
         let model = Model { versions: vec![version(4), version(5)], ..Model::default() };
         let at = |second| Timestamp::from_second(second).unwrap();
-        let change = |second, ordinal| Change {
+        let change = |second, ordinal| RouteChange {
             at: at(second),
             weights: vec![(ordinal, 1_000_000)],
             is_rollout_step: false,
         };
-        let past =
-            Past { changes: vec![change(1_766_413_981, 4), change(1_766_413_980, 5)], ..Past::default() };
+        let past = ModelHistory {
+            changes: vec![change(1_766_413_981, 4), change(1_766_413_980, 5)],
+            ..ModelHistory::default()
+        };
         assert_eq!(changes(&past, &model, &series()), [(at(1_766_413_981), "v4=100%".to_owned())]);
     }
 
@@ -305,20 +306,20 @@ mod tests {
         let version =
             |ordinal, label: &str| Version { ordinal, label: label.to_owned(), ..Version::default() };
         let model = Model { versions: vec![version(4, "v4"), version(5, "<b>&\"")], ..Model::default() };
-        let change = |second, weights| Change {
+        let change = |second, weights| RouteChange {
             at: Timestamp::from_second(second).unwrap(),
             weights,
             is_rollout_step: false,
         };
-        let past = Past {
+        let past = ModelHistory {
             changes: vec![
                 change(1_766_413_980, vec![(5, 1_000_000)]),
                 change(1_766_000_000, vec![(4, 1_000_000)]),
             ],
-            ..Past::default()
+            ..ModelHistory::default()
         };
-        let limit = Limit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
-        let view = View::of_test("/ui/models/eta", Role::Viewer);
+        let limit = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
+        let view = PageContext::of_test("/ui/models/eta", Role::Viewer);
         let shown = show(&series(), &[limit], &past, &model, &[], &view).into_string();
         for part in [
             "aria-label=\"Requests per second, now v4 0, &lt;b&gt;&amp;&quot; 96.5\"",
@@ -343,7 +344,7 @@ mod tests {
             ..Model::default()
         };
         let at = Timestamp::from_second(1_766_414_110).unwrap();
-        let changes = vec![Change { at, weights: vec![(3, 1_000_000)], is_rollout_step: false }];
+        let changes = vec![RouteChange { at, weights: vec![(3, 1_000_000)], is_rollout_step: false }];
         let counted = VersionTraffic {
             version: "v3".to_owned(),
             requests: 60,
@@ -351,8 +352,10 @@ mod tests {
             wrong_input: 10,
             ..Default::default()
         };
-        let (past, view) =
-            (Past { changes, ..Past::default() }, View::of_test("/ui/models/eta", Role::Viewer));
+        let (past, view) = (
+            ModelHistory { changes, ..ModelHistory::default() },
+            PageContext::of_test("/ui/models/eta", Role::Viewer),
+        );
         let shown = show(&series(), &[], &past, &model, &[counted], &view).into_string();
         for part in
             ["now v3 gets 100%, v4 gets 0%", "now v3 2.0%, v4 –", "path class=\"c0\"", "path class=\"c1\""]
@@ -370,10 +373,10 @@ mod tests {
             ..Resource::default()
         };
         let errors = alert(r#"{"signal":"errorRatio","above":"1%","over":"5m","only":"eta*"}"#);
-        let expected = Limit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
-        assert_eq!(Limit::of(&errors, "eta-2"), Some(expected));
-        assert_eq!(Limit::of(&errors, "fraud"), None);
-        assert_eq!(Limit::of(&alert(r#"{"signal":"nodeDown"}"#), "eta"), None);
+        let expected = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
+        assert_eq!(AlertLimit::of(&errors, "eta-2"), Some(expected));
+        assert_eq!(AlertLimit::of(&errors, "fraud"), None);
+        assert_eq!(AlertLimit::of(&alert(r#"{"signal":"nodeDown"}"#), "eta"), None);
     }
 
     #[test]

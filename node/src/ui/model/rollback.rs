@@ -2,14 +2,14 @@
 
 use jiff::SignedDuration;
 
-use super::past::Change;
+use super::history::RouteChange;
 
 /// A split between several versions that was replaced sooner counts as a step of a canary made by hand.
 const SPLIT_STABLE_AFTER: SignedDuration = SignedDuration::from_hours(1);
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Rollback<'a> {
-    To(&'a Change),
+    To(&'a RouteChange),
     /// The last change was a rollback. Another button in the same place would be pressed by mistake.
     Done,
     /// There are earlier stable splits, but each has a version that fails or is gone.
@@ -17,13 +17,13 @@ pub(super) enum Rollback<'a> {
     NoEarlierSplit,
 }
 
-fn newest_version(change: &Change) -> u64 {
+fn newest_version(change: &RouteChange) -> u64 {
     change.weights.iter().map(|(ordinal, _)| *ordinal).max().unwrap_or_default()
 }
 
 /// Finds the last stable and healthy split without the newest version that gets traffic. `changes` has the
 /// newest first.
-pub(super) fn target(changes: &[Change], is_healthy: impl Fn(u64) -> bool) -> Rollback<'_> {
+pub(super) fn target(changes: &[RouteChange], is_healthy: impl Fn(u64) -> bool) -> Rollback<'_> {
     let [present, before, ..] = changes else { return Rollback::NoEarlierSplit };
     if newest_version(before) > newest_version(present) {
         return Rollback::Done;
@@ -58,11 +58,11 @@ mod tests {
         let mut at = Timestamp::UNIX_EPOCH;
         let change = |word: &str| {
             let weights = word.chars().filter_map(|digit| Some((digit.to_digit(10)?.into(), 1))).collect();
-            let change = Change { at, weights, is_rollout_step: word.contains('s') };
+            let change = RouteChange { at, weights, is_rollout_step: word.contains('s') };
             at += SignedDuration::from_mins(if word.contains('h') { 120 } else { 1 });
             change
         };
-        let mut changes: Vec<Change> = history.split(' ').map(change).collect();
+        let mut changes: Vec<RouteChange> = history.split(' ').map(change).collect();
         changes.reverse();
         match target(&changes, |ordinal| !failing.contains(&ordinal)) {
             Rollback::To(change) => change.weights.iter().map(|(ordinal, _)| ordinal.to_string()).collect(),

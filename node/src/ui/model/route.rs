@@ -8,17 +8,17 @@ use starling_proto::admin::{Model, Route, SetRouteRequest, ShadowTraffic, Versio
 use tonic::Status;
 use uuid::Uuid;
 
-use super::super::action::Action;
-use super::super::frame::{Problem, Visit};
+use super::super::action::PageAction;
+use super::super::formatting::{count, percent, several, weight};
+use super::super::frame::{PageError, PageRequest};
 use super::super::layout;
-use super::super::parts::{Look, command, state};
-use super::super::view::{View, encoded};
-use super::super::words::{count, percent, several, weight};
+use super::super::parts::{Tone, command, state};
+use super::super::view::{PageContext, encoded};
 use super::find;
-use super::past::{Past, labelled};
+use super::history::{ModelHistory, labelled};
 use super::rollback::{self, Rollback};
 use crate::percent::Percent;
-use crate::route_words;
+use crate::route_text;
 
 /// Versions that have a field of their own, unless more of them answer.
 const FIELDS_MAX: usize = 8;
@@ -34,12 +34,12 @@ type Fields = [(String, String)];
 fn who(weights: &[WeightedVersion]) -> String {
     match weights {
         [only] => only.version.clone(),
-        _ => route_words::weights(weights),
+        _ => route_text::weights(weights),
     }
 }
 
 /// Says which versions serve since when, and which did before.
-pub(super) fn since(model: &Model, past: &Past, view: &View) -> Option<Markup> {
+pub(super) fn since(model: &Model, past: &ModelHistory, view: &PageContext) -> Option<Markup> {
     let newest = past.changes.first()?;
     let weights = labelled(&newest.weights, model)?;
     let before = past.changes.get(1).and_then(|change| labelled(&change.weights, model));
@@ -51,24 +51,24 @@ pub(super) fn since(model: &Model, past: &Past, view: &View) -> Option<Markup> {
 }
 
 /// Confirms the change that led to this page, as far as the route shows it.
-pub(super) fn confirmation(model: &Model, view: &View) -> Option<Markup> {
+pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> {
     let route = model.route.as_ref()?;
     let named = |(name, done)| Some((view.parameter(name).parse::<u64>().ok()?, done));
     let (index, done) =
         [(ROLLED_BACK, "Rolled back"), (CHANGED, "Traffic split changed")].into_iter().find_map(named)?;
     let now = match route.weights.as_slice() {
         [only] => format!("{} now serves all requests.", only.version),
-        weights => format!("The traffic split is now {}.", route_words::weights(weights)),
+        weights => format!("The traffic split is now {}.", route_text::weights(weights)),
     };
     Some(html! {
         p.notice.long #confirmation role="status" {
             @match route.fence.as_ref().filter(|fence| !fence.next.is_empty()) {
                 Some(fence) => {
-                    (state(Look::Waits, "Pending")) " The switch to " (who(&fence.next))
+                    (state(Tone::Waits, "Pending")) " The switch to " (who(&fence.next))
                     " takes effect when every node is ready for it."
                 }
                 // The epoch of a route is the log index of its last change.
-                None if route.epoch == index => { (state(Look::Passes, done)) " " (now) }
+                None if route.epoch == index => { (state(Tone::Passes, done)) " " (now) }
                 None => { "The route has been updated since your change. " (now) }
             }
         }
@@ -77,7 +77,12 @@ pub(super) fn confirmation(model: &Model, view: &View) -> Option<Markup> {
 
 /// Offers to roll back, or says why no earlier split is fit for it. `failing` has the labels of versions with too
 /// many errors. `None` if there is nothing to roll back to, or if a rollout decides.
-pub(super) fn back(model: &Model, past: &Past, failing: &[&str], view: &View) -> Option<Markup> {
+pub(super) fn back(
+    model: &Model,
+    past: &ModelHistory,
+    failing: &[&str],
+    view: &PageContext,
+) -> Option<Markup> {
     let route = model.route.as_ref().filter(|route| route.owner.is_empty())?;
     // The history of this node may be a moment behind its state.
     labelled(&past.changes.first()?.weights, model).filter(|weights| *weights == route.weights)?;
@@ -111,7 +116,7 @@ pub(super) fn back(model: &Model, past: &Past, failing: &[&str], view: &View) ->
     let follows = format!(
         "{loaded} Every node applies the change within a second. Requests in progress are completed."
     );
-    let action = Action {
+    let action = PageAction {
         id: "back".to_owned(),
         call: "SetRoute",
         to: format!("{}?{}", view.link(&["models", name, "route"]), fields.join("&")),
@@ -126,12 +131,12 @@ pub(super) fn back(model: &Model, past: &Past, failing: &[&str], view: &View) ->
 }
 
 fn change_command(model: &str, weights: &[WeightedVersion], epoch: u64) -> String {
-    format!("starling route set {model} {} --expected-epoch {epoch}", route_words::weights(weights))
+    format!("starling route set {model} {} --expected-epoch {epoch}", route_text::weights(weights))
 }
 
 /// Weights, rules and shadows, and the form for other weights. `copies` is what became of the copies that
 /// shadows got.
-pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &View) -> Markup {
+pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &PageContext) -> Markup {
     let nothing = Route::default();
     let route = model.route.as_ref().unwrap_or(&nothing);
     let agreed = |shadow: &str| {
@@ -144,22 +149,22 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &View) -> Mark
     };
     html! {
         p {
-            @if route.weights.is_empty() { "No version gets traffic." } @else { (route_words::weights(&route.weights)) }
+            @if route.weights.is_empty() { "No version gets traffic." } @else { (route_text::weights(&route.weights)) }
         }
         @if !route.rules.is_empty() || !route.shadows.is_empty() {
             ul.plain.long {
-                @for (number, rule) in (1..).zip(&route.rules) { li { (route_words::rule_line(number, rule)) } }
+                @for (number, rule) in (1..).zip(&route.rules) { li { (route_text::rule_line(number, rule)) } }
                 @for shadow in &route.shadows {
                     li {
-                        (route_words::shadow_line(shadow))
+                        (route_text::shadow_line(shadow))
                         @if let Some(agreed) = agreed(&shadow.version) { " " span.soft { (agreed) } }
                     }
                 }
             }
         }
         @if let Some(fence) = &route.fence {
-            p { (route_words::fence(fence.when_cut_off())) }
-            @for line in route_words::waits_for(fence) { p.wait { "waits for " (line) } }
+            p { (route_text::fence(fence.when_cut_off())) }
+            @for line in route_text::waits_for(fence) { p.wait { "waits for " (line) } }
         }
         @if !route.owner.is_empty() {
             p { "The rollout " a href=(view.link(&["rollouts", &route.owner])) { (route.owner) } " controls the traffic split." }
@@ -173,7 +178,7 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &View) -> Mark
 }
 
 /// `typed` has the fields of a form that was refused.
-fn form(model: &Model, route: &Route, typed: &Fields, view: &View) -> Markup {
+fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Markup {
     let typed = |name: &str| typed.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let share = |version: &Version| {
         let of_version = route.weights.iter().filter(|one| one.version == version.label);
@@ -245,7 +250,7 @@ fn question(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status> {
 }
 
 /// The form as the user sent it, with the reason why it was refused and the route as it is now.
-fn refused(model: &Model, typed: &Fields, reason: &str, view: &View) -> Markup {
+fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> Markup {
     let route = model.route.clone().unwrap_or_default();
     html! {
         div.lead { div {
@@ -254,26 +259,26 @@ fn refused(model: &Model, typed: &Fields, reason: &str, view: &View) -> Markup {
                 a href=(view.link(&["models", &model.name])) { (model.name) } " /"
             }
             h1 { "Traffic split" }
-            @if !route.weights.is_empty() { p.long { "Current split: " (route_words::weights(&route.weights)) } }
+            @if !route.weights.is_empty() { p.long { "Current split: " (route_text::weights(&route.weights)) } }
         } }
-        p.notice.long role="alert" { (state(Look::Wrong, "Error")) " " (reason) }
+        p.notice.long role="alert" { (state(Tone::Wrong, "Error")) " " (reason) }
         (form(model, &route, typed, view))
     }
 }
 
 /// Takes the weights from the address, where the button "Roll back" has them, or from the form.
 pub(crate) async fn set(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
     Query(mut fields): Query<Vec<(String, String)>>,
     Form(sent): Form<Vec<(String, String)>>,
-) -> Result<Response, Problem> {
-    let (Visit { ask, view }, is_rollback) = (&visit, !fields.is_empty());
+) -> Result<Response, PageError> {
+    let (PageRequest { api, view }, is_rollback) = (&visit, !fields.is_empty());
     fields.extend(sent);
-    let written = async { ask.set_route(question(&name, &fields)?).await };
+    let written = async { api.set_route(question(&name, &fields)?).await };
     match written.await {
         Ok(written) => {
-            ask.catch_up().await;
+            api.catch_up().await;
             let mut page = view.link(&["models", &name]);
             if written.changed {
                 let done = if is_rollback { ROLLED_BACK } else { CHANGED };
@@ -283,8 +288,8 @@ pub(crate) async fn set(
         }
         Err(status) if is_rollback => Err(status.into()),
         Err(status) => {
-            let content = refused(&find(ask, &name).await?, &fields, status.message(), view);
-            let code = Problem::from(status).into_response().status();
+            let content = refused(&find(api, &name).await?, &fields, status.message(), view);
+            let code = PageError::from(status).into_response().status();
             Ok((code, layout::page(view, &name, false, &content)).into_response())
         }
     }
@@ -297,7 +302,7 @@ mod tests {
     use starling_control::tokens::Role;
     use starling_proto::admin::RouteRule;
 
-    use super::super::past::Change;
+    use super::super::history::RouteChange;
     use super::*;
 
     fn weighted(version: &str, weight_ppm: u32) -> WeightedVersion {
@@ -320,8 +325,8 @@ mod tests {
         }
     }
 
-    fn past() -> Past {
-        let change = |at: &str, weights| Change {
+    fn past() -> ModelHistory {
+        let change = |at: &str, weights| RouteChange {
             at: at.parse::<Timestamp>().unwrap(),
             weights,
             is_rollout_step: false,
@@ -330,11 +335,11 @@ mod tests {
             change("2026-12-22T14:16:00Z", vec![(5, 1_000_000)]),
             change("2026-12-02T14:16:00Z", vec![(4, 1_000_000)]),
         ];
-        Past { changes, ..Past::default() }
+        ModelHistory { changes, ..ModelHistory::default() }
     }
 
-    fn view(role: Role) -> View {
-        View::of_test("/ui/models/eta", role)
+    fn view(role: Role) -> PageContext {
+        PageContext::of_test("/ui/models/eta", role)
     }
 
     #[test]
@@ -379,7 +384,7 @@ mod tests {
     fn a_change_is_confirmed_only_as_far_as_the_route_shows_it() {
         let model = model(vec![weighted("v4", 1_000_000)]);
         let said = |query: &str| {
-            let view = View::of_test(&format!("/ui/models/eta{query}"), Role::Deployer);
+            let view = PageContext::of_test(&format!("/ui/models/eta{query}"), Role::Deployer);
             confirmation(&model, &view).map(Markup::into_string).unwrap_or_default()
         };
         assert!(said("?rolled-back=1842").contains("Rolled back</span> v4 now serves all requests."));

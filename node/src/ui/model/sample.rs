@@ -6,8 +6,8 @@ use serde_json::Value;
 use starling_proto::admin::model_sample_response::Input;
 use starling_proto::admin::{Model, ModelSampleRequest, Tensor};
 
-use super::super::ask::Ask;
-use super::trial::{INPUT, elements, favoured, shape};
+use super::super::admin_client::AdminApi;
+use super::try_it::{INPUT, elements, favoured, shape};
 use crate::input_tensors::to_json_with_names;
 
 /// The page does not wait longer for another node.
@@ -16,10 +16,10 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const INPUT_BYTES_MAX: usize = 16 << 10;
 
 /// Returns the fields as a browser would send them. Empty if there is no sample, or if it cannot be read.
-pub(super) async fn gather(ask: &Ask, model: &Model) -> Vec<(String, String)> {
+pub(super) async fn gather(api: &AdminApi, model: &Model) -> Vec<(String, String)> {
     let Some(version) = favoured(model) else { return Vec::new() };
     let request = ModelSampleRequest { model: model.name.clone(), ordinal: version.ordinal };
-    match tokio::time::timeout(TIMEOUT, ask.model_sample(request)).await {
+    match tokio::time::timeout(TIMEOUT, api.model_sample(request)).await {
         Ok(Ok(sample)) if !sample.inputs.is_empty() => fields(&version.inputs, &sample.inputs),
         _ => Vec::new(),
     }
@@ -56,7 +56,7 @@ fn text(tensor: &Tensor, input: &Input) -> Option<String> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::trial::request;
+    use super::super::try_it::request;
     use super::*;
 
     #[test]

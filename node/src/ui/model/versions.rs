@@ -3,12 +3,12 @@
 use maud::{Markup, html};
 use starling_proto::admin::{self, SeriesResponse, VersionAbsence, VersionTraffic};
 
-use super::super::parts::{self, Look, state};
-use super::super::table::{Column, Key, Table};
-use super::super::view::View;
-use super::super::words::{latency, percent, several, weight};
-use super::past::{Past, Push};
-use super::plots::{ERRORS, Limit, P50, P99, RATE, error_rate, values};
+use super::super::formatting::{latency, percent, several, weight};
+use super::super::parts::{self, Tone, state};
+use super::super::table::{ColumnDef, HtmlTable, SortKey};
+use super::super::view::PageContext;
+use super::history::{ModelHistory, PushEvent};
+use super::plots::{AlertLimit, ERRORS, P50, P99, RATE, error_rate, values};
 use crate::config::format_bytes;
 
 /// Share of failed requests that stands out, unless an alert has another limit.
@@ -19,9 +19,9 @@ const ERRORS_MIN: u64 = 5;
 const MISSING_SHOWN_MAX: usize = 3;
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Version {
+pub(super) struct VersionRow {
     pub(super) label: String,
-    pub(super) pushed: Option<Push>,
+    pub(super) pushed: Option<PushEvent>,
     /// Such as `ready`.
     pub(super) phase: String,
     pub(super) reason: String,
@@ -41,41 +41,41 @@ pub(super) struct Version {
     pub(super) p99_micros: Option<f64>,
 }
 
-const TABLE: Table<'static, Version> =
-    Table { kind: "version", columns: &COLUMNS, name: |version| &version.label };
+const TABLE: HtmlTable<'static, VersionRow> =
+    HtmlTable { kind: "version", columns: &COLUMNS, name: |version| &version.label };
 
-const COLUMNS: [Column<Version>; 7] = [
-    Column {
+const COLUMNS: [ColumnDef<VersionRow>; 7] = [
+    ColumnDef {
         title: "Version",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |version, _| Some(html! { (version.label) }),
     },
-    Column {
+    ColumnDef {
         title: "Pushed",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |version, view| {
-            let Push { at, by } = version.pushed.as_ref()?;
+            let PushEvent { at, by } = version.pushed.as_ref()?;
             Some(html! { (view.time(*at)) " " span.soft.wide { (parts::name(by)) } })
         },
     },
-    Column {
+    ColumnDef {
         title: "Loaded on",
         class: "wide",
-        key: |version| Key::Number(Some(version.nodes as f64)),
+        key: |version| SortKey::Number(Some(version.nodes as f64)),
         cell: |version, _| Some(version.loaded_on()),
     },
-    Column {
+    ColumnDef {
         title: "Traffic",
         class: "num",
-        key: |version| Key::Number(Some(f64::from(version.weight_ppm))),
+        key: |version| SortKey::Number(Some(f64::from(version.weight_ppm))),
         cell: |version, _| Some(html! { (weight(version.weight_ppm)) }),
     },
-    Column {
+    ColumnDef {
         title: "Error rate",
         class: "num",
-        key: |version| Key::Number(version.failed),
+        key: |version| SortKey::Number(version.failed),
         cell: |version, _| {
             let failed = percent(version.failed?);
             Some(if version.fails {
@@ -85,26 +85,26 @@ const COLUMNS: [Column<Version>; 7] = [
             })
         },
     },
-    Column {
+    ColumnDef {
         title: "p50",
         class: "num wide",
-        key: |version| Key::Number(version.p50_micros),
+        key: |version| SortKey::Number(version.p50_micros),
         cell: |version, _| version.p50_micros.map(|micros| html! { (latency(micros)) }),
     },
-    Column {
+    ColumnDef {
         title: "p99",
         class: "num",
-        key: |version| Key::Number(version.p99_micros),
+        key: |version| SortKey::Number(version.p99_micros),
         cell: |version, _| version.p99_micros.map(|micros| html! { (latency(micros)) }),
     },
 ];
 
-impl Version {
+impl VersionRow {
     fn loaded_on(&self) -> Markup {
         match self.phase.as_str() {
             "retired" => return html! { span.soft { "retired" } },
             "failed" => {
-                return html! { (state(Look::Wrong, "cannot be loaded")) br; span.small.soft.long { (self.reason) } };
+                return html! { (state(Tone::Wrong, "cannot be loaded")) br; span.small.soft.long { (self.reason) } };
             }
             _ => {}
         }
@@ -113,7 +113,7 @@ impl Version {
                 span.soft { "idle" } br;
                 span.small.soft { "the next request loads it" }
             } @else if self.nodes == 0 && self.weight_ppm > 0 {
-                (state(Look::Wrong, "no node"))
+                (state(Tone::Wrong, "no node"))
             } @else {
                 (several(self.nodes, "node"))
             }
@@ -135,10 +135,10 @@ impl Version {
 /// All versions, the newest first.
 pub(super) fn of(
     model: &admin::Model,
-    past: &Past,
+    past: &ModelHistory,
     series: &SeriesResponse,
-    limits: &[Limit],
-) -> Vec<Version> {
+    limits: &[AlertLimit],
+) -> Vec<VersionRow> {
     let limit = error_limit(limits);
     let weights = model.route.as_ref().map_or(&[][..], |route| route.weights.as_slice());
     let version = |version: &admin::Version| {
@@ -148,7 +148,7 @@ pub(super) fn of(
             seconds.map(|seconds| seconds * 1e6)
         };
         let failed = failed(series, &label);
-        Version {
+        VersionRow {
             pushed: past.pushes.get(&version.ordinal).cloned(),
             phase: version.phase.clone(),
             reason: version.reason.clone(),
@@ -167,7 +167,7 @@ pub(super) fn of(
     model.versions.iter().rev().map(version).collect()
 }
 
-fn error_limit(limits: &[Limit]) -> f64 {
+fn error_limit(limits: &[AlertLimit]) -> f64 {
     let limits = limits.iter().filter(|limit| limit.signal == ERRORS).map(|limit| limit.value);
     limits.reduce(f64::min).unwrap_or(FAILS_ABOVE)
 }
@@ -175,12 +175,12 @@ fn error_limit(limits: &[Limit]) -> f64 {
 /// Labels of the versions with too many errors, in the plots or in the counts of the route. Those counts include
 /// the last minute, and do not depend on the plotted time.
 pub(super) fn failing<'a>(
-    versions: &'a [Version],
+    versions: &'a [VersionRow],
     series: &SeriesResponse,
     traffic: &[VersionTraffic],
-    limits: &[Limit],
+    limits: &[AlertLimit],
 ) -> Vec<&'a str> {
-    let fails = |version: &&Version| {
+    let fails = |version: &&VersionRow| {
         let per_second = values(series, RATE, &version.label).iter().filter(|rate| rate.is_finite());
         let plotted = per_second.sum::<f64>() * series.step_s as f64 * version.failed.unwrap_or_default();
         let counted = traffic.iter().filter(|counted| counted.version == version.label);
@@ -200,7 +200,7 @@ fn failed(series: &SeriesResponse, version: &str) -> Option<f64> {
     (all > 0.0).then_some(failed / all)
 }
 
-pub(super) fn show(versions: &[Version], view: &View) -> Markup {
+pub(super) fn show(versions: &[VersionRow], view: &PageContext) -> Markup {
     TABLE.list(versions, view)
 }
 
@@ -240,8 +240,8 @@ mod tests {
             route: Some(Route { weights, ..Route::default() }),
             ..admin::Model::default()
         };
-        let push = Push { at: "2026-12-22T14:14:00Z".parse().unwrap(), by: "token:ci".to_owned() };
-        let past = Past { pushes: [(5, push.clone())].into(), ..Past::default() };
+        let push = PushEvent { at: "2026-12-22T14:14:00Z".parse().unwrap(), by: "token:ci".to_owned() };
+        let past = ModelHistory { pushes: [(5, push.clone())].into(), ..ModelHistory::default() };
         let series = SeriesResponse { lines, ..SeriesResponse::default() };
         let versions = of(&model, &past, &series, &[]);
         let (v4, v5) = (&versions[1], &versions[0]);
@@ -256,14 +256,15 @@ mod tests {
 
     #[test]
     fn three_hundred_versions_have_pages_and_what_is_said_of_them_is_text() {
-        let version = |number: usize| Version {
+        let version = |number: usize| VersionRow {
             label: format!("v{number}"),
             phase: "failed".to_owned(),
             reason: "no such node <b>&\"".to_owned(),
-            ..Version::default()
+            ..VersionRow::default()
         };
-        let versions: Vec<Version> = (0..300).map(version).collect();
-        let shown = show(&versions, &View::of_test("/ui/models/eta?page=2", Role::Viewer)).into_string();
+        let versions: Vec<VersionRow> = (0..300).map(version).collect();
+        let shown =
+            show(&versions, &PageContext::of_test("/ui/models/eta?page=2", Role::Viewer)).into_string();
         assert_eq!(shown.matches("<tr id=").count(), 50);
         assert!(
             shown.contains("Page 2 of 6") && shown.contains("no such node &lt;b&gt;&amp;&quot;"),

@@ -16,7 +16,7 @@ use tonic::Status;
 const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct QueryResult {
     /// Number of all rows.
     pub(super) count: u64,
     /// Remarks on rows that may be missing.
@@ -56,14 +56,14 @@ impl<'de> Deserialize<'de> for Row {
 /// Reads an answer in JSON.
 pub(super) async fn read(
     mut parts: impl Stream<Item = Result<QueryResponse, Status>> + Unpin,
-) -> Result<Answer, Status> {
-    let (mut answer, mut json) = (Answer::default(), Vec::new());
+) -> Result<QueryResult, Status> {
+    let (mut answer, mut json) = (QueryResult::default(), Vec::new());
     while json.len() < BYTES_MAX
         && let Some(QueryResponse { part }) = parts.try_next().await?
     {
         match part {
             Some(Part::Header(Header { rows, notes, columns })) => {
-                answer = Answer { count: rows, notes, columns, rows: Vec::new() };
+                answer = QueryResult { count: rows, notes, columns, rows: Vec::new() };
             }
             Some(Part::Chunk(chunk)) => json.extend_from_slice(&chunk),
             None => {}

@@ -7,9 +7,9 @@ use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::answer::{Answer, moment};
-use crate::ui::plot::{Line, Plot};
-use crate::ui::view::View;
+use super::answer::{QueryResult, moment};
+use crate::ui::plot::{Plot, PlotLine};
+use crate::ui::view::PageContext;
 
 /// Most steps of a plot.
 const STEPS_MAX: i64 = 2_000;
@@ -45,12 +45,11 @@ impl Steps {
     }
 }
 
-/// Whole seconds of a cell.
 fn seconds(cell: &Value) -> Option<i64> {
     moment(cell).filter(|at| at.subsec_nanosecond() == 0).map(Timestamp::as_second)
 }
 
-fn found(answer: &Answer) -> Option<(Steps, Vec<Plotted>)> {
+fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
     let is_of = |column: usize, kinds: &[&str]| kinds.contains(&answer.columns[column].datatype.as_str());
     if answer.columns.is_empty() || !is_of(0, &["timestamp", "date"]) {
         return None;
@@ -91,13 +90,13 @@ fn named(cell: &Value) -> String {
 }
 
 /// Plots of an answer over time, and nothing for other answers.
-pub(super) fn show(answer: &Answer, view: &View) -> Markup {
+pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
     let Some((steps, plots)) = found(answer) else { return Markup::default() };
     html! { @for plotted in &plots { (plot(steps, plotted, view)) } }
 }
 
-fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &View) -> Markup {
-    let drawn = lines.iter().enumerate().map(|(place, (name, values))| Line {
+fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &PageContext) -> Markup {
+    let drawn = lines.iter().enumerate().map(|(place, (name, values))| PlotLine {
         name,
         class: if place == 0 { "new" } else { "other" },
         values,
@@ -130,10 +129,10 @@ mod tests {
 
     use super::*;
 
-    fn answer(columns: &[(&str, &str)], rows: Vec<Vec<Value>>) -> Answer {
+    fn answer(columns: &[(&str, &str)], rows: Vec<Vec<Value>>) -> QueryResult {
         let column =
             |(name, datatype): &(&str, &str)| Column { name: (*name).into(), datatype: (*datatype).into() };
-        Answer { columns: columns.iter().map(column).collect(), rows, ..Answer::default() }
+        QueryResult { columns: columns.iter().map(column).collect(), rows, ..QueryResult::default() }
     }
 
     fn at(minute: u32) -> Value {
@@ -157,7 +156,7 @@ mod tests {
             ("car".to_owned(), vec![None, None, Some(1.0)]),
         ];
         assert_eq!(plots, [Plotted { title: "failed".to_owned(), lines }]);
-        let shown = show(&answer, &View::of_test("/ui/query", Role::Deployer)).into_string();
+        let shown = show(&answer, &PageContext::of_test("/ui/query", Role::Deployer)).into_string();
         assert!(shown.contains("&lt;b&gt;&amp;&quot; <span class=\"now\">131.0</span>"), "{shown}");
     }
 

@@ -22,14 +22,14 @@ use starling_proto::admin::query_response::{Column, Part};
 use starling_proto::admin::{AnswerFormat, QueryRequest, QueryResponse};
 use tonic::Status;
 
-use super::ask::Ask;
-use super::frame::{Page, Problem, Visit};
+use super::admin_client::AdminApi;
+use super::formatting::{count, several};
+use super::frame::{Page, PageError, PageRequest};
 use super::layout;
 use super::parts;
-use super::view::View;
-use super::words::{count, several};
-use answer::Answer;
-use tables::Tables;
+use super::view::PageContext;
+use answer::QueryResult;
+use tables::QueryTables;
 
 /// Most rows that are shown. The others are in the files.
 const ROWS_MAX: usize = 1_000;
@@ -44,15 +44,15 @@ const FILES: [(&str, AnswerFormat, &str); 3] = [
 ];
 
 struct QueryPage {
-    asked: Asked,
-    tables: Result<Tables, Status>,
+    asked: QueryState,
+    tables: Result<QueryTables, Status>,
 }
 
-enum Asked {
+enum QueryState {
     Nothing,
     /// A link from another site filled the form. The query runs only if somebody says so.
     Elsewhere,
-    Answered(Result<Answer, Status>, Duration),
+    Answered(Result<QueryResult, Status>, Duration),
 }
 
 /// Whether the person asks themselves. Other sites can link to this page too, also by way of the sign-in page.
@@ -69,12 +69,12 @@ pub(super) fn is_own(headers: &HeaderMap) -> bool {
     }
 }
 
-async fn run(ask: &Ask, sql: &str) -> Result<Answer, Status> {
+async fn run(api: &AdminApi, sql: &str) -> Result<QueryResult, Status> {
     let question = QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Json.into() };
-    answer::read(ask.query(question).await?).await
+    answer::read(api.query(question).await?).await
 }
 
-fn show(page: &QueryPage, view: &View) -> Markup {
+fn show(page: &QueryPage, view: &PageContext) -> Markup {
     let sql = Some(view.parameter("sql")).filter(|sql| !sql.is_empty()).unwrap_or(tables::FIRST);
     html! {
         div.lead { div {
@@ -94,12 +94,12 @@ fn show(page: &QueryPage, view: &View) -> Markup {
                     }
                 }
                 @match &page.asked {
-                    Asked::Nothing => {}
-                    Asked::Elsewhere => {
+                    QueryState::Nothing => {}
+                    QueryState::Elsewhere => {
                         p.wait role="status" { "This query comes from a link. Read it before you run it." }
                     }
-                    Asked::Answered(Ok(answer), took) => (answered(answer, *took, view)),
-                    Asked::Answered(Err(status), _) => {
+                    QueryState::Answered(Ok(answer), took) => (answered(answer, *took, view)),
+                    QueryState::Answered(Err(status), _) => {
                         section role="status" {
                             header { h2 { "The query failed" } }
                             pre.wrong { (status.message()) }
@@ -112,7 +112,7 @@ fn show(page: &QueryPage, view: &View) -> Markup {
     }
 }
 
-fn answered(answer: &Answer, took: Duration, view: &View) -> Markup {
+fn answered(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup {
     let sql = view.parameter("sql");
     let shown = answer.rows.len().min(ROWS_MAX);
     html! {
@@ -163,7 +163,7 @@ fn class(column: &Column) -> &'static str {
     if ["integer", "number"].contains(&column.datatype.as_str()) { "num" } else { "" }
 }
 
-fn cell(column: &Column, value: &Value, view: &View) -> Markup {
+fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
     if column.datatype == "timestamp"
         && let Some(at) = answer::moment(value)
     {
@@ -184,21 +184,21 @@ fn cell(column: &Column, value: &Value, view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, headers: HeaderMap) -> Page {
-    let Visit { view, ask } = &visit;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, headers: HeaderMap) -> Page {
+    let PageRequest { view, api } = &visit;
     let sql = view.parameter("sql");
     let answered = async {
         match (sql.trim().is_empty(), is_own(&headers)) {
-            (true, _) => Asked::Nothing,
-            (false, false) => Asked::Elsewhere,
+            (true, _) => QueryState::Nothing,
+            (false, false) => QueryState::Elsewhere,
             (false, true) => {
                 let began = Instant::now();
-                let answer = run(ask, sql).await;
-                Asked::Answered(answer, began.elapsed())
+                let answer = run(api, sql).await;
+                QueryState::Answered(answer, began.elapsed())
             }
         }
     };
-    let (asked, tables) = tokio::join!(answered, tables::gather(ask));
+    let (asked, tables) = tokio::join!(answered, tables::gather(api));
     let content = show(&QueryPage { asked, tables }, view);
     // The query does not run again by itself.
     Ok(layout::page(view, "SQL", false, &content))
@@ -206,11 +206,11 @@ pub(super) async fn page(Extension(visit): Extension<Visit>, headers: HeaderMap)
 
 /// The whole answer as a file. It is passed on in pieces, since it may be larger than the memory.
 pub(super) async fn file(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
     headers: HeaderMap,
-) -> Result<Response, Problem> {
-    let Visit { view, ask } = &visit;
+) -> Result<Response, PageError> {
+    let PageRequest { view, api } = &visit;
     let Some((_, format, kind)) = FILES.into_iter().find(|(known, ..)| *known == name) else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
@@ -219,7 +219,7 @@ pub(super) async fn file(
         let page = format!("{}{}", view.link(&["query"]), view.with("sql", sql));
         return Ok(Redirect::to(&page).into_response());
     }
-    let mut parts = ask.query(QueryRequest { sql: sql.to_owned(), format: format.into() }).await?;
+    let mut parts = api.query(QueryRequest { sql: sql.to_owned(), format: format.into() }).await?;
     // The first part has no bytes. A mistake in the query comes in its place.
     parts.try_next().await?;
     let chunks = parts.filter_map(|part| ready(chunk(part)));
@@ -249,16 +249,16 @@ mod tests {
 
     const ADDRESS: &str = "/ui/query?sql=SELECT%20'%3Cb%3E%26%22'";
 
-    fn shown(asked: Asked, address: &str) -> String {
+    fn shown(asked: QueryState, address: &str) -> String {
         let page = QueryPage { asked, tables: Err(Status::unavailable("no <tables>")) };
-        show(&page, &View::of_test(address, Role::Deployer)).into_string()
+        show(&page, &PageContext::of_test(address, Role::Deployer)).into_string()
     }
 
     #[test]
     fn an_answer_is_a_table_with_its_notes_and_files() {
         let column =
             |name: &str, datatype: &str| Column { name: name.to_owned(), datatype: datatype.to_owned() };
-        let answer = Answer {
+        let answer = QueryResult {
             count: 28_950,
             notes: vec!["node 3 is not heard".to_owned()],
             columns: vec![
@@ -272,7 +272,7 @@ mod tests {
                 vec![json!(null), json!("x".repeat(CHARACTERS_MAX + 1)), json!(-0.5), json!([1])],
             ],
         };
-        let page = shown(Asked::Answered(Ok(answer), Duration::from_millis(210)), ADDRESS);
+        let page = shown(QueryState::Answered(Ok(answer), Duration::from_millis(210)), ADDRESS);
         for part in [
             "autocapitalize=\"off\">SELECT '&lt;b&gt;&amp;&quot;'</textarea>",
             "<h2>28\u{202f}950 rows</h2>",
@@ -293,15 +293,15 @@ mod tests {
     #[test]
     fn a_mistake_is_told_in_its_words() {
         let mistake = Status::invalid_argument("table '<b>' is not found");
-        let page = shown(Asked::Answered(Err(mistake), Duration::ZERO), ADDRESS);
+        let page = shown(QueryState::Answered(Err(mistake), Duration::ZERO), ADDRESS);
         assert!(page.contains("<pre class=\"wrong\">table '&lt;b&gt;' is not found</pre>"), "{page}");
     }
 
     #[test]
     fn a_link_from_elsewhere_only_fills_the_form() {
-        let page = shown(Asked::Elsewhere, ADDRESS);
+        let page = shown(QueryState::Elsewhere, ADDRESS);
         assert!(page.contains("SELECT '&lt;b&gt;") && page.contains("Read it before you run it"), "{page}");
-        assert!(shown(Asked::Nothing, "/ui/query").contains("date_bin"));
+        assert!(shown(QueryState::Nothing, "/ui/query").contains("date_bin"));
         for (headers, expected) in [
             (&[("sec-fetch-site", "same-origin")][..], true),
             (&[("sec-fetch-site", "none")], true),

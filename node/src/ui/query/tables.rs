@@ -7,11 +7,11 @@ use starling_control::record::names::BUILT_IN_TABLES;
 use starling_proto::admin::{ListRequest, Model, Tensor};
 use tonic::Status;
 
-use crate::ui::ask::Ask;
+use crate::ui::admin_client::AdminApi;
+use crate::ui::formatting::several;
 use crate::ui::parts::nothing;
-use crate::ui::section::or_why;
-use crate::ui::view::View;
-use crate::ui::words::several;
+use crate::ui::section::or_error;
+use crate::ui::view::PageContext;
 
 /// Columns that all models share.
 const COMMON: [(&str, &str); 16] = [
@@ -110,17 +110,16 @@ LIMIT 100",
 ];
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Table {
+pub(super) struct QueryTable {
     name: String,
     about: &'static str,
     /// Names and types.
     columns: Vec<(String, String)>,
 }
 
-/// The tables of a page.
 #[derive(Debug, Default)]
-pub(super) struct Tables {
-    shown: Vec<Table>,
+pub(super) struct QueryTables {
+    shown: Vec<QueryTable>,
     /// Recorded models whose tables are not shown.
     others: usize,
 }
@@ -129,28 +128,28 @@ pub(super) struct Tables {
 pub(super) const FIRST: &str = EXAMPLES[0].1;
 
 /// Tables of the models that are recorded, and those of all models. Empty if nothing is recorded.
-pub(super) async fn gather(ask: &Ask) -> Result<Tables, Status> {
+pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
-    let (models, captures) = tokio::try_join!(ask.list_models(known), ask.all_resources("Capture"))?;
+    let (models, captures) = tokio::try_join!(api.list_models(known), api.all_resources("Capture"))?;
     let recorded: BTreeSet<String> = captures.into_iter().map(|capture| capture.name).collect();
     let is_recorded = |model: &&Model| recorded.contains(&model.name);
     let recorded: Vec<&Model> = models.models.iter().filter(is_recorded).collect();
-    let mut shown: Vec<Table> = recorded.iter().take(MODELS_MAX).map(|model| of_model(model)).collect();
+    let mut shown: Vec<QueryTable> = recorded.iter().take(MODELS_MAX).map(|model| of_model(model)).collect();
     if !shown.is_empty() {
         let predictions = [&[("model", "text")][..], &COMMON].concat();
-        shown.push(Table { about: "of all models", ..table("predictions", &predictions) });
+        shown.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
         shown.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);
     }
-    Ok(Tables { shown, others: recorded.len().saturating_sub(MODELS_MAX) })
+    Ok(QueryTables { shown, others: recorded.len().saturating_sub(MODELS_MAX) })
 }
 
-fn table(name: &str, columns: &[(&str, &str)]) -> Table {
+fn table(name: &str, columns: &[(&str, &str)]) -> QueryTable {
     let columns = columns.iter().map(|(name, datatype)| ((*name).to_owned(), (*datatype).to_owned()));
-    Table { name: name.to_owned(), about: "", columns: columns.collect() }
+    QueryTable { name: name.to_owned(), about: "", columns: columns.collect() }
 }
 
 /// Inputs and outputs are those of the newest version.
-fn of_model(model: &Model) -> Table {
+fn of_model(model: &Model) -> QueryTable {
     // Without quotes, the name would refer to the built-in table.
     let is_built_in = BUILT_IN_TABLES.contains(&model.name.as_str());
     let name = if is_built_in { format!("\"{}\"", model.name) } else { quoted(&model.name) };
@@ -172,11 +171,11 @@ fn quoted(name: &str) -> String {
     if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
 }
 
-pub(super) fn show(tables: &Result<Tables, Status>, view: &View) -> Markup {
+pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> Markup {
     html! {
         section {
             header { h2 { "Tables" } }
-            (or_why(tables, list))
+            (or_error(tables, list))
         }
         section {
             header { h2 { "Example queries" } }
@@ -187,7 +186,7 @@ pub(super) fn show(tables: &Result<Tables, Status>, view: &View) -> Markup {
     }
 }
 
-fn list(Tables { shown, others }: &Tables) -> Markup {
+fn list(QueryTables { shown, others }: &QueryTables) -> Markup {
     html! {
         @if shown.is_empty() {
             (nothing("Inference logging is off. Add “capture: {}” to a model's manifest to turn it on.", "starling apply -f model.yaml"))
@@ -220,8 +219,8 @@ mod tests {
         };
         let versions = vec![Version { inputs: vec![tensor("old")], ..Version::default() }, newest];
         let table = of_model(&Model { name: "eta-2".to_owned(), versions, ..Model::default() });
-        let tables = Tables { shown: vec![table], others: 980 };
-        let shown = show(&Ok(tables), &View::of_test("/ui/query", Role::Deployer)).into_string();
+        let tables = QueryTables { shown: vec![table], others: 980 };
+        let shown = show(&Ok(tables), &PageContext::of_test("/ui/query", Role::Deployer)).into_string();
         for part in [
             "<details open><summary>&quot;eta-2&quot; ",
             "<li>time <span>timestamp</span></li>",
@@ -238,7 +237,8 @@ mod tests {
 
     #[test]
     fn where_nothing_is_recorded_the_first_step_is_shown() {
-        let shown = show(&Ok(Tables::default()), &View::of_test("/ui/query", Role::Deployer)).into_string();
+        let shown = show(&Ok(QueryTables::default()), &PageContext::of_test("/ui/query", Role::Deployer))
+            .into_string();
         assert!(
             shown.contains("Inference logging is off") && shown.contains("Requests by caller"),
             "{shown}"

@@ -10,12 +10,12 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::super::parts::{Look, heading, state};
-use super::super::plot::{Line, Plot};
-use super::super::view::View;
-use super::super::words::{count, moment, weight};
+use super::super::formatting::{count, moment, weight};
+use super::super::parts::{Tone, heading, state};
+use super::super::plot::{Plot, PlotLine};
+use super::super::view::PageContext;
 use super::stable;
-use crate::rollout_words::{event, is_rate, number};
+use crate::rollout_text::{event, is_rate, number};
 
 /// Most values of a plot.
 const VALUES_MAX: usize = 120;
@@ -24,7 +24,7 @@ pub(super) fn show(
     rollout: &Rollout,
     gates: &Result<GateHistoryResponse, Status>,
     happened: &[RolloutHappening],
-    view: &View,
+    view: &PageContext,
 ) -> Markup {
     let (series, problem) = match gates {
         Ok(gates) => (gates.gates.as_slice(), gates.problem.as_str()),
@@ -46,12 +46,11 @@ pub(super) fn show(
     }
 }
 
-/// A gate or guardrail as it stands, and what it saw.
-type Seen<'a> = (Cow<'a, RolloutGateReport>, &'a [GatePoint]);
+type GateEvidence<'a> = (Cow<'a, RolloutGateReport>, &'a [GatePoint]);
 
 /// Gates with a history come first. Gates of earlier stages, and of a rollout that is over, keep their last
 /// values.
-fn seen<'a>(reports: &'a [RolloutGateReport], series: &'a [GateSeries]) -> Vec<Seen<'a>> {
+fn seen<'a>(reports: &'a [RolloutGateReport], series: &'a [GateSeries]) -> Vec<GateEvidence<'a>> {
     let is_of = |report: &RolloutGateReport, series: &GateSeries| {
         (&report.gate, &report.guardrail, &report.version)
             == (&series.gate, &series.guardrail, &series.version)
@@ -83,12 +82,12 @@ fn gate(
     points: &[GatePoint],
     stable: &str,
     happened: &[RolloutHappening],
-    view: &View,
+    view: &PageContext,
 ) -> Markup {
-    let unit = Unit::of(report);
+    let unit = GateUnit::of(report);
     let title = title(report, stable);
     let (look, word) = verdict(report.verdict());
-    let bound = if unit.wants_more { "at least" } else { "at most" };
+    let bound = if unit.higher_is_better { "at least" } else { "at most" };
     let limit = points.last().map(|last| format!("{bound} {}", unit.shown(last.limit))).unwrap_or_default();
     let drawing = Drawing { title: &title, unit, class: "new", limit: &limit };
     let value = report.value.map_or_else(|| "–".to_owned(), |value| unit.shown(value));
@@ -114,11 +113,11 @@ fn gate(
     }
 }
 
-fn verdict(verdict: RolloutVerdict) -> (Option<Look>, &'static str) {
+fn verdict(verdict: RolloutVerdict) -> (Option<Tone>, &'static str) {
     match verdict {
-        RolloutVerdict::Pass => (Some(Look::Passes), "passes"),
-        RolloutVerdict::Fail => (Some(Look::Wrong), "fails"),
-        RolloutVerdict::Inconclusive => (Some(Look::Waits), "inconclusive"),
+        RolloutVerdict::Pass => (Some(Tone::Passes), "passes"),
+        RolloutVerdict::Fail => (Some(Tone::Wrong), "fails"),
+        RolloutVerdict::Inconclusive => (Some(Tone::Waits), "inconclusive"),
         RolloutVerdict::NotAsked => (None, "not checked in this stage"),
     }
 }
@@ -140,17 +139,16 @@ fn title(report: &RolloutGateReport, stable: &str) -> String {
     }
 }
 
-/// How the numbers of a gate are shown.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Unit {
+pub(super) struct GateUnit {
     pub(super) factor: f64,
     pub(super) sign: &'static str,
     /// Whether the value must be above its limit, and not below.
-    pub(super) wants_more: bool,
+    pub(super) higher_is_better: bool,
     pub(super) is_from_zero: bool,
 }
 
-impl Unit {
+impl GateUnit {
     fn of(report: &RolloutGateReport) -> Self {
         let test = report.gate.and_then(|gate| gate.test);
         let (factor, sign) = match test {
@@ -161,7 +159,7 @@ impl Unit {
         let wants_less =
             matches!(test, Some(Test::ErrorRate(_) | Test::ErrorRateDifference(_) | Test::LatencyRatio(_)));
         let is_from_zero = matches!(test, Some(Test::ErrorRate(_)));
-        Self { factor, sign, wants_more: !wants_less, is_from_zero }
+        Self { factor, sign, higher_is_better: !wants_less, is_from_zero }
     }
 
     pub(super) fn shown(self, value: f64) -> String {
@@ -174,7 +172,7 @@ impl Unit {
 /// How the points of a gate or an arm are plotted.
 pub(super) struct Drawing<'a> {
     pub(super) title: &'a str,
-    pub(super) unit: Unit,
+    pub(super) unit: GateUnit,
     pub(super) class: &'static str,
     /// Label of the line at the limit.
     pub(super) limit: &'a str,
@@ -185,7 +183,7 @@ pub(super) fn plot(
     &Drawing { title, unit, class, limit }: &Drawing<'_>,
     points: &[GatePoint],
     happened: &[RolloutHappening],
-    view: &View,
+    view: &PageContext,
 ) -> Option<Markup> {
     let (first, last) = (points.first()?, points.last()?);
     let (from, until) = (moment(first.unix_us)?, moment(last.unix_us)?);
@@ -210,7 +208,7 @@ pub(super) fn plot(
         sentence: &sentence,
         from,
         step,
-        lines: &[Line { name: "", class, values: &values, band: &band }],
+        lines: &[PlotLine { name: "", class, values: &values, band: &band }],
         unit: unit.sign,
         is_from_zero: unit.is_from_zero,
         limit: Some((last.limit * unit.factor, limit)),

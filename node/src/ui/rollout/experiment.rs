@@ -5,11 +5,11 @@ use starling_proto::admin::rollout_reward::Kind;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{AbTestStrategy, GateSeries, Rollout, RolloutHappening, RolloutVersion};
 
-use super::super::parts::{Look, state};
+use super::super::formatting::weight;
+use super::super::parts::{Tone, state};
 use super::super::plot::colour;
-use super::super::view::View;
-use super::super::words::weight;
-use super::evidence::{Drawing, Unit, plot};
+use super::super::view::PageContext;
+use super::evidence::{Drawing, GateUnit, plot};
 use super::stable;
 
 /// Empty for other strategies.
@@ -17,7 +17,7 @@ pub(super) fn show(
     rollout: &Rollout,
     differences: &[GateSeries],
     happened: &[RolloutHappening],
-    view: &View,
+    view: &PageContext,
 ) -> Markup {
     let Some(Strategy::AbTest(test)) = rollout.spec.as_ref().and_then(|spec| spec.strategy.as_ref()) else {
         return Markup::default();
@@ -44,7 +44,7 @@ pub(super) fn show(
                 header { h2 { "A/B test result" } }
                 p.long {
                     @match rollout.versions.iter().find(|arm| arm.winner) {
-                        Some(arm) => { (state(Look::Passes, "Winner")) " " b { (arm.version) } ". " }
+                        Some(arm) => { (state(Tone::Passes, "Winner")) " " b { (arm.version) } ". " }
                         None if rollout.finished_unix_us > 0 => "The test ended without a winner. ",
                         None => "There is no winner yet. ",
                     }
@@ -64,10 +64,10 @@ pub(super) fn show(
 }
 
 /// Conversion rates differ by percentage points.
-fn unit(test: &AbTestStrategy) -> Unit {
+fn unit(test: &AbTestStrategy) -> GateUnit {
     let kind = test.metric.as_ref().and_then(|metric| metric.kind.as_ref());
     let (factor, sign) = if matches!(kind, Some(Kind::Conversion(_))) { (100.0, " pp") } else { (1.0, "") };
-    Unit { factor, sign, wants_more: true, is_from_zero: false }
+    GateUnit { factor, sign, higher_is_better: true, is_from_zero: false }
 }
 
 /// Formats a lift such as `+12.5%`.
@@ -75,7 +75,7 @@ pub(super) fn lift(lift: f64) -> String {
     format!("{:+.1}%", lift * 100.0)
 }
 
-fn result(arm: &RolloutVersion, test: &AbTestStrategy, unit: Unit) -> Markup {
+fn result(arm: &RolloutVersion, test: &AbTestStrategy, unit: GateUnit) -> Markup {
     let Some(difference) = arm.difference else {
         return html! { span.soft { "There are not enough rewards for a comparison yet." } };
     };

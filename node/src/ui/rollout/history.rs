@@ -9,11 +9,11 @@ use starling_proto::admin::{Rollout, RolloutHappening, RolloutHistoryRequest, We
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use super::super::ask::Ask;
+use super::super::admin_client::AdminApi;
+use super::super::formatting::{moment, weight};
 use super::super::parts::heading;
-use super::super::view::View;
-use super::super::words::{moment, weight};
-use crate::rollout_words::{event, measure};
+use super::super::view::PageContext;
+use crate::rollout_text::{event, measure};
 
 /// Most events that are shown.
 const SHOWN_MAX: usize = 50;
@@ -23,16 +23,16 @@ const KEPT_MAX: usize = 100;
 /// Events of rollouts by revision, which changes with each event. So the files are read once for each, and not
 /// whenever somebody looks.
 #[derive(Default)]
-pub(in crate::ui) struct Histories(Mutex<BTreeMap<u64, Arc<Vec<RolloutHappening>>>>);
+pub(in crate::ui) struct RolloutHistoryCache(Mutex<BTreeMap<u64, Arc<Vec<RolloutHappening>>>>);
 
-pub(super) async fn gather(ask: &Ask, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {
-    let (Histories(kept), revision) = (&ask.leader.rollout_histories, rollout.revision);
+pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {
+    let (RolloutHistoryCache(kept), revision) = (&api.leader.rollout_histories, rollout.revision);
     let known = kept.lock().await.get(&revision).cloned();
     if let Some(known) = known {
         return Ok(known);
     }
     let asked = RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false };
-    let mut happenings = ask.rollout_history(asked).await?;
+    let mut happenings = api.rollout_history(asked).await?;
     let mut newest = VecDeque::new();
     while let Some(happening) = happenings.try_next().await? {
         newest.push_front(happening);
@@ -49,7 +49,11 @@ pub(super) async fn gather(ask: &Ask, rollout: &Rollout) -> Result<Arc<Vec<Rollo
     Ok(newest)
 }
 
-pub(super) fn show(name: &str, history: &Result<Arc<Vec<RolloutHappening>>, Status>, view: &View) -> Markup {
+pub(super) fn show(
+    name: &str,
+    history: &Result<Arc<Vec<RolloutHappening>>, Status>,
+    view: &PageContext,
+) -> Markup {
     html! {
         section {
             (heading("History", &format!("starling rollout history {name}")))
@@ -66,7 +70,7 @@ pub(super) fn show(name: &str, history: &Result<Arc<Vec<RolloutHappening>>, Stat
     }
 }
 
-fn item(happening: &RolloutHappening, view: &View) -> Markup {
+fn item(happening: &RolloutHappening, view: &PageContext) -> Markup {
     let numbers: Vec<String> = happening.evidence.iter().map(measure).collect();
     html! {
         li id=(format!("e-{}", happening.log_index)) {

@@ -21,45 +21,45 @@ use starling_proto::admin::{
 };
 use tonic::{Code, Status};
 
-use super::ask::Ask;
-use super::frame::{Page, Visit};
+use super::admin_client::AdminApi;
+use super::formatting::moment;
+use super::frame::{Page, PageRequest};
 use super::rollouts;
-use super::view::View;
-use super::words::moment;
+use super::view::PageContext;
 
-pub(super) use history::Histories;
+pub(super) use history::RolloutHistoryCache;
 
 /// Time for the leader to answer. `page.js` gives up after ten seconds.
 const PATIENCE: Duration = Duration::from_secs(4);
 const NO_QUORUM: &str = "this node hears no quorum";
 
 /// A rollout with the answers of all calls. A call that failed leaves its error.
-struct Known {
+struct RolloutData {
     rollout: Rollout,
     gates: Result<GateHistoryResponse, Status>,
     /// The newest events first.
     history: Result<Arc<Vec<RolloutHappening>>, Status>,
 }
 
-async fn gather(ask: &Ask, name: &str) -> Result<Known, Status> {
-    let gates = GateHistoryRequest { name: name.to_owned(), stale: ask.is_cut_off };
+async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
+    let gates = GateHistoryRequest { name: name.to_owned(), stale: api.is_cut_off };
     let told = async {
-        let rollout = standing(ask, name).await?;
-        let history = match ask.is_cut_off {
+        let rollout = standing(api, name).await?;
+        let history = match api.is_cut_off {
             true => Err(Status::unavailable(NO_QUORUM)),
-            false => in_time(history::gather(ask, &rollout)).await,
+            false => in_time(history::gather(api, &rollout)).await,
         };
         Ok::<_, Status>((rollout, history))
     };
-    let (told, gates) = tokio::join!(told, in_time(ask.gate_history(gates)));
+    let (told, gates) = tokio::join!(told, in_time(api.gate_history(gates)));
     let (rollout, history) = told?;
-    Ok(Known { rollout, gates, history })
+    Ok(RolloutData { rollout, gates, history })
 }
 
 /// How the rollout stands as the leader knows it, or else as this node does.
-async fn standing(ask: &Ask, name: &str) -> Result<Rollout, Status> {
-    let asked = |stale| ask.get_rollout(GetRolloutRequest { name: name.to_owned(), stale });
-    let problem = if ask.is_cut_off {
+async fn standing(api: &AdminApi, name: &str) -> Result<Rollout, Status> {
+    let asked = |stale| api.get_rollout(GetRolloutRequest { name: name.to_owned(), stale });
+    let problem = if api.is_cut_off {
         NO_QUORUM.to_owned()
     } else {
         match in_time(asked(false)).await {
@@ -112,8 +112,8 @@ fn plan(spec: &RolloutSpec) -> (&'static str, String) {
     }
 }
 
-fn show(known: &Known, view: &View) -> Markup {
-    let Known { rollout, gates, history } = known;
+fn show(known: &RolloutData, view: &PageContext) -> Markup {
+    let RolloutData { rollout, gates, history } = known;
     let happened = history.as_deref().map_or(&[][..], Vec::as_slice);
     let differences = gates.as_ref().map_or(&[][..], |gates| gates.differences.as_slice());
     html! {
@@ -130,7 +130,7 @@ fn show(known: &Known, view: &View) -> Markup {
     }
 }
 
-fn lead(rollout: &Rollout, view: &View) -> Markup {
+fn lead(rollout: &Rollout, view: &PageContext) -> Markup {
     let spec = rollout.spec.clone().unwrap_or_default();
     let (kind, versions) = plan(&spec);
     html! {
@@ -138,7 +138,7 @@ fn lead(rollout: &Rollout, view: &View) -> Markup {
             div {
                 p.way { a href=(view.link(&["rollouts"])) { "Rollouts" } " /" }
                 h1.long { (rollout.name) }
-                p { (rollouts::Rollout::from(rollout.clone()).state()) }
+                p { (rollouts::RolloutRow::from(rollout.clone()).state()) }
                 p.long {
                     (kind) a href=(view.link(&["models", &spec.model])) { (spec.model) } (versions) "."
                     @if let Some(started) = moment(rollout.started_unix_us) {
@@ -172,8 +172,8 @@ fn next(rollout: &Rollout) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, Path(name): Path<String>) -> Page {
-    let known = gather(&visit.ask, &name).await?;
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+    let known = gather(&visit.api, &name).await?;
     visit.page(&name, &show(&known, &visit.view))
 }
 

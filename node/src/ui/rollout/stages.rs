@@ -7,15 +7,15 @@ use maud::{Markup, html};
 use starling_control::duration;
 use starling_proto::admin::{Rollout, RolloutEnding, RolloutHappening, RolloutStage, StageKind};
 
-use super::super::view::View;
-use super::super::words::{moment, weight};
+use super::super::formatting::{moment, weight};
+use super::super::view::PageContext;
 use super::candidate;
 
 /// More steps would not fit on a telephone.
 const SHOWN_MAX: usize = 6;
 
 /// Nothing for rollouts with a single stage: what it waits for says more.
-pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &View) -> Markup {
+pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Markup {
     let (count, present) = (rollout.stages.len(), rollout.stage as usize);
     let shown = window(count, present);
     html! {

@@ -12,10 +12,10 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::super::action::{Action, Done};
-use super::super::frame::Visit;
-use super::super::view::View;
-use super::super::words::weight;
+use super::super::action::{ActionResult, PageAction};
+use super::super::formatting::weight;
+use super::super::frame::PageRequest;
+use super::super::view::PageContext;
 use super::history::weights;
 use super::stages::weight_of;
 use super::{candidate, stable};
@@ -33,9 +33,9 @@ struct Offer {
 }
 
 impl Offer {
-    fn show(&self, rollout: &Rollout, view: &View) -> Markup {
+    fn show(&self, rollout: &Rollout, view: &PageContext) -> Markup {
         let (name, verb) = (&rollout.name, self.verb);
-        let action = Action {
+        let action = PageAction {
             id: verb.to_owned(),
             call: self.call,
             to: view.link(&["rollouts", name, verb]),
@@ -50,7 +50,7 @@ impl Offer {
     }
 }
 
-pub(super) fn actions(rollout: &Rollout, view: &View) -> Markup {
+pub(super) fn actions(rollout: &Rollout, view: &PageContext) -> Markup {
     html! { div.actions { @for offer in offers(rollout) { (offer.show(rollout, view)) } } }
 }
 
@@ -141,7 +141,7 @@ fn promotion(rollout: &Rollout) -> Option<Offer> {
 }
 
 /// Offers to end an experiment with this arm as its winner.
-pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &View) -> Option<Markup> {
+pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext) -> Option<Markup> {
     let strategy = rollout.spec.as_ref()?.strategy.as_ref()?;
     let is_open = matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_))
         && rollout.phase() != RolloutPhase::Finished;
@@ -149,7 +149,7 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &View) -> Op
         return None;
     }
     let (name, version) = (&rollout.name, &arm.version);
-    let action = Action {
+    let action = PageAction {
         id: format!("promote-{version}"),
         call: "PromoteRollout",
         to: view.link(&["rollouts", name, "promote", version]),
@@ -163,22 +163,21 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &View) -> Op
     Some(action.offer(view))
 }
 
-/// Fields of the forms.
 #[derive(Debug, Deserialize)]
-pub(in crate::ui) struct Confirmed {
+pub(in crate::ui) struct RolloutActionForm {
     request: String,
     /// Of the rollout that the person saw.
     revision: u64,
 }
 
-impl Confirmed {
+impl RolloutActionForm {
     fn of(self, name: &str) -> RolloutRequest {
         let Self { request: request_id, revision: expected_revision } = self;
         RolloutRequest { name: name.to_owned(), request_id, expected_revision }
     }
 }
 
-async fn done(visit: &Visit, name: &str, answer: WriteResponse) -> Done {
+async fn done(visit: &PageRequest, name: &str, answer: WriteResponse) -> ActionResult {
     if !answer.changed {
         let before = format!("Rollout {name} was already in that state. Someone else changed it first.");
         return Err(Status::aborted(before).into());
@@ -187,59 +186,59 @@ async fn done(visit: &Visit, name: &str, answer: WriteResponse) -> Done {
 }
 
 pub(in crate::ui) async fn pause(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
-    Form(confirmed): Form<Confirmed>,
-) -> Done {
-    let answer = visit.ask.pause_rollout(confirmed.of(&name)).await?;
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let answer = visit.api.pause_rollout(confirmed.of(&name)).await?;
     done(&visit, &name, answer).await
 }
 
 pub(in crate::ui) async fn resume(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
-    Form(confirmed): Form<Confirmed>,
-) -> Done {
-    let answer = visit.ask.resume_rollout(confirmed.of(&name)).await?;
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let answer = visit.api.resume_rollout(confirmed.of(&name)).await?;
     done(&visit, &name, answer).await
 }
 
 pub(in crate::ui) async fn undo(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
-    Form(confirmed): Form<Confirmed>,
-) -> Done {
-    let answer = visit.ask.undo_rollout(confirmed.of(&name)).await?;
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let answer = visit.api.undo_rollout(confirmed.of(&name)).await?;
     done(&visit, &name, answer).await
 }
 
 pub(in crate::ui) async fn abort(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path(name): Path<String>,
-    Form(confirmed): Form<Confirmed>,
-) -> Done {
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
     let asked = AbortRolloutRequest { name: name.clone(), request_id, expected_revision, why: String::new() };
-    let answer = visit.ask.abort_rollout(asked).await?;
+    let answer = visit.api.abort_rollout(asked).await?;
     done(&visit, &name, answer).await
 }
 
 pub(in crate::ui) async fn promote(
-    visit: Extension<Visit>,
+    visit: Extension<PageRequest>,
     Path(name): Path<String>,
-    confirmed: Form<Confirmed>,
-) -> Done {
+    confirmed: Form<RolloutActionForm>,
+) -> ActionResult {
     promote_winner(visit, Path((name, String::new())), confirmed).await
 }
 
 pub(in crate::ui) async fn promote_winner(
-    Extension(visit): Extension<Visit>,
+    Extension(visit): Extension<PageRequest>,
     Path((name, winner)): Path<(String, String)>,
-    Form(confirmed): Form<Confirmed>,
-) -> Done {
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
     let asked =
         PromoteRolloutRequest { name: name.clone(), full: false, winner, request_id, expected_revision };
-    let answer = visit.ask.promote_rollout(asked).await?;
+    let answer = visit.api.promote_rollout(asked).await?;
     done(&visit, &name, answer).await
 }

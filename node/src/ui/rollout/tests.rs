@@ -70,12 +70,12 @@ fn version(version: &str, arm: &str) -> RolloutVersion {
     }
 }
 
-fn known(rollout: Rollout) -> Known {
-    Known { rollout, gates: Ok(GateHistoryResponse::default()), history: Ok(Arc::default()) }
+fn known(rollout: Rollout) -> RolloutData {
+    RolloutData { rollout, gates: Ok(GateHistoryResponse::default()), history: Ok(Arc::default()) }
 }
 
-fn shown(known: &Known, role: Role) -> String {
-    show(known, &View::of_test("/ui/rollouts/r", role)).into_string()
+fn shown(known: &RolloutData, role: Role) -> String {
+    show(known, &PageContext::of_test("/ui/rollouts/r", role)).into_string()
 }
 
 #[track_caller]
@@ -125,7 +125,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
         weights: vec![weighted("v8", 750_000), weighted("v9", 250_000)],
         ..happening(33, "12:40", "RolloutAdvanced", Some(1))
     };
-    let known = Known {
+    let known = RolloutData {
         rollout: Rollout {
             phase: RolloutPhase::Held.into(),
             why: "errorRate could not tell".into(),
@@ -275,7 +275,7 @@ fn an_ab_test_shows_its_difference_over_time_its_lift_and_its_winner() {
         points: vec![point("12:30"), point("12:50")],
         ..GateSeries::default()
     };
-    let known = Known {
+    let known = RolloutData {
         gates: Ok(GateHistoryResponse { differences: vec![series], ..GateHistoryResponse::default() }),
         ..known(Rollout { versions: vec![version("v8", "a"), arm], ..rollout(Strategy::AbTest(test)) })
     };
@@ -320,7 +320,7 @@ fn a_part_that_nobody_answers_says_so_and_the_rest_is_shown() {
         weights: vec![weighted("v8", 750_000), weighted("v9", 250_000)],
         ..canary()
     };
-    let known = Known { rollout, gates: Err(silent()), history: Err(silent()) };
+    let known = RolloutData { rollout, gates: Err(silent()), history: Err(silent()) };
     assert_has(
         &shown(&known, Role::Viewer),
         &[

@@ -3,12 +3,12 @@
 use maud::{Markup, html};
 use starling_proto::admin::{Rollout, RolloutVersion};
 
-use super::super::parts::{Look, state};
-use super::super::table::{Column, Key, Table};
-use super::super::view::View;
-use super::super::words::{count, latency, percent, weight};
+use super::super::formatting::{count, latency, percent, weight};
+use super::super::parts::{Tone, state};
+use super::super::table::{ColumnDef, HtmlTable, SortKey};
+use super::super::view::PageContext;
 use super::{candidate, experiment, steering};
-use crate::rollout_words::number;
+use crate::rollout_text::number;
 
 struct Row<'a> {
     rollout: &'a Rollout,
@@ -30,12 +30,12 @@ impl Row<'_> {
 fn numbers<'a>(
     title: &'static str,
     class: &'static str,
-    cell: fn(&Row<'a>, &View) -> Option<Markup>,
-) -> Column<Row<'a>> {
-    Column { title, class, key: |_| Key::Nothing, cell }
+    cell: fn(&Row<'a>, &PageContext) -> Option<Markup>,
+) -> ColumnDef<Row<'a>> {
+    ColumnDef { title, class, key: |_| SortKey::Nothing, cell }
 }
 
-pub(super) fn show(rollout: &Rollout, view: &View) -> Markup {
+pub(super) fn show(rollout: &Rollout, view: &PageContext) -> Markup {
     let is_counted = !rollout.versions.is_empty();
     let mut versions = rollout.versions.clone();
     if !is_counted {
@@ -77,8 +77,8 @@ pub(super) fn show(rollout: &Rollout, view: &View) -> Markup {
         }),
         numbers("", "num", |row, view| steering::winner(row.rollout, &row.version, view)),
     ];
-    let table: Table<'_, Row<'_>> =
-        Table { kind: "version", columns: &columns, name: |row| &row.version.version };
+    let table: HtmlTable<'_, Row<'_>> =
+        HtmlTable { kind: "version", columns: &columns, name: |row| &row.version.version };
     html! {
         @if !rows.is_empty() {
             section {
@@ -93,8 +93,8 @@ fn name(version: &RolloutVersion) -> Markup {
     html! {
         (version.version)
         @if !version.arm.is_empty() && version.arm != version.version { " " span.soft { (version.arm) } }
-        @if version.quarantined { " " (state(Look::Wrong, "quarantined")) }
-        @if version.winner { br; (state(Look::Passes, "winner")) }
+        @if version.quarantined { " " (state(Tone::Wrong, "quarantined")) }
+        @if version.winner { br; (state(Tone::Passes, "winner")) }
     }
 }
 

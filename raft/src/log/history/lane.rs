@@ -4,21 +4,22 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::Retention;
+use super::SegmentLimits;
 use super::segment::{
-    EventId, Extent, Open, Recovered, Sealed, SegmentName, class_word, fsync_dir, with_path,
+    EventId, Extent, OpenSegment, RecoveredSegment, SealedSegment, SegmentName, class_word, fsync_dir,
+    with_path,
 };
 use super::view::{LaneView, SegmentView};
 use starling_domain::{EventClass, WallTime};
 
 /// Encoded events of one class, to be appended together.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
+pub(super) struct EventBatch {
     frames: Vec<u8>,
     extent: Option<Extent>,
 }
 
-impl Batch {
+impl EventBatch {
     pub(super) fn push(&mut self, id: EventId, wall_time: WallTime, frame: &[u8]) {
         self.frames.extend_from_slice(frame);
         let first = self.extent.map_or(id, |extent| extent.first);
@@ -28,15 +29,15 @@ impl Batch {
 }
 
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct SegmentLane {
     class: EventClass,
     /// Sorted by first index. Segments may overlap after an import: each is in order, and equal ids hold
     /// equal events.
-    sealed: Vec<Sealed>,
-    open: Option<Open>,
+    sealed: Vec<SealedSegment>,
+    open: Option<OpenSegment>,
 }
 
-impl Lane {
+impl SegmentLane {
     pub(super) fn open(dir: &Path, class: EventClass) -> io::Result<Self> {
         let mut lane = Self { class, sealed: Vec::new(), open: None };
         let mut names: Vec<String> = Vec::new();
@@ -62,17 +63,17 @@ impl Lane {
             };
             if let Some(stem) = name.strip_suffix(".open") {
                 let parsed: SegmentName = stem.parse().map_err(|()| unknown())?;
-                match Open::recover(dir, &path, parsed)? {
-                    Recovered::Open(open) if lane.open.is_none() => lane.open = Some(*open),
-                    Recovered::Open(open) => lane.sealed.push(open.seal(dir)?),
-                    Recovered::Sealed(sealed) => lane.sealed.push(sealed),
-                    Recovered::Nothing => {}
+                match OpenSegment::recover(dir, &path, parsed)? {
+                    RecoveredSegment::Open(open) if lane.open.is_none() => lane.open = Some(*open),
+                    RecoveredSegment::Open(open) => lane.sealed.push(open.seal(dir)?),
+                    RecoveredSegment::Sealed(sealed) => lane.sealed.push(sealed),
+                    RecoveredSegment::Nothing => {}
                 }
                 continue;
             }
             let stem = name.strip_suffix(".seg").ok_or_else(unknown)?;
             let parsed: SegmentName = stem.parse().map_err(|()| unknown())?;
-            lane.sealed.push(Sealed::open(&path, parsed)?);
+            lane.sealed.push(SealedSegment::open(&path, parsed)?);
         }
         lane.sort();
         Ok(lane)
@@ -92,23 +93,23 @@ impl Lane {
         self.open.as_ref().map_or(0, |open| open.size_bytes)
     }
 
-    pub(super) fn sealed(&self) -> &[Sealed] {
+    pub(super) fn sealed(&self) -> &[SealedSegment] {
         &self.sealed
     }
 
-    pub(super) fn append(&mut self, dir: &Path, batch: &Batch) -> io::Result<()> {
+    pub(super) fn append(&mut self, dir: &Path, batch: &EventBatch) -> io::Result<()> {
         let Some(extent) = batch.extent else { return Ok(()) };
         match &mut self.open {
             Some(open) => open.append(extent, &batch.frames),
             None => {
-                self.open = Some(Open::create(dir, self.class, extent, &batch.frames)?);
+                self.open = Some(OpenSegment::create(dir, self.class, extent, &batch.frames)?);
                 Ok(())
             }
         }
     }
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.open.as_mut().map_or(Ok(()), Open::sync)
+        self.open.as_mut().map_or(Ok(()), OpenSegment::sync)
     }
 
     pub(super) fn seal(&mut self, dir: &Path) -> io::Result<()> {
@@ -120,7 +121,7 @@ impl Lane {
     }
 
     /// Moves a fetched and verified file into the folder of the history.
-    pub(super) fn adopt(&mut self, dir: &Path, aside: &Path, fetched: Sealed) -> io::Result<()> {
+    pub(super) fn adopt(&mut self, dir: &Path, aside: &Path, fetched: SealedSegment) -> io::Result<()> {
         // New events come after the fetched ones. An open segment that begins before them must therefore end
         // here.
         if self.open.as_ref().is_some_and(|open| open.first_index() <= fetched.last.index) {
@@ -132,7 +133,7 @@ impl Lane {
         let path = dir.join(format!("{}.seg", fetched.name));
         let fetched = fetched.rename(path)?;
         fsync_dir(dir)?;
-        let (contained, kept): (Vec<Sealed>, Vec<Sealed>) =
+        let (contained, kept): (Vec<SealedSegment>, Vec<SealedSegment>) =
             self.sealed.drain(..).partition(|local| fetched.contains(local));
         self.sealed = kept;
         for local in contained.iter().filter(|local| local.path() != fetched.path()) {
@@ -146,7 +147,7 @@ impl Lane {
     pub(super) fn expire(
         &mut self,
         dir: &Path,
-        retention: Retention,
+        retention: SegmentLimits,
         now: WallTime,
     ) -> io::Result<Vec<String>> {
         let mut removed = Vec::new();

@@ -21,7 +21,7 @@ use std::str::FromStr;
 use sha2::{Digest, Sha256};
 
 use super::SegmentInfo;
-use starling_domain::codec::envelope::{EnvelopeError, Frame, HEADER_BYTES, Header};
+use starling_domain::codec::envelope::{EnvelopeError, Frame, FrameHeader, HEADER_BYTES};
 use starling_domain::{EventClass, LogIndex, WallTime};
 
 pub(super) const FORMAT_VERSION: u16 = 1;
@@ -152,9 +152,8 @@ impl Footer {
     }
 }
 
-/// A segment that never changes again.
 #[derive(Debug, Clone)]
-pub(super) struct Sealed {
+pub(super) struct SealedSegment {
     path: PathBuf,
     pub(super) name: SegmentName,
     pub(super) last: EventId,
@@ -163,7 +162,7 @@ pub(super) struct Sealed {
     sha256: [u8; 32],
 }
 
-impl Sealed {
+impl SealedSegment {
     /// Reads only the header and the footer.
     pub(super) fn open(path: &Path, name: SegmentName) -> io::Result<Self> {
         let mut file = File::open(path).map_err(|error| with_path(error, path))?;
@@ -234,14 +233,13 @@ impl Sealed {
     }
 
     /// Whether this segment has all events of `other`.
-    pub(super) fn contains(&self, other: &Sealed) -> bool {
+    pub(super) fn contains(&self, other: &SealedSegment) -> bool {
         self.name.first_index <= other.name.first_index && self.last >= other.last
     }
 }
 
-/// The segment to which events are appended.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenSegment {
     path: PathBuf,
     name: SegmentName,
     file: File,
@@ -252,16 +250,16 @@ pub(super) struct Open {
 }
 
 /// Result of reading an `.open` file after a restart.
-pub(super) enum Recovered {
+pub(super) enum RecoveredSegment {
     /// The segment is not sealed, and further events can be appended.
-    Open(Box<Open>),
+    Open(Box<OpenSegment>),
     /// The segment was sealed except for its file name, which it has now.
-    Sealed(Sealed),
+    Sealed(SealedSegment),
     /// The crash came before the first event was complete.
     Nothing,
 }
 
-impl Open {
+impl OpenSegment {
     /// Creates the file and writes its first events.
     pub(super) fn create(dir: &Path, class: EventClass, extent: Extent, frames: &[u8]) -> io::Result<Self> {
         let name = SegmentName { class, first_index: extent.first.index };
@@ -299,7 +297,7 @@ impl Open {
     }
 
     /// Writes the footer, syncs, and gives the file its final name.
-    pub(super) fn seal(mut self, dir: &Path) -> io::Result<Sealed> {
+    pub(super) fn seal(mut self, dir: &Path) -> io::Result<SealedSegment> {
         let footer = Footer {
             first_index: self.name.first_index,
             last: self.extent.last,
@@ -321,11 +319,11 @@ impl Open {
     }
 
     /// Reads an `.open` file after a restart, and cuts it before the first incomplete event.
-    pub(super) fn recover(dir: &Path, path: &Path, name: SegmentName) -> io::Result<Recovered> {
+    pub(super) fn recover(dir: &Path, path: &Path, name: SegmentName) -> io::Result<RecoveredSegment> {
         let mut file =
             OpenOptions::new().read(true).write(true).open(path).map_err(|error| with_path(error, path))?;
         let length = file.metadata().map_err(|error| with_path(error, path))?.len();
-        let mut reader = EventReader::start(file.try_clone()?, path.to_owned(), length)?;
+        let mut reader = SegmentReader::start(file.try_clone()?, path.to_owned(), length)?;
         let mut hasher = Sha256::new().chain_update(header_bytes(name.class));
         let mut extent: Option<Extent> = None;
         let mut end = SEGMENT_HEADER_BYTES as u64;
@@ -342,14 +340,14 @@ impl Open {
             tracing::warn!(path = %path.display(), bytes = length, "history segment held no whole event: removed");
             fs::remove_file(path).map_err(|error| with_path(error, path))?;
             fsync_dir(dir)?;
-            return Ok(Recovered::Nothing);
+            return Ok(RecoveredSegment::Nothing);
         };
         if extent.first.index != name.first_index {
             return Err(damaged(path, "its first index is not the one in its name"));
         }
         if length == end + FOOTER_BYTES as u64 && footer_at_end(&mut file).map_err(|e| with_path(e, path))? {
             file.sync_all().map_err(|error| with_path(error, path))?;
-            return Ok(Recovered::Sealed(finish_seal(dir, path, name)?));
+            return Ok(RecoveredSegment::Sealed(finish_seal(dir, path, name)?));
         }
         if end < length {
             tracing::warn!(
@@ -360,7 +358,7 @@ impl Open {
         }
         file.sync_all().map_err(|error| with_path(error, path))?;
         file.seek(SeekFrom::Start(end)).map_err(|error| with_path(error, path))?;
-        Ok(Recovered::Open(Box::new(Self {
+        Ok(RecoveredSegment::Open(Box::new(Self {
             path: path.to_owned(),
             name,
             file,
@@ -379,15 +377,14 @@ fn footer_at_end(file: &mut File) -> io::Result<bool> {
     Ok(Footer::from_bytes(&bytes).is_some())
 }
 
-fn finish_seal(dir: &Path, path: &Path, name: SegmentName) -> io::Result<Sealed> {
+fn finish_seal(dir: &Path, path: &Path, name: SegmentName) -> io::Result<SealedSegment> {
     let sealed_path = dir.join(format!("{name}.seg"));
     fs::rename(path, &sealed_path).map_err(|error| with_path(error, path))?;
     fsync_dir(dir)?;
-    Sealed::open(&sealed_path, name)
+    SealedSegment::open(&sealed_path, name)
 }
 
-/// Reads events one after the other.
-pub(super) struct EventReader {
+pub(super) struct SegmentReader {
     path: PathBuf,
     reader: BufReader<io::Take<File>>,
     header: [u8; SEGMENT_HEADER_BYTES],
@@ -398,7 +395,7 @@ pub(super) struct EventReader {
     pub(super) frame_bytes: Vec<u8>,
 }
 
-impl EventReader {
+impl SegmentReader {
     /// Reads up to `end`, the offset at which the events end.
     pub(super) fn start(file: File, path: PathBuf, end: u64) -> io::Result<Self> {
         let mut reader = BufReader::with_capacity(64 << 10, file.take(end));
@@ -427,7 +424,7 @@ impl EventReader {
         }
     }
 
-    /// Works like [`EventReader::next`], but treats a damaged frame as the end.
+    /// Works like [`SegmentReader::next`], but treats a damaged frame as the end.
     fn next_whole(&mut self) -> io::Result<Option<(EventId, WallTime)>> {
         if self.offset >= self.end {
             return Ok(None);
@@ -450,7 +447,7 @@ impl EventReader {
             return Ok(Err(EnvelopeError::CutOff { needed: HEADER_BYTES, found: left }));
         }
         self.reader.read_exact(&mut self.frame_bytes).map_err(|error| with_path(error, &self.path))?;
-        let header = match self.frame_bytes.first_chunk().map(Header::read) {
+        let header = match self.frame_bytes.first_chunk().map(FrameHeader::read) {
             Some(Ok(header)) => header,
             Some(Err(error)) => return Ok(Err(error)),
             None => return Ok(Err(EnvelopeError::CutOff { needed: HEADER_BYTES, found: 0 })),

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use super::HistoryRecord;
-use super::segment::{EventId, EventReader, damaged, with_path};
+use super::segment::{EventId, SegmentReader, damaged, with_path};
 use starling_domain::codec::envelope::{EventEnvelope, Frame};
 use starling_domain::{LogIndex, WallTime};
 
@@ -49,14 +49,14 @@ pub struct OlderEvents {
 }
 
 impl SegmentView {
-    fn open(&self) -> io::Result<EventReader> {
+    fn open(&self) -> io::Result<SegmentReader> {
         let (file, path) = match (File::open(&self.path), &self.path_once_sealed) {
             (Err(error), Some(sealed)) if error.kind() == io::ErrorKind::NotFound => {
                 (File::open(sealed).map_err(|error| with_path(error, sealed))?, sealed)
             }
             (file, _) => (file.map_err(|error| with_path(error, &self.path))?, &self.path),
         };
-        EventReader::start(file, path.clone(), self.end)
+        SegmentReader::start(file, path.clone(), self.end)
     }
 }
 
@@ -154,7 +154,7 @@ impl LaneView {
 }
 
 /// Decodes the event that was read last.
-fn record(reader: &EventReader) -> io::Result<HistoryRecord> {
+fn record(reader: &SegmentReader) -> io::Result<HistoryRecord> {
     let envelope = Frame::read_exact(&reader.frame_bytes)
         .and_then(|frame| EventEnvelope::from_frame(&frame))
         .map_err(|error| damaged(reader.path(), &error.to_string()))?;
@@ -164,7 +164,7 @@ fn record(reader: &EventReader) -> io::Result<HistoryRecord> {
 /// Walks through the segments of a class, and skips events that overlapping segments repeat.
 struct LaneCursor {
     segments: VecDeque<SegmentView>,
-    reader: Option<EventReader>,
+    reader: Option<SegmentReader>,
     /// Id of the event that [`LaneCursor::take`] returns next.
     id: Option<EventId>,
 }

@@ -14,10 +14,10 @@ use std::time::Duration;
 use openraft::storage::IOFlushed;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
-use super::disk::{Batch, Disk};
+use super::disk::{Disk, WriteBatch};
 use super::entry_format::{
-    EntryOfStarling, LogIdOfStarling, Meta, VoteOfStarling, encode_entry, encode_log_id, encode_marker,
-    encode_origin, encode_vote, entry_size_bytes, log_key_floor, parse_log_key,
+    LogEntry, Meta, RaftLogId, RaftVote, encode_entry, encode_log_id, encode_marker, encode_origin,
+    encode_vote, entry_size_bytes, log_key_floor, parse_log_key,
 };
 use super::high_water::HighWater;
 use super::sled_disk::panic_message;
@@ -35,27 +35,27 @@ pub(super) const REMOVALS_PER_BATCH_MAX: usize = 1000;
 const COMMITTED_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Channel for the answer, which is sent once the operation is durable.
-pub(super) type Done = oneshot::Sender<io::Result<()>>;
+pub(super) type Completion = oneshot::Sender<io::Result<()>>;
 
 /// A request to the committer. Requests arrive in the order in which they changed the tail in memory.
-pub(super) enum Operation {
+pub(super) enum LogOperation {
     /// Writes entries. `origin` is set if they are the first entries of a log that was never purged.
-    Append { entries: Vec<EntryOfStarling>, origin: Option<u64>, epoch: u64, callback: IOFlushed<TypeConfig> },
+    Append { entries: Vec<LogEntry>, origin: Option<u64>, epoch: u64, callback: IOFlushed<TypeConfig> },
     /// Writes a vote, which must be durable before it is given.
-    SaveVote { vote: VoteOfStarling, done: Done },
+    SaveVote { vote: RaftVote, done: Completion },
     /// Writes which cluster the log belongs to.
-    SetMarker { marker: [u8; 16], done: Done },
+    SetMarker { marker: [u8; 16], done: Completion },
     /// Writes how far the log is committed. This need not be durable.
-    SaveCommitted { committed: Option<LogIdOfStarling> },
+    SaveCommitted { committed: Option<RaftLogId> },
     /// Removes the entries from `from` on. `keep` is the id of the last entry that stays.
-    Truncate { from: u64, keep: Option<LogIdOfStarling>, done: Done },
+    Truncate { from: u64, keep: Option<RaftLogId>, done: Completion },
     /// Writes the purge mark. The entries are removed later, in small steps.
-    Purge { upto: LogIdOfStarling },
+    Purge { upto: RaftLogId },
     /// Writes the last commit mark and releases the disk.
-    Close { done: Done },
+    Close { done: Completion },
 }
 
-impl Operation {
+impl LogOperation {
     fn size_bytes(&self) -> usize {
         match self {
             Self::Append { entries, .. } => entries.iter().map(entry_size_bytes).sum(),
@@ -85,8 +85,8 @@ impl Operation {
 }
 
 /// A queued operation. Its permit counts towards the size limit of the queue.
-pub(super) struct Queued {
-    pub(super) operation: Operation,
+pub(super) struct QueuedOperation {
+    pub(super) operation: LogOperation,
     pub(super) permit: OwnedSemaphorePermit,
 }
 
@@ -101,12 +101,12 @@ pub(super) struct Counters {
 
 /// Memory that the committer shares with the store's handles.
 #[derive(Debug, Default)]
-pub(super) struct KnownLog {
+pub(super) struct SharedLog {
     tail: Mutex<Tail>,
     pub(super) counters: Counters,
 }
 
-impl KnownLog {
+impl SharedLog {
     pub(super) fn new(tail: Tail) -> Self {
         Self { tail: Mutex::new(tail), counters: Counters::default() }
     }
@@ -124,16 +124,16 @@ pub(super) fn write_high_water(disk: &mut impl Disk, high_water: &mut HighWater)
 
 pub(super) struct Committer<D> {
     disk: D,
-    known: Arc<KnownLog>,
+    known: Arc<SharedLog>,
     high_water: HighWater,
-    queue: Receiver<Queued>,
+    queue: Receiver<QueuedOperation>,
     fatal: watch::Sender<Option<String>>,
     fail_after_appends: Option<u64>,
     /// The group being written. Its operations are answered once it is durable or has failed.
-    group: Vec<Queued>,
+    group: Vec<QueuedOperation>,
     /// An operation that was taken from the queue but must wait for the current group.
-    held_over: Option<Queued>,
-    unwritten_committed: Option<LogIdOfStarling>,
+    held_over: Option<QueuedOperation>,
+    unwritten_committed: Option<RaftLogId>,
     /// Entries below this index are still to be removed.
     purge_below: Option<u64>,
 }
@@ -144,16 +144,16 @@ enum After {
     /// All handles of the log were dropped.
     End,
     /// The log was closed. The disk must be released before this is answered.
-    Closed(Done),
+    Closed(Completion),
 }
 
 impl<D: Disk> Committer<D> {
     /// Takes over the log as [`super::recovery`] found it.
     pub(super) fn new(
         disk: D,
-        known: Arc<KnownLog>,
+        known: Arc<SharedLog>,
         high_water: HighWater,
-        queue: Receiver<Queued>,
+        queue: Receiver<QueuedOperation>,
         fatal: watch::Sender<Option<String>>,
         fail_after_appends: Option<u64>,
     ) -> Self {
@@ -205,14 +205,16 @@ impl<D: Disk> Committer<D> {
                 return Ok(After::End);
             }
         }
-        if let [Queued { operation: Operation::Truncate { from, keep, .. }, .. }] = self.group.as_slice() {
+        if let [QueuedOperation { operation: LogOperation::Truncate { from, keep, .. }, .. }] =
+            self.group.as_slice()
+        {
             self.truncate(*from, *keep)?;
             self.answer();
             return Ok(After::GoOn);
         }
-        if let [Queued { operation: Operation::Close { .. }, .. }] = self.group.as_slice() {
+        if let [QueuedOperation { operation: LogOperation::Close { .. }, .. }] = self.group.as_slice() {
             self.write_committed_alone()?;
-            if let Some(Queued { operation: Operation::Close { done }, .. }) = self.group.pop() {
+            if let Some(QueuedOperation { operation: LogOperation::Close { done }, .. }) = self.group.pop() {
                 return Ok(After::Closed(done));
             }
         }
@@ -255,7 +257,7 @@ impl<D: Disk> Committer<D> {
         let mut entries_appended = 0;
         for queued in &self.group {
             match &queued.operation {
-                Operation::Append { entries, origin, epoch, .. } => {
+                LogOperation::Append { entries, origin, epoch, .. } => {
                     if let Some(origin) = origin {
                         writer.put(Meta::Origin, encode_origin(*origin));
                     }
@@ -267,23 +269,23 @@ impl<D: Disk> Committer<D> {
                     appends += 1;
                     entries_appended += entries.len() as u64;
                 }
-                Operation::SaveVote { vote, .. } => {
+                LogOperation::SaveVote { vote, .. } => {
                     writer.put(Meta::Vote, encode_vote(vote));
                     promised.vote = Some(*vote);
                 }
-                Operation::SetMarker { marker, .. } => {
+                LogOperation::SetMarker { marker, .. } => {
                     writer.put(Meta::Marker, encode_marker(marker));
                     promised.marker = Some(*marker);
                 }
-                Operation::SaveCommitted { committed } => self.unwritten_committed = *committed,
-                Operation::Purge { upto } => {
+                LogOperation::SaveCommitted { committed } => self.unwritten_committed = *committed,
+                LogOperation::Purge { upto } => {
                     writer.put(Meta::Purged, encode_log_id(Meta::Purged, upto));
                     self.purge_below = Some(upto.index + 1);
                     if promised.last_log_id.is_none_or(|last| last.index <= upto.index) {
                         promised.last_log_id = Some(*upto);
                     }
                 }
-                Operation::Truncate { .. } | Operation::Close { .. } => {}
+                LogOperation::Truncate { .. } | LogOperation::Close { .. } => {}
             }
         }
         if writer.is_empty() {
@@ -314,15 +316,15 @@ impl<D: Disk> Committer<D> {
     fn answer(&mut self) {
         for queued in self.group.drain(..) {
             match queued.operation {
-                Operation::Append { callback, .. } => callback.io_completed(Ok(())),
-                Operation::SaveVote { done, .. }
-                | Operation::SetMarker { done, .. }
-                | Operation::Truncate { done, .. }
-                | Operation::Close { done } => {
+                LogOperation::Append { callback, .. } => callback.io_completed(Ok(())),
+                LogOperation::SaveVote { done, .. }
+                | LogOperation::SetMarker { done, .. }
+                | LogOperation::Truncate { done, .. }
+                | LogOperation::Close { done } => {
                     // The caller may have given up waiting.
                     let _ = done.send(Ok(()));
                 }
-                Operation::SaveCommitted { .. } | Operation::Purge { .. } => {}
+                LogOperation::SaveCommitted { .. } | LogOperation::Purge { .. } => {}
             }
             drop(queued.permit);
         }
@@ -330,7 +332,7 @@ impl<D: Disk> Committer<D> {
 
     /// Lowers the high-water record, then removes the entries from the end towards `from`. A crash in between
     /// leaves a longer log, never a gap.
-    fn truncate(&mut self, from: u64, keep: Option<LogIdOfStarling>) -> io::Result<()> {
+    fn truncate(&mut self, from: u64, keep: Option<RaftLogId>) -> io::Result<()> {
         if self.high_water.last_log_id.is_some_and(|last| last.index >= from) {
             self.high_water.last_log_id = keep;
             write_high_water(&mut self.disk, &mut self.high_water)?;
@@ -341,7 +343,7 @@ impl<D: Disk> Committer<D> {
             Ok(true)
         })?;
         let mut batches = Vec::new();
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         let mut batch_keys = 0;
         let mut last_index = None;
         for key in keys.into_iter().rev() {
@@ -368,7 +370,7 @@ impl<D: Disk> Committer<D> {
 
     fn write_committed_alone(&mut self) -> io::Result<()> {
         let Some(committed) = self.unwritten_committed.take() else { return Ok(()) };
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         batch.put(Meta::Committed.key(), encode_log_id(Meta::Committed, &committed));
         self.write_and_sync(vec![batch])
     }
@@ -377,7 +379,7 @@ impl<D: Disk> Committer<D> {
     /// entries, the purge mark still excludes them.
     fn purge_some(&mut self) -> io::Result<()> {
         let Some(below) = self.purge_below else { return Ok(()) };
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         let mut keys = 0;
         self.disk.reader().scan(&log_key_floor(0), &log_key_floor(below), &mut |key, _| {
             batch.remove(key.to_vec());
@@ -394,7 +396,7 @@ impl<D: Disk> Committer<D> {
         self.disk.write(batch)
     }
 
-    fn write_and_sync(&mut self, batches: Vec<Batch>) -> io::Result<()> {
+    fn write_and_sync(&mut self, batches: Vec<WriteBatch>) -> io::Result<()> {
         for batch in batches.into_iter().filter(|batch| !batch.is_empty()) {
             self.disk.write(batch)?;
             self.known.counters.batches.fetch_add(1, Ordering::Relaxed);
@@ -432,8 +434,8 @@ impl<D: Disk> Committer<D> {
 /// on disk.
 #[derive(Default)]
 struct Writer {
-    batches: Vec<Batch>,
-    batch: Batch,
+    batches: Vec<WriteBatch>,
+    batch: WriteBatch,
 }
 
 impl Writer {
@@ -441,7 +443,7 @@ impl Writer {
         self.batch.put(meta.key(), value);
     }
 
-    fn put_entry(&mut self, entry: &EntryOfStarling) {
+    fn put_entry(&mut self, entry: &LogEntry) {
         let chunks = encode_entry(entry);
         let entry_bytes: usize = chunks.iter().map(|(key, value)| key.len() + value.len()).sum();
         if self.batch.size_bytes() + entry_bytes <= BATCH_BYTES_MAX {
@@ -470,7 +472,7 @@ impl Writer {
         self.batches.is_empty() && self.batch.is_empty()
     }
 
-    fn into_batches(mut self) -> Vec<Batch> {
+    fn into_batches(mut self) -> Vec<WriteBatch> {
         self.close_batch();
         self.batches
     }

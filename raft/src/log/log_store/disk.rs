@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 /// A batch of changes that is applied completely or not at all.
 #[derive(Debug, Clone, Default)]
-pub struct Batch {
+pub struct WriteBatch {
     changes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     size_bytes: usize,
 }
 
-impl Batch {
+impl WriteBatch {
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.size_bytes += key.len() + value.len();
         self.changes.push((key, Some(value)));
@@ -42,7 +42,7 @@ impl Batch {
 pub trait Disk: Send + 'static {
     /// Applies a batch after all earlier batches. Readers see it when this returns. A crash may still undo
     /// it, together with all later batches.
-    fn write(&mut self, batch: Batch) -> io::Result<()>;
+    fn write(&mut self, batch: WriteBatch) -> io::Result<()>;
 
     /// Makes all earlier batches durable before it returns.
     fn sync(&mut self) -> io::Result<()>;
@@ -65,12 +65,12 @@ pub trait Disk: Send + 'static {
 }
 
 /// Callback of [`DiskReader::scan`] for each key and value. It returns whether to continue.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<bool> + 'a;
+pub type ScanCallback<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<bool> + 'a;
 
 /// The reading side. Every call may block.
 pub trait DiskReader: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
     /// Visits the keys in `from..to` in order. Batches written during the scan may or may not be seen.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> io::Result<()>;
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanCallback<'_>) -> io::Result<()>;
 }

@@ -21,9 +21,9 @@ use openraft::{BasicNode, Entry, EntryPayload, LogId, Membership, Vote};
 
 use crate::consensus::raft_types::{EnvelopeBytes, TypeConfig};
 
-pub(super) type LogIdOfStarling = LogIdOf<TypeConfig>;
-pub(super) type VoteOfStarling = VoteOf<TypeConfig>;
-pub(super) type EntryOfStarling = EntryOf<TypeConfig>;
+pub(super) type RaftLogId = LogIdOf<TypeConfig>;
+pub(super) type RaftVote = VoteOf<TypeConfig>;
+pub(super) type LogEntry = EntryOf<TypeConfig>;
 
 /// Version byte of every value that this module writes.
 const FORMAT_VERSION: u8 = 1;
@@ -103,7 +103,7 @@ pub(super) fn log_key_ceiling() -> Vec<u8> {
 
 /// Index and chunk number of a log key.
 pub(super) fn parse_log_key(key: &[u8]) -> Result<(u64, u16), FormatError> {
-    let mut reader = Reader::new("a log key", key);
+    let mut reader = ByteReader::new("a log key", key);
     let prefix = reader.u8()?;
     if prefix != LOG_PREFIX {
         return Err(misplaced("a log key", prefix.into(), LOG_PREFIX.into()));
@@ -113,26 +113,26 @@ pub(super) fn parse_log_key(key: &[u8]) -> Result<(u64, u16), FormatError> {
     Ok(parsed)
 }
 
-pub(super) fn encode_vote(vote: &VoteOfStarling) -> Vec<u8> {
+pub(super) fn encode_vote(vote: &RaftVote) -> Vec<u8> {
     let mut body = Vec::with_capacity(17);
     put_vote(&mut body, vote);
     seal_meta(Meta::Vote, &body)
 }
 
-pub(super) fn decode_vote(value: &[u8]) -> Result<VoteOfStarling, FormatError> {
+pub(super) fn decode_vote(value: &[u8]) -> Result<RaftVote, FormatError> {
     let mut reader = open_meta(Meta::Vote, "the vote", value)?;
     let vote = reader.vote()?;
     reader.end()?;
     Ok(vote)
 }
 
-pub(super) fn encode_log_id(meta: Meta, log_id: &LogIdOfStarling) -> Vec<u8> {
+pub(super) fn encode_log_id(meta: Meta, log_id: &RaftLogId) -> Vec<u8> {
     let mut body = Vec::with_capacity(24);
     put_log_id(&mut body, log_id);
     seal_meta(meta, &body)
 }
 
-pub(super) fn decode_log_id(meta: Meta, value: &[u8]) -> Result<LogIdOfStarling, FormatError> {
+pub(super) fn decode_log_id(meta: Meta, value: &[u8]) -> Result<RaftLogId, FormatError> {
     let mut reader = open_meta(meta, "a log id", value)?;
     let log_id = reader.log_id()?;
     reader.end()?;
@@ -162,7 +162,7 @@ pub(super) fn decode_origin(value: &[u8]) -> Result<u64, FormatError> {
 }
 
 /// Approximate size of an entry, on disk as in memory.
-pub(super) fn entry_size_bytes(entry: &EntryOfStarling) -> usize {
+pub(super) fn entry_size_bytes(entry: &LogEntry) -> usize {
     let payload_bytes = match &entry.payload {
         EntryPayload::Blank => 0,
         EntryPayload::Normal(envelope) => envelope.0.len(),
@@ -176,7 +176,7 @@ pub(super) fn entry_size_bytes(entry: &EntryOfStarling) -> usize {
 }
 
 /// Refuses an entry that is too large to be stored.
-pub(super) fn check_entry_size(entry: &EntryOfStarling) -> Result<(), FormatError> {
+pub(super) fn check_entry_size(entry: &LogEntry) -> Result<(), FormatError> {
     let entry_bytes = entry_size_bytes(entry);
     if entry_bytes > ENTRY_BYTES_MAX {
         return Err(FormatError::EntryTooLarge { index: entry.log_id.index, entry_bytes });
@@ -185,7 +185,7 @@ pub(super) fn check_entry_size(entry: &EntryOfStarling) -> Result<(), FormatErro
 }
 
 /// Returns the chunks of an entry, in order. Callers must call [`check_entry_size`] first.
-pub(super) fn encode_entry(entry: &EntryOfStarling) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(super) fn encode_entry(entry: &LogEntry) -> Vec<(Vec<u8>, Vec<u8>)> {
     let body = encode_payload(&entry.payload);
     let chunk_count = body.len().div_ceil(CHUNK_PAYLOAD_BYTES_MAX).max(1);
     let mut chunks = Vec::with_capacity(chunk_count);
@@ -209,7 +209,7 @@ pub(super) fn encode_entry(entry: &EntryOfStarling) -> Vec<(Vec<u8>, Vec<u8>)> {
 /// One verified chunk of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chunk {
-    pub(super) log_id: LogIdOfStarling,
+    pub(super) log_id: RaftLogId,
     pub(super) entry_len: u32,
     pub(super) chunk_count: u16,
     pub(super) chunk: u16,
@@ -220,7 +220,7 @@ pub(super) struct Chunk {
 pub(super) fn decode_chunk(key: &[u8], value: &[u8]) -> Result<Chunk, FormatError> {
     const WHAT: &str = "a chunk of an entry";
     let (key_index, key_chunk) = parse_log_key(key)?;
-    let mut reader = Reader::new(WHAT, unseal(WHAT, value)?);
+    let mut reader = ByteReader::new(WHAT, unseal(WHAT, value)?);
     let index = reader.u64()?;
     let term = reader.u64()?;
     let node_id = reader.u64()?;
@@ -240,7 +240,7 @@ pub(super) fn decode_chunk(key: &[u8], value: &[u8]) -> Result<Chunk, FormatErro
 }
 
 /// Joins the chunks of one entry. `chunks` must be complete and in order.
-pub(super) fn join_chunks(chunks: &[Chunk]) -> Result<EntryOfStarling, FormatError> {
+pub(super) fn join_chunks(chunks: &[Chunk]) -> Result<LogEntry, FormatError> {
     let Some(first) = chunks.first() else {
         return Err(FormatError::TooShort { what: "an entry" });
     };
@@ -285,7 +285,7 @@ fn encode_payload(payload: &EntryPayload<EnvelopeBytes, u64, BasicNode>) -> Vec<
 
 fn decode_payload(body: Vec<u8>) -> Result<EntryPayload<EnvelopeBytes, u64, BasicNode>, FormatError> {
     let body = Bytes::from(body);
-    let mut reader = Reader::new("the payload of an entry", &body);
+    let mut reader = ByteReader::new("the payload of an entry", &body);
     match reader.u8()? {
         PAYLOAD_BLANK => {
             reader.end()?;
@@ -319,20 +319,20 @@ fn put_membership(out: &mut Vec<u8>, membership: &Membership<u64, BasicNode>) {
 }
 
 /// Appends term, node, and 1 if a quorum granted the vote, else 0.
-pub(super) fn put_vote(out: &mut Vec<u8>, vote: &VoteOfStarling) {
+pub(super) fn put_vote(out: &mut Vec<u8>, vote: &RaftVote) {
     out.extend_from_slice(&vote.leader_id.term.to_be_bytes());
     out.extend_from_slice(&vote.leader_id.node_id.to_be_bytes());
     out.push(u8::from(vote.committed));
 }
 
 /// Appends term, node and index.
-pub(super) fn put_log_id(out: &mut Vec<u8>, log_id: &LogIdOfStarling) {
+pub(super) fn put_log_id(out: &mut Vec<u8>, log_id: &RaftLogId) {
     out.extend_from_slice(&log_id.leader_id.term.to_be_bytes());
     out.extend_from_slice(&log_id.leader_id.node_id.to_be_bytes());
     out.extend_from_slice(&log_id.index.to_be_bytes());
 }
 
-fn put_log_id_index_first(out: &mut Vec<u8>, log_id: &LogIdOfStarling) {
+fn put_log_id_index_first(out: &mut Vec<u8>, log_id: &RaftLogId) {
     out.extend_from_slice(&log_id.index.to_be_bytes());
     out.extend_from_slice(&log_id.leader_id.term.to_be_bytes());
     out.extend_from_slice(&log_id.leader_id.node_id.to_be_bytes());
@@ -349,7 +349,7 @@ pub(super) fn seal(body: &[u8]) -> Vec<u8> {
 
 /// Checks version and checksum, and returns the body that [`seal`] was given.
 pub(super) fn unseal<'a>(what: &'static str, sealed: &'a [u8]) -> Result<&'a [u8], FormatError> {
-    let mut reader = Reader::new(what, sealed);
+    let mut reader = ByteReader::new(what, sealed);
     let version = reader.u8()?;
     if version != FORMAT_VERSION {
         return Err(FormatError::Version { what, found: version });
@@ -369,8 +369,8 @@ fn seal_meta(meta: Meta, body: &[u8]) -> Vec<u8> {
     seal(&kind_and_body)
 }
 
-fn open_meta<'a>(meta: Meta, what: &'static str, value: &'a [u8]) -> Result<Reader<'a>, FormatError> {
-    let mut reader = Reader::new(what, unseal(what, value)?);
+fn open_meta<'a>(meta: Meta, what: &'static str, value: &'a [u8]) -> Result<ByteReader<'a>, FormatError> {
+    let mut reader = ByteReader::new(what, unseal(what, value)?);
     let kind = reader.u8()?;
     if kind != meta as u8 {
         return Err(misplaced(what, kind.into(), meta as u64));
@@ -383,12 +383,12 @@ fn misplaced(what: &'static str, found: u64, expected: u64) -> FormatError {
 }
 
 /// Reads fields from the front of a slice.
-pub(super) struct Reader<'a> {
+pub(super) struct ByteReader<'a> {
     what: &'static str,
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ByteReader<'a> {
     pub(super) fn new(what: &'static str, bytes: &'a [u8]) -> Self {
         Self { what, rest: bytes }
     }
@@ -422,7 +422,7 @@ impl<'a> Reader<'a> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    pub(super) fn vote(&mut self) -> Result<VoteOfStarling, FormatError> {
+    pub(super) fn vote(&mut self) -> Result<RaftVote, FormatError> {
         let term = self.u64()?;
         let node_id = self.u64()?;
         match self.u8()? {
@@ -432,7 +432,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(super) fn log_id(&mut self) -> Result<LogIdOfStarling, FormatError> {
+    pub(super) fn log_id(&mut self) -> Result<RaftLogId, FormatError> {
         let term = self.u64()?;
         let node_id = self.u64()?;
         let index = self.u64()?;

@@ -6,9 +6,7 @@
 //! acknowledged writes. The record is lowered before a truncation, so that an ordinary crash never looks like
 //! a loss.
 
-use super::entry_format::{
-    FormatError, LogIdOfStarling, Reader, VoteOfStarling, put_log_id, put_vote, seal, unseal,
-};
+use super::entry_format::{ByteReader, FormatError, RaftLogId, RaftVote, put_log_id, put_vote, seal, unseal};
 
 /// Number of slots. They are written in turn, so that a torn write leaves the previous record.
 pub(super) const SLOTS: usize = 2;
@@ -21,9 +19,9 @@ pub(super) struct HighWater {
     /// Number of writes of this record.
     pub(super) generation: u64,
     /// The last vote that was acknowledged.
-    pub(super) vote: Option<VoteOfStarling>,
+    pub(super) vote: Option<RaftVote>,
     /// The last entry that was acknowledged and not truncated since.
-    pub(super) last_log_id: Option<LogIdOfStarling>,
+    pub(super) last_log_id: Option<RaftLogId>,
     /// The cluster this log belongs to.
     pub(super) marker: Option<[u8; 16]>,
 }
@@ -53,10 +51,10 @@ impl HighWater {
 
     fn decode(slot: &[u8]) -> Result<Self, FormatError> {
         const WHAT: &str = "a slot of the high-water file";
-        let mut reader = Reader::new(WHAT, slot);
+        let mut reader = ByteReader::new(WHAT, slot);
         let body_bytes = usize::from(reader.u8()?);
         let sealed = slot.get(1..1 + 5 + body_bytes).ok_or(FormatError::TooShort { what: WHAT })?;
-        let mut reader = Reader::new(WHAT, unseal(WHAT, sealed)?);
+        let mut reader = ByteReader::new(WHAT, unseal(WHAT, sealed)?);
         let high_water = Self {
             generation: reader.u64()?,
             vote: if reader.u8()? == 1 { Some(reader.vote()?) } else { None },

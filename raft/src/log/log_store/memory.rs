@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::disk::{Batch, Disk, DiskReader, Visit};
+use super::disk::{Disk, DiskReader, ScanCallback, WriteBatch};
 use super::high_water::SLOTS;
 use super::{LogStoreOptions, OpenError, OpenLog};
 
@@ -19,7 +19,7 @@ struct Contents {
     /// The contents that remain after a power cut.
     synced: Map,
     /// Batches that are in `current` but not in `synced`, in order.
-    unsynced: Vec<Batch>,
+    unsynced: Vec<WriteBatch>,
     high_water: [Vec<u8>; SLOTS],
     fail_next_write: bool,
     fail_next_sync: bool,
@@ -40,7 +40,6 @@ impl MemoryDisk {
         super::open_on(self.clone(), Path::new("memory"), options)
     }
 
-    /// Makes the next batch fail.
     pub fn fail_next_write(&self) {
         self.contents().fail_next_write = true;
     }
@@ -112,7 +111,7 @@ impl MemoryDisk {
     }
 }
 
-fn apply(map: &mut Map, batch: Batch) {
+fn apply(map: &mut Map, batch: WriteBatch) {
     for (key, value) in batch.into_changes() {
         match value {
             Some(value) => map.insert(key, value),
@@ -126,7 +125,7 @@ fn injected(what: &str) -> io::Error {
 }
 
 impl Disk for MemoryDisk {
-    fn write(&mut self, batch: Batch) -> io::Result<()> {
+    fn write(&mut self, batch: WriteBatch) -> io::Result<()> {
         let mut contents = self.contents();
         if std::mem::take(&mut contents.fail_next_write) {
             return Err(injected("the write"));
@@ -177,7 +176,7 @@ impl DiskReader for MemoryDisk {
         Ok(contents.current.get(key).cloned())
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> io::Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanCallback<'_>) -> io::Result<()> {
         let contents = self.contents();
         if contents.failing_reads {
             return Err(injected("the read"));

@@ -22,7 +22,7 @@ use std::sync::{Arc, mpsc};
 
 use tokio::sync::watch;
 
-use self::committer::{Committer, KnownLog};
+use self::committer::{Committer, SharedLog};
 pub use self::options::{Durability, LogStoreOptions, OpenError};
 use self::sled_disk::{SledDisk, panic_message};
 pub use self::store::{LogStats, LogStore};
@@ -61,7 +61,7 @@ pub fn open_on(
         }
     };
 
-    let known = Arc::new(KnownLog::new(recovered.tail));
+    let known = Arc::new(SharedLog::new(recovered.tail));
     let (fatal_sender, fatal) = watch::channel(None);
     let (sender, queue) = mpsc::channel();
     let store = LogStore::new(Arc::clone(&known), disk.reader(), sender, options.queue_bytes_max);

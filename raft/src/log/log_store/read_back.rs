@@ -4,9 +4,7 @@ use std::io;
 use std::ops::Range;
 
 use super::disk::DiskReader;
-use super::entry_format::{
-    Chunk, EntryOfStarling, decode_chunk, entry_size_bytes, join_chunks, log_key_floor,
-};
+use super::entry_format::{Chunk, LogEntry, decode_chunk, entry_size_bytes, join_chunks, log_key_floor};
 
 /// Returns the entries of `range` in order of their index, until they reach `bytes_max`; at least one if
 /// there is any. Purged entries are absent. The caller must check that the rest has no gaps.
@@ -14,7 +12,7 @@ pub(super) fn read_entries(
     reader: &dyn DiskReader,
     range: Range<u64>,
     bytes_max: usize,
-) -> io::Result<Vec<EntryOfStarling>> {
+) -> io::Result<Vec<LogEntry>> {
     let mut entries = Vec::new();
     let mut chunks: Vec<Chunk> = Vec::new();
     let mut taken_bytes = 0;

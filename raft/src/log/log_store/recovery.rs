@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 
 use super::committer::{REMOVALS_PER_BATCH_MAX, write_high_water};
-use super::disk::{Batch, Disk, DiskReader};
+use super::disk::{Disk, DiskReader, WriteBatch};
 use super::entry_format::{
-    Chunk, EntryOfStarling, LogIdOfStarling, Meta, decode_chunk, decode_log_id, decode_marker, decode_origin,
-    decode_vote, entry_size_bytes, join_chunks, log_key_ceiling, log_key_floor, parse_log_key,
+    Chunk, LogEntry, Meta, RaftLogId, decode_chunk, decode_log_id, decode_marker, decode_origin, decode_vote,
+    entry_size_bytes, join_chunks, log_key_ceiling, log_key_floor, parse_log_key,
 };
 use super::high_water::HighWater;
 use super::options::{LogStoreOptions, OpenError};
@@ -16,7 +16,7 @@ use super::read_back::is_complete;
 use super::tail::Tail;
 
 /// A log that holds every acknowledged write.
-pub(super) struct Recovered {
+pub(super) struct RecoveredLog {
     pub(super) tail: Tail,
     pub(super) high_water: HighWater,
 }
@@ -27,7 +27,7 @@ pub(super) fn recover(
     disk: &mut impl Disk,
     dir: &Path,
     options: &LogStoreOptions,
-) -> Result<Recovered, OpenError> {
+) -> Result<RecoveredLog, OpenError> {
     let recorded = match disk.read_high_water() {
         Ok(slots) => HighWater::newest(&slots),
         Err(source) => return Err(OpenError::Unreadable { dir: dir.to_owned(), source }),
@@ -42,7 +42,7 @@ pub(super) fn recover(
 
     let unreadable = |source| OpenError::Unreadable { dir: dir.to_owned(), source };
     for keys in found.leftovers.chunks(REMOVALS_PER_BATCH_MAX) {
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         for key in keys {
             batch.remove(key.clone());
         }
@@ -65,14 +65,14 @@ pub(super) fn recover(
     tail.purged = found.meta.purged;
     tail.committed = found.meta.committed;
     tail.marker = found.meta.marker;
-    Ok(Recovered { tail, high_water })
+    Ok(RecoveredLog { tail, high_water })
 }
 
 /// The values stored under the keys of [`Meta`].
 struct MetaValues {
-    vote: Option<super::entry_format::VoteOfStarling>,
-    purged: Option<LogIdOfStarling>,
-    committed: Option<LogIdOfStarling>,
+    vote: Option<super::entry_format::RaftVote>,
+    purged: Option<RaftLogId>,
+    committed: Option<RaftLogId>,
     marker: Option<[u8; 16]>,
     origin: Option<u64>,
 }
@@ -81,10 +81,10 @@ struct FoundLog {
     meta: MetaValues,
     start: u64,
     end: u64,
-    last_log_id: Option<LogIdOfStarling>,
-    newest: VecDeque<EntryOfStarling>,
+    last_log_id: Option<RaftLogId>,
+    newest: VecDeque<LogEntry>,
     /// For each run of entries by one leader, the log id of its first entry.
-    leaders: Vec<LogIdOfStarling>,
+    leaders: Vec<RaftLogId>,
     /// Keys that an interrupted write or purge left behind.
     leftovers: Vec<Vec<u8>>,
 }
@@ -95,7 +95,7 @@ impl FoundLog {
     }
 
     /// Whether the log holds exactly this entry, or has purged it.
-    fn contains(&self, log_id: &LogIdOfStarling) -> bool {
+    fn contains(&self, log_id: &RaftLogId) -> bool {
         if let Some(purged) = self.meta.purged {
             if log_id.index < purged.index {
                 return true;
@@ -191,7 +191,7 @@ fn read_log(reader: &dyn DiskReader, cached_bytes_max: usize) -> io::Result<Foun
 }
 
 fn read_meta(reader: &dyn DiskReader) -> io::Result<MetaValues> {
-    let log_id = |meta: Meta| -> io::Result<Option<LogIdOfStarling>> {
+    let log_id = |meta: Meta| -> io::Result<Option<RaftLogId>> {
         let Some(value) = reader.get(&meta.key())? else { return Ok(None) };
         Ok(Some(decode_log_id(meta, &value)?))
     };

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::disk::{Batch, Disk, DiskReader, Visit};
+use super::disk::{Disk, DiskReader, ScanCallback, WriteBatch};
 use super::high_water::{HighWater, SLOT_BYTES, SLOTS};
 use super::options::{Durability, LogStoreOptions, OpenError};
-use crate::whole_file::sync_folder;
+use crate::atomic_file::sync_folder;
 
 const SLED_DIRECTORY: &str = "sled";
 const HIGH_WATER_FILE: &str = "high-water";
@@ -73,7 +73,7 @@ impl SledDisk {
 }
 
 impl Disk for SledDisk {
-    fn write(&mut self, batch: Batch) -> io::Result<()> {
+    fn write(&mut self, batch: WriteBatch) -> io::Result<()> {
         let mut sled_batch = sled::Batch::default();
         for (key, value) in batch.into_changes() {
             match value {
@@ -131,7 +131,7 @@ impl DiskReader for SledReader {
         Ok(self.tree.get(key).map_err(io_error)?.map(|value| value.to_vec()))
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> io::Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanCallback<'_>) -> io::Result<()> {
         for pair in self.tree.range(from..to) {
             let (key, value) = pair.map_err(io_error)?;
             if !visit(&key, &value)? {

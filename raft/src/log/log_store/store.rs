@@ -13,11 +13,9 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use uuid::Uuid;
 
-use super::committer::{Done, KnownLog, Operation, Queued};
+use super::committer::{Completion, LogOperation, QueuedOperation, SharedLog};
 use super::disk::DiskReader;
-use super::entry_format::{
-    EntryOfStarling, LogIdOfStarling, VoteOfStarling, check_entry_size, entry_size_bytes,
-};
+use super::entry_format::{LogEntry, RaftLogId, RaftVote, check_entry_size, entry_size_bytes};
 use super::read_back::read_entries;
 use crate::consensus::raft_types::TypeConfig;
 use starling_domain::{ClusterId, LogIndex};
@@ -49,19 +47,19 @@ pub struct LogStore {
 }
 
 struct Inner {
-    known: Arc<KnownLog>,
+    known: Arc<SharedLog>,
     /// `None` once the log is closed.
     reader: Mutex<Option<Arc<dyn DiskReader>>>,
-    queue: Sender<Queued>,
+    queue: Sender<QueuedOperation>,
     queue_space: Arc<Semaphore>,
     queue_units: u32,
 }
 
 impl LogStore {
     pub(super) fn new(
-        known: Arc<KnownLog>,
+        known: Arc<SharedLog>,
         reader: Arc<dyn DiskReader>,
-        queue: Sender<Queued>,
+        queue: Sender<QueuedOperation>,
         queue_bytes_max: usize,
     ) -> Self {
         let queue_units = u32::try_from(queue_bytes_max / QUEUE_UNIT_BYTES).unwrap_or(u32::MAX).max(1);
@@ -91,7 +89,7 @@ impl LogStore {
     /// undo it.
     pub async fn set_marker(&self, cluster_id: ClusterId) -> io::Result<()> {
         let marker = *cluster_id.uuid().as_bytes();
-        self.ask(|done| Operation::SetMarker { marker, done }).await
+        self.ask(|done| LogOperation::SetMarker { marker, done }).await
     }
 
     pub fn stats(&self) -> LogStats {
@@ -113,14 +111,14 @@ impl LogStore {
             tail.check_running()?;
             tail.stopped = Some("it was closed".to_owned());
             let (done, answer) = oneshot::channel();
-            self.send(Operation::Close { done }, permit)?;
+            self.send(LogOperation::Close { done }, permit)?;
             answer
         };
         answer.await.map_err(|_| gone())?
     }
 
     /// Queues an operation and waits until it is durable.
-    async fn ask(&self, operation: impl FnOnce(Done) -> Operation) -> io::Result<()> {
+    async fn ask(&self, operation: impl FnOnce(Completion) -> LogOperation) -> io::Result<()> {
         let permit = self.space_for(0).await?;
         let answer = {
             let tail = self.inner.known.tail();
@@ -133,8 +131,8 @@ impl LogStore {
     }
 
     /// Must be called while the tail is locked, so that the queue has the order in which memory was changed.
-    fn send(&self, operation: Operation, permit: OwnedSemaphorePermit) -> io::Result<()> {
-        self.inner.queue.send(Queued { operation, permit }).map_err(|_| gone())
+    fn send(&self, operation: LogOperation, permit: OwnedSemaphorePermit) -> io::Result<()> {
+        self.inner.queue.send(QueuedOperation { operation, permit }).map_err(|_| gone())
     }
 
     async fn space_for(&self, size_bytes: usize) -> io::Result<OwnedSemaphorePermit> {
@@ -145,7 +143,7 @@ impl LogStore {
 
     /// Returns the entries of `range` that the log contains, without gaps, until they reach `bytes_max`; at
     /// least one if there is any.
-    async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<EntryOfStarling>> {
+    async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let plan = self.inner.known.tail().plan_read(range.clone(), bytes_max);
             let from_disk = if plan.on_disk.is_empty() {
@@ -163,7 +161,7 @@ impl LogStore {
         ))
     }
 
-    async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<EntryOfStarling>> {
+    async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         let reader = self.inner.reader.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let reader = reader.ok_or_else(gone)?;
         let read = tokio::task::spawn_blocking(move || read_entries(reader.as_ref(), range, bytes_max));
@@ -194,16 +192,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<EntryOfStarling>, io::Error> {
+    ) -> Result<Vec<LogEntry>, io::Error> {
         self.read(half_open(&range), usize::MAX).await
     }
 
     /// Never returns an empty list for a non-empty range, or a leader would replicate a gap.
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<EntryOfStarling>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
         if start >= end {
             return Ok(Vec::new());
         }
@@ -220,7 +214,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
-    ) -> impl Stream<Item = Result<EntryOfStarling, io::Error>> + OptionalSend
+    ) -> impl Stream<Item = Result<LogEntry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -243,7 +237,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Box::pin(futures::StreamExt::flatten(pieces))
     }
 
-    async fn read_vote(&mut self) -> Result<Option<VoteOfStarling>, io::Error> {
+    async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
         Ok(self.inner.known.tail().vote)
     }
 }
@@ -260,26 +254,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &VoteOfStarling) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.ask(|done| Operation::SaveVote { vote, done }).await
+        self.ask(|done| LogOperation::SaveVote { vote, done }).await
     }
 
-    async fn save_committed(&mut self, committed: Option<LogIdOfStarling>) -> Result<(), io::Error> {
+    async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
         let permit = self.space_for(0).await?;
         let mut tail = self.inner.known.tail();
         tail.check_running()?;
         tail.committed = committed;
-        self.send(Operation::SaveCommitted { committed }, permit)
+        self.send(LogOperation::SaveCommitted { committed }, permit)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogIdOfStarling>, io::Error> {
+    async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
         Ok(self.inner.known.tail().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
     where
-        I: IntoIterator<Item = EntryOfStarling> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
@@ -291,29 +285,29 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         tail.check_running()?;
         let origin = tail.append(&entries)?;
         let epoch = tail.epoch();
-        self.send(Operation::Append { entries, origin, epoch, callback }, permit)
+        self.send(LogOperation::Append { entries, origin, epoch, callback }, permit)
     }
 
-    async fn truncate_after(&mut self, last_log_id: Option<LogIdOfStarling>) -> Result<(), io::Error> {
+    async fn truncate_after(&mut self, last_log_id: Option<RaftLogId>) -> Result<(), io::Error> {
         let permit = self.space_for(0).await?;
         let answer = {
             let mut tail = self.inner.known.tail();
             tail.check_running()?;
             let Some(from) = tail.truncate_after(last_log_id) else { return Ok(()) };
             let (done, answer) = oneshot::channel();
-            self.send(Operation::Truncate { from, keep: tail.last_log_id, done }, permit)?;
+            self.send(LogOperation::Truncate { from, keep: tail.last_log_id, done }, permit)?;
             answer
         };
         answer.await.map_err(|_| gone())?
     }
 
-    async fn purge(&mut self, log_id: LogIdOfStarling) -> Result<(), io::Error> {
+    async fn purge(&mut self, log_id: RaftLogId) -> Result<(), io::Error> {
         let permit = self.space_for(0).await?;
         let mut tail = self.inner.known.tail();
         tail.check_running()?;
         if !tail.purge(log_id) {
             return Ok(());
         }
-        self.send(Operation::Purge { upto: log_id }, permit)
+        self.send(LogOperation::Purge { upto: log_id }, permit)
     }
 }

@@ -5,20 +5,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use super::entry_format::{EntryOfStarling, LogIdOfStarling, VoteOfStarling, entry_size_bytes};
+use super::entry_format::{LogEntry, RaftLogId, RaftVote, entry_size_bytes};
 
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    pub(super) vote: Option<VoteOfStarling>,
-    pub(super) committed: Option<LogIdOfStarling>,
+    pub(super) vote: Option<RaftVote>,
+    pub(super) committed: Option<RaftLogId>,
     pub(super) marker: Option<[u8; 16]>,
-    pub(super) purged: Option<LogIdOfStarling>,
+    pub(super) purged: Option<RaftLogId>,
     /// Id of the last entry, or of the purge mark if no entry follows it.
-    pub(super) last_log_id: Option<LogIdOfStarling>,
+    pub(super) last_log_id: Option<RaftLogId>,
     /// Indices of the entries the log contains.
     indices: Range<u64>,
     /// The entries at the end of `indices`.
-    cached: VecDeque<EntryOfStarling>,
+    cached: VecDeque<LogEntry>,
     cached_bytes: usize,
     cached_bytes_max: usize,
     /// Entries below this index are on disk, synced or not.
@@ -34,7 +34,7 @@ pub(super) struct Tail {
 pub(super) struct ReadPlan {
     /// Indices to read from the disk. These entries come before `cached`.
     pub(super) on_disk: Range<u64>,
-    cached: Vec<EntryOfStarling>,
+    cached: Vec<LogEntry>,
     end: u64,
     epoch: u64,
 }
@@ -43,8 +43,8 @@ impl Tail {
     /// `newest` holds the last entries that were found on disk.
     pub(super) fn recovered(
         indices: Range<u64>,
-        last_log_id: Option<LogIdOfStarling>,
-        newest: VecDeque<EntryOfStarling>,
+        last_log_id: Option<RaftLogId>,
+        newest: VecDeque<LogEntry>,
         cached_bytes_max: usize,
     ) -> Self {
         let cached_bytes = newest.iter().map(entry_size_bytes).sum();
@@ -79,7 +79,7 @@ impl Tail {
 
     /// Adds entries, which must follow the last one without a gap. Returns the first index if these are the
     /// first entries of a log that was never purged.
-    pub(super) fn append(&mut self, entries: &[EntryOfStarling]) -> io::Result<Option<u64>> {
+    pub(super) fn append(&mut self, entries: &[LogEntry]) -> io::Result<Option<u64>> {
         let Some((first, last)) = entries.first().zip(entries.last()) else {
             return Ok(None);
         };
@@ -108,7 +108,7 @@ impl Tail {
     }
 
     /// Removes all entries after `keep`. Returns the first removed index, if any.
-    pub(super) fn truncate_after(&mut self, keep: Option<LogIdOfStarling>) -> Option<u64> {
+    pub(super) fn truncate_after(&mut self, keep: Option<RaftLogId>) -> Option<u64> {
         let from = keep.map_or(0, |log_id| log_id.index + 1).max(self.indices.start);
         if from >= self.indices.end {
             return None;
@@ -124,7 +124,7 @@ impl Tail {
     }
 
     /// Removes all entries up to and including `upto`. Returns whether this changed anything.
-    pub(super) fn purge(&mut self, upto: LogIdOfStarling) -> bool {
+    pub(super) fn purge(&mut self, upto: RaftLogId) -> bool {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return false;
         }
@@ -175,16 +175,16 @@ impl Tail {
     pub(super) fn finish_read(
         &self,
         plan: ReadPlan,
-        from_disk: Vec<EntryOfStarling>,
+        from_disk: Vec<LogEntry>,
         bytes_max: usize,
-    ) -> Option<Vec<EntryOfStarling>> {
+    ) -> Option<Vec<LogEntry>> {
         if plan.epoch != self.epoch {
             return None;
         }
         let mut next = plan.on_disk.start.max(self.indices.start);
         let mut entries = Vec::with_capacity(from_disk.len() + plan.cached.len());
         let mut taken_bytes = 0;
-        let still_here = |entry: &EntryOfStarling| entry.log_id.index >= self.indices.start;
+        let still_here = |entry: &LogEntry| entry.log_id.index >= self.indices.start;
         for entry in from_disk.into_iter().chain(plan.cached).filter(still_here) {
             if taken_bytes >= bytes_max {
                 break;

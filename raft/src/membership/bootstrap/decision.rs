@@ -3,7 +3,7 @@
 //! Why there is never a second founder: a founder holds the grants of N nodes, its own among them. A node
 //! gives one grant at a time, and makes it durable before it answers. It takes the grant back only when the
 //! candidate itself has said that it durably renounced that candidacy, and a candidate renounces only before
-//! it founds. [`Settings::check`] ensures that any two sets of N nodes have a node in common. So every
+//! it founds. [`BootstrapConfig::check`] ensures that any two sets of N nodes have a node in common. So every
 //! founder holds a grant that no other founder can have.
 //!
 //! Why the start does not get stuck while all nodes are there: only the node with the lowest UUID asks for
@@ -18,9 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::membership::identity::{Candidacy, Identity};
 use starling_domain::{ClusterId, NodeUuid};
 
-/// The options with which this node was started.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct BootstrapConfig {
     /// `--join`, without duplicates.
     pub seeds: Vec<String>,
     /// `--bootstrap-expect`.
@@ -29,9 +28,8 @@ pub struct Settings {
     pub own_address: String,
 }
 
-/// The answer of a seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct SeedReply {
     /// Address that was dialled.
     pub dialled: String,
     /// Address at which the seed says it listens.
@@ -41,12 +39,11 @@ pub struct Seen {
     pub cluster_id: Option<ClusterId>,
     /// Its `--bootstrap-expect`; 0 if it never founds a cluster with others.
     pub expect: u32,
-    /// Number of its own candidacy.
     pub candidacy: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum BootstrapStep {
     /// Found a cluster, since no other node can.
     Found,
     /// Ask the members of the existing cluster for admission.
@@ -67,10 +64,7 @@ pub enum Step {
         in_favour_of: NodeUuid,
     },
     /// Take back the grant, because the candidate has renounced its candidacy.
-    Release {
-        /// The renounced candidacy.
-        candidacy: Candidacy,
-    },
+    Release { candidacy: Candidacy },
     /// Do nothing until something changes.
     Wait {
         /// Tells people what the node waits for.
@@ -83,7 +77,7 @@ pub enum Step {
     },
 }
 
-impl Settings {
+impl BootstrapConfig {
     /// Refuses settings that may not end in exactly one cluster.
     ///
     /// If the list names at most N - 1 other nodes, a founder needs all of them. If it names N or more nodes,
@@ -121,36 +115,38 @@ impl Settings {
 pub fn next_step(
     identity: &Identity,
     bound_for: Option<ClusterId>,
-    settings: &Settings,
-    seen: &[Seen],
+    settings: &BootstrapConfig,
+    seen: &[SeedReply],
     grants: &BTreeSet<NodeUuid>,
-) -> Step {
+) -> BootstrapStep {
     if let Some(reason) = one_uuid_at_two_addresses(identity, settings, seen) {
-        return Step::Refuse { reason };
+        return BootstrapStep::Refuse { reason };
     }
     if let Some(step) = cluster_seen(bound_for, seen) {
         return step;
     }
     if let Some(cluster_id) = bound_for {
         if settings.seeds.is_empty() {
-            return Step::Refuse {
+            return BootstrapStep::Refuse {
                 reason: format!(
                     "this node was on its way into cluster {cluster_id} when it was interrupted; start it with --join and the peer address of a member, or with an empty data directory"
                 ),
             };
         }
-        return Step::Wait { reason: format!("a member of cluster {cluster_id} among the --join addresses") };
+        return BootstrapStep::Wait {
+            reason: format!("a member of cluster {cluster_id} among the --join addresses"),
+        };
     }
     match settings.expect {
         Some(expect) => meet(identity, expect, settings, seen, grants),
         None if settings.seeds.is_empty() => found_alone(identity),
-        None => Step::Wait { reason: no_cluster_among(identity, settings, seen) },
+        None => BootstrapStep::Wait { reason: no_cluster_among(identity, settings, seen) },
     }
 }
 
 /// Describes what a node waits for that never founds a cluster itself, and the obstacle if no other node can
 /// found one.
-fn no_cluster_among(identity: &Identity, settings: &Settings, seen: &[Seen]) -> String {
+fn no_cluster_among(identity: &Identity, settings: &BootstrapConfig, seen: &[SeedReply]) -> String {
     let waited_for = "a node that belongs to a cluster among the --join addresses";
     if seen.len() < settings.seeds.len() || seen.iter().any(|seed| seed.expect != 0) {
         return waited_for.to_owned();
@@ -169,7 +165,11 @@ fn no_cluster_among(identity: &Identity, settings: &Settings, seen: &[Seen]) -> 
     }
 }
 
-fn one_uuid_at_two_addresses(identity: &Identity, settings: &Settings, seen: &[Seen]) -> Option<String> {
+fn one_uuid_at_two_addresses(
+    identity: &Identity,
+    settings: &BootstrapConfig,
+    seen: &[SeedReply],
+) -> Option<String> {
     let mut listens_at = BTreeMap::from([(identity.node_uuid, settings.own_address.as_str())]);
     for seed in seen {
         let first = listens_at.entry(seed.node_uuid).or_insert(&seed.peer_address);
@@ -183,7 +183,7 @@ fn one_uuid_at_two_addresses(identity: &Identity, settings: &Settings, seen: &[S
     None
 }
 
-fn cluster_seen(bound_for: Option<ClusterId>, seen: &[Seen]) -> Option<Step> {
+fn cluster_seen(bound_for: Option<ClusterId>, seen: &[SeedReply]) -> Option<BootstrapStep> {
     let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
     for seed in seen {
         if let Some(cluster_id) = seed.cluster_id {
@@ -193,7 +193,7 @@ fn cluster_seen(bound_for: Option<ClusterId>, seen: &[Seen]) -> Option<Step> {
     if clusters.len() > 1 {
         let named: Vec<String> =
             clusters.iter().map(|(id, addresses)| format!("{id} at {}", addresses.join(", "))).collect();
-        return Some(Step::Refuse {
+        return Some(BootstrapStep::Refuse {
             reason: format!(
                 "the --join addresses belong to different clusters ({}); name nodes of one only",
                 named.join("; ")
@@ -202,37 +202,37 @@ fn cluster_seen(bound_for: Option<ClusterId>, seen: &[Seen]) -> Option<Step> {
     }
     let (cluster_id, addresses) = clusters.pop_first()?;
     if let Some(expected) = bound_for.filter(|expected| *expected != cluster_id) {
-        return Some(Step::Refuse {
+        return Some(BootstrapStep::Refuse {
             reason: format!(
                 "this node was on its way into cluster {expected}, but the --join addresses belong to cluster {cluster_id}; correct --join, or start with an empty data directory"
             ),
         });
     }
-    Some(Step::Join { cluster_id, addresses })
+    Some(BootstrapStep::Join { cluster_id, addresses })
 }
 
-fn found_alone(identity: &Identity) -> Step {
+fn found_alone(identity: &Identity) -> BootstrapStep {
     match identity.granted {
-        Some(candidacy) if candidacy.node_uuid != identity.node_uuid => Step::Refuse {
+        Some(candidacy) if candidacy.node_uuid != identity.node_uuid => BootstrapStep::Refuse {
             reason: format!(
                 "this data directory has granted its bootstrap vote to node {} and must not found a cluster of its own; start it with the --join and --bootstrap-expect it had, or with an empty data directory",
                 candidacy.node_uuid
             ),
         },
-        _ => Step::Found,
+        _ => BootstrapStep::Found,
     }
 }
 
 fn meet(
     identity: &Identity,
     expect: u32,
-    settings: &Settings,
-    seen: &[Seen],
+    settings: &BootstrapConfig,
+    seen: &[SeedReply],
     grants: &BTreeSet<NodeUuid>,
-) -> Step {
+) -> BootstrapStep {
     let own = identity.node_uuid;
     if let Some(other) = seen.iter().find(|seed| seed.expect != 0 && seed.expect != expect) {
-        return Step::Refuse {
+        return BootstrapStep::Refuse {
             reason: format!(
                 "this node has --bootstrap-expect {expect}, the one at {} has {}; give all the same",
                 other.dialled, other.expect
@@ -240,10 +240,10 @@ fn meet(
         };
     }
     if grants.len() >= expect as usize {
-        return Step::Found;
+        return BootstrapStep::Found;
     }
     if let Some(candidacy) = identity.granted.filter(|candidacy| renounced(candidacy, identity, seen)) {
-        return Step::Release { candidacy };
+        return BootstrapStep::Release { candidacy };
     }
 
     let mut taking_part: BTreeMap<NodeUuid, &str> = seen
@@ -258,19 +258,19 @@ fn meet(
     let holds_own_grant = identity.granted.is_some_and(|candidacy| candidacy.node_uuid == own);
     match taking_part.keys().next() {
         Some(lowest) if *lowest == own => {}
-        Some(lowest) if holds_own_grant => return Step::Renounce { in_favour_of: *lowest },
+        Some(lowest) if holds_own_grant => return BootstrapStep::Renounce { in_favour_of: *lowest },
         Some(lowest) => {
-            return Step::Wait {
+            return BootstrapStep::Wait {
                 reason: format!(
                     "node {lowest} to found the cluster ({} of {expect} nodes are here)",
                     taking_part.len()
                 ),
             };
         }
-        None => return Step::Wait { reason: "any of the --join addresses to answer".to_owned() },
+        None => return BootstrapStep::Wait { reason: "any of the --join addresses to answer".to_owned() },
     }
     if let Some(candidacy) = identity.granted.filter(|candidacy| candidacy.node_uuid != own) {
-        return Step::Wait {
+        return BootstrapStep::Wait {
             reason: format!(
                 "node {}, to which this node has granted its bootstrap vote (if it is gone for good, start this node with an empty data directory)",
                 candidacy.node_uuid
@@ -278,9 +278,9 @@ fn meet(
         };
     }
     if taking_part.len() < expect as usize {
-        return Step::Wait { reason: format!("{} of {expect} nodes to be here", taking_part.len()) };
+        return BootstrapStep::Wait { reason: format!("{} of {expect} nodes to be here", taking_part.len()) };
     }
-    Step::Ask {
+    BootstrapStep::Ask {
         candidacy: Candidacy { node_uuid: own, number: identity.candidacy },
         addresses: taking_part
             .iter()
@@ -290,7 +290,7 @@ fn meet(
     }
 }
 
-fn renounced(candidacy: &Candidacy, identity: &Identity, seen: &[Seen]) -> bool {
+fn renounced(candidacy: &Candidacy, identity: &Identity, seen: &[SeedReply]) -> bool {
     if candidacy.node_uuid == identity.node_uuid {
         return candidacy.number < identity.candidacy;
     }

@@ -33,8 +33,8 @@ fn candidacy(number: u128, attempt: u32) -> Candidacy {
     Candidacy { node_uuid: uuid(number), number: attempt }
 }
 
-fn settings(own: u128, seeds: &[u128], expect: Option<u32>) -> Settings {
-    Settings {
+fn settings(own: u128, seeds: &[u128], expect: Option<u32>) -> BootstrapConfig {
+    BootstrapConfig {
         seeds: seeds.iter().map(|seed| format!("n{seed}:1")).collect(),
         expect,
         own_address: format!("n{own}:1"),
@@ -42,8 +42,8 @@ fn settings(own: u128, seeds: &[u128], expect: Option<u32>) -> Settings {
 }
 
 /// The answer of node `number` while it waits for a cluster of three.
-fn waits(number: u128) -> Seen {
-    Seen {
+fn waits(number: u128) -> SeedReply {
+    SeedReply {
         dialled: format!("n{number}:1"),
         peer_address: format!("n{number}:1"),
         node_uuid: uuid(number),
@@ -53,23 +53,28 @@ fn waits(number: u128) -> Seen {
     }
 }
 
-fn step(identity: &Identity, settings: &Settings, seen: &[Seen], grants: &[u128]) -> Step {
+fn step(
+    identity: &Identity,
+    settings: &BootstrapConfig,
+    seen: &[SeedReply],
+    grants: &[u128],
+) -> BootstrapStep {
     next_step(identity, None, settings, seen, &grants.iter().copied().map(uuid).collect())
 }
 
-fn waits_for(step: &Step, what: &str) -> bool {
-    matches!(step, Step::Wait { reason } if reason.contains(what))
+fn waits_for(step: &BootstrapStep, what: &str) -> bool {
+    matches!(step, BootstrapStep::Wait { reason } if reason.contains(what))
 }
 
-fn is_refused(step: &Step, why: &str) -> bool {
-    matches!(step, Step::Refuse { reason } if reason.contains(why))
+fn is_refused(step: &BootstrapStep, why: &str) -> bool {
+    matches!(step, BootstrapStep::Refuse { reason } if reason.contains(why))
 }
 
 const ALL: [u128; 3] = [1, 2, 3];
 
 #[test]
 fn alone_it_founds_a_cluster_of_one() {
-    assert_eq!(step(&identity(1), &settings(1, &[], None), &[], &[]), Step::Found);
+    assert_eq!(step(&identity(1), &settings(1, &[], None), &[], &[]), BootstrapStep::Found);
 }
 
 #[test]
@@ -88,23 +93,23 @@ fn with_join_alone_it_never_founds_but_waits_for_a_cluster() {
 
 #[test]
 fn nodes_that_would_wait_for_each_other_or_for_themselves_for_ever_say_so() {
-    let joins = |number| Seen { expect: 0, ..waits(number) };
+    let joins = |number| SeedReply { expect: 0, ..waits(number) };
     let settings = settings(1, &[1, 2], None);
     let both = step(&identity(1), &settings, &[joins(1), joins(2)], &[]);
     assert!(waits_for(&both, "n2:1 waits as well: start one node without --join"), "{both:?}");
-    let itself = Settings { seeds: vec!["n1:1".to_owned()], ..settings };
+    let itself = BootstrapConfig { seeds: vec!["n1:1".to_owned()], ..settings };
     let itself = step(&identity(1), &itself, &[joins(1)], &[]);
     assert!(waits_for(&itself, "all are this node itself: name another"), "{itself:?}");
 }
 
 #[test]
 fn whoever_belongs_to_a_cluster_decides_what_happens() {
-    let member = Seen { cluster_id: Some(cluster(9)), ..waits(2) };
+    let member = SeedReply { cluster_id: Some(cluster(9)), ..waits(2) };
     for settings in [settings(1, &[2], None), settings(1, &ALL, Some(3))] {
         let granted = Identity { granted: Some(candidacy(1, 0)), ..identity(1) };
         assert_eq!(
             step(&granted, &settings, &[waits(1), member.clone(), waits(3)], &[1, 3]),
-            Step::Join { cluster_id: cluster(9), addresses: vec!["n2:1".to_owned()] }
+            BootstrapStep::Join { cluster_id: cluster(9), addresses: vec!["n2:1".to_owned()] }
         );
     }
 }
@@ -112,8 +117,8 @@ fn whoever_belongs_to_a_cluster_decides_what_happens() {
 #[test]
 fn seeds_of_two_clusters_are_refused() {
     let seen = [
-        Seen { cluster_id: Some(cluster(8)), ..waits(2) },
-        Seen { cluster_id: Some(cluster(9)), ..waits(3) },
+        SeedReply { cluster_id: Some(cluster(8)), ..waits(2) },
+        SeedReply { cluster_id: Some(cluster(9)), ..waits(3) },
     ];
     let step = step(&identity(1), &settings(1, &[2, 3], None), &seen, &[]);
     assert!(is_refused(&step, "different clusters"), "{step:?}");
@@ -121,12 +126,12 @@ fn seeds_of_two_clusters_are_refused() {
 
 #[test]
 fn a_node_that_was_on_its_way_into_a_cluster_enters_that_one_or_none() {
-    let bound = |settings: &Settings, seen: &[Seen]| {
+    let bound = |settings: &BootstrapConfig, seen: &[SeedReply]| {
         next_step(&identity(1), Some(cluster(9)), settings, seen, &BTreeSet::new())
     };
     let join = settings(1, &ALL, Some(3));
-    let member = |of| Seen { cluster_id: Some(cluster(of)), ..waits(2) };
-    assert!(matches!(bound(&join, &[member(9)]), Step::Join { .. }));
+    let member = |of| SeedReply { cluster_id: Some(cluster(of)), ..waits(2) };
+    assert!(matches!(bound(&join, &[member(9)]), BootstrapStep::Join { .. }));
     assert!(is_refused(&bound(&join, &[member(8)]), "on its way into"));
     assert!(waits_for(&bound(&join, &[waits(1), waits(2), waits(3)]), "a member of cluster"));
     assert!(is_refused(&bound(&settings(1, &[], None), &[]), "start it with --join"));
@@ -137,7 +142,10 @@ fn the_lowest_uuid_asks_and_the_others_wait_for_it() {
     let seen = [waits(1), waits(2), waits(3)];
     assert_eq!(
         step(&identity(1), &settings(1, &ALL, Some(3)), &seen, &[]),
-        Step::Ask { candidacy: candidacy(1, 0), addresses: vec!["n2:1".to_owned(), "n3:1".to_owned()] }
+        BootstrapStep::Ask {
+            candidacy: candidacy(1, 0),
+            addresses: vec!["n2:1".to_owned(), "n3:1".to_owned()]
+        }
     );
     for other in [2, 3] {
         let step = step(&identity(other), &settings(other, &ALL, Some(3)), &seen, &[]);
@@ -150,7 +158,7 @@ fn a_list_of_the_others_only_does_as_well() {
     let seen = [waits(2), waits(3)];
     assert_eq!(
         step(&identity(1), &settings(1, &[2, 3], Some(3)), &seen, &[1, 3]),
-        Step::Ask { candidacy: candidacy(1, 0), addresses: vec!["n2:1".to_owned()] }
+        BootstrapStep::Ask { candidacy: candidacy(1, 0), addresses: vec!["n2:1".to_owned()] }
     );
 }
 
@@ -172,8 +180,8 @@ fn all_grants_found_the_cluster_and_two_of_three_do_not() {
     let granted = Identity { granted: Some(candidacy(1, 0)), ..identity(1) };
     let seen = [waits(1), waits(2), waits(3)];
     let settings = settings(1, &ALL, Some(3));
-    assert_eq!(step(&granted, &settings, &seen, &[1, 2, 3]), Step::Found);
-    assert!(matches!(step(&granted, &settings, &seen, &[1, 2]), Step::Ask { .. }));
+    assert_eq!(step(&granted, &settings, &seen, &[1, 2, 3]), BootstrapStep::Found);
+    assert!(matches!(step(&granted, &settings, &seen, &[1, 2]), BootstrapStep::Ask { .. }));
 }
 
 #[test]
@@ -182,16 +190,19 @@ fn a_candidate_that_sees_a_lower_uuid_renounces_and_is_released() {
     let mut candidate = Identity { granted: Some(candidacy(2, 0)), ..identity(2) };
     assert_eq!(
         step(&candidate, &settings(2, &ALL, Some(3)), &seen, &[2]),
-        Step::Renounce { in_favour_of: uuid(1) }
+        BootstrapStep::Renounce { in_favour_of: uuid(1) }
     );
     assert!(renounce(&mut candidate));
     assert_eq!((candidate.candidacy, candidate.granted), (1, None));
 
     let granter = Identity { granted: Some(candidacy(2, 0)), ..identity(3) };
     let settings = settings(3, &ALL, Some(3));
-    assert!(matches!(step(&granter, &settings, &seen, &[]), Step::Wait { .. }));
-    let renounced = [waits(1), Seen { candidacy: 1, ..waits(2) }, waits(3)];
-    assert_eq!(step(&granter, &settings, &renounced, &[]), Step::Release { candidacy: candidacy(2, 0) });
+    assert!(matches!(step(&granter, &settings, &seen, &[]), BootstrapStep::Wait { .. }));
+    let renounced = [waits(1), SeedReply { candidacy: 1, ..waits(2) }, waits(3)];
+    assert_eq!(
+        step(&granter, &settings, &renounced, &[]),
+        BootstrapStep::Release { candidacy: candidacy(2, 0) }
+    );
 }
 
 #[test]
@@ -203,21 +214,21 @@ fn a_granted_candidate_that_is_silent_blocks_and_says_how_to_go_on() {
 
 #[test]
 fn different_expectations_are_refused() {
-    let seen = [waits(1), Seen { expect: 5, ..waits(2) }];
+    let seen = [waits(1), SeedReply { expect: 5, ..waits(2) }];
     let step = step(&identity(1), &settings(1, &ALL, Some(3)), &seen, &[]);
     assert!(is_refused(&step, "give all the same"), "{step:?}");
 }
 
 #[test]
 fn a_node_that_never_bootstraps_does_not_count() {
-    let seen = [waits(1), waits(2), Seen { expect: 0, ..waits(3) }];
+    let seen = [waits(1), waits(2), SeedReply { expect: 0, ..waits(3) }];
     let step = step(&identity(1), &settings(1, &ALL, Some(3)), &seen, &[]);
     assert!(waits_for(&step, "2 of 3 nodes"), "{step:?}");
 }
 
 #[test]
 fn one_uuid_at_two_addresses_is_refused() {
-    let copy = Seen { peer_address: "n7:1".to_owned(), ..waits(1) };
+    let copy = SeedReply { peer_address: "n7:1".to_owned(), ..waits(1) };
     let step = step(&identity(1), &settings(1, &ALL, Some(3)), &[copy], &[]);
     assert!(is_refused(&step, "have the same UUID"), "{step:?}");
 }

@@ -22,11 +22,11 @@ use tonic::Code;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use self::decision::{Seen, Settings, Step, next_step};
-use self::unanswered::Unanswered;
+use self::decision::{BootstrapConfig, BootstrapStep, SeedReply, next_step};
+use self::unanswered::UnreachableSeeds;
 use super::identity::{Candidacy, Identity, IdentityError, IdentityStore};
 use super::join::{Admitted, Introduction, JoinError, ask_to_join};
-use crate::flock::StartError;
+use crate::cluster_node::StartError;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
 use starling_domain::{ClusterId, NodeUuid};
@@ -37,14 +37,10 @@ const ROUND_PAUSE_MIN: Duration = Duration::from_millis(100);
 const ROUND_PAUSE_MAX: Duration = Duration::from_secs(2);
 const SAY_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// The way in which a node without a cluster came to one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Beginning {
+pub enum BootstrapOutcome {
     /// This node has the sole right to found this cluster. The identity file already says so.
-    Found {
-        /// Id of the new cluster.
-        cluster_id: ClusterId,
-    },
+    Found { cluster_id: ClusterId },
     /// A cluster has admitted this node.
     Join(Admitted),
 }
@@ -56,33 +52,33 @@ pub enum Beginning {
 pub async fn begin(
     identity: &IdentityStore,
     bound_for: Option<ClusterId>,
-    settings: &Settings,
+    settings: &BootstrapConfig,
     introduction: &Introduction,
     tls: &PeerTls,
-) -> Result<Beginning, StartError> {
+) -> Result<BootstrapOutcome, StartError> {
     settings.check().map_err(StartError::Refused)?;
-    let mut meeting = Meeting::new(identity, settings, tls)?;
+    let mut meeting = Bootstrap::new(identity, settings, tls)?;
     let mut pause = ROUND_PAUSE_MIN;
     loop {
         let seen = meeting.probe_seeds().await;
         let step = next_step(&identity.current(), bound_for, settings, &seen, &meeting.grants);
         match step {
-            Step::Refuse { reason } => return Err(StartError::Refused(reason)),
-            Step::Found => {
+            BootstrapStep::Refuse { reason } => return Err(StartError::Refused(reason)),
+            BootstrapStep::Found => {
                 if let Some(cluster_id) = meeting.claim().await? {
-                    return Ok(Beginning::Found { cluster_id });
+                    return Ok(BootstrapOutcome::Found { cluster_id });
                 }
             }
-            Step::Join { cluster_id, addresses } => {
+            BootstrapStep::Join { cluster_id, addresses } => {
                 match meeting.join(cluster_id, &addresses, introduction).await {
-                    Ok(admitted) => return Ok(Beginning::Join(admitted)),
+                    Ok(admitted) => return Ok(BootstrapOutcome::Join(admitted)),
                     Err(JoinError::Refused(reason)) => return Err(StartError::Refused(reason)),
                     Err(JoinError::Unavailable(reason)) => {
                         meeting.say(&format!("cluster {cluster_id} to let it in: {reason}"))
                     }
                 }
             }
-            Step::Ask { candidacy, addresses } => {
+            BootstrapStep::Ask { candidacy, addresses } => {
                 meeting.ask(candidacy, &addresses).await?;
                 pause = ROUND_PAUSE_MIN;
                 if meeting.grants.len() >= settings.expect.unwrap_or(1) as usize {
@@ -90,7 +86,7 @@ pub async fn begin(
                 }
                 meeting.say("the other nodes to grant it the right to found the cluster");
             }
-            Step::Renounce { in_favour_of } => {
+            BootstrapStep::Renounce { in_favour_of } => {
                 tracing::info!(%in_favour_of, "renounces its own candidacy");
                 meeting.grants.clear();
                 meeting
@@ -100,30 +96,34 @@ pub async fn begin(
                     .await?;
                 pause = ROUND_PAUSE_MIN;
             }
-            Step::Release { candidacy } => {
+            BootstrapStep::Release { candidacy } => {
                 tracing::info!(candidate = %candidacy.node_uuid, "takes its grant back from a candidate that renounced");
                 meeting.update(move |identity| decision::release(identity, candidacy)).await?;
                 pause = ROUND_PAUSE_MIN;
             }
-            Step::Wait { reason } => meeting.say(&reason),
+            BootstrapStep::Wait { reason } => meeting.say(&reason),
         }
         sleep(pause.mul_f64(0.75 + rand::random::<f64>() / 2.0)).await;
         pause = (pause * 2).min(ROUND_PAUSE_MAX);
     }
 }
 
-struct Meeting<'a> {
+struct Bootstrap<'a> {
     identity: &'a IdentityStore,
-    settings: &'a Settings,
+    settings: &'a BootstrapConfig,
     seeds: BTreeMap<String, MembershipClient<Channel>>,
     /// Nodes that have granted the current candidacy.
     grants: BTreeSet<NodeUuid>,
-    unanswered: Unanswered,
+    unanswered: UnreachableSeeds,
     said: Option<(String, Instant)>,
 }
 
-impl<'a> Meeting<'a> {
-    fn new(identity: &'a IdentityStore, settings: &'a Settings, tls: &PeerTls) -> Result<Self, StartError> {
+impl<'a> Bootstrap<'a> {
+    fn new(
+        identity: &'a IdentityStore,
+        settings: &'a BootstrapConfig,
+        tls: &PeerTls,
+    ) -> Result<Self, StartError> {
         let mut seeds = BTreeMap::new();
         for address in &settings.seeds {
             let channel =
@@ -135,12 +135,12 @@ impl<'a> Meeting<'a> {
             settings,
             seeds,
             grants: BTreeSet::new(),
-            unanswered: Unanswered::default(),
+            unanswered: UnreachableSeeds::default(),
             said: None,
         })
     }
 
-    async fn probe_seeds(&mut self) -> Vec<Seen> {
+    async fn probe_seeds(&mut self) -> Vec<SeedReply> {
         let request = ProbeRequest {
             node_uuid: self.identity.current().node_uuid.to_string(),
             peer_address: self.settings.own_address.clone(),
@@ -151,7 +151,7 @@ impl<'a> Meeting<'a> {
         let outcomes = join_all(probes).await;
         let codes = outcomes.iter().map(|outcome| outcome.as_ref().err().copied());
         let answers: Vec<_> = self.seeds.keys().map(String::as_str).zip(codes).collect();
-        self.unanswered.note(&answers).await;
+        self.unanswered.record(&answers).await;
         outcomes.into_iter().flatten().collect()
     }
 
@@ -253,7 +253,7 @@ async fn probe(
     address: &str,
     mut client: MembershipClient<Channel>,
     request: ProbeRequest,
-) -> Result<Seen, Code> {
+) -> Result<SeedReply, Code> {
     let answer = timeout(PROBE_DEADLINE, client.probe(request)).await.map_err(|_| Code::DeadlineExceeded)?;
     let answer = answer.map_err(|status| match status.source() {
         // This status is not from the other node: the connection broke, for example because the node requires
@@ -270,7 +270,7 @@ async fn probe(
         "" => None,
         text => Some(text.parse().map_err(|_| Code::Unknown)?),
     };
-    Ok(Seen {
+    Ok(SeedReply {
         dialled: address.to_owned(),
         peer_address: answer.peer_address,
         node_uuid,

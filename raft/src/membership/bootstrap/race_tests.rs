@@ -21,13 +21,13 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
 use tonic::transport::Server;
 
-use super::decision::Settings;
-use super::{Beginning, begin};
-use crate::flock::StartError;
+use super::decision::BootstrapConfig;
+use super::{BootstrapOutcome, begin};
+use crate::cluster_node::StartError;
 use crate::gossip::{Gossip, GossipConfig};
 use crate::membership::identity::{ClusterRole, IdentityStore};
 use crate::membership::join::Introduction;
-use crate::membership::membership_service::{Admission, MembershipService};
+use crate::membership::membership_service::{JoinPolicy, MembershipService};
 use crate::peers::tls::PeerTls;
 use starling_domain::members::FOUNDER_NODE_ID;
 use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId};
@@ -39,7 +39,7 @@ struct Doors {
     ids: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Admission for Doors {
+impl JoinPolicy for Doors {
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, Status>> {
         let mut ids = self.ids.lock().unwrap();
         let next = 1001 + ids.len() as u64;
@@ -56,7 +56,7 @@ struct Process {
 }
 
 impl Process {
-    fn start(dir: &Path, listener: TcpListener, settings: Settings, doors: &Arc<Doors>) -> Self {
+    fn start(dir: &Path, listener: TcpListener, settings: BootstrapConfig, doors: &Arc<Doors>) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let begun = runtime.spawn(run(dir.to_owned(), listener, settings, doors.clone()));
         Self { runtime, begun }
@@ -72,7 +72,7 @@ impl Process {
 async fn run(
     dir: PathBuf,
     listener: TcpListener,
-    settings: Settings,
+    settings: BootstrapConfig,
     doors: Arc<Doors>,
 ) -> Result<ClusterId, StartError> {
     let identity = IdentityStore::open(&dir)?;
@@ -96,8 +96,8 @@ async fn run(
         ClusterRole::Founder { cluster_id } => (cluster_id, FOUNDER_NODE_ID),
         ClusterRole::Stranger { bound_for } => {
             match begin(&identity, bound_for, &settings, &introduction, &PeerTls::default()).await? {
-                Beginning::Found { cluster_id } => (cluster_id, FOUNDER_NODE_ID),
-                Beginning::Join(admitted) => (admitted.cluster_id, admitted.node_id),
+                BootstrapOutcome::Found { cluster_id } => (cluster_id, FOUNDER_NODE_ID),
+                BootstrapOutcome::Join(admitted) => (admitted.cluster_id, admitted.node_id),
             }
         }
     };
@@ -151,7 +151,7 @@ async fn race(seed: u64, nodes: usize, expect: u32, kills: usize) {
     }
     let addresses: Vec<String> =
         listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-    let settings = |node: usize| Settings {
+    let settings = |node: usize| BootstrapConfig {
         seeds: addresses.clone(),
         expect: Some(expect),
         own_address: addresses[node].clone(),
@@ -212,7 +212,7 @@ async fn a_node_with_other_settings_is_refused_with_the_reason() {
     let doors = Arc::new(Doors::default());
     let (first, second) = (bind("127.0.0.1:0").await, bind("127.0.0.1:0").await);
     let addresses = [first.local_addr().unwrap().to_string(), second.local_addr().unwrap().to_string()];
-    let settings = |node: usize, expect| Settings {
+    let settings = |node: usize, expect| BootstrapConfig {
         seeds: addresses.to_vec(),
         expect: Some(expect),
         own_address: addresses[node].clone(),

@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::decision::{self, Seen, Settings, Step, next_step};
+use super::decision::{self, BootstrapConfig, BootstrapStep, SeedReply, next_step};
 use crate::membership::identity::{Candidacy, Identity};
 use starling_domain::{ClusterId, NodeUuid};
 
 struct Node {
-    settings: Settings,
+    settings: BootstrapConfig,
     /// The identity survives a kill.
     identity: Identity,
     /// This field and those below do not survive a kill.
     running: bool,
-    seen: Vec<Seen>,
+    seen: Vec<SeedReply>,
     grants: BTreeSet<NodeUuid>,
 }
 
@@ -70,7 +70,7 @@ impl World {
     /// nodes are started in the same way but are in no list.
     fn new(order: &[u128], listed: usize, others: usize, expect: u32, names_itself: bool) -> Self {
         let nodes = (0..listed + others).map(|node| Node {
-            settings: Settings {
+            settings: BootstrapConfig {
                 seeds: (0..listed).filter(|seed| names_itself || *seed != node).map(address).collect(),
                 expect: Some(expect),
                 own_address: address(node),
@@ -139,7 +139,7 @@ impl World {
         let seen = (0..self.nodes.len()).filter_map(|seed| {
             let asked = self.nodes[node].settings.seeds.contains(&address(seed));
             let answers = self.nodes[seed].running && (mask >> (seed % 8)) & 1 == 1;
-            (asked && answers).then(|| Seen {
+            (asked && answers).then(|| SeedReply {
                 dialled: address(seed),
                 peer_address: address(seed),
                 node_uuid: self.nodes[seed].identity.node_uuid,
@@ -159,14 +159,14 @@ impl World {
         let node = &mut self.nodes[at];
         let own = Candidacy { node_uuid: node.identity.node_uuid, number: node.identity.candidacy };
         match next_step(&node.identity, None, &node.settings, &node.seen, &node.grants) {
-            Step::Found => {
+            BootstrapStep::Found => {
                 let cluster_id = ClusterId::new(node.identity.node_uuid.uuid());
                 if decision::claim(&mut node.identity, own, cluster_id) {
                     self.founded.insert(cluster_id);
                 }
             }
-            Step::Join { cluster_id, .. } => node.identity.cluster_id = Some(cluster_id),
-            Step::Ask { candidacy, addresses } => {
+            BootstrapStep::Join { cluster_id, .. } => node.identity.cluster_id = Some(cluster_id),
+            BootstrapStep::Ask { candidacy, addresses } => {
                 if decision::grant(&mut node.identity, Some(expect), candidacy, expect).is_err() {
                     return;
                 }
@@ -175,13 +175,13 @@ impl World {
                     self.on_the_way.push(Message::Ask { from: at, to, candidacy });
                 }
             }
-            Step::Renounce { .. } => {
+            BootstrapStep::Renounce { .. } => {
                 node.grants.clear();
                 decision::renounce(&mut node.identity);
             }
-            Step::Release { candidacy } => decision::release(&mut node.identity, candidacy),
-            Step::Wait { .. } => {}
-            Step::Refuse { reason } => panic!("refused: {reason}"),
+            BootstrapStep::Release { candidacy } => decision::release(&mut node.identity, candidacy),
+            BootstrapStep::Wait { .. } => {}
+            BootstrapStep::Refuse { reason } => panic!("refused: {reason}"),
         }
     }
 

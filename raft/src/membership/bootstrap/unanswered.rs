@@ -17,7 +17,7 @@ const SAY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Fault {
+pub(super) enum SeedError {
     #[error("its name is not known ({0}): check how it is written, or wait for DNS")]
     UnknownName(String),
     #[error("nobody listens there: is that node running, and is this its peer port (8003 by default)?")]
@@ -36,7 +36,7 @@ pub(super) enum Fault {
 
 /// The addresses that do not answer, since when, and what was logged about them.
 #[derive(Debug, Default)]
-pub(super) struct Unanswered {
+pub(super) struct UnreachableSeeds {
     by_address: BTreeMap<String, Silent>,
 }
 
@@ -44,12 +44,12 @@ pub(super) struct Unanswered {
 struct Silent {
     since: Instant,
     looked_at: Option<Instant>,
-    said: Option<(Fault, Instant)>,
+    said: Option<(SeedError, Instant)>,
 }
 
-impl Unanswered {
+impl UnreachableSeeds {
     /// Takes the latest answer of each address (`None` if a node answered properly) and logs new causes.
-    pub(super) async fn note(&mut self, answers: &[(&str, Option<Code>)]) {
+    pub(super) async fn record(&mut self, answers: &[(&str, Option<Code>)]) {
         let now = Instant::now();
         let due = self.due(answers, now);
         let faults = join_all(due.iter().map(|(address, code)| find_fault(address, *code))).await;
@@ -82,7 +82,7 @@ impl Unanswered {
         due
     }
 
-    fn is_news(&mut self, address: &str, fault: &Fault, now: Instant) -> bool {
+    fn is_news(&mut self, address: &str, fault: &SeedError, now: Instant) -> bool {
         let Some(silent) = self.by_address.get_mut(address) else { return false };
         let is_known =
             silent.said.as_ref().is_some_and(|(said, at)| said == fault && now - *at < SAY_AGAIN_AFTER);
@@ -94,20 +94,20 @@ impl Unanswered {
 }
 
 /// `code` is the result of a call to the address.
-async fn find_fault(address: &str, code: Code) -> Fault {
+async fn find_fault(address: &str, code: Code) -> SeedError {
     // Any other code was sent by a server.
     if !matches!(code, Code::Unavailable | Code::DeadlineExceeded) {
-        return Fault::OtherPort;
+        return SeedError::OtherPort;
     }
     let found: Vec<_> = match lookup_host(address).await {
         Ok(found) => found.collect(),
-        Err(error) => return Fault::UnknownName(error.to_string()),
+        Err(error) => return SeedError::UnknownName(error.to_string()),
     };
     match timeout(CONNECT_DEADLINE, TcpStream::connect(&found[..])).await {
-        Ok(Ok(_)) => Fault::OtherProtocol,
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Fault::Refused,
-        Ok(Err(error)) => Fault::Unreachable(error.to_string()),
-        Err(_) => Fault::Unreachable(format!("no answer within {CONNECT_DEADLINE:?}")),
+        Ok(Ok(_)) => SeedError::OtherProtocol,
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => SeedError::Refused,
+        Ok(Err(error)) => SeedError::Unreachable(error.to_string()),
+        Err(_) => SeedError::Unreachable(format!("no answer within {CONNECT_DEADLINE:?}")),
     }
 }
 
@@ -125,18 +125,18 @@ mod tests {
     async fn what_is_wrong_with_an_address_is_told_apart() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        assert_eq!(find_fault(&address, Code::Unimplemented).await, Fault::OtherPort);
-        assert_eq!(find_fault(&address, Code::Unavailable).await, Fault::OtherProtocol);
+        assert_eq!(find_fault(&address, Code::Unimplemented).await, SeedError::OtherPort);
+        assert_eq!(find_fault(&address, Code::Unavailable).await, SeedError::OtherProtocol);
         drop(listener);
-        assert_eq!(find_fault(&address, Code::Unavailable).await, Fault::Refused);
+        assert_eq!(find_fault(&address, Code::Unavailable).await, SeedError::Refused);
         // DNS cannot be asked for this name.
         let unknown = find_fault("a..b:8003", Code::Unavailable).await;
-        assert!(matches!(unknown, Fault::UnknownName(_)), "{unknown:?}");
+        assert!(matches!(unknown, SeedError::UnknownName(_)), "{unknown:?}");
     }
 
     #[test]
     fn it_is_looked_for_soon_then_seldom_and_not_once_it_answers() {
-        let mut unanswered = Unanswered::default();
+        let mut unanswered = UnreachableSeeds::default();
         let start = Instant::now();
         let mut looks = |after_secs, code| {
             !unanswered.due(&[(DEAD, code)], start + Duration::from_secs(after_secs)).is_empty()
@@ -152,15 +152,15 @@ mod tests {
 
     #[test]
     fn the_same_is_said_again_after_minutes_and_something_else_at_once() {
-        let mut unanswered = Unanswered::default();
+        let mut unanswered = UnreachableSeeds::default();
         let start = Instant::now();
         unanswered.due(&[(DEAD, Some(Code::Unavailable))], start);
         let mut is_news =
             |after_secs, fault| unanswered.is_news(DEAD, &fault, start + Duration::from_secs(after_secs));
-        assert!(is_news(2, Fault::Refused));
-        assert!(!is_news(12, Fault::Refused));
-        assert!(is_news(22, Fault::OtherPort));
-        assert!(!is_news(300, Fault::OtherPort));
-        assert!(is_news(322, Fault::OtherPort));
+        assert!(is_news(2, SeedError::Refused));
+        assert!(!is_news(12, SeedError::Refused));
+        assert!(is_news(22, SeedError::OtherPort));
+        assert!(!is_news(300, SeedError::OtherPort));
+        assert!(is_news(322, SeedError::OtherPort));
     }
 }

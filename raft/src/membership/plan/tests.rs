@@ -15,9 +15,9 @@ fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
 }
 
 /// A healthy cluster, led by the first voter.
-fn view(voters: &[u64], learners: &[u64]) -> View {
+fn view(voters: &[u64], learners: &[u64]) -> MembershipView {
     let all: BTreeSet<NodeId> = nodes(voters).into_iter().chain(nodes(learners)).collect();
-    View {
+    MembershipView {
         this_node: NodeId::new(voters[0]),
         members: all.iter().map(|node| (*node, MEMBER)).collect(),
         feature_level: FeatureLevel::new(1),
@@ -25,7 +25,7 @@ fn view(voters: &[u64], learners: &[u64]) -> View {
         learners: nodes(learners),
         settled: true,
         reached: all.clone(),
-        older_copies: BTreeSet::new(),
+        stale_nodes: BTreeSet::new(),
         caught_up: all,
         unhealthy_for: BTreeMap::new(),
         stopping: BTreeSet::new(),
@@ -35,7 +35,7 @@ fn view(voters: &[u64], learners: &[u64]) -> View {
     }
 }
 
-impl View {
+impl MembershipView {
     fn without_member(mut self, node: u64) -> Self {
         self.members.remove(&NodeId::new(node));
         self
@@ -77,7 +77,7 @@ impl View {
     fn older_copy(mut self, node: u64) -> Self {
         self.reached.remove(&NodeId::new(node));
         self.caught_up.remove(&NodeId::new(node));
-        self.older_copies.insert(NodeId::new(node));
+        self.stale_nodes.insert(NodeId::new(node));
         self
     }
 
@@ -87,8 +87,8 @@ impl View {
     }
 }
 
-fn set(voters: &[u64]) -> Option<Change> {
-    Some(Change::SetVoters(nodes(voters)))
+fn set(voters: &[u64]) -> Option<VoterChange> {
+    Some(VoterChange::SetVoters(nodes(voters)))
 }
 
 #[test]
@@ -123,11 +123,11 @@ fn an_even_number_of_voters_loses_its_highest_but_never_the_leader() {
 
 #[test]
 fn no_more_vote_than_the_limit_allows() {
-    let three = View { voters_max: 3, ..view(&[1, 2, 3], &[4, 5]) };
+    let three = MembershipView { voters_max: 3, ..view(&[1, 2, 3], &[4, 5]) };
     assert_eq!(plan(&three), None);
-    let lowered = View { voters_max: 3, ..view(&[1, 2, 3, 4, 5], &[]) };
+    let lowered = MembershipView { voters_max: 3, ..view(&[1, 2, 3, 4, 5], &[]) };
     assert_eq!(plan(&lowered), set(&[1, 2, 3, 4]));
-    let even = View { voters_max: 4, ..view(&[1, 2, 3], &[4, 5]) };
+    let even = MembershipView { voters_max: 4, ..view(&[1, 2, 3], &[4, 5]) };
     assert_eq!(plan(&even), None);
 }
 
@@ -144,8 +144,11 @@ fn a_learner_that_lags_is_silent_or_drains_does_not_vote() {
 fn members_that_raft_does_not_know_become_learners_and_strangers_go() {
     let mut joined = view(&[1], &[]);
     joined.members.insert(NodeId::new(2), MEMBER);
-    assert_eq!(plan(&joined), Some(Change::AddLearner(NodeId::new(2))));
-    assert_eq!(plan(&view(&[1, 2, 3], &[4]).without_member(4)), Some(Change::DropLearner(NodeId::new(4))));
+    assert_eq!(plan(&joined), Some(VoterChange::AddLearner(NodeId::new(2))));
+    assert_eq!(
+        plan(&view(&[1, 2, 3], &[4]).without_member(4)),
+        Some(VoterChange::DropLearner(NodeId::new(4)))
+    );
 }
 
 #[test]
@@ -165,7 +168,7 @@ fn of_two_removed_voters_the_dead_one_leaves_first() {
 fn a_removed_leader_hands_over_or_is_replaced_by_a_learner() {
     assert_eq!(
         plan(&view(&[1, 2, 3], &[]).without_member(1)),
-        Some(Change::TransferLeadership(NodeId::new(2)))
+        Some(VoterChange::TransferLeadership(NodeId::new(2)))
     );
     assert_eq!(plan(&view(&[1], &[2]).without_member(1)), set(&[2]));
 }
@@ -208,8 +211,9 @@ fn an_unhealthy_node_loses_its_vote_and_gets_none_though_it_answers() {
 
 #[test]
 fn an_unhealthy_leader_hands_over_if_the_others_can_do_without_it() {
-    let unhealthy = || View { settled: false, ..view(&[1, 2, 3], &[]).unhealthy(1, SURELY_UNHEALTHY_AFTER) };
-    assert_eq!(plan(&unhealthy()), Some(Change::TransferLeadership(NodeId::new(2))));
+    let unhealthy =
+        || MembershipView { settled: false, ..view(&[1, 2, 3], &[]).unhealthy(1, SURELY_UNHEALTHY_AFTER) };
+    assert_eq!(plan(&unhealthy()), Some(VoterChange::TransferLeadership(NodeId::new(2))));
     assert_eq!(plan(&unhealthy().silent(3, Duration::ZERO)), None);
 }
 
@@ -219,7 +223,7 @@ fn stopping_voters_give_up_their_votes_where_a_majority_is_at_risk() {
     assert_eq!(five(&[6]).stopping(&[2]).settle(), (1, vec![1, 2, 3, 4, 5]));
     assert_eq!(five(&[6]).stopping(&[1, 2, 3]).settle(), (4, vec![4, 5, 6]));
     assert_eq!(five(&[]).stopping(&[4]).silent(5, SURELY_UNHEALTHY_AFTER).settle(), (1, vec![1, 2, 3]));
-    let three = |learners: &[u64]| View { voters_max: 3, ..view(&[1, 2, 3], learners) };
+    let three = |learners: &[u64]| MembershipView { voters_max: 3, ..view(&[1, 2, 3], learners) };
     assert_eq!(three(&[4, 5, 6]).stopping(&[1, 2, 3]).settle(), (4, vec![4, 5, 6]));
     assert_eq!(three(&[]).stopping(&[1]).settle(), (2, vec![1, 2, 3]));
     assert_eq!(view(&[1], &[2]).stopping(&[1]).settle(), (2, vec![2]));
@@ -262,18 +266,18 @@ fn nothing_changes_without_a_living_majority() {
 
 #[test]
 fn nothing_changes_while_another_change_is_under_way() {
-    let unsettled = View { settled: false, ..view(&[1], &[2, 3]) };
+    let unsettled = MembershipView { settled: false, ..view(&[1], &[2, 3]) };
     assert_eq!(plan(&unsettled), None);
     let mut joint = view(&[1], &[2, 3]);
     joint.voter_sets.push(nodes(&[1, 2, 3]));
-    assert_eq!(plan(&joint), Some(Change::FinishJoint));
+    assert_eq!(plan(&joint), Some(VoterChange::FinishJoint));
 }
 
 #[test]
 fn a_draining_leader_hands_over_to_one_that_does_not_drain_and_keeps_its_seat() {
     assert_eq!(
         plan(&view(&[1, 2, 3], &[]).draining(1).draining(2)),
-        Some(Change::TransferLeadership(NodeId::new(3)))
+        Some(VoterChange::TransferLeadership(NodeId::new(3)))
     );
     assert_eq!(plan(&view(&[1, 2, 3], &[]).draining(2)), None);
     assert_eq!(plan(&view(&[1, 2, 3], &[]).draining(1).draining(2).draining(3)), None);
@@ -287,23 +291,23 @@ fn the_feature_level_rises_once_every_member_can_read_it() {
     }
     assert_eq!(plan(&mixed), None);
     mixed.members.get_mut(&NodeId::new(3)).unwrap().max_feature_level = FeatureLevel::new(2);
-    assert_eq!(plan(&mixed), Some(Change::RaiseFeatureLevel(FeatureLevel::new(2))));
+    assert_eq!(plan(&mixed), Some(VoterChange::RaiseFeatureLevel(FeatureLevel::new(2))));
 }
 
 #[test]
 fn who_is_gone_for_good_is_removed_unless_it_votes_or_was_just_heard() {
-    let gone = |view: View| View { gone: nodes(&[3, 4]), ..view };
+    let gone = |view: MembershipView| MembershipView { gone: nodes(&[3, 4]), ..view };
     let silent = view(&[1, 2, 3], &[4]).silent(3, Duration::ZERO).silent(4, DEAD_AFTER);
-    assert_eq!(plan(&gone(silent.clone())), Some(Change::Forget(NodeId::new(4))));
+    assert_eq!(plan(&gone(silent.clone())), Some(VoterChange::Forget(NodeId::new(4))));
     assert_eq!(
         plan(&gone(silent.without_member(4).silent(4, DEAD_AFTER))),
-        Some(Change::DropLearner(NodeId::new(4)))
+        Some(VoterChange::DropLearner(NodeId::new(4)))
     );
     assert_eq!(plan(&gone(view(&[1, 2, 3], &[4]))), None);
 }
 
 /// Any cluster of up to nine nodes, some of them silent, draining, removed or behind.
-fn any_view() -> impl Strategy<Value = View> {
+fn any_view() -> impl Strategy<Value = MembershipView> {
     let node = (0..3_u8, any::<[bool; 5]>(), 0..600_u64);
     (proptest::collection::vec(node, 1..10), 1..4_usize).prop_map(|(nodes, third)| {
         let mut drawn = view(&[1], &[]);
@@ -332,20 +336,20 @@ fn any_view() -> impl Strategy<Value = View> {
     })
 }
 
-fn carry_out(view: &mut View, change: &Change) {
+fn carry_out(view: &mut MembershipView, change: &VoterChange) {
     match change {
-        Change::AddLearner(node) => {
+        VoterChange::AddLearner(node) => {
             view.learners.insert(*node);
         }
-        Change::DropLearner(node) => {
+        VoterChange::DropLearner(node) => {
             view.learners.remove(node);
         }
-        Change::SetVoters(new) => {
+        VoterChange::SetVoters(new) => {
             let old = std::mem::replace(&mut view.voter_sets[0], new.clone());
             view.learners.extend(old);
             view.learners.retain(|node| !new.contains(node));
         }
-        Change::TransferLeadership(node) => view.this_node = *node,
+        VoterChange::TransferLeadership(node) => view.this_node = *node,
         other => panic!("not to be carried out here: {other:?}"),
     }
 }
@@ -353,7 +357,7 @@ fn carry_out(view: &mut View, change: &Change) {
 proptest! {
     #[test]
     fn every_change_of_voters_keeps_a_living_majority_and_removes_one_at_most(view in any_view()) {
-        let Some(Change::SetVoters(new)) = plan(&view) else { return Ok(()) };
+        let Some(VoterChange::SetVoters(new)) = plan(&view) else { return Ok(()) };
         let old = &view.voter_sets[0];
         prop_assert!(old.difference(&new).count() <= 1);
         for voters in [old, &new] {

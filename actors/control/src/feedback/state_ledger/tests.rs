@@ -6,7 +6,7 @@ use starling_domain::rollouts::spec::{Arm, GATE_WINDOW, MaxDrop, Micro, Millis, 
 use starling_domain::{Command, NodeId, PartsPerMillion, RolloutCommand};
 
 use super::*;
-use crate::feedback::item::Said;
+use crate::feedback::item::RewardInput;
 use crate::test_states::{TestState, ab_test, bandit, canary};
 
 fn two_versions() -> TestState {
@@ -74,10 +74,10 @@ fn a_conversion_takes_zero_and_one_and_the_words_for_them() {
     let mut cluster = two_versions();
     cluster.start_rollout("ab", ab_test("m", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
     let rule = ledger(&cluster).credit_to(&decision(&cluster, 7), None, None).unwrap().rule;
-    assert_eq!(rule.reward(&Said::Flag(true)), Ok(Fixed::ONE));
-    assert_eq!(rule.reward(&Said::Label("false".into())), Ok(Fixed::ZERO));
-    assert!(rule.reward(&Said::Number(0.5)).is_err());
-    assert!(rule.reward(&Said::Label("cat".into())).is_err());
+    assert_eq!(rule.reward(&RewardInput::Flag(true)), Ok(Fixed::ONE));
+    assert_eq!(rule.reward(&RewardInput::Label("false".into())), Ok(Fixed::ZERO));
+    assert!(rule.reward(&RewardInput::Number(0.5)).is_err());
+    assert!(rule.reward(&RewardInput::Label("cat".into())).is_err());
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_canary_learns_from_rewards_if_one_of_its_gates_looks_at_them() {
     cluster.start_rollout("step", plan);
     let credit = ledger(&cluster).credit_to(&decision(&cluster, 7), None, None).unwrap();
     assert!(credit.clustered);
-    for (said, reward) in [(Said::Number(-12.5), -12.5), (Said::Flag(true), 1.0)] {
+    for (said, reward) in [(RewardInput::Number(-12.5), -12.5), (RewardInput::Flag(true), 1.0)] {
         assert_eq!(credit.rule.reward(&said), Ok(Fixed::from_f64(reward).unwrap()));
     }
 }
@@ -142,8 +142,8 @@ fn a_metric_by_name_is_credited_to_the_guardrail_that_looks_at_it() {
     };
     let seconds = of("seconds").unwrap();
     assert_eq!(seconds.metric, 2);
-    assert!(seconds.rule.reward(&Said::Number(12.0)).is_ok());
-    assert!(seconds.rule.reward(&Said::Number(61.0)).is_err());
+    assert!(seconds.rule.reward(&RewardInput::Number(12.0)).is_ok());
+    assert!(seconds.rule.reward(&RewardInput::Number(61.0)).is_err());
     let Err(NoCredit::NoSuchMetric(why)) = of("clicks") else { panic!("nobody looks at clicks") };
     assert_eq!(why, "metric 'clicks' is none of those that rollout 'ab' names: basket, seconds");
 }

@@ -9,17 +9,17 @@ use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, Correction, Experiment, Millis, Reward, StopRule, Strategy,
 };
 
-use super::super::aliases::with_aliases;
-use super::super::reader::{Read, present};
+use super::super::envelope::or_word;
+use super::super::reader::{Parsed, present};
 use super::super::values::{
     Count, Decimal, Portion, Probability, Text, Word, Words, at, each, millis, parse, portion_or_all,
 };
-use super::super::whole::or_word;
-use super::Wanted;
+use super::VersionChoice;
 use super::gates::alpha_or_default;
 use super::rewards::{GuardrailForm, RewardForm, guardrail, reward};
 use crate::duration::Lasting;
 use crate::resources::FieldError;
+use crate::resources::aliases::with_aliases;
 
 /// The weights are fixed, and the better arm wins.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -144,7 +144,7 @@ struct ListedArm {
 }
 
 impl AbTest {
-    pub fn strategy(self) -> Read<Strategy<Wanted>> {
+    pub fn strategy(self) -> Parsed<Strategy<VersionChoice>> {
         Ok(Strategy::AbTest(Experiment {
             arms: at("arms", self.arms.arms())?,
             metric: at("metric", reward(self.metric))?,
@@ -160,7 +160,7 @@ impl AbTest {
 }
 
 impl BanditForm {
-    pub fn strategy(self) -> Read<Strategy<Wanted>> {
+    pub fn strategy(self) -> Parsed<Strategy<VersionChoice>> {
         let reward = at("reward", reward(self.reward))?;
         Ok(Strategy::Bandit(Bandit {
             arms: at("arms", self.arms.arms())?,
@@ -202,7 +202,7 @@ impl Stop {
 }
 
 impl Arms {
-    fn arms(self) -> Read<Vec<Arm<Wanted>>> {
+    fn arms(self) -> Parsed<Vec<Arm<VersionChoice>>> {
         match self {
             Self::Object(weights) => weights.into_iter().map(weighted_arm).collect(),
             Self::Otherwise(arms) => listed_arms(arms),
@@ -210,12 +210,12 @@ impl Arms {
     }
 }
 
-fn weighted_arm((version, weight): (String, Portion)) -> Read<Arm<Wanted>> {
+fn weighted_arm((version, weight): (String, Portion)) -> Parsed<Arm<VersionChoice>> {
     let (name, of) = (at(&version, parse(&version))?, at(&version, parse(&version))?);
     Ok(Arm { name, version: Some(of), weight: weight.0 })
 }
 
-fn listed_arms(forms: Vec<ListedArm>) -> Read<Vec<Arm<Wanted>>> {
+fn listed_arms(forms: Vec<ListedArm>) -> Parsed<Vec<Arm<VersionChoice>>> {
     let (count, unweighted) = (forms.len(), forms.iter().filter(|arm| arm.weight.is_none()).count());
     let mut arms = each(Some(forms), listed_arm)?;
     if unweighted > 0 && unweighted < count {
@@ -230,7 +230,7 @@ fn listed_arms(forms: Vec<ListedArm>) -> Read<Vec<Arm<Wanted>>> {
     Ok(arms)
 }
 
-fn listed_arm(form: ListedArm) -> Read<Arm<Wanted>> {
+fn listed_arm(form: ListedArm) -> Parsed<Arm<VersionChoice>> {
     let Text(version) = form.version;
     let name = match form.name {
         Some(Text(name)) => at("name", parse(&name))?,
@@ -241,7 +241,7 @@ fn listed_arm(form: ListedArm) -> Read<Arm<Wanted>> {
 }
 
 /// The first arms get the remainder of the division.
-fn share_evenly(arms: &mut [Arm<Wanted>]) {
+fn share_evenly(arms: &mut [Arm<VersionChoice>]) {
     let count = u32::try_from(arms.len()).unwrap_or(u32::MAX).max(1);
     let whole = PartsPerMillion::WHOLE.get();
     for (index, arm) in arms.iter_mut().enumerate() {

@@ -16,21 +16,21 @@ use starling_proto::admin::WhenCutOff;
 use self::experiments::{AbTest, BanditForm};
 use self::gates::{GateForm, gates};
 use self::strategies::{BlueGreen, Canary, ShadowOnly};
+use super::envelope;
 use super::fence::Fence;
-use super::reader::Read;
+use super::reader::Parsed;
 use super::values::{Text, Word, Words, at, each, millis, parse};
-use super::whole;
 use crate::contacts::outbox::CONTACT;
 use crate::duration::Lasting;
 use crate::resources::FieldError;
 
 /// A version as a manifest names it; `None` stands for the version that has all the traffic.
-pub type Wanted = Option<VersionRef>;
+pub type VersionChoice = Option<VersionRef>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RolloutManifest {
     pub name: RolloutName,
-    pub spec: RolloutSpec<Wanted>,
+    pub spec: RolloutSpec<VersionChoice>,
     /// Fence that the model's route gets before the rollout begins; `None` leaves the fence as it is.
     pub fence: Option<WhenCutOff>,
 }
@@ -100,8 +100,8 @@ impl Words for OnInconclusive {
 
 /// `document` is known to have the kind `Rollout`. `written` is the same document, with numbers and booleans as
 /// the texts in the file.
-pub fn read(document: &Value, written: &Value) -> Read<RolloutManifest> {
-    let (name, form): (String, RolloutForm) = whole::read(document, written)?;
+pub fn read(document: &Value, written: &Value) -> Parsed<RolloutManifest> {
+    let (name, form): (String, RolloutForm) = envelope::read(document, written)?;
     let name = at("metadata.name", parse(&name))?;
     let fence = form.fence;
     let spec = at("spec", plan(form))?;
@@ -110,7 +110,7 @@ pub fn read(document: &Value, written: &Value) -> Read<RolloutManifest> {
 }
 
 /// Refuses a fence for strategies that do not move the traffic in steps.
-fn checked_fence(fence: Fence, plan: &RolloutSpec<Wanted>) -> Read<WhenCutOff> {
+fn checked_fence(fence: Fence, plan: &RolloutSpec<VersionChoice>) -> Parsed<WhenCutOff> {
     let problem = match (&plan.strategy, WhenCutOff::from(fence)) {
         (Strategy::Shadow { .. }, _) => "is not for shadow, which changes no weights".to_owned(),
         (Strategy::AbTest(_) | Strategy::Bandit(_), _) => {
@@ -125,7 +125,7 @@ fn checked_fence(fence: Fence, plan: &RolloutSpec<Wanted>) -> Read<WhenCutOff> {
 }
 
 /// Converts the `spec` of a rollout.
-pub fn plan(form: RolloutForm) -> Read<RolloutSpec<Wanted>> {
+pub fn plan(form: RolloutForm) -> Parsed<RolloutSpec<VersionChoice>> {
     let to = form.to.map(|to| to.0);
     let is_named = to.is_some();
     let strategy = at("strategy", strategy(form.strategy, to))?;
@@ -150,7 +150,7 @@ pub fn plan(form: RolloutForm) -> Read<RolloutSpec<Wanted>> {
     Err(FieldError::new("to", problem))
 }
 
-fn strategy(form: StrategyForm, to: Wanted) -> Read<Strategy<Wanted>> {
+fn strategy(form: StrategyForm, to: VersionChoice) -> Parsed<Strategy<VersionChoice>> {
     match form {
         StrategyForm::BlueGreen(form) => at("blueGreen", form.unwrap_or_default().strategy(to)),
         StrategyForm::Canary(form) => Ok(form.strategy(to)),
@@ -161,7 +161,7 @@ fn strategy(form: StrategyForm, to: Wanted) -> Read<Strategy<Wanted>> {
 }
 
 /// Returns the name of a contact, or the address of a webhook.
-fn webhook(form: Notify) -> Read<String> {
+fn webhook(form: Notify) -> Parsed<String> {
     match form {
         Notify::Otherwise(Text(name)) => {
             // The text may be the address of a webhook, which is secret, so the error does not repeat it.

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use starling_domain::MetricName;
 use starling_domain::rollouts::spec::{Guardrail, Micro, MissingReward, Reward, RewardKind};
 
-use super::super::reader::{Read, present};
+use super::super::reader::{Parsed, present};
 use super::super::values::{Decimal, Probability, Shortfall, Text, Word, Words, at, millis};
 use super::gates::alpha_or_default;
 use crate::duration::Lasting;
@@ -51,7 +51,7 @@ macro_rules! with_reward {
 
         impl $name {
             /// `usually` is the kind if none is named.
-            fn reward(&self, usually: RewardKind) -> Read<Reward> {
+            fn reward(&self, usually: RewardKind) -> Parsed<Reward> {
                 let kind = match (self.conversion, self.mean) {
                     (None, None) => usually,
                     (Some(_), None) => RewardKind::Conversion,
@@ -118,7 +118,7 @@ impl From<Missing> for MissingReward {
 }
 
 impl Bounds {
-    fn kind(self) -> Read<RewardKind> {
+    fn kind(self) -> Parsed<RewardKind> {
         let (floor, ceiling) = match (self.min, self.max) {
             (None, None) => return Ok(RewardKind::Unbounded),
             (Some(min), Some(max)) => (min.0, max.0),
@@ -136,7 +136,7 @@ impl Bounds {
 }
 
 /// Converts a reward. If it is absent, it is 0 or 1, where 1 is better.
-pub fn reward(form: Option<RewardForm>) -> Read<Reward> {
+pub fn reward(form: Option<RewardForm>) -> Parsed<Reward> {
     let of_kind = |kind| Reward { kind, higher_is_better: true, labels: Vec::new(), missing: None };
     match form {
         None => Ok(of_kind(RewardKind::Conversion)),
@@ -145,7 +145,7 @@ pub fn reward(form: Option<RewardForm>) -> Read<Reward> {
     }
 }
 
-pub fn guardrail(form: GuardrailForm) -> Read<Guardrail> {
+pub fn guardrail(form: GuardrailForm) -> Parsed<Guardrail> {
     let reward = form.reward(RewardKind::Unbounded)?;
     let alpha = alpha_or_default(form.alpha);
     Ok(Guardrail { metric: form.metric.0, reward, max_drop: form.max_drop.0, alpha })

@@ -7,9 +7,9 @@ use starling_domain::rollouts::spec::{CanaryStep, Millis, Pause, Strategy, Valid
 
 use super::super::comparison::{ComparisonForm, comparison};
 use super::super::conditions::{ConditionForm, conditions};
-use super::super::reader::{Read, present};
+use super::super::reader::{Parsed, present};
 use super::super::values::{Count, Portion, Until, at, millis, portion_or_all};
-use super::Wanted;
+use super::VersionChoice;
 use super::gates::{GateForm, gates};
 use crate::duration::Lasting;
 
@@ -65,7 +65,7 @@ macro_rules! copies {
         }
 
         impl $name {
-            fn validation(self) -> Read<Validation> {
+            fn validation(self) -> Parsed<Validation> {
                 Ok(Validation {
                     hold: self.$hold.map_or(Millis(600_000), millis),
                     min_requests: self.min_requests.map_or(1_000, |count| count.0),
@@ -88,7 +88,7 @@ copies! {
 }
 
 impl BlueGreen {
-    pub fn strategy(self, to: Wanted) -> Read<Strategy<Wanted>> {
+    pub fn strategy(self, to: VersionChoice) -> Parsed<Strategy<VersionChoice>> {
         let steps = self.steps.map(|steps| steps.into_iter().map(|step| step.0).collect());
         Ok(Strategy::BlueGreen {
             to,
@@ -101,7 +101,7 @@ impl BlueGreen {
 }
 
 impl Canary {
-    pub fn strategy(self, to: Wanted) -> Strategy<Wanted> {
+    pub fn strategy(self, to: VersionChoice) -> Strategy<VersionChoice> {
         let step = |step: Step| CanaryStep {
             weight: step.weight.0,
             pause: step.pause.map_or(Pause::For(Millis(0)), |until| until.0),
@@ -112,7 +112,7 @@ impl Canary {
 }
 
 impl ShadowOnly {
-    pub fn strategy(self, to: Wanted) -> Read<Strategy<Wanted>> {
+    pub fn strategy(self, to: VersionChoice) -> Parsed<Strategy<VersionChoice>> {
         Ok(Strategy::Shadow { to, validation: self.validation()? })
     }
 }

@@ -13,16 +13,16 @@ fn yaml(text: &str) -> Value {
     serde_saphyr::from_str(text).unwrap()
 }
 
-fn read(document: &Value) -> Read<RolloutManifest> {
+fn read(document: &Value) -> Parsed<RolloutManifest> {
     super::read(document, document)
 }
 
-fn with_spec(spec: &str) -> Result<RolloutSpec<Wanted>, String> {
+fn with_spec(spec: &str) -> Result<RolloutSpec<VersionChoice>, String> {
     let text = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: r }}\nspec:\n{spec}");
     read(&yaml(&text)).map(|manifest| manifest.spec).map_err(|error| error.to_string())
 }
 
-fn with_strategy(versions: &str, strategy: &str) -> Result<Strategy<Wanted>, String> {
+fn with_strategy(versions: &str, strategy: &str) -> Result<Strategy<VersionChoice>, String> {
     with_spec(&format!("  model: digits\n  {versions}\n  strategy: {strategy}\n")).map(|spec| spec.strategy)
 }
 
@@ -34,11 +34,11 @@ fn ppm(ppm: u32) -> PartsPerMillion {
     PartsPerMillion::new(ppm).unwrap()
 }
 
-fn version(text: &str) -> Wanted {
+fn version(text: &str) -> VersionChoice {
     Some(text.parse::<VersionRef>().unwrap())
 }
 
-fn arm(name: &str, of: &str, weight: u32) -> Arm<Wanted> {
+fn arm(name: &str, of: &str, weight: u32) -> Arm<VersionChoice> {
     Arm { name: name.parse().unwrap(), version: version(of), weight: ppm(weight) }
 }
 
@@ -46,7 +46,7 @@ fn gate(test: GateTest) -> Gate {
     Gate { test, min_samples: 100, alpha: ppm(50_000), window: Millis(300_000) }
 }
 
-fn defaults(strategy: Strategy<Wanted>) -> RolloutSpec<Wanted> {
+fn defaults(strategy: Strategy<VersionChoice>) -> RolloutSpec<VersionChoice> {
     RolloutSpec {
         model: "digits".parse().unwrap(),
         from: None,

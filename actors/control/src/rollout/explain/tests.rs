@@ -10,7 +10,7 @@ use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
 
 use super::*;
 use crate::test_states::{TestState, ab_test, bandit};
-use starling_serving::routing::decision_ids::{DecisionIds, Ticket};
+use starling_serving::routing::decision_ids::{DecisionIds, DecisionSerial};
 use starling_serving::routing::router::{RouteRequest, route};
 
 fn ppm(number: u32) -> PartsPerMillion {
@@ -36,7 +36,7 @@ fn model(cluster: &TestState) -> Arc<RoutedModel> {
 }
 
 fn says(explanation: &Explanation) -> Vec<String> {
-    explanation.steps.iter().map(Step::to_string).collect()
+    explanation.steps.iter().map(RoutingStep::to_string).collect()
 }
 
 /// Makes one change of a busy history.
@@ -102,8 +102,8 @@ fn a_million_past_decisions_are_replayed_from_their_ids_and_the_events_to_the_by
             let attributes = Attributes::default();
             let asked = RouteRequest { model: "digits", version: "", key: key.as_deref(), attributes };
             let mut routed = route(&table, asked, || ids.next()).unwrap();
-            if table.ids_say_who_was_drawn {
-                routed.note_draw(|| cluster.state.cluster.log_time);
+            if table.ids_include_draw {
+                routed.record_draw(|| cluster.state.cluster.log_time);
             }
             let id = routed.decision.to_string();
             record(&id, routed.version.id.ordinal, routed.propensity, &mut seen);
@@ -181,11 +181,11 @@ fn a_pinned_version_is_said_to_be_the_requests_own() {
     let cluster = with_versions(2);
     let table = RoutingTable::default().updated(&cluster.state).unwrap();
     let asked = RouteRequest { model: "digits", version: "v2", key: None, attributes: Attributes::default() };
-    let ticket = Ticket { node: NodeId::new(1_000), boot: 1, sequence: 1 };
+    let ticket = DecisionSerial { node: NodeId::new(1_000), boot: 1, sequence: 1 };
     let pinned = route(&table, asked, || ticket).unwrap();
     let explanation = explain(table.model("digits").unwrap(), &pinned.decision).unwrap();
     assert_eq!(explanation.chosen, None);
-    assert_eq!(explanation.steps[2], Step::Pinned);
+    assert_eq!(explanation.steps[2], RoutingStep::Pinned);
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_key_is_told_rule_by_rule_and_gets_what_its_request_would() {
         let key = format!("user-{number}");
         let attributes = Attributes::default();
         let asked = RouteRequest { model: "digits", version: "", key: Some(&key), attributes };
-        let ticket = Ticket { node: NodeId::new(1_000), boot: 1, sequence: 1 };
+        let ticket = DecisionSerial { node: NodeId::new(1_000), boot: 1, sequence: 1 };
         let routed = route(&table, asked, || ticket).unwrap();
         let explanation = explain_key(model, &key, attributes).unwrap();
         let chosen = explanation.chosen.unwrap();
@@ -239,7 +239,7 @@ fn an_id_that_does_not_fit_is_refused_with_what_is_missing() {
     let enrolled = Decision { rule: None, enrolment: Bucket::new(1), ..decision };
     assert!(explain(&model, &enrolled).unwrap_err().to_string().contains("a rollout was not there"));
     let later = Decision { epoch: Epoch::new(999), ..decision };
-    assert!(matches!(explain(&model, &later), Err(NotExplained::UnknownEpoch { .. })));
+    assert!(matches!(explain(&model, &later), Err(ExplainError::UnknownEpoch { .. })));
     cluster.delete("digits");
-    assert!(matches!(model_of(&cluster.state, &decision), Err(NotExplained::UnknownModel { .. })));
+    assert!(matches!(model_of(&cluster.state, &decision), Err(ExplainError::UnknownModel { .. })));
 }

@@ -5,101 +5,103 @@ use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, StopRule, Strat
 use starling_domain::rollouts::{Measure, Weights};
 use starling_domain::{Ordinal, RolloutCommand};
 use starling_statistics::Alpha;
-use starling_statistics::bandits::Waiting;
+use starling_statistics::bandits::UnmetCondition;
 use starling_statistics::experiment::Recommendation;
 
-use super::super::gates::{Judged, micro, number};
-use super::super::guarded::Guarded;
+use super::super::gates::{GateResult, micro, number};
+use super::super::guardrails::GuardrailResult;
 use super::super::measures::{Measures, weights_in_force};
 use super::super::report::NextStep;
-use super::super::{bandit_look, experiment_look};
-use super::{ArmsLook, Decided, PersonNeeded, Scene, evidence_of, open_gates};
+use super::super::{bandit_analysis, experiment_analysis};
+use super::{ArmsAnalysis, Decided, ManualAction, PlanInput, evidence_of, open_gates};
 
-/// Looks at the arms. Returns [`ArmsLook::None`] if their rewards cannot be judged.
-pub(super) fn look(scene: &Scene<'_>, kept: &experiment_look::KeptPValues) -> ArmsLook {
-    let looked = match &scene.rollout.spec.strategy {
+/// Looks at the arms. Returns [`ArmsAnalysis::None`] if their rewards cannot be judged.
+pub(super) fn analyze(input: &PlanInput<'_>, kept: &experiment_analysis::RunningPValues) -> ArmsAnalysis {
+    let looked = match &input.rollout.spec.strategy {
         Strategy::AbTest(experiment) => {
-            experiment_look::look(scene.rollout, experiment, scene.measures, kept)
-                .map(ArmsLook::Experiment)
+            experiment_analysis::analyze(input.rollout, experiment, input.measures, kept)
+                .map(ArmsAnalysis::Experiment)
                 .map_err(|error| error.to_string())
         }
-        Strategy::Bandit(bandit) => bandit_look::look(scene.rollout, bandit, scene.measures, scene.now)
-            .map(ArmsLook::Bandit)
-            .map_err(|error| error.to_string()),
-        _ => Ok(ArmsLook::None),
+        Strategy::Bandit(bandit) => {
+            bandit_analysis::analyze(input.rollout, bandit, input.measures, input.now)
+                .map(ArmsAnalysis::Bandit)
+                .map_err(|error| error.to_string())
+        }
+        _ => Ok(ArmsAnalysis::None),
     };
     looked.unwrap_or_else(|error| {
-        tracing::warn!(rollout = %scene.rollout.name, %error, "the rewards cannot be judged");
-        ArmsLook::None
+        tracing::warn!(rollout = %input.rollout.name, %error, "the rewards cannot be judged");
+        ArmsAnalysis::None
     })
 }
 
 pub(super) fn decide_experiment(
-    scene: &Scene<'_>,
+    input: &PlanInput<'_>,
     experiment: &Experiment,
-    gates: &[Judged],
-    arms: &ArmsLook,
+    gates: &[GateResult],
+    arms: &ArmsAnalysis,
 ) -> Decided {
-    let rollout = scene.rollout;
+    let rollout = input.rollout;
     // An A/B test has only one stage. The time of pauses does not count.
     let ends = rollout.stage_since.plus_micros(experiment.max_duration.as_micros());
-    let not_before = scene.until(ends);
-    let ArmsLook::Experiment(look) = arms else {
+    let not_before = input.until(ends);
+    let ArmsAnalysis::Experiment(look) = arms else {
         let what = "nothing: the rewards cannot be judged".to_owned();
         return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
-    let evidence = || experiment_evidence(experiment, look, scene.measures);
+    let evidence = || experiment_evidence(experiment, look, input.measures);
     let mismatch = matches!(look.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
     if mismatch {
         let why = format!("{}: no comparison of arms can be believed", look.outcome.recommendation);
         let what = format!("a person is asked: {why}");
-        let step = scene.step(why, sample_ratio_evidence(look, scene.measures));
+        let step = input.step(why, sample_ratio_evidence(look, input.measures));
         return Decided::doing(RolloutCommand::Hold { step }, what);
     }
 
     let mut waits_for = Vec::new();
     let (mut recommended, mut needs_person) = (None, None);
     if let Some(winner) = look.winner() {
-        let label = scene.label(winner);
-        let of_winner: Vec<&Judged> = gates.iter().filter(|gate| gate.version() == winner).collect();
-        let mut open = open_gates(scene, &of_winner);
-        open.extend(first_answer(scene, winner));
-        open.extend(scene.unheard());
+        let label = input.label(winner);
+        let of_winner: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
+        let mut open = open_gates(input, &of_winner);
+        open.extend(first_answer(input, winner));
+        open.extend(input.unreported());
         let why =
-            format!("{label} is better than {}: {}", scene.label(rollout.stable()), advantage(look, winner));
+            format!("{label} is better than {}: {}", input.label(rollout.stable()), advantage(look, winner));
         if open.is_empty() && experiment.decide_automatically {
             let mut evidence = evidence();
             evidence.extend(evidence_of(&of_winner));
-            let step = scene.step(why.clone(), evidence);
+            let step = input.step(why.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
             return Decided::doing(command, format!("{label} is promoted: {why}"));
         }
         if open.is_empty() {
             let name = &rollout.name;
-            needs_person = Some(winner_found(scene, &label, &why));
+            needs_person = Some(winner_found(input, &label, &why));
             recommended = Some(why);
             waits_for.push(format!("a person: `starling rollout promote {name} --winner {label}`"));
         }
         waits_for.extend(open);
     }
     if look.control_wins() {
-        let label = scene.label(rollout.stable());
+        let label = input.label(rollout.stable());
         let why = format!("every other arm is worse than {label}");
         if experiment.decide_automatically {
-            let step = scene.step(why.clone(), evidence());
+            let step = input.step(why.clone(), evidence());
             let command = RolloutCommand::Conclude { step, winner: None };
             return Decided::doing(command, format!("{label} keeps everything: {why}"));
         }
         waits_for.push(format!("a person: `starling rollout promote {} --winner {label}`", rollout.name));
-        needs_person = Some(winner_found(scene, &label, &why));
+        needs_person = Some(winner_found(input, &label, &why));
         recommended = Some(why);
     }
     if not_before.is_none() {
-        return time_is_up(scene, experiment, recommended, evidence());
+        return time_is_up(input, experiment, recommended, evidence());
     }
 
-    waits_for.extend(look.open_guardrails().map(|guarded| guarded.says(&scene.label(guarded.version))));
-    waits_for.extend(too_few_rewards(scene, experiment));
+    waits_for.extend(look.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
+    waits_for.extend(too_few_rewards(input, experiment));
     if waits_for.is_empty() {
         let among = look.few_units().map(|units| format!(" among about {units} units (routing keys)"));
         waits_for.push(format!("a difference that is beyond chance{}", among.unwrap_or_default()));
@@ -112,9 +114,9 @@ pub(super) fn decide_experiment(
     Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
 }
 
-fn winner_found(scene: &Scene<'_>, winner: &str, why: &str) -> PersonNeeded {
-    let name = &scene.rollout.name;
-    PersonNeeded::Winner(format!(
+fn winner_found(input: &PlanInput<'_>, winner: &str, why: &str) -> ManualAction {
+    let name = &input.rollout.name;
+    ManualAction::Winner(format!(
         "{winner} has won ({why}); promote it with `starling rollout promote {name} --winner {winner}`"
     ))
 }
@@ -122,7 +124,7 @@ fn winner_found(scene: &Scene<'_>, winner: &str, why: &str) -> PersonNeeded {
 /// Without a winner, the control keeps everything. If there is a winner that only a person may promote, the
 /// test is held.
 fn time_is_up(
-    scene: &Scene<'_>,
+    input: &PlanInput<'_>,
     experiment: &Experiment,
     recommended: Option<String>,
     evidence: Vec<Measure>,
@@ -131,24 +133,24 @@ fn time_is_up(
     if let Some(recommended) = recommended {
         let why = format!("{after}, and a person has to decide: {recommended}");
         let what = format!("a person is asked: {why}");
-        return Decided::doing(RolloutCommand::Hold { step: scene.step(why, evidence) }, what);
+        return Decided::doing(RolloutCommand::Hold { step: input.step(why, evidence) }, what);
     }
     let why = format!("{after} without a winner");
-    let what = format!("{} keeps everything: {why}", scene.label(scene.rollout.stable()));
-    let step = scene.step(why, evidence);
+    let what = format!("{} keeps everything: {why}", input.label(input.rollout.stable()));
+    let step = input.step(why, evidence);
     Decided::doing(RolloutCommand::Conclude { step, winner: None }, what)
 }
 
-fn too_few_rewards(scene: &Scene<'_>, experiment: &Experiment) -> Vec<String> {
+fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
     let need = experiment.min_rewards;
-    let lacking = scene.rollout.arms_taking_part().filter_map(|arm| {
-        let have = scene.measures.rewards_of(arm.version).count();
+    let lacking = input.rollout.arms_taking_part().filter_map(|arm| {
+        let have = input.measures.rewards_of(arm.version).count();
         (have < need).then(|| format!("{have} of {need} rewards of arm '{}'", arm.name))
     });
     lacking.collect()
 }
 
-fn advantage(look: &experiment_look::ExperimentLook, version: Ordinal) -> String {
+fn advantage(look: &experiment_analysis::ExperimentAnalysis, version: Ordinal) -> String {
     let place = look.arms.iter().position(|arm| *arm == version);
     let result = look.outcome.arms.iter().find(|result| Some(result.arm) == place);
     let Some(Ok(comparison)) = result.map(|result| &result.comparison) else { return String::new() };
@@ -162,7 +164,7 @@ fn advantage(look: &experiment_look::ExperimentLook, version: Ordinal) -> String
 
 fn experiment_evidence(
     experiment: &Experiment,
-    look: &experiment_look::ExperimentLook,
+    look: &experiment_analysis::ExperimentAnalysis,
     measures: &Measures,
 ) -> Vec<Measure> {
     let mut evidence = Vec::new();
@@ -185,14 +187,17 @@ fn experiment_evidence(
         evidence
             .push(Measure { threshold: level, ..plain("pValue", Some(version), result.p_adjusted, samples) });
     }
-    evidence.extend(look.guardrails.iter().map(Guarded::measure));
+    evidence.extend(look.guardrails.iter().map(GuardrailResult::measure));
     evidence.extend(sample_ratio_evidence(look, measures).into_iter().take(1));
     evidence
 }
 
 /// The check of the units per arm, and the share of the units that each arm got. Empty if no units were
 /// counted.
-fn sample_ratio_evidence(look: &experiment_look::ExperimentLook, measures: &Measures) -> Vec<Measure> {
+fn sample_ratio_evidence(
+    look: &experiment_analysis::ExperimentAnalysis,
+    measures: &Measures,
+) -> Vec<Measure> {
     let units: Vec<u64> = (0..look.arms.len()).map(|place| measures.units_of(place)).collect();
     let all: u64 = units.iter().sum();
     if all == 0 {
@@ -209,60 +214,60 @@ fn sample_ratio_evidence(look: &experiment_look::ExperimentLook, measures: &Meas
 }
 
 pub(super) fn decide_bandit(
-    scene: &Scene<'_>,
+    input: &PlanInput<'_>,
     bandit: &Bandit,
-    gates: &[Judged],
-    arms: &ArmsLook,
+    gates: &[GateResult],
+    arms: &ArmsAnalysis,
 ) -> Decided {
-    let ArmsLook::Bandit(look) = arms else {
+    let ArmsAnalysis::Bandit(look) = arms else {
         let what = "nothing: the rewards cannot be judged".to_owned();
         return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
     let mut waits_for: Vec<String> =
-        look.waiting.iter().filter_map(|waiting| waiting_in_words(scene, bandit, waiting)).collect();
+        look.waiting.iter().filter_map(|waiting| waiting_in_words(input, bandit, waiting)).collect();
     if let Some(winner) = look.winner {
-        let label = scene.label(winner);
-        let of_winner: Vec<&Judged> = gates.iter().filter(|gate| gate.version() == winner).collect();
-        let mut open = open_gates(scene, &of_winner);
-        open.extend(first_answer(scene, winner));
-        open.extend(scene.unheard());
+        let label = input.label(winner);
+        let of_winner: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
+        let mut open = open_gates(input, &of_winner);
+        open.extend(first_answer(input, winner));
+        open.extend(input.unreported());
         if open.is_empty() {
             let why = format!("{label} is the best arm with probability {}", best_probability(look, winner));
             let mut evidence = bandit_evidence(look, bandit.stop.as_ref());
             evidence.extend(evidence_of(&of_winner));
-            let step = scene.step(why.clone(), evidence);
+            let step = input.step(why.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
             return Decided::doing(command, format!("{label} gets everything: {why}"));
         }
         waits_for.extend(open);
     }
 
-    let published = scene.last_published();
-    let not_before = scene.until(published.plus_micros(bandit.publish_every.as_micros()));
+    let published = input.last_published();
+    let not_before = input.until(published.plus_micros(bandit.publish_every.as_micros()));
     // Weights follow the rewards. As long as there are none, the weights stay as planned.
-    let may_publish = not_before.is_none() && scene.behind_fence.is_empty();
+    let may_publish = not_before.is_none() && input.behind_fence.is_empty();
     if may_publish && look.is_material && look.rewards > 0 {
         let shares: Vec<String> = look
             .weights
             .iter()
-            .map(|(version, weight)| format!("{} {} %", scene.label(*version), f64::from(weight.get()) / 1e4))
+            .map(|(version, weight)| format!("{} {} %", input.label(*version), f64::from(weight.get()) / 1e4))
             .collect();
         let why = format!("after {} rewards: {}", look.rewards, shares.join(", "));
-        let step = scene.step(why.clone(), bandit_evidence(look, None));
+        let step = input.step(why.clone(), bandit_evidence(look, None));
         let command = RolloutCommand::Publish { step, weights: look.weights.clone() };
         return Decided::doing(command, format!("new weights {why}"));
     }
-    if let Some(weights) = weights_without_learning(scene, look).filter(|_| may_publish) {
+    if let Some(weights) = weights_without_learning(input, look).filter(|_| may_publish) {
         let why = "all rewards were taken back".to_owned();
         let what = format!("the weights of the beginning: {why}");
-        return Decided::doing(RolloutCommand::Publish { step: scene.step(why, Vec::new()), weights }, what);
+        return Decided::doing(RolloutCommand::Publish { step: input.step(why, Vec::new()), weights }, what);
     }
     if look.rewards == 0 {
         waits_for.push("the first reward".to_owned());
     } else if !look.is_material {
         waits_for.push("weights that differ by 1 % or more".to_owned());
     }
-    waits_for.extend(scene.behind_fence.iter().cloned());
+    waits_for.extend(input.behind_fence.iter().cloned());
     let what = match bandit.stop {
         Some(_) => "new weights, or the best arm gets everything",
         None => "new weights; without a stop rule it ends when a person promotes an arm",
@@ -276,15 +281,18 @@ pub(super) fn decide_bandit(
 
 /// Before an arm gets everything, it must have answered at least once, whatever its rewards say. They may
 /// belong to answers that the stable version gave in its place.
-fn first_answer(scene: &Scene<'_>, winner: Ordinal) -> Option<String> {
-    let has_answered = scene.measures.answered_by(winner) > 0;
-    (!has_answered).then(|| format!("the first answer of {}", scene.label(winner)))
+fn first_answer(input: &PlanInput<'_>, winner: Ordinal) -> Option<String> {
+    let has_answered = input.measures.answered_by(winner) > 0;
+    (!has_answered).then(|| format!("the first answer of {}", input.label(winner)))
 }
 
 /// Returns the weights of the plan if all rewards behind the present weights were taken back. Arms in
 /// quarantine have left their weights to the others, which keep them; then the result is `None`.
-fn weights_without_learning(scene: &Scene<'_>, look: &bandit_look::BanditLook) -> Option<Weights> {
-    let rollout = scene.rollout;
+fn weights_without_learning(
+    input: &PlanInput<'_>,
+    look: &bandit_analysis::BanditAnalysis,
+) -> Option<Weights> {
+    let rollout = input.rollout;
     if look.rewards > 0 || !rollout.quarantined.is_empty() {
         return None;
     }
@@ -294,18 +302,20 @@ fn weights_without_learning(scene: &Scene<'_>, look: &bandit_look::BanditLook) -
     (!is_in_force).then_some(weights)
 }
 
-fn waiting_in_words(scene: &Scene<'_>, bandit: &Bandit, waiting: &Waiting) -> Option<String> {
-    let label = |arm| bandit_look::version_of(bandit, arm).map(|version| scene.label(version));
+fn waiting_in_words(input: &PlanInput<'_>, bandit: &Bandit, waiting: &UnmetCondition) -> Option<String> {
+    let label = |arm| bandit_analysis::version_of(bandit, arm).map(|version| input.label(version));
     match *waiting {
-        Waiting::NoArms => Some("an arm".to_owned()),
-        Waiting::Samples { arm, have, need } => Some(format!("{have} of {need} rewards of {}", label(arm)?)),
-        Waiting::ProbabilityBest { arm, have, need } => Some(format!(
+        UnmetCondition::NoArms => Some("an arm".to_owned()),
+        UnmetCondition::Samples { arm, have, need } => {
+            Some(format!("{have} of {need} rewards of {}", label(arm)?))
+        }
+        UnmetCondition::ProbabilityBest { arm, have, need } => Some(format!(
             "{} to be the best arm with probability {}, now {}",
             label(arm)?,
             number(need),
             number(have)
         )),
-        Waiting::ExpectedLoss { arm, have, below } => Some(format!(
+        UnmetCondition::ExpectedLoss { arm, have, below } => Some(format!(
             "an expected loss per decision below {} if {} gets everything, now {}",
             number(below),
             label(arm)?,
@@ -314,14 +324,14 @@ fn waiting_in_words(scene: &Scene<'_>, bandit: &Bandit, waiting: &Waiting) -> Op
     }
 }
 
-fn best_probability(look: &bandit_look::BanditLook, version: Ordinal) -> String {
+fn best_probability(look: &bandit_analysis::BanditAnalysis, version: Ordinal) -> String {
     let outlook = look.arms.iter().find(|(arm, _)| *arm == version);
     let probability = outlook.and_then(|(_, outlook)| outlook.probability_best).unwrap_or_default();
     number(probability)
 }
 
 /// `stop` is the rule by which an arm has won; `None` if only the weights change.
-fn bandit_evidence(look: &bandit_look::BanditLook, stop: Option<&StopRule>) -> Vec<Measure> {
+fn bandit_evidence(look: &bandit_analysis::BanditAnalysis, stop: Option<&StopRule>) -> Vec<Measure> {
     let mut evidence = Vec::new();
     for (version, outlook) in &look.arms {
         let best = outlook.probability_best.unwrap_or_default();

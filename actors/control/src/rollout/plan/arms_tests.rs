@@ -6,13 +6,13 @@ use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::rollouts::spec::{
     Correction, Experiment, Guardrail, MaxDrop, Micro, Millis, RolloutSpec, Strategy,
 };
-use starling_domain::rollouts::{Ending, RolloutPhase};
+use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{FeatureLevel, LogTime, RolloutCommand, VersionRef};
 
 use super::super::testing::{
     CANDIDATE, STABLE, THIRD, World, bandit, conversions, experiment, max_error_rate, ppm, spec,
 };
-use super::{ArmsLook, Plan};
+use super::{ArmsAnalysis, RolloutPlan};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ fn ab_test(experiment: Experiment<VersionRef>) -> RolloutSpec<VersionRef> {
     spec(Strategy::AbTest(experiment), vec![])
 }
 
-fn ending(world: &World) -> Option<Ending> {
+fn ending(world: &World) -> Option<RolloutOutcome> {
     match world.rollout().phase {
         RolloutPhase::Finished { ending, .. } => Some(ending),
         _ => None,
@@ -32,7 +32,7 @@ fn weight(world: &World, version: starling_domain::Ordinal) -> u32 {
     route.weights.iter().find(|(ordinal, _)| *ordinal == version).map_or(0, |(_, weight)| weight.get())
 }
 
-fn waits(plan: &Plan) -> String {
+fn waits(plan: &RolloutPlan) -> String {
     assert_eq!(plan.command, None);
     plan.next.waits_for.join("; ")
 }
@@ -48,7 +48,7 @@ fn the_better_arm_of_a_test_wins_and_the_event_says_by_how_much() {
     world.conversions(CANDIDATE, 3_000, 2_100);
     let plan = world.step();
     assert!(plan.next.what.starts_with("v2 is promoted: v2 is better than v1: by 0.1"), "{}", plan.next.what);
-    assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(Ending::Promoted), 1_000_000));
+    assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(RolloutOutcome::Promoted), 1_000_000));
     let evidence = &world.rollout().evidence;
     assert_eq!((evidence[0].what.as_str(), evidence[0].version), ("rewardDifference", Some(CANDIDATE)));
     assert!(evidence[0].lower.unwrap().0 > 0, "{evidence:?}");
@@ -74,7 +74,7 @@ fn arms_that_are_all_worse_leave_everything_to_the_control() {
     assert_eq!(waits(&world.step()), "a difference that is beyond chance");
     world.conversions(THIRD, 3_000, 1_200);
     world.step();
-    assert_eq!((ending(&world), weight(&world, STABLE)), (Some(Ending::Completed), 1_000_000));
+    assert_eq!((ending(&world), weight(&world, STABLE)), (Some(RolloutOutcome::Completed), 1_000_000));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn the_correction_over_arms_is_the_one_that_the_plan_names() {
             world.conversions(CANDIDATE, 5_000, candidate);
             world.conversions(THIRD, 5_000, 2_350);
             world.step();
-            let ends = ending(&world) == Some(Ending::Completed);
+            let ends = ending(&world) == Some(RolloutOutcome::Completed);
             assert_eq!(ends, expected, "{correction:?}, {candidate} successes of v2");
         }
     }
@@ -135,7 +135,7 @@ fn an_arm_that_is_better_wins_only_with_its_guardrails() {
     world.conversions_of(1, STABLE, 20_000, 16_000);
     world.conversions_of(1, CANDIDATE, 20_000, 16_000);
     world.step();
-    assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(Ending::Promoted), 1_000_000));
+    assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(RolloutOutcome::Promoted), 1_000_000));
     assert!(world.rollout().evidence.iter().any(|measure| measure.what == "basket"));
 }
 
@@ -166,7 +166,10 @@ fn without_a_difference_time_ends_the_test() {
     world.pass(MINUTE);
     world.step();
     let RolloutPhase::Finished { ending, why, .. } = world.rollout().phase.clone() else { panic!("over") };
-    assert_eq!((ending, why.as_str()), (Ending::Completed, "time is up after 3600 s without a winner"));
+    assert_eq!(
+        (ending, why.as_str()),
+        (RolloutOutcome::Completed, "time is up after 3600 s without a winner")
+    );
 }
 
 #[test]
@@ -180,7 +183,7 @@ fn a_pause_does_not_count_towards_the_longest_time() {
     assert_eq!(world.step().next.not_before, Some(MINUTE * 30));
     world.pass(MINUTE * 30);
     world.step();
-    assert_eq!(ending(&world), Some(Ending::Completed));
+    assert_eq!(ending(&world), Some(RolloutOutcome::Completed));
 }
 
 #[test]
@@ -216,7 +219,7 @@ fn a_winner_waits_for_its_gates() {
     world.requests(CANDIDATE, 3_000, 0, Duration::from_millis(1));
     assert!(waits(&world.step()).contains("passed once, must pass again"));
     world.step();
-    assert_eq!(ending(&world), Some(Ending::Promoted));
+    assert_eq!(ending(&world), Some(RolloutOutcome::Promoted));
 }
 
 /// An A/B test and a bandit of three arms, with a gate.
@@ -247,7 +250,7 @@ fn an_arm_whose_gate_fails_is_taken_out_and_the_others_go_on() {
 
         world.requests(CANDIDATE, 100, 50, Duration::from_millis(1));
         world.step();
-        assert_eq!(ending(&world), Some(Ending::RolledBack), "only the stable version would be left");
+        assert_eq!(ending(&world), Some(RolloutOutcome::RolledBack), "only the stable version would be left");
     }
 }
 
@@ -270,7 +273,7 @@ fn while_a_cluster_is_being_updated_one_bad_arm_takes_everything_back() {
         world.cluster.state.cluster.feature_level = FeatureLevel::new(4);
         world.requests(THIRD, 100, 50, Duration::from_millis(1));
         world.step();
-        assert_eq!(ending(&world), Some(Ending::RolledBack));
+        assert_eq!(ending(&world), Some(RolloutOutcome::RolledBack));
         assert_eq!(world.rollout().evidence[0].threshold, None);
     }
 }
@@ -328,7 +331,7 @@ fn the_best_arm_of_a_bandit_gets_everything_by_the_stop_rule() {
     world.conversions(CANDIDATE, 400, 300);
     world.conversions(THIRD, 250, 100);
     let plan = world.step();
-    let ArmsLook::Bandit(look) = &plan.arms else { panic!("it is a bandit") };
+    let ArmsAnalysis::Bandit(look) = &plan.arms else { panic!("it is a bandit") };
     assert_eq!(look.rewards, 1_050);
     assert!(plan.next.waits_for.contains(&"250 of 300 rewards of v3".to_owned()), "{:?}", plan.next);
     world.conversions(THIRD, 100, 40);
@@ -338,7 +341,7 @@ fn the_best_arm_of_a_bandit_gets_everything_by_the_stop_rule() {
         "{}",
         plan.next.what
     );
-    assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(Ending::Promoted), 1_000_000));
+    assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(RolloutOutcome::Promoted), 1_000_000));
 }
 
 #[test]

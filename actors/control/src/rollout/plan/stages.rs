@@ -5,17 +5,17 @@ use starling_domain::rollouts::spec::OnInconclusive;
 use starling_domain::rollouts::stages::{Stage, StageKind};
 use starling_domain::{Ordinal, RolloutCommand};
 
-use super::super::gates::Judged;
+use super::super::gates::GateResult;
 use super::super::report::NextStep;
-use super::{Decided, PersonNeeded, Scene, evidence_of, open_gates};
+use super::{Decided, ManualAction, PlanInput, evidence_of, open_gates};
 
-pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Decided {
-    let rollout = scene.rollout;
+pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult]) -> Decided {
+    let rollout = input.rollout;
     let over_at = rollout.stage_since.plus_micros(stage.hold.as_micros());
-    let not_before = scene.until(over_at);
-    let gates: Vec<&Judged> = gates.iter().collect();
-    let open = open_gates(scene, &gates);
-    let too_few = too_few_requests(scene, stage);
+    let not_before = input.until(over_at);
+    let gates: Vec<&GateResult> = gates.iter().collect();
+    let open = open_gates(input, &gates);
+    let too_few = too_few_requests(input, stage);
     let approval = (stage.until_approved && !rollout.approved)
         .then(|| format!("approval: `starling rollout promote {}`", rollout.name));
 
@@ -24,27 +24,27 @@ pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Deci
     waits_for.extend(approval.clone());
     waits_for.extend(too_few.clone());
     waits_for.extend(open.iter().cloned());
-    waits_for.extend(scene.unheard());
-    waits_for.extend(scene.behind_fence.iter().cloned());
-    let what = next_in_words(scene, stage);
+    waits_for.extend(input.unreported());
+    waits_for.extend(input.behind_fence.iter().cloned());
+    let what = next_in_words(input, stage);
     if waits_for.is_empty() {
-        let passed: Vec<_> = gates.iter().filter(|gate| gate.is_asked()).map(|gate| gate.what()).collect();
+        let passed: Vec<_> = gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.name()).collect();
         let why = match passed.is_empty() {
             true if gates.is_empty() => format!("stage {} is over and has no gates", rollout.stage + 1),
             true => format!("stage {} is over, and its gates have nothing to look at", rollout.stage + 1),
             false => format!("stage {} is over and its gates pass: {}", rollout.stage + 1, passed.join(", ")),
         };
-        return go_on(scene, &gates, why, what);
+        return go_on(input, &gates, why, what);
     }
     let patience_ends = over_at.plus_micros(rollout.spec.inconclusive_after.as_micros());
     // A stage that waits for approval is never held for inconclusive gates, so a person is needed then too.
-    let is_ready = open.is_empty() || scene.until(patience_ends).is_none();
-    let needs_person = (approval.is_some() && is_ready && scene.behind_fence.is_empty())
-        .then(|| approval_needed(scene, &what, !open.is_empty()));
+    let is_ready = open.is_empty() || input.until(patience_ends).is_none();
+    let needs_person = (approval.is_some() && is_ready && input.behind_fence.is_empty())
+        .then(|| approval_needed(input, &what, !open.is_empty()));
     let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
-    let is_heard = scene.unheard.is_empty() && scene.behind_fence.is_empty();
+    let is_heard = input.unreported.is_empty() && input.behind_fence.is_empty();
     let is_only_open = not_before.is_none() && approval.is_none() && is_heard;
-    if !is_only_open || scene.until(patience_ends).is_some() {
+    if !is_only_open || input.until(patience_ends).is_some() {
         return waiting;
     }
 
@@ -54,40 +54,40 @@ pub(super) fn decide(scene: &Scene<'_>, stage: &Stage, gates: &[Judged]) -> Deci
     let why = format!("{said} for {} s: {}", rollout.spec.inconclusive_after.0 / 1_000, missing.join("; "));
     match rollout.spec.on_inconclusive {
         OnInconclusive::Hold => {
-            let step = scene.step(why.clone(), evidence_of(&gates));
+            let step = input.step(why.clone(), evidence_of(&gates));
             Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {why}"))
         }
         OnInconclusive::Rollback => {
-            let step = scene.step(why.clone(), evidence_of(&gates));
-            let what = format!("{} gets everything back: {why}", scene.label(rollout.stable()));
+            let step = input.step(why.clone(), evidence_of(&gates));
+            let what = format!("{} gets everything back: {why}", input.label(rollout.stable()));
             Decided::doing(RolloutCommand::RollBack { step }, what)
         }
         OnInconclusive::Promote => {
             let enough =
-                too_few.is_none() && gates.iter().all(|gate| gate.lets_pass() || gate.is_open_with_enough());
+                too_few.is_none() && gates.iter().all(|gate| gate.is_cleared() || gate.is_open_with_enough());
             // No version is promoted for lack of data, whatever the plan says.
             if !enough {
                 return waiting;
             }
-            let what = next_in_words(scene, stage);
-            go_on(scene, &gates, format!("{why}; the plan goes on then"), what)
+            let what = next_in_words(input, stage);
+            go_on(input, &gates, format!("{why}; the plan goes on then"), what)
         }
     }
 }
 
 /// `next` describes the step that follows the approval.
-fn approval_needed(scene: &Scene<'_>, next: &str, has_open_gates: bool) -> PersonNeeded {
+fn approval_needed(input: &PlanInput<'_>, next: &str, has_open_gates: bool) -> ManualAction {
     let gates = if has_open_gates { ", and its gates are still inconclusive" } else { "" };
-    let name = &scene.rollout.name;
-    PersonNeeded::Approval(format!(
+    let name = &input.rollout.name;
+    ManualAction::Approval(format!(
         "waiting for approval{gates} (next: {next}); approve it with `starling rollout promote {name}`"
     ))
 }
 
 /// Goes on to the next stage, or ends the rollout.
-fn go_on(scene: &Scene<'_>, gates: &[&Judged], why: String, what: String) -> Decided {
-    let rollout = scene.rollout;
-    let step = scene.step(why, evidence_of(gates));
+fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], why: String, what: String) -> Decided {
+    let rollout = input.rollout;
+    let step = input.step(why, evidence_of(gates));
     let next = rollout.stage + 1;
     let command = if (next as usize) < rollout.spec.stages().len() {
         RolloutCommand::Advance { step, stage: next }
@@ -99,20 +99,20 @@ fn go_on(scene: &Scene<'_>, gates: &[&Judged], why: String, what: String) -> Dec
 
 /// Tells how many requests the stage still needs. Unless a person has approved the end of the stage, it needs
 /// at least one, even without any gate.
-fn too_few_requests(scene: &Scene<'_>, stage: &Stage) -> Option<String> {
-    let candidate = *scene.rollout.spec.candidate()?;
+fn too_few_requests(input: &PlanInput<'_>, stage: &Stage) -> Option<String> {
+    let candidate = *input.rollout.spec.candidate()?;
     let (have, what) = match stage.kind {
-        StageKind::Validate => (scene.measures.compared_of(candidate), "copies compared"),
-        _ => (scene.measures.answered_by(candidate), "requests answered by the candidate"),
+        StageKind::Validate => (input.measures.compared_of(candidate), "copies compared"),
+        _ => (input.measures.answered_by(candidate), "requests answered by the candidate"),
     };
-    let need = stage.min_requests.max(u64::from(!scene.rollout.approved));
+    let need = stage.min_requests.max(u64::from(!input.rollout.approved));
     (have < need).then(|| format!("{have} of {need} {what}"))
 }
 
-fn next_in_words(scene: &Scene<'_>, stage: &Stage) -> String {
-    let rollout = scene.rollout;
+fn next_in_words(input: &PlanInput<'_>, stage: &Stage) -> String {
+    let rollout = input.rollout;
     let stages = rollout.spec.stages();
-    let candidate = rollout.spec.candidate().map(|candidate| scene.label(*candidate)).unwrap_or_default();
+    let candidate = rollout.spec.candidate().map(|candidate| input.label(*candidate)).unwrap_or_default();
     let weight_of = |stage: &Stage, version: Ordinal| {
         stage.weights.iter().find(|(ordinal, _)| *ordinal == version).map_or(0, |(_, weight)| weight.get())
     };

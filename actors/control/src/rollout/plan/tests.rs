@@ -6,19 +6,19 @@ use proptest::prelude::*;
 use starling_domain::rollouts::spec::{
     CanaryStep, GateTest, Micro, Millis, OnFailure, OnInconclusive, Pause, Strategy, Validation,
 };
-use starling_domain::rollouts::{Ending, RolloutPhase};
+use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::routes::fence::WhenCutOff;
 use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_domain::{NodeId, RolloutCommand};
 
 use super::super::testing::{CANDIDATE, STABLE, World, canary, gate, max_error_rate, p99_ratio, ppm, spec};
-use super::Plan;
+use super::RolloutPlan;
 use starling_serving::fault::Fault;
 
 const MS: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn kind(plan: &Plan) -> &'static str {
+fn kind(plan: &RolloutPlan) -> &'static str {
     match plan.command {
         None => "wait",
         Some(RolloutCommand::Advance { .. }) => "advance",
@@ -30,7 +30,7 @@ fn kind(plan: &Plan) -> &'static str {
     }
 }
 
-fn why(plan: &Plan) -> String {
+fn why(plan: &RolloutPlan) -> String {
     match &plan.command {
         Some(
             RolloutCommand::Advance { step, .. }
@@ -75,7 +75,7 @@ fn a_good_candidate_is_promoted_step_by_step_and_each_step_names_its_numbers() {
     assert_eq!(world.step().next.waits_for.len(), 1, "one pass is not enough");
     assert_eq!(kind(&world.step()), "conclude");
     let RolloutPhase::Finished { ending, .. } = world.rollout().phase.clone() else { panic!("it is over") };
-    assert_eq!(ending, Ending::Promoted);
+    assert_eq!(ending, RolloutOutcome::Promoted);
     assert_eq!(kind(&world.step()), "wait");
 }
 
@@ -85,7 +85,7 @@ fn hasty_callers_wrong_requests_and_overload_take_no_healthy_candidate_back() {
         let mut world = World::start(canary(vec![max_error_rate(10_000)]));
         for version in [STABLE, CANDIDATE] {
             world.requests(version, 2_000, 0, MS);
-            world.ended(version, 200, starling_serving::traffic::Ending::Failed(fault));
+            world.ended(version, 200, starling_serving::traffic::RequestOutcome::Failed(fault));
         }
         assert_eq!(kind(&world.step()), "wait", "{fault:?}");
         world.pass(MINUTE);
@@ -98,7 +98,7 @@ fn a_candidate_so_slow_that_only_its_requests_run_out_of_time_is_taken_back() {
     let mut world = World::start(canary(vec![max_error_rate(10_000)]));
     world.requests(STABLE, 500, 0, MS);
     world.requests(CANDIDATE, 50, 0, MS * 100);
-    world.ended(CANDIDATE, 50, starling_serving::traffic::Ending::Failed(Fault::Shortage));
+    world.ended(CANDIDATE, 50, starling_serving::traffic::RequestOutcome::Failed(Fault::Shortage));
     let plan = world.step();
     assert_eq!(kind(&plan), "roll back");
     let why = why(&plan);
@@ -143,7 +143,7 @@ fn a_candidate_that_errs_is_taken_back_in_every_phase() {
         assert_eq!(kind(&plan), "roll back", "{phase}");
         assert!(why(&plan).starts_with("error rate: v2 is at 100% ("), "{}", why(&plan));
         let RolloutPhase::Finished { ending, .. } = world.rollout().phase.clone() else { panic!("{phase}") };
-        assert_eq!(ending, Ending::RolledBack, "{phase}");
+        assert_eq!(ending, RolloutOutcome::RolledBack, "{phase}");
     }
 }
 
@@ -211,10 +211,10 @@ fn a_node_that_has_not_reported_is_waited_for() {
     let mut world = World::start(canary(vec![]));
     world.requests(CANDIDATE, 1, 0, MS);
     world.pass(MINUTE);
-    world.unheard.push(NodeId::new(3));
+    world.unreported.push(NodeId::new(3));
     let plan = world.step();
     assert_eq!((kind(&plan), plan.next.waits_for), ("wait", vec!["what node 3 has counted".to_owned()]));
-    world.unheard.clear();
+    world.unreported.clear();
     assert_eq!(kind(&world.step()), "advance");
 }
 
@@ -371,7 +371,7 @@ fn a_mean_reward_that_drops_takes_a_canary_back_and_one_that_does_not_lets_it_go
 
 impl World {
     /// A gate must pass twice in a row; one failure is enough.
-    fn look_twice(&mut self) -> Plan {
+    fn look_twice(&mut self) -> RolloutPlan {
         let first = self.step();
         if first.command.is_some() { first } else { self.step() }
     }
@@ -406,7 +406,7 @@ proptest! {
             prop_assert_eq!(&world.look(), &plan);
             world.memory = after;
             let goes_on = matches!(kind(&plan), "advance" | "conclude");
-            prop_assert!(!goes_on || plan.gates.iter().all(super::Judged::lets_pass));
+            prop_assert!(!goes_on || plan.gates.iter().all(super::GateResult::is_cleared));
             prop_assert!(!goes_on || plan.next.waits_for.is_empty());
             if let Some(command) = plan.command {
                 let accepted = world.apply(command);

@@ -7,7 +7,7 @@ use starling_domain::RolloutCommand;
 use starling_domain::rollouts::spec::{CanaryStep, Gate, Millis, Pause, Strategy, WAIT_MAX};
 
 use super::super::testing::{CANDIDATE, World, max_error_rate, ppm, spec};
-use super::{Memory, Plan};
+use super::{PlanMemory, RolloutPlan};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const MS: Duration = Duration::from_millis(1);
@@ -22,7 +22,7 @@ fn for_an_hour(gate: Gate) -> World {
 
 impl World {
     /// In each minute there are this many requests and errors, and a look at the end.
-    fn minutes(&mut self, minutes: u64, requests: u64, errors: u64) -> Plan {
+    fn minutes(&mut self, minutes: u64, requests: u64, errors: u64) -> RolloutPlan {
         let mut plan = self.look();
         for _ in 0..minutes {
             self.pass(MINUTE);
@@ -33,7 +33,7 @@ impl World {
     }
 }
 
-fn advances(plan: &Plan) -> bool {
+fn advances(plan: &RolloutPlan) -> bool {
     matches!(plan.command, Some(RolloutCommand::Advance { .. }))
 }
 
@@ -72,7 +72,7 @@ fn the_whole_stage_passes_nothing_that_the_last_requests_speak_against() {
 fn a_new_leader_passes_nothing_before_it_has_seen_a_window_and_fails_what_fails() {
     let mut world = for_an_hour(max_error_rate(10_000));
     world.minutes(61, 1_000, 0);
-    world.memory = Memory::default();
+    world.memory = PlanMemory::default();
     let plan = world.minutes(2, 1_000, 0);
     assert_eq!(plan.command, None);
     assert!(
@@ -82,6 +82,6 @@ fn a_new_leader_passes_nothing_before_it_has_seen_a_window_and_fails_what_fails(
     );
     assert!(advances(&world.minutes(3, 1_000, 0)));
 
-    world.memory = Memory::default();
+    world.memory = PlanMemory::default();
     assert!(matches!(world.minutes(1, 1_000, 100).command, Some(RolloutCommand::RollBack { .. })));
 }

@@ -8,7 +8,7 @@ use super::sample::{ExpectedOutput, GoldenSample};
 use crate::engine::tensor::elements::{Elements, float, show};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum Difference {
+pub(super) enum Mismatch {
     #[error("output '{0}' is not in the answer")]
     Missing(String),
     #[error("output '{output}' is {got_type} {got:?}, expected {expected_type} {expected:?}")]
@@ -26,15 +26,15 @@ pub(super) enum Difference {
 }
 
 /// Compares every output that the sample expects. The answer must have raw contents.
-pub(super) fn compare(sample: &GoldenSample, answer: &ModelInferResponse) -> Result<(), Difference> {
+pub(super) fn compare(sample: &GoldenSample, answer: &ModelInferResponse) -> Result<(), Mismatch> {
     for expected in &sample.expected {
         let found = answer.outputs.iter().zip(&answer.raw_output_contents);
         let (output, raw) = found
             .into_iter()
             .find(|(output, _)| output.name == expected.name)
-            .ok_or_else(|| Difference::Missing(expected.name.clone()))?;
+            .ok_or_else(|| Mismatch::Missing(expected.name.clone()))?;
         if output.datatype != expected.data_type.name() || output.shape != expected.shape {
-            return Err(Difference::Form {
+            return Err(Mismatch::Form {
                 output: expected.name.clone(),
                 expected_type: expected.data_type.name(),
                 expected: expected.shape.clone(),
@@ -47,7 +47,7 @@ pub(super) fn compare(sample: &GoldenSample, answer: &ModelInferResponse) -> Res
     Ok(())
 }
 
-fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Bytes) -> Result<(), Difference> {
+fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Bytes) -> Result<(), Mismatch> {
     let data_type = expected.data_type;
     let (expected_elements, got_elements) =
         (Elements::of(data_type, &expected.raw), Elements::of(data_type, got));
@@ -77,7 +77,7 @@ fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Byte
         }
         _ => String::new(),
     };
-    Err(Difference::Elements {
+    Err(Mismatch::Elements {
         output: expected.name.clone(),
         differing,
         elements: expected_elements.len(),

@@ -7,7 +7,7 @@ use crate::test_states::TestState;
 struct Leader {
     cluster: TestState,
     nodes: [NodeId; 3],
-    words: BTreeMap<NodeId, Word>,
+    words: BTreeMap<NodeId, LeaseReport>,
     began: Instant,
     now: Instant,
     seen: FirstSeen,
@@ -49,15 +49,15 @@ impl Leader {
     fn hears_of(&mut self, node: NodeId, index: u64, obstacle: Option<&str>) {
         let model_id = self.cluster.state.models.get("digits").unwrap().id;
         let obstacles = obstacle.map(|why| (model_id, why.to_owned())).into_iter().collect();
-        let word = Word { at: self.now, routed_index: LogIndex::new(index), obstacles };
+        let word = LeaseReport { at: self.now, routed_index: LogIndex::new(index), obstacles };
         self.words.insert(node, word);
     }
 
-    fn steps(&mut self) -> Steps {
+    fn steps(&mut self) -> FenceSteps {
         let Self { cluster, words, began, now, seen, departures, .. } = self;
-        departures.note(&cluster.state, *now);
+        departures.record(&cluster.state, *now);
         let state = &cluster.state;
-        plan(&Scene { state, words, departures, leads_since: *began, now: *now }, seen)
+        plan(&FenceInput { state, words, departures, leads_since: *began, now: *now }, seen)
     }
 
     /// The nodes that the next step names: those that acknowledged, and those that are cut off.
@@ -73,7 +73,7 @@ impl Leader {
     fn delay(&mut self) -> Option<(NodeId, String)> {
         match self.steps().commands.pop()? {
             FenceCommand::Delay { waits_for, .. } => {
-                waits_for.into_iter().next().map(|Awaited { node, why }| (node, why))
+                waits_for.into_iter().next().map(|PendingNode { node, why }| (node, why))
             }
             other => panic!("{other:?}"),
         }
@@ -105,7 +105,7 @@ fn a_silent_node_is_waited_for_until_its_lease_has_run_out_by_any_clock() {
     leader.hears(one);
     leader.hears(two);
     let steps = leader.steps();
-    assert_eq!((steps.commands, steps.look_again_at), (vec![], Some(heard + LEASE_OUTLASTED)));
+    assert_eq!((steps.commands, steps.recheck_at), (vec![], Some(heard + LEASE_OUTLASTED)));
     leader.now = heard + LEASE_OUTLASTED;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![three])));
 }

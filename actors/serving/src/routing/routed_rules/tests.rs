@@ -11,7 +11,7 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use super::super::router::{RouteRequest, Routed, route};
 use super::super::routing_table::RoutingTable;
 use super::*;
-use crate::Parameters;
+use crate::ParameterMap;
 use crate::routing::decision_ids::DecisionIds;
 use crate::test_states::{TestState, shadowed};
 
@@ -55,7 +55,7 @@ fn table_of(cluster: &TestState) -> RoutingTable {
 /// The attributes of a request.
 #[derive(Default)]
 struct Says {
-    parameters: Parameters,
+    parameters: ParameterMap,
     metadata: HeaderMap,
 }
 

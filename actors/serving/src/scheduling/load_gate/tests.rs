@@ -7,70 +7,73 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use super::*;
 use crate::scheduling::queue::TimeLimits;
-use crate::scheduling::run_pace::{Ahead, RunPace};
+use crate::scheduling::wait_estimator::{Backlog, WaitEstimator};
 
 const MS: Duration = Duration::from_millis(1);
-const ONE: Crew = Crew { instances: 1, max_rows: 1 };
+const ONE: Parallelism = Parallelism { instances: 1, max_rows: 1 };
 
 #[test]
 fn a_burst_is_let_in_and_a_queue_that_stands_is_cut_until_the_refusals_cease() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     let began = Instant::now();
-    assert_eq!(gate.ask(380 * MS, 10 * MS, ONE, began), Ok(()));
-    let too_long = TooLong { wait: 381 * MS, bound: 380 * MS };
-    assert_eq!(gate.ask(381 * MS, 10 * MS, ONE, began), Err(too_long));
-    let too_long = TooLong { wait: 121 * MS, bound: 120 * MS };
-    assert_eq!(gate.ask(121 * MS, 10 * MS, ONE, began), Err(too_long));
-    assert_eq!(gate.ask(120 * MS, 10 * MS, ONE, began), Ok(()));
+    assert_eq!(gate.admit(380 * MS, 10 * MS, ONE, began), Ok(()));
+    let too_long = WaitTooLong { wait: 381 * MS, bound: 380 * MS };
+    assert_eq!(gate.admit(381 * MS, 10 * MS, ONE, began), Err(too_long));
+    let too_long = WaitTooLong { wait: 121 * MS, bound: 120 * MS };
+    assert_eq!(gate.admit(121 * MS, 10 * MS, ONE, began), Err(too_long));
+    assert_eq!(gate.admit(120 * MS, 10 * MS, ONE, began), Ok(()));
 
     // In the next window one request in twelve is refused, which ends the overload.
     let next = began + WINDOW; // Longer than twenty runs of 10 ms.
-    assert!(gate.ask(121 * MS, 10 * MS, ONE, next).is_err());
+    assert!(gate.admit(121 * MS, 10 * MS, ONE, next).is_err());
     for _ in 0..11 {
-        assert_eq!(gate.ask(Duration::ZERO, 10 * MS, ONE, next), Ok(()));
+        assert_eq!(gate.admit(Duration::ZERO, 10 * MS, ONE, next), Ok(()));
     }
-    assert_eq!(gate.ask(121 * MS, 10 * MS, ONE, next + WINDOW), Ok(()));
+    assert_eq!(gate.admit(121 * MS, 10 * MS, ONE, next + WINDOW), Ok(()));
 }
 
 #[test]
 fn a_burst_after_a_pause_is_let_in_whatever_was_before() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     let began = Instant::now();
-    assert!(gate.ask(381 * MS, 10 * MS, ONE, began).is_err());
-    assert!(gate.ask(121 * MS, 10 * MS, ONE, began + WINDOW).is_err(), "it goes on");
-    assert_eq!(gate.ask(380 * MS, 10 * MS, ONE, began + 3 * WINDOW), Ok(()));
+    assert!(gate.admit(381 * MS, 10 * MS, ONE, began).is_err());
+    assert!(gate.admit(121 * MS, 10 * MS, ONE, began + WINDOW).is_err(), "it goes on");
+    assert_eq!(gate.admit(380 * MS, 10 * MS, ONE, began + 3 * WINDOW), Ok(()));
 }
 
 #[test]
 fn a_bound_that_was_set_is_the_bound() {
     let mut gate = LoadGate::new(QueueTime::Fixed(30 * MS));
     let now = Instant::now();
-    assert!(gate.ask(31 * MS, MS, ONE, now).is_err());
-    assert!(gate.ask(30 * MS, MS, ONE, now).is_ok());
+    assert!(gate.admit(31 * MS, MS, ONE, now).is_err());
+    assert!(gate.admit(30 * MS, MS, ONE, now).is_ok());
     let mut gate = LoadGate::new(QueueTime::Unbounded);
-    assert!(gate.ask(Duration::from_secs(3_600), MS, ONE, now).is_ok());
+    assert!(gate.admit(Duration::from_secs(3_600), MS, ONE, now).is_ok());
 }
 
 #[test]
 fn a_fast_model_whose_core_was_held_up_is_given_a_second_to_make_it_good() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     let (run, held_up) = (MS / 100, Instant::now());
-    assert!(gate.ask(250 * MS, run, ONE, held_up).is_ok());
-    assert!(gate.ask(200 * MS, run, ONE, held_up + 900 * MS).is_ok());
-    assert!(gate.ask(50 * MS, run, ONE, held_up + 950 * MS).is_ok(), "it has");
-    assert!(gate.ask(51 * MS, run, ONE, held_up + 1_000 * MS).is_ok(), "another time");
-    assert!(gate.ask(51 * MS, run, ONE, held_up + 1_999 * MS).is_ok());
-    let too_long = TooLong { wait: 51 * MS, bound: 50 * MS };
-    assert_eq!(gate.ask(51 * MS, run, ONE, held_up + 2_000 * MS), Err(too_long), "this one stands");
+    assert!(gate.admit(250 * MS, run, ONE, held_up).is_ok());
+    assert!(gate.admit(200 * MS, run, ONE, held_up + 900 * MS).is_ok());
+    assert!(gate.admit(50 * MS, run, ONE, held_up + 950 * MS).is_ok(), "it has");
+    assert!(gate.admit(51 * MS, run, ONE, held_up + 1_000 * MS).is_ok(), "another time");
+    assert!(gate.admit(51 * MS, run, ONE, held_up + 1_999 * MS).is_ok());
+    let too_long = WaitTooLong { wait: 51 * MS, bound: 50 * MS };
+    assert_eq!(gate.admit(51 * MS, run, ONE, held_up + 2_000 * MS), Err(too_long), "this one stands");
 }
 
 #[test]
 fn who_is_behind_by_more_than_a_quarter_of_a_second_is_overloaded() {
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     let now = Instant::now();
-    assert_eq!(gate.ask(251 * MS, MS / 100, ONE, now), Err(TooLong { wait: 251 * MS, bound: 250 * MS }));
-    assert_eq!(gate.ask(21 * MS, MS / 100, ONE, now), Err(TooLong { wait: 21 * MS, bound: 20 * MS }));
-    assert!(gate.ask(20 * MS, MS / 100, ONE, now).is_ok());
+    assert_eq!(
+        gate.admit(251 * MS, MS / 100, ONE, now),
+        Err(WaitTooLong { wait: 251 * MS, bound: 250 * MS })
+    );
+    assert_eq!(gate.admit(21 * MS, MS / 100, ONE, now), Err(WaitTooLong { wait: 21 * MS, bound: 20 * MS }));
+    assert!(gate.admit(20 * MS, MS / 100, ONE, now).is_ok());
 }
 
 /// A model with the time of its runs and its instances.
@@ -78,7 +81,7 @@ fn who_is_behind_by_more_than_a_quarter_of_a_second_is_overloaded() {
 struct Model {
     fixed: Duration,
     per_row: Duration,
-    crew: Crew,
+    parallelism: Parallelism,
     /// Share by which the time of a run varies, up or down.
     jitter: f64,
 }
@@ -90,8 +93,8 @@ impl Model {
 
     /// Rows per second of all instances together.
     fn capacity(&self) -> f64 {
-        let rows = (self.crew.max_rows * self.crew.instances) as f64;
-        rows / self.run(self.crew.max_rows).as_secs_f64()
+        let rows = (self.parallelism.max_rows * self.parallelism.instances) as f64;
+        rows / self.run(self.parallelism.max_rows).as_secs_f64()
     }
 }
 
@@ -116,13 +119,13 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
         (random >> 11) as f64 / (1_u64 << 53) as f64
     };
     let began = Instant::now();
-    let full_run = model.run(model.crew.max_rows);
+    let full_run = model.run(model.parallelism.max_rows);
     let warm = began + full_run * 200;
     let end = warm + Duration::from_secs(1).mul_f64(f64::from(rows) / model.capacity());
     let mut gate = LoadGate::new(bound);
-    let mut pace = RunPace::default();
+    let mut pace = WaitEstimator::default();
     let mut waiting: VecDeque<Instant> = VecDeque::new();
-    let mut busy_until = vec![began; model.crew.instances];
+    let mut busy_until = vec![began; model.parallelism.instances];
     let mut runs: Vec<(Instant, usize, Duration)> = Vec::new();
     let mut latencies: Vec<Duration> = Vec::new();
     let (mut now, mut refused) = (began, 0);
@@ -137,11 +140,11 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
                 break;
             }
             let there = waiting.iter().take_while(|arrived| **arrived <= start).count();
-            let rows = there.min(model.crew.max_rows);
+            let rows = there.min(model.parallelism.max_rows);
             let took = model.run(rows).mul_f64(1.0 + model.jitter * (2.0 * uniform() - 1.0));
             busy_until[free] = start + took;
             note_ended(&mut pace, &mut runs, start);
-            pace.begin(rows, start, model.crew.instances);
+            pace.begin(rows, start, model.parallelism.instances);
             runs.push((start + took, rows, took));
             for arrived in waiting.drain(..rows) {
                 if arrived >= warm {
@@ -150,13 +153,15 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
             }
         }
         note_ended(&mut pace, &mut runs, now);
-        let ahead = Ahead { requests: waiting.len(), rows: waiting.len() };
+        let ahead = Backlog { requests: waiting.len(), rows: waiting.len() };
         let limits =
             TimeLimits { deadline: patience.map(|patience| now + patience), timeout: None, queued_at: now };
-        let admitted = match pace.wait(ahead, model.crew, now) {
+        let admitted = match pace.wait(ahead, model.parallelism, now) {
             Some(wait) => {
                 limits.allow(wait, pace.of_coming_run(1).unwrap()).is_ok()
-                    && gate.ask(wait, pace.of_run(model.crew.max_rows).unwrap(), model.crew, now).is_ok()
+                    && gate
+                        .admit(wait, pace.of_run(model.parallelism.max_rows).unwrap(), model.parallelism, now)
+                        .is_ok()
             }
             None => true,
         };
@@ -179,24 +184,24 @@ fn simulate(model: Model, load: f64, rows: u32, bound: QueueTime, patience: Opti
     }
 }
 
-fn note_ended(pace: &mut RunPace, runs: &mut Vec<(Instant, usize, Duration)>, now: Instant) {
+fn note_ended(pace: &mut WaitEstimator, runs: &mut Vec<(Instant, usize, Duration)>, now: Instant) {
     for (_, rows, took) in runs.extract_if(.., |(ends, _, _)| *ends <= now) {
         pace.end(rows, took);
     }
 }
 
 fn models() -> Vec<(&'static str, Model)> {
-    let crew = |instances, max_rows| Crew { instances, max_rows };
-    let fixed_2_ms = Model { fixed: 2 * MS, per_row: Duration::ZERO, crew: ONE, jitter: 0.0 };
+    let parallelism = |instances, max_rows| Parallelism { instances, max_rows };
+    let fixed_2_ms = Model { fixed: 2 * MS, per_row: Duration::ZERO, parallelism: ONE, jitter: 0.0 };
     vec![
         ("2 ms, one by one", fixed_2_ms),
-        ("2 ms, two instances", Model { crew: crew(2, 1), ..fixed_2_ms }),
+        ("2 ms, two instances", Model { parallelism: parallelism(2, 1), ..fixed_2_ms }),
         ("50 ms, one by one", Model { fixed: 50 * MS, ..fixed_2_ms }),
-        ("4 ms for 8 rows", Model { per_row: MS / 4, crew: crew(1, 8), ..fixed_2_ms }),
-        ("10 ms for 32 rows", Model { per_row: MS / 4, crew: crew(1, 32), ..fixed_2_ms }),
+        ("4 ms for 8 rows", Model { per_row: MS / 4, parallelism: parallelism(1, 8), ..fixed_2_ms }),
+        ("10 ms for 32 rows", Model { per_row: MS / 4, parallelism: parallelism(1, 32), ..fixed_2_ms }),
         (
             "20 ms for 64 rows, four instances",
-            Model { fixed: 4 * MS, per_row: MS / 4, crew: crew(4, 64), ..fixed_2_ms },
+            Model { fixed: 4 * MS, per_row: MS / 4, parallelism: parallelism(4, 64), ..fixed_2_ms },
         ),
     ]
 }
@@ -245,7 +250,7 @@ fn a_closed_loop_of_64_callers_of_a_fast_model_is_never_refused() {
     for (millis, callers) in [(1, 64), (3, 64), (10, 37), (1_000, 37)] {
         let full_run = Duration::from_millis(millis);
         let mut gate = LoadGate::new(QueueTime::Adaptive);
-        assert_eq!(gate.ask(full_run * callers, full_run, ONE, Instant::now()), Ok(()), "{millis} ms");
+        assert_eq!(gate.admit(full_run * callers, full_run, ONE, Instant::now()), Ok(()), "{millis} ms");
     }
 }
 
@@ -255,18 +260,18 @@ fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> V
     let began = Instant::now();
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     gate.refuse();
-    let mut pace = RunPace::default();
+    let mut pace = WaitEstimator::default();
     let mut asking: BinaryHeap<Reverse<Instant>> = (0..callers).map(|_| Reverse(began)).collect();
-    let mut busy_until = vec![began; model.crew.instances];
+    let mut busy_until = vec![began; model.parallelism.instances];
     let mut runs: Vec<(Instant, usize, Duration)> = Vec::new();
     let mut waiting = 0;
     let mut refused = vec![0; seconds];
     while let Some(Reverse(now)) = asking.pop() {
         let Some(refused) = refused.get_mut((now - began).as_secs() as usize) else { break };
         note_ended(&mut pace, &mut runs, now);
-        let wait = pace.wait(Ahead { requests: waiting, rows: waiting }, model.crew, now);
-        let full_run = pace.of_run(model.crew.max_rows);
-        match wait.zip(full_run).map(|(wait, full_run)| gate.ask(wait, full_run, model.crew, now)) {
+        let wait = pace.wait(Backlog { requests: waiting, rows: waiting }, model.parallelism, now);
+        let full_run = pace.of_run(model.parallelism.max_rows);
+        match wait.zip(full_run).map(|(wait, full_run)| gate.admit(wait, full_run, model.parallelism, now)) {
             Some(Err(_)) => {
                 *refused += 1;
                 asking.push(Reverse(now + MS));
@@ -274,11 +279,11 @@ fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> V
             _ => waiting += 1,
         }
         for busy_until in busy_until.iter_mut().filter(|busy_until| **busy_until <= now) {
-            let rows = waiting.min(model.crew.max_rows);
+            let rows = waiting.min(model.parallelism.max_rows);
             if rows > 0 {
                 let took = model.run(rows);
                 *busy_until = now + took;
-                pace.begin(rows, now, model.crew.instances);
+                pace.begin(rows, now, model.parallelism.instances);
                 runs.push((now + took, rows, took));
                 waiting -= rows;
                 asking.extend((0..rows).map(|_| Reverse(now + took)));

@@ -15,7 +15,7 @@ pub fn enter(index: usize) {
 }
 
 /// Index of the core that this thread belongs to, if any.
-pub(crate) fn here() -> Option<usize> {
+pub(crate) fn current() -> Option<usize> {
     INDEX.get()
 }
 
@@ -42,7 +42,7 @@ impl Drop for ReadRequest {
 
 /// Whether this core has read requests besides the caller's own. On a thread without a count, assumes that it
 /// has.
-pub(crate) fn others_have_arrived() -> bool {
+pub(crate) fn has_other_requests() -> bool {
     REQUESTS.get() != 1
 }
 
@@ -51,7 +51,7 @@ const READING_TURNS_MAX: usize = 4;
 
 /// Lets the requests that this core has read join the queue. Goes on for as long as more arrive, within a
 /// limit.
-pub(crate) async fn let_others_get_in_line() {
+pub(crate) async fn yield_for_batch() {
     for _ in 0..READING_TURNS_MAX {
         let read = REQUESTS.get();
         tokio::task::yield_now().await;
@@ -70,9 +70,9 @@ mod tests {
     #[test]
     fn a_thread_is_no_core_until_it_says_so() {
         let (before, after) = std::thread::spawn(|| {
-            let before = here();
+            let before = current();
             enter(3);
-            (before, here())
+            (before, current())
         })
         .join()
         .unwrap_or_default();
@@ -81,15 +81,15 @@ mod tests {
 
     #[test]
     fn a_request_that_is_alone_knows_it() {
-        assert!(others_have_arrived(), "nobody counts here");
+        assert!(has_other_requests(), "nobody counts here");
         let first = ReadRequest::begin();
-        assert!(!others_have_arrived());
+        assert!(!has_other_requests());
         let second = ReadRequest::begin();
-        assert!(others_have_arrived());
+        assert!(has_other_requests());
         drop(first);
-        assert!(!others_have_arrived());
+        assert!(!has_other_requests());
         drop(second);
-        assert!(others_have_arrived());
+        assert!(has_other_requests());
     }
 
     /// Simulates a core that reads one request at first and one more in each turn. Returns the number of
@@ -106,7 +106,7 @@ mod tests {
                 }
             });
             runtime.block_on(async {
-                let_others_get_in_line().await;
+                yield_for_batch().await;
                 REQUESTS.get()
             })
         });

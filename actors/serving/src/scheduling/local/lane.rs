@@ -13,12 +13,12 @@ use super::core;
 use super::lanes::SlowRuns;
 use super::long_runs::LongRuns;
 use crate::InferError;
-use crate::answer::Answer;
 use crate::engine::runtime::panic_text;
 use crate::engine::session::ModelSession;
-use crate::scheduling::queue::{Arrival, Job, QueueRules, RequestQueue};
+use crate::scheduling::queue::{Arrival, QueueRules, QueuedRequest, RequestQueue};
 use crate::scheduling::run_slot::RunSlot;
-use crate::scheduling::worker::{Measured, Served, Worker};
+use crate::scheduling::worker::{BatchOutcome, BatchWorker, TimingScope};
+use crate::timed_response::TimedResponse;
 use crate::versions::served_version::ServedVersion;
 
 pub(crate) struct Lane {
@@ -58,11 +58,11 @@ impl Lane {
         version: &ServedVersion,
         slow_runs: Option<&SlowRuns>,
         arrival: &Arrival,
-    ) -> Result<Answer, InferError> {
+    ) -> Result<TimedResponse, InferError> {
         let _inside = Inside::enter(&self.inside);
         let mut ticket = self.queue.enter(arrival)?;
-        if core::others_have_arrived() {
-            core::let_others_get_in_line().await;
+        if core::has_other_requests() {
+            core::yield_for_batch().await;
         }
         loop {
             if let Some(answer) = ticket.try_answer() {
@@ -88,21 +88,21 @@ impl Lane {
         let Some(session) = place.as_mut() else { return Turn::Over };
         let Some(jobs) = self.queue.try_take(version.batch_limits()) else { return Turn::Over };
         let began = Instant::now();
-        let mut worker = Worker { version, slot: &self.slot, session };
+        let mut worker = BatchWorker { version, slot: &self.slot, session };
         match catch_unwind(AssertUnwindSafe(|| worker.serve(jobs))) {
-            Ok(Served::Answered(measured)) => {
+            Ok(BatchOutcome::Answered(measured)) => {
                 let took = began.elapsed();
-                self.queue.note_run(took, measured);
-                if let (Some(slow_runs), Measured::Rows(rows)) = (slow_runs, measured) {
-                    slow_runs.note(took, rows);
+                self.queue.record_run(took, measured);
+                if let (Some(slow_runs), TimingScope::Rows(rows)) = (slow_runs, measured) {
+                    slow_runs.record(took, rows);
                 }
                 Turn::Ran
             }
-            Ok(Served::Closed) => {
+            Ok(BatchOutcome::Closed) => {
                 *place = None;
                 Turn::Over
             }
-            Ok(Served::NotBegun(jobs)) => {
+            Ok(BatchOutcome::NotBegun(jobs)) => {
                 *place = None;
                 version.queue.adopt(jobs);
                 Turn::Over
@@ -122,16 +122,16 @@ impl Lane {
         }
     }
 
-    fn jobs_of_broken_run(&self) -> Vec<Job> {
+    fn jobs_of_broken_run(&self) -> Vec<QueuedRequest> {
         let mut jobs = self.slot.finish().unwrap_or_default();
         jobs.iter_mut().for_each(|job| job.lost_instances += 1);
         jobs
     }
 
     /// Whether the current run blocks the core for too long. Must be called regularly.
-    pub(super) fn is_held_up(&self) -> bool {
+    pub(super) fn is_stalled(&self) -> bool {
         let mut long_runs = self.long_runs.lock().unwrap_or_else(PoisonError::into_inner);
-        long_runs.look(self.slot.running_since(), Instant::now())
+        long_runs.evaluate(self.slot.running_since(), Instant::now())
     }
 
     /// Whether a request is inside this lane.

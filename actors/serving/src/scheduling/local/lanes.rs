@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::core;
 use super::lane::Lane;
 use crate::InferError;
-use crate::answer::Answer;
 use crate::engine::session::ModelSession;
-use crate::scheduling::attention::Attention;
 use crate::scheduling::queue::{Arrival, QueueRules};
+use crate::scheduling::watch_signal::WatchSignal;
+use crate::timed_response::TimedResponse;
 use crate::versions::served_version::ServedVersion;
 
 /// After this many broken sessions a version no longer runs on the cores.
@@ -33,7 +33,7 @@ pub(crate) struct Lanes {
     closed: AtomicBool,
     slow_runs: SlowRuns,
     broken_sessions: AtomicU32,
-    attention: Attention,
+    watch_signal: WatchSignal,
 }
 
 /// Counts runs that were much slower than those of a local model should be.
@@ -48,7 +48,7 @@ impl SlowRuns {
         Self { in_a_row: AtomicU32::new(0), accepted }
     }
 
-    pub(super) fn note(&self, took: Duration, rows: usize) {
+    pub(super) fn record(&self, took: Duration, rows: usize) {
         if took / u32::try_from(rows.max(1)).unwrap_or(u32::MAX) < SLOW_ROW {
             if self.in_a_row.load(Relaxed) > 0 {
                 self.in_a_row.store(0, Relaxed);
@@ -79,7 +79,7 @@ impl Lanes {
             closed: AtomicBool::new(false),
             slow_runs: SlowRuns::new(may_be_slow),
             broken_sessions: AtomicU32::new(0),
-            attention: Attention::default(),
+            watch_signal: WatchSignal::default(),
         })
     }
 
@@ -89,7 +89,7 @@ impl Lanes {
         if self.closed.load(Relaxed) {
             return None;
         }
-        let index = core::here()?;
+        let index = core::current()?;
         Some((self.lanes.get(index)?, (index < self.cores).then_some(&self.slow_runs)))
     }
 
@@ -99,11 +99,11 @@ impl Lanes {
         &self,
         version: &ServedVersion,
         arrival: &Arrival,
-    ) -> Result<Answer, InferError> {
+    ) -> Result<TimedResponse, InferError> {
         let is_usual = self.slow_runs.accepted || version.usual_size.has(&arrival.request);
         match self.here().filter(|_| is_usual) {
             Some((lane, slow_runs)) => {
-                self.attention.ask();
+                self.watch_signal.request();
                 lane.answer(version, slow_runs, arrival).await
             }
             None => version.queue.answer(arrival).await,
@@ -112,14 +112,14 @@ impl Lanes {
 
     /// Sets the callback for a request that finds the lanes unwatched. It must soon lead to a call of
     /// [`Lanes::watch`]. Only the first callback is kept.
-    pub(crate) fn call_when_used(&self, call: impl Fn() + Send + Sync + 'static) {
-        self.attention.call_when_used(call);
+    pub(crate) fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
+        self.watch_signal.on_use(call);
     }
 
     /// Returns, after a look, whether another one is needed soon. If not, the next request calls the
     /// callback.
-    pub(crate) fn need_another_look(&self) -> bool {
-        self.attention.goes_on(self.are_busy())
+    pub(crate) fn needs_check(&self) -> bool {
+        self.watch_signal.needs_check(self.are_busy())
     }
 
     /// Ends runs that take too long, and returns the lanes that need a new session. Must be called regularly
@@ -163,7 +163,7 @@ impl Lanes {
                     version.queue.adopt(version.after_ended_run(lane.slot.close()));
                     self.close(version, "a run had to be ended");
                 }
-            } else if lane.is_held_up() {
+            } else if lane.is_stalled() {
                 // All requests on this core wait. A dedicated instance blocks no others.
                 version.queue.adopt(lane.slot.close());
                 self.close(version, "a run held its core up for too long and is begun anew");
@@ -240,15 +240,15 @@ mod tests {
     fn many_slow_runs_in_a_row_are_too_many_and_one_fast_run_forgives_them() {
         let runs = SlowRuns::new(false);
         for _ in 0..4 {
-            runs.note(SLOW, 1);
+            runs.record(SLOW, 1);
         }
         assert!(!runs.too_many());
-        runs.note(SLOW, 8);
+        runs.record(SLOW, 8);
         for _ in 0..4 {
-            runs.note(SLOW, 1);
+            runs.record(SLOW, 1);
         }
         assert!(!runs.too_many(), "a large batch is no slow row");
-        runs.note(SLOW, 1);
+        runs.record(SLOW, 1);
         assert!(runs.too_many());
     }
 
@@ -256,7 +256,7 @@ mod tests {
     fn who_asks_for_local_gets_it_however_slow() {
         let runs = SlowRuns::new(true);
         for _ in 0..100 {
-            runs.note(SLOW, 1);
+            runs.record(SLOW, 1);
         }
         assert!(!runs.too_many());
     }

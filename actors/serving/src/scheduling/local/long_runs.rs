@@ -13,19 +13,18 @@ const LONG: Duration = Duration::from_millis(80);
 /// The run that was last seen on one core.
 #[derive(Debug, Default)]
 pub(super) struct LongRuns {
-    seen: Option<Sighting>,
+    seen: Option<Observation>,
 }
 
 #[derive(Debug)]
-struct Sighting {
+struct Observation {
     /// Start of the run, which identifies it.
     run: Instant,
     first: Instant,
 }
 
 impl LongRuns {
-    /// Whether a run is in progress and is a long one.
-    pub(super) fn look(&mut self, running_since: Option<Instant>, now: Instant) -> bool {
+    pub(super) fn evaluate(&mut self, running_since: Option<Instant>, now: Instant) -> bool {
         let Some(run) = running_since else {
             self.seen = None;
             return false;
@@ -33,7 +32,7 @@ impl LongRuns {
         match &self.seen {
             Some(seen) if seen.run == run => now.saturating_duration_since(seen.first) >= LONG,
             _ => {
-                self.seen = Some(Sighting { run, first: now });
+                self.seen = Some(Observation { run, first: now });
                 false
             }
         }
@@ -49,8 +48,8 @@ mod tests {
     #[test]
     fn a_run_that_goes_on_from_look_to_look_is_long() {
         let (mut runs, began) = (LongRuns::default(), Instant::now());
-        assert!(!runs.look(Some(began), began + SHORT));
-        assert!(runs.look(Some(began), began + SHORT + LOOK_EVERY));
+        assert!(!runs.evaluate(Some(began), began + SHORT));
+        assert!(runs.evaluate(Some(began), began + SHORT + LOOK_EVERY));
     }
 
     #[test]
@@ -58,7 +57,7 @@ mod tests {
         let (mut runs, began) = (LongRuns::default(), Instant::now());
         for look in 1..100 {
             let now = began + look * LOOK_EVERY;
-            assert!(!runs.look(Some(now - SHORT), now));
+            assert!(!runs.evaluate(Some(now - SHORT), now));
         }
     }
 
@@ -67,8 +66,8 @@ mod tests {
         let (mut runs, began) = (LongRuns::default(), Instant::now());
         let after_the_pause = began + Duration::from_secs(3);
         // The missed looks follow in quick succession.
-        assert!(!runs.look(Some(began), after_the_pause));
-        assert!(!runs.look(Some(began), after_the_pause + SHORT));
-        assert!(!runs.look(None, after_the_pause + LOOK_EVERY));
+        assert!(!runs.evaluate(Some(began), after_the_pause));
+        assert!(!runs.evaluate(Some(began), after_the_pause + SHORT));
+        assert!(!runs.evaluate(None, after_the_pause + LOOK_EVERY));
     }
 }

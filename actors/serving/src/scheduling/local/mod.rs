@@ -15,5 +15,5 @@ mod usual_size;
 
 pub(crate) use lanes::Lanes;
 pub(crate) use long_runs::LOOK_EVERY;
-pub(crate) use mode::{Facts, Mode, choose};
+pub(crate) use mode::{Mode, ModeInput, choose};
 pub(crate) use usual_size::UsualSize;

@@ -25,9 +25,8 @@ pub(crate) enum Mode {
     Dedicated,
 }
 
-/// Facts that the decision depends on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Facts {
+pub(crate) struct ModeInput {
     /// Time of the best run of one row; `None` if it could not be measured.
     pub one_row: Option<Duration>,
     /// Time of the best run with as many rows as a core would run together.
@@ -42,7 +41,7 @@ pub(crate) struct Facts {
     pub on_gpu: bool,
 }
 
-pub(crate) fn choose(settings: &VersionSettings, facts: Facts) -> Mode {
+pub(crate) fn choose(settings: &VersionSettings, facts: ModeInput) -> Mode {
     let can_be_local = facts.cores > 0 && !facts.on_gpu;
     let local = match settings.mode {
         InstanceMode::Dedicated => false,
@@ -61,7 +60,7 @@ fn is_as_a_core_runs(settings: &VersionSettings) -> bool {
         && settings.priority_levels <= 1
 }
 
-fn is_small_and_fast(facts: Facts) -> bool {
+fn is_small_and_fast(facts: ModeInput) -> bool {
     let fast = facts.one_row.is_some_and(|time| time <= ROW_TIME_MAX)
         && facts.full_batch.is_some_and(|time| time <= SHORT_RUN);
     let sessions = if facts.shared { 1 } else { facts.cores as u64 };
@@ -72,7 +71,7 @@ fn is_small_and_fast(facts: Facts) -> bool {
 mod tests {
     use super::*;
 
-    const TINY: Facts = Facts {
+    const TINY: ModeInput = ModeInput {
         one_row: Some(Duration::from_micros(3)),
         full_batch: Some(Duration::from_micros(5)),
         file_bytes: 3_000,
@@ -81,14 +80,14 @@ mod tests {
         on_gpu: false,
     };
 
-    fn auto(facts: Facts) -> Mode {
+    fn auto(facts: ModeInput) -> Mode {
         choose(&VersionSettings::default(), facts)
     }
 
     #[test]
     fn a_small_fast_model_is_local() {
         assert_eq!(auto(TINY), Mode::Local);
-        let mlp = Facts {
+        let mlp = ModeInput {
             one_row: Some(Duration::from_micros(84)),
             full_batch: Some(Duration::from_micros(123)),
             file_bytes: 6_400_000,
@@ -99,29 +98,29 @@ mod tests {
 
     #[test]
     fn a_slow_row_or_a_slow_batch_is_dedicated() {
-        let slow_row = Facts { one_row: Some(Duration::from_micros(501)), ..TINY };
+        let slow_row = ModeInput { one_row: Some(Duration::from_micros(501)), ..TINY };
         assert_eq!(auto(slow_row), Mode::Dedicated);
-        let slow_batch = Facts { full_batch: Some(Duration::from_micros(2_001)), ..TINY };
+        let slow_batch = ModeInput { full_batch: Some(Duration::from_micros(2_001)), ..TINY };
         assert_eq!(auto(slow_batch), Mode::Dedicated);
     }
 
     #[test]
     fn what_could_not_be_measured_is_dedicated() {
-        assert_eq!(auto(Facts { one_row: None, ..TINY }), Mode::Dedicated);
-        assert_eq!(auto(Facts { full_batch: None, ..TINY }), Mode::Dedicated);
+        assert_eq!(auto(ModeInput { one_row: None, ..TINY }), Mode::Dedicated);
+        assert_eq!(auto(ModeInput { full_batch: None, ..TINY }), Mode::Dedicated);
     }
 
     #[test]
     fn the_size_counts_once_per_session() {
-        let hundred_megabytes = Facts { file_bytes: 100 << 20, ..TINY };
+        let hundred_megabytes = ModeInput { file_bytes: 100 << 20, ..TINY };
         assert_eq!(auto(hundred_megabytes), Mode::Local);
-        assert_eq!(auto(Facts { cores: 64, ..hundred_megabytes }), Mode::Dedicated);
-        assert_eq!(auto(Facts { cores: 64, shared: true, ..hundred_megabytes }), Mode::Local);
+        assert_eq!(auto(ModeInput { cores: 64, ..hundred_megabytes }), Mode::Dedicated);
+        assert_eq!(auto(ModeInput { cores: 64, shared: true, ..hundred_megabytes }), Mode::Local);
     }
 
     #[test]
     fn the_setting_has_the_last_word() {
-        let slow = Facts { one_row: Some(Duration::from_millis(9)), ..TINY };
+        let slow = ModeInput { one_row: Some(Duration::from_millis(9)), ..TINY };
         let local = VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() };
         assert_eq!(choose(&local, slow), Mode::Local);
         let dedicated = VersionSettings { mode: InstanceMode::Dedicated, ..VersionSettings::default() };
@@ -131,8 +130,8 @@ mod tests {
     #[test]
     fn without_cores_or_on_a_graphics_processor_there_is_no_local() {
         let local = VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() };
-        assert_eq!(choose(&local, Facts { cores: 0, ..TINY }), Mode::Dedicated);
-        assert_eq!(choose(&local, Facts { on_gpu: true, ..TINY }), Mode::Dedicated);
+        assert_eq!(choose(&local, ModeInput { cores: 0, ..TINY }), Mode::Dedicated);
+        assert_eq!(choose(&local, ModeInput { on_gpu: true, ..TINY }), Mode::Dedicated);
     }
 
     #[test]

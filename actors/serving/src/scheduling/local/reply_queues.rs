@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::core;
 use crate::InferError;
-use crate::answer::Answer;
+use crate::timed_response::TimedResponse;
 
 /// Cores beyond this number get their answers one by one.
 const CORES_MAX: usize = 256;
@@ -19,8 +19,8 @@ static QUEUES: [ReplyQueue; CORES_MAX] = [const { ReplyQueue::new() }; CORES_MAX
 
 /// An answer with the channel to its caller.
 struct Reply {
-    caller: oneshot::Sender<Result<Answer, InferError>>,
-    answer: Answer,
+    caller: oneshot::Sender<Result<TimedResponse, InferError>>,
+    answer: TimedResponse,
 }
 
 impl Reply {
@@ -81,7 +81,7 @@ impl Drop for Served {
 /// Sends the answers that other threads have left for the requests of this core. Must be spawned on the core
 /// itself, and never ends.
 pub async fn send_replies() {
-    let Some(queue) = core::here().and_then(|index| QUEUES.get(index)) else { return };
+    let Some(queue) = core::current().and_then(|index| QUEUES.get(index)) else { return };
     let _served = Served::open(queue);
     poll_fn(|context| {
         queue.waker.register(context.waker());
@@ -103,12 +103,14 @@ impl RunReplies {
     pub(crate) fn add(
         &mut self,
         home: Option<usize>,
-        reply: oneshot::Sender<Result<Answer, InferError>>,
-        answer: Answer,
+        reply: oneshot::Sender<Result<TimedResponse, InferError>>,
+        answer: TimedResponse,
     ) {
         let reply = Reply { caller: reply, answer };
         match home {
-            Some(home) if home < CORES_MAX && core::here() != Some(home) => self.replies.push((home, reply)),
+            Some(home) if home < CORES_MAX && core::current() != Some(home) => {
+                self.replies.push((home, reply))
+            }
             _ => reply.send(),
         }
     }
@@ -136,10 +138,10 @@ mod tests {
 
     use super::*;
 
-    type Replies = Vec<oneshot::Receiver<Result<Answer, InferError>>>;
+    type Replies = Vec<oneshot::Receiver<Result<TimedResponse, InferError>>>;
 
-    fn answer(number: usize) -> Answer {
-        Answer {
+    fn answer(number: usize) -> TimedResponse {
+        TimedResponse {
             response: ModelInferResponse { id: number.to_string(), ..ModelInferResponse::default() },
             queue: Duration::ZERO,
             compute_input: Duration::ZERO,
@@ -164,7 +166,7 @@ mod tests {
     }
 
     fn ids(replies: &mut Replies) -> Vec<Option<String>> {
-        let id = |reply: &mut oneshot::Receiver<Result<Answer, InferError>>| match reply.try_recv() {
+        let id = |reply: &mut oneshot::Receiver<Result<TimedResponse, InferError>>| match reply.try_recv() {
             Ok(answer) => Some(answer.unwrap().response.id),
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Closed) => panic!("an answer was lost"),

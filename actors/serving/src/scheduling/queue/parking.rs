@@ -39,7 +39,7 @@ impl RequestQueue {
         if may_park {
             state.parked.push(instance);
         }
-        let another_will_look = is_open && state.parked.len() < state.crew.instances;
+        let another_will_look = is_open && state.parked.len() < state.parallelism.instances;
         let refused = if another_will_look { Vec::new() } else { state.waiting.take_all() };
         drop(state);
         refuse_all(refused, reason);

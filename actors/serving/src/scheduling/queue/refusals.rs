@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::time_limits::TooShort;
+use super::time_limits::DeadlineTooShort;
 
 use crate::InferError;
 use crate::error::Overload;
-use crate::scheduling::load_gate::TooLong;
+use crate::scheduling::load_gate::WaitTooLong;
 
 /// Limits for the delay that a refusal recommends before the next attempt.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(1);
@@ -18,16 +18,16 @@ pub(super) fn full(model: &str, max_requests: usize, retry_after: Duration) -> I
     overloaded(Overload::QueueFull, text, retry_after)
 }
 
-pub(super) fn waits_too_long(model: &str, too_long: TooLong, retry_after: Duration) -> InferError {
-    let TooLong { wait, bound } = too_long;
+pub(super) fn waits_too_long(model: &str, too_long: WaitTooLong, retry_after: Duration) -> InferError {
+    let WaitTooLong { wait, bound } = too_long;
     let text = format!(
         "the queue of model '{model}' is too long: a request would wait {wait:.1?}, at most {bound:.1?} is allowed; try again later"
     );
     overloaded(Overload::QueueTime, text, retry_after)
 }
 
-pub(super) fn not_in_time(model: &str, too_short: TooShort) -> InferError {
-    let TooShort { needed, left } = too_short;
+pub(super) fn not_in_time(model: &str, too_short: DeadlineTooShort) -> InferError {
+    let DeadlineTooShort { needed, left } = too_short;
     let text = format!(
         "model '{model}' has no time for the request: it may need {needed:.1?}, {left:.1?} are left; it was not queued"
     );

@@ -24,16 +24,21 @@ fn request(id: &str) -> Arc<CheckedRequest> {
     })
 }
 
-type Answered = oneshot::Receiver<Result<Answer, InferError>>;
+type Answered = oneshot::Receiver<Result<TimedResponse, InferError>>;
 
-const ONE_CLASS: RequestTerms = RequestTerms { class: 1, timeout: None };
+const ONE_CLASS: QueuePolicy = QueuePolicy { class: 1, timeout: None };
 
 fn new_queue(max_requests: usize) -> RequestQueue {
-    let crew = Crew { instances: 1, max_rows: 1 };
-    RequestQueue::new(QueueRules { model: "m".into(), max_requests, max_time: QueueTime::Adaptive, crew })
+    let parallelism = Parallelism { instances: 1, max_rows: 1 };
+    RequestQueue::new(QueueRules {
+        model: "m".into(),
+        max_requests,
+        max_time: QueueTime::Adaptive,
+        parallelism,
+    })
 }
 
-fn arrival(id: &str, terms: RequestTerms, deadline: Option<Instant>) -> Arrival {
+fn arrival(id: &str, terms: QueuePolicy, deadline: Option<Instant>) -> Arrival {
     Arrival { request: request(id), check: Duration::ZERO, terms, deadline, kind: ArrivalKind::Asked }
 }
 
@@ -42,7 +47,7 @@ fn push(queue: &RequestQueue, id: &str, deadline: Option<Instant>) -> Result<Ans
 }
 
 fn push_class(queue: &RequestQueue, id: &str, class: u32) -> Result<Answered, InferError> {
-    push_arrival(queue, arrival(id, RequestTerms { class, timeout: None }, None))
+    push_arrival(queue, arrival(id, QueuePolicy { class, timeout: None }, None))
 }
 
 /// Queues a request whose caller waits for ever.
@@ -53,11 +58,11 @@ fn push_arrival(queue: &RequestQueue, arrival: Arrival) -> Result<Answered, Infe
     Ok(answered)
 }
 
-fn ids(jobs: &[Job]) -> Vec<&str> {
+fn ids(jobs: &[QueuedRequest]) -> Vec<&str> {
     jobs.iter().map(|job| job.request.id.as_str()).collect()
 }
 
-fn take(queue: &RequestQueue) -> Vec<Job> {
+fn take(queue: &RequestQueue) -> Vec<QueuedRequest> {
     queue.take(NO_DELAY, || false).expect("there is work")
 }
 
@@ -69,8 +74,8 @@ fn requests_leave_in_order_and_come_back_to_their_places() {
     assert_eq!(ids(&first), ["a", "b"]);
     let second = take(&queue);
     assert_eq!(ids(&second), ["c", "d"]);
-    queue.put_back(second);
-    queue.put_back(first);
+    queue.requeue(second);
+    queue.requeue(first);
     assert_eq!(ids(&take(&queue)), ["a", "b"]);
     assert_eq!(ids(&take(&queue)), ["c", "d"]);
 }
@@ -83,7 +88,7 @@ fn the_bound_holds_for_new_requests_and_not_for_those_that_come_back() {
     assert_eq!(refusal.to_string(), "the queue of model 'm' is full (2 requests wait); try again later");
     let taken = take(&queue);
     let _more: Vec<Answered> = ["d", "e"].map(|id| push(&queue, id, None).unwrap()).into();
-    queue.put_back(taken);
+    queue.requeue(taken);
     assert_eq!(queue.len(), 4);
 }
 
@@ -97,7 +102,7 @@ fn refusal(outcome: Result<Answered, InferError>) -> (Overload, Duration) {
 #[test]
 fn the_advice_to_try_again_follows_the_pace_of_the_runs() {
     let queue = new_queue(2);
-    queue.note_run(Duration::from_secs(2), Measured::Rows(1));
+    queue.record_run(Duration::from_secs(2), TimingScope::Rows(1));
     let _answers: Vec<Answered> = ["a", "b"].map(|id| push(&queue, id, None).unwrap()).into();
     assert_eq!(refusal(push(&queue, "c", None)), (Overload::QueueFull, Duration::from_secs(2)));
 }
@@ -105,10 +110,11 @@ fn the_advice_to_try_again_follows_the_pace_of_the_runs() {
 #[test]
 fn a_version_that_loses_batching_lets_as_many_requests_wait_as_before() {
     let capacity = |max_time, max_rows, assumed_rows| {
-        let crew = Crew { instances: 1, max_rows };
-        let queue = RequestQueue::new(QueueRules { model: "m".into(), max_requests: 1_024, max_time, crew });
+        let parallelism = Parallelism { instances: 1, max_rows };
+        let queue =
+            RequestQueue::new(QueueRules { model: "m".into(), max_requests: 1_024, max_time, parallelism });
         let queue = queue.with_capacity_of_batches(assumed_rows);
-        queue.note_run(Duration::from_millis(100), Measured::Rows(max_rows));
+        queue.record_run(Duration::from_millis(100), TimingScope::Rows(max_rows));
         std::iter::from_fn(|| push(&queue, "a", None).ok()).collect::<Vec<_>>().len()
     };
     let batched = capacity(QueueTime::Adaptive, 64, 1);
@@ -125,7 +131,7 @@ fn the_most_urgent_leave_first_and_within_a_class_the_first() {
     let first = take(&queue);
     assert_eq!(ids(&first), ["b", "d"]);
     assert_eq!(ids(&take(&queue)), ["c", "f"]);
-    queue.put_back(first);
+    queue.requeue(first);
     assert_eq!(ids(&take(&queue)), ["b", "d"]);
     assert_eq!(ids(&take(&queue)), ["a", "e"]);
 }
@@ -173,7 +179,7 @@ fn the_least_urgent_starve_for_sixteen_batches_and_no_longer() {
 #[test]
 fn what_could_not_be_answered_in_time_is_refused_at_once_with_the_time_that_is_short() {
     let queue = new_queue(100);
-    queue.note_run(Duration::from_secs(10), Measured::Rows(1));
+    queue.record_run(Duration::from_secs(10), TimingScope::Rows(1));
     let now = Instant::now();
     let _waiting: Vec<Answered> = (0..3).map(|_| push(&queue, "w", None).unwrap()).collect();
     // The request would wait for 30 s and run for 10 s, and both may take half as long again.
@@ -182,20 +188,20 @@ fn what_could_not_be_answered_in_time_is_refused_at_once_with_the_time_that_is_s
     assert!(retry_after >= Duration::from_secs(10), "{retry_after:?}");
     assert!(push(&queue, "y", Some(now + Duration::from_secs(70))).is_ok());
     // A timeout covers only the wait, which is 40 s by now.
-    let timeout = |seconds| RequestTerms { class: 1, timeout: Some(Duration::from_secs(seconds)) };
+    let timeout = |seconds| QueuePolicy { class: 1, timeout: Some(Duration::from_secs(seconds)) };
     assert_eq!(refusal(push_arrival(&queue, arrival("z", timeout(39), None))).0, Overload::Deadline);
     assert!(push_arrival(&queue, arrival("z", timeout(41), None)).is_ok());
     // Less urgent requests do not delay this one.
-    let urgent = RequestTerms { class: 0, timeout: Some(Duration::from_secs(1)) };
+    let urgent = QueuePolicy { class: 0, timeout: Some(Duration::from_secs(1)) };
     assert!(push_arrival(&queue, arrival("urgent", urgent, None)).is_ok());
 }
 
 #[test]
 fn what_a_probe_takes_says_nothing_of_requests() {
     let queue = new_queue(10_000);
-    queue.note_run(Duration::from_millis(100), Measured::Rows(1));
+    queue.record_run(Duration::from_millis(100), TimingScope::Rows(1));
     for _ in 0..50 {
-        queue.note_run(Duration::from_micros(10), Measured::Nothing);
+        queue.record_run(Duration::from_micros(10), TimingScope::Nothing);
     }
     let answers = (0..100).map(|_| push(&queue, "a", None)).take_while(Result::is_ok).count();
     assert_eq!(answers, 39, "as many as runs of a tenth of a second allow");
@@ -204,14 +210,14 @@ fn what_a_probe_takes_says_nothing_of_requests() {
 #[test]
 fn an_estimate_never_keeps_a_request_from_an_idle_queue() {
     let queue = new_queue(10);
-    queue.note_run(Duration::from_secs(3_600), Measured::Rows(1));
+    queue.record_run(Duration::from_secs(3_600), TimingScope::Rows(1));
     assert!(push(&queue, "a", Some(Instant::now() + Duration::from_secs(1))).is_ok());
 }
 
 #[test]
 fn the_queue_is_bounded_in_time_as_well() {
     let queue = new_queue(10_000);
-    queue.note_run(Duration::from_millis(100), Measured::Rows(1));
+    queue.record_run(Duration::from_millis(100), TimingScope::Rows(1));
     let mut answers = Vec::new();
     let refused = loop {
         match push(&queue, "a", None) {
@@ -230,7 +236,7 @@ fn the_queue_is_bounded_in_time_as_well() {
 #[test]
 fn a_timeout_that_passes_is_named_with_the_wait() {
     let queue = new_queue(10);
-    let timeout = RequestTerms { class: 1, timeout: Some(Duration::from_millis(1)) };
+    let timeout = QueuePolicy { class: 1, timeout: Some(Duration::from_millis(1)) };
     let far = Some(Instant::now() + Duration::from_secs(60));
     let mut late = push_arrival(&queue, arrival("late", timeout, far)).unwrap();
     let passed = Instant::now() + Duration::from_millis(1);
@@ -290,13 +296,13 @@ fn a_pause_ends_when_its_time_is_over() {
 fn nobody_waits_for_others_until_it_is_too_late() {
     const TIME: Duration = Duration::from_secs(30);
     let limits = BatchLimits { max_rows: 2, max_bytes: None, max_delay: Duration::from_secs(3_600) };
-    let timeout = RequestTerms { class: 1, timeout: Some(TIME) };
+    let timeout = QueuePolicy { class: 1, timeout: Some(TIME) };
     let deadline = Some(Instant::now() + TIME);
     let probe = Arrival { kind: ArrivalKind::Probe, ..arrival("c", ONE_CLASS, None) };
     for hurried in [arrival("a", timeout, None), arrival("b", ONE_CLASS, deadline), probe] {
         let queue = new_queue(10);
         // A run takes nearly all of this time.
-        queue.note_run(TIME - Duration::from_millis(200), Measured::Rows(1));
+        queue.record_run(TIME - Duration::from_millis(200), TimingScope::Rows(1));
         let id = hurried.request.id.clone();
         let mut answer = push_arrival(&queue, hurried).unwrap();
         assert_eq!(ids(&queue.take(limits, || false).unwrap()), [id.as_str()]);
@@ -322,12 +328,12 @@ fn failing_answers_everyone_with_the_reason() {
     let limits = BatchLimits { max_rows: 1, max_bytes: None, max_delay: Duration::ZERO };
     let first = queue.take(limits, || false).unwrap();
     queue.fail("it is broken");
-    let unavailable = |answer: Result<Result<Answer, InferError>, _>| match answer {
+    let unavailable = |answer: Result<Result<TimedResponse, InferError>, _>| match answer {
         Ok(Err(InferError::Unavailable(text))) => text,
         other => panic!("{other:?}"),
     };
     assert_eq!(unavailable(taken_answer.try_recv()), "it is broken");
-    queue.put_back(first);
+    queue.requeue(first);
     assert_eq!(unavailable(waiting.try_recv()), "it is broken");
     assert!(matches!(push(&queue, "c", None), Err(InferError::Unavailable(text)) if text == "it is broken"));
     assert!(queue.take(NO_DELAY, || false).is_none());
@@ -342,7 +348,7 @@ fn who_has_run_before_all_is_given_up_is_not_sent_on() {
     taken[0].lost_instances = 1;
     taken[1].alone = true;
     queue.fail("it is broken");
-    queue.put_back(taken);
+    queue.requeue(taken);
     for answer in &mut answers {
         let answer = answer.try_recv().unwrap();
         assert!(matches!(&answer, Err(InferError::Internal(text)) if text == "it is broken"), "{answer:?}");
@@ -365,8 +371,9 @@ fn an_idle_taker_is_woken_to_stop() {
 /// Recent runs were large, so a single request calls no instance at once. But the busy instance hangs.
 #[tokio::test]
 async fn a_request_is_not_left_to_an_instance_that_hangs() {
-    let crew = Crew { instances: 2, max_rows: 2 };
-    let rules = QueueRules { model: "m".into(), max_requests: 100, max_time: QueueTime::Adaptive, crew };
+    let parallelism = Parallelism { instances: 2, max_rows: 2 };
+    let rules =
+        QueueRules { model: "m".into(), max_requests: 100, max_time: QueueTime::Adaptive, parallelism };
     let queue = Arc::new(RequestQueue::new(rules));
     for _ in 0..100 {
         let _answers = ["a", "b"].map(|id| push(&queue, id, None).unwrap());

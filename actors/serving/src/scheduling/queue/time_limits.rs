@@ -15,7 +15,7 @@ pub(crate) struct TimeLimits {
 
 /// Time that a request would need, and the time that it has left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TooShort {
+pub(crate) struct DeadlineTooShort {
     pub needed: Duration,
     pub left: Duration,
 }
@@ -36,7 +36,7 @@ impl TimeLimits {
 
     /// Whether there is time for a new request that waits for `wait` and whose run takes `run`. A request
     /// that need not wait is always accepted; otherwise a wrong estimate would never be corrected.
-    pub(crate) fn allow(&self, wait: Duration, run: Duration) -> Result<(), TooShort> {
+    pub(crate) fn allow(&self, wait: Duration, run: Duration) -> Result<(), DeadlineTooShort> {
         if wait.is_zero() {
             return Ok(());
         }
@@ -44,7 +44,7 @@ impl TimeLimits {
         let needs = [(self.timeout, wait), (to_answer, at_worst(wait.saturating_add(run)))];
         for (left, needed) in needs {
             if let Some(left) = left.filter(|left| needed > *left) {
-                return Err(TooShort { needed, left });
+                return Err(DeadlineTooShort { needed, left });
             }
         }
         Ok(())

@@ -3,17 +3,17 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::{ArrivalKind, BatchLimits, Job};
+use super::{ArrivalKind, BatchLimits, QueuedRequest};
 use crate::scheduling::batcher;
 
 /// Sorted by class and id, in ascending order.
 #[derive(Default)]
-pub(super) struct Waiting {
-    jobs: VecDeque<Job>,
+pub(super) struct WaitList {
+    jobs: VecDeque<QueuedRequest>,
     rows: usize,
 }
 
-impl Waiting {
+impl WaitList {
     pub(super) fn len(&self) -> usize {
         self.jobs.len()
     }
@@ -23,7 +23,7 @@ impl Waiting {
     }
 
     /// Inserts the request behind those that are more urgent or came earlier.
-    pub(super) fn insert(&mut self, job: Job) {
+    pub(super) fn insert(&mut self, job: QueuedRequest) {
         self.rows += job.request.rows;
         let place = place_of(&job);
         if self.jobs.back().is_none_or(|last| place_of(last) < place) {
@@ -68,7 +68,7 @@ impl Waiting {
     /// Latest time until which all requests can wait for others to share their run of length `run`. A probe
     /// waits for no others, and a copy sets no limit.
     pub(super) fn earliest_join_by(&self, run: Duration) -> Option<Instant> {
-        let join_by = |job: &Job| match job.kind {
+        let join_by = |job: &QueuedRequest| match job.kind {
             ArrivalKind::Probe => Some(job.queued_at),
             ArrivalKind::Copy => None,
             _ => job.limits.join_by(run),
@@ -77,7 +77,7 @@ impl Waiting {
     }
 
     /// Removes the newest request of the least urgent class, if that class is less urgent than `class`.
-    pub(super) fn pop_less_urgent_than(&mut self, class: u32) -> Option<Job> {
+    pub(super) fn pop_less_urgent_than(&mut self, class: u32) -> Option<QueuedRequest> {
         let job = self.jobs.pop_back_if(|last| last.class > class)?;
         self.rows -= job.request.rows;
         Some(job)
@@ -85,7 +85,7 @@ impl Waiting {
 
     /// Takes the first request and others that fit with it. With `oldest_first`, the batch begins with the
     /// request that came first, whatever its class.
-    pub(super) fn take_batch(&mut self, limits: BatchLimits, oldest_first: bool) -> Vec<Job> {
+    pub(super) fn take_batch(&mut self, limits: BatchLimits, oldest_first: bool) -> Vec<QueuedRequest> {
         if oldest_first {
             self.bring_oldest_to_front();
         }
@@ -110,12 +110,12 @@ impl Waiting {
         batcher::rows_ready(&self.jobs, max_rows)
     }
 
-    pub(super) fn take_all(&mut self) -> Vec<Job> {
+    pub(super) fn take_all(&mut self) -> Vec<QueuedRequest> {
         self.rows = 0;
         Vec::from(std::mem::take(&mut self.jobs))
     }
 }
 
-fn place_of(job: &Job) -> (u32, u64) {
+fn place_of(job: &QueuedRequest) -> (u32, u64) {
     (job.class, job.id)
 }

@@ -50,7 +50,7 @@ fn difference_of(
     live: Vec<u8>,
     shadow: Vec<u8>,
     rule: Agreement,
-) -> Option<Difference> {
+) -> Option<OutputMismatch> {
     let verdicts = compare(
         &answer(&[("y", datatype, shape, live)]),
         &answer(&[("y", datatype, shape, shadow)]),
@@ -65,8 +65,8 @@ fn first_difference(shape: &[i64], live: &[f32], shadow: &[f32], rule: Agreement
     difference_of("FP32", shape, fp32(live), fp32(shadow), rule).map(index_of)
 }
 
-fn index_of(difference: Difference) -> usize {
-    let Difference::Values { index, .. } = difference else { panic!("{difference}") };
+fn index_of(difference: OutputMismatch) -> usize {
+    let OutputMismatch::Values { index, .. } = difference else { panic!("{difference}") };
     index
 }
 
@@ -173,7 +173,7 @@ fn every_numeric_type_is_held_against_the_tolerance() {
     for (datatype, live, near, far) in cases {
         let of = |shadow: &Vec<u8>| difference_of(datatype, &[1], live.clone(), shadow.clone(), one);
         assert_eq!(of(near), None, "{datatype}");
-        assert!(matches!(of(far), Some(Difference::Values { index: 0, .. })), "{datatype}");
+        assert!(matches!(of(far), Some(OutputMismatch::Values { index: 0, .. })), "{datatype}");
     }
 }
 

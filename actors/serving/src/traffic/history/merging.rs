@@ -10,7 +10,7 @@ use starling_proto::peer::piece::{Stream, Version};
 
 use crate::routing::routing_table::VersionId;
 use crate::traffic::latency_sketch::LatencySketch;
-use crate::traffic::windows::{ByVersion, Recent};
+use crate::traffic::windows::{ByVersion, WindowCounts};
 
 /// Most versions of one piece.
 pub(super) const VERSIONS_MAX: usize = 256;
@@ -54,7 +54,7 @@ pub(super) fn busiest(counts: ByVersion) -> (Vec<Version>, bool) {
         counts.sort_by_key(|(_, recent)| Reverse(recent.requests));
         counts.truncate(VERSIONS_MAX);
     }
-    let version = |(id, recent): (VersionId, Recent)| Version {
+    let version = |(id, recent): (VersionId, WindowCounts)| Version {
         model_id: id.model_id,
         ordinal: id.ordinal.get(),
         requests: recent.requests,
@@ -67,15 +67,15 @@ pub(super) fn busiest(counts: ByVersion) -> (Vec<Version>, bool) {
 }
 
 /// Reads the counts of a version. Its latencies are those of [`LatencySketch::unpack`].
-pub fn counted(version: &Version) -> (VersionId, Recent) {
+pub fn counted(version: &Version) -> (VersionId, WindowCounts) {
     let id = VersionId { model_id: version.model_id, ordinal: Ordinal::new(version.ordinal) };
-    let recent = Recent {
+    let recent = WindowCounts {
         requests: version.requests,
         answered: version.answered,
         errors: version.errors,
         turned_away: version.turned_away,
         latency: LatencySketch::unpack(&version.latency),
-        ..Recent::default()
+        ..WindowCounts::default()
     };
     (id, recent)
 }

@@ -7,29 +7,29 @@ use starling_proto::peer::node_report::work::Progress;
 use super::merging::{VERSIONS_MAX, counted};
 use super::*;
 use crate::routing::routing_table::VersionId;
-use crate::traffic::windows::Recent;
+use crate::traffic::windows::WindowCounts;
 
 /// A multiple of ten minutes.
 const BEGAN_S: u64 = 1_800_000_000;
 const HOUR_S: u64 = 3_600;
 const MARK: Duration = Duration::from_secs(2);
 
-fn requests(model_id: u64, requests: u64) -> (VersionId, Recent) {
-    let mut recent = Recent { requests, answered: requests, ..Recent::default() };
+fn requests(model_id: u64, requests: u64) -> (VersionId, WindowCounts) {
+    let mut recent = WindowCounts { requests, answered: requests, ..WindowCounts::default() };
     (0..requests).for_each(|_| recent.latency.record(Duration::from_millis(8)));
     (VersionId { model_id, ordinal: Ordinal::new(1) }, recent)
 }
 
 /// Three requests every two seconds.
-fn after(seconds: u64) -> History {
-    let (mut history, came) = (History::default(), ByVersion::from([requests(7, 3)]));
+fn after(seconds: u64) -> TrafficHistory {
+    let (mut history, came) = (TrafficHistory::default(), ByVersion::from([requests(7, 3)]));
     for now_s in (BEGAN_S..BEGAN_S + seconds).step_by(2) {
         history.add(now_s, MARK, &came);
     }
     history
 }
 
-fn ask(history: &History, now_s: u64, span_s: u64, step_s: u64) -> Vec<(u64, u64, u64)> {
+fn ask(history: &TrafficHistory, now_s: u64, span_s: u64, step_s: u64) -> Vec<(u64, u64, u64)> {
     let request = PiecesRequest {
         now_s,
         from_s: now_s.saturating_sub(span_s),
@@ -58,8 +58,8 @@ fn steps_begin_at_multiples_of_their_length_and_the_newest_is_over() {
         (BEGAN_S + 5, 0, 0, BEGAN_S - 60, 60, 1),
         (0, HOUR_S, 120, 0, 60, 60),
     ] {
-        let steps = Steps::until(now_s, span_s, points);
-        assert_eq!(steps, Steps { start_s, step_s, count }, "{span_s} s in {points} points");
+        let steps = PlotSteps::until(now_s, span_s, points);
+        assert_eq!(steps, PlotSteps { start_s, step_s, count }, "{span_s} s in {points} points");
         assert_eq!(steps.place(start_s + step_s - 1), Some(0));
         assert_eq!(steps.place(steps.end_s()), None);
     }
@@ -112,7 +112,7 @@ fn what_a_clock_that_was_ahead_has_counted_is_forgotten() {
 
 #[test]
 fn the_busiest_versions_are_kept_and_of_the_others_nothing_is_said() {
-    let mut history = History::default();
+    let mut history = TrafficHistory::default();
     let busy = VERSIONS_MAX as u64;
     let came: ByVersion = (1..=busy + 1).map(|model_id| requests(model_id, model_id)).collect();
     history.add(BEGAN_S, MARK, &came);
@@ -133,7 +133,7 @@ fn the_busiest_versions_are_kept_and_of_the_others_nothing_is_said() {
 
 #[test]
 fn rates_are_those_of_the_wanted_models_and_come_without_latencies() {
-    let mut history = History::default();
+    let mut history = TrafficHistory::default();
     history.add(BEGAN_S, MARK, &ByVersion::from([requests(7, 3), requests(8, 5), requests(9, 1)]));
     history.close();
     let request = PiecesRequest {
@@ -153,7 +153,7 @@ fn rates_are_those_of_the_wanted_models_and_come_without_latencies() {
 
 #[test]
 fn machines_are_averaged_and_a_stream_counts_for_the_time_that_it_was_here() {
-    let mut history = History::default();
+    let mut history = TrafficHistory::default();
     let progress = |stream: &str| Progress { uid: 9, stream: stream.to_owned(), ..Progress::default() };
     for (minute, cpu, stream) in
         [(0, Some(0.2), r#"{"perSecond": 100, "lag": 40, "messages": 1}"#), (1, Some(0.4), ""), (2, None, "")]
@@ -161,7 +161,7 @@ fn machines_are_averaged_and_a_stream_counts_for_the_time_that_it_was_here() {
         let machine = Some(Machine { cpu, ..Machine::default() });
         let work = Some(Work { progress: vec![progress(stream)], ..Work::default() });
         history.add(BEGAN_S + minute * 60, MARK, &ByVersion::new());
-        history.note(&NodeReport { machine, work, ..NodeReport::default() });
+        history.record(&NodeReport { machine, work, ..NodeReport::default() });
     }
     history.close();
     let pieces = thinned(history.minutes.values(), 120);
@@ -174,7 +174,7 @@ fn machines_are_averaged_and_a_stream_counts_for_the_time_that_it_was_here() {
 #[test]
 fn quantiles_of_merged_pieces_are_those_of_all_answers() {
     let piece = |millis: &[u64]| {
-        let mut recent = Recent { requests: millis.len() as u64, ..Recent::default() };
+        let mut recent = WindowCounts { requests: millis.len() as u64, ..WindowCounts::default() };
         millis.iter().for_each(|millis| recent.latency.record(Duration::from_millis(*millis)));
         let version = VersionId { model_id: 7, ordinal: Ordinal::new(1) };
         Piece { versions: busiest(ByVersion::from([(version, recent)])).0, ..Piece::default() }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use starling_domain::Ordinal;
-use starling_raft::whole_file;
+use starling_raft::atomic_file;
 
 use crate::VersionKey;
 
@@ -30,7 +30,7 @@ struct Crash {
 
 /// Time until which a version is not loaded, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Rest {
+pub(crate) struct Cooldown {
     pub(crate) until: Instant,
     pub(crate) reason: String,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Rest {
 /// Versions that must rest, because they crashed earlier processes of this node.
 #[derive(Debug, Default)]
 pub struct CrashHistory {
-    rests: BTreeMap<VersionKey, Rest>,
+    rests: BTreeMap<VersionKey, Cooldown>,
 }
 
 impl CrashHistory {
@@ -55,7 +55,7 @@ impl CrashHistory {
         }
         if !text.is_empty() {
             let kept: String = crashes.iter().map(Crash::to_line).collect();
-            if let Err(error) = whole_file::replace(file, |mut file| file.write_all(kept.as_bytes())) {
+            if let Err(error) = atomic_file::replace(file, |mut file| file.write_all(kept.as_bytes())) {
                 tracing::warn!(%error, file = %file.display(), "the list of crashes cannot be written");
             }
         }
@@ -63,7 +63,7 @@ impl CrashHistory {
     }
 
     /// Returns the rest of a version that must not be loaded now; else `None`.
-    pub(crate) fn rest(&self, version: &VersionKey, now: Instant) -> Option<&Rest> {
+    pub(crate) fn cooldown(&self, version: &VersionKey, now: Instant) -> Option<&Cooldown> {
         self.rests.get(version).filter(|rest| rest.until > now)
     }
 }
@@ -98,7 +98,7 @@ fn remembered(text: &str, now: Duration) -> Vec<Crash> {
     crashes.split_off(too_many)
 }
 
-fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<VersionKey, Rest> {
+fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<VersionKey, Cooldown> {
     let mut by_version: BTreeMap<&VersionKey, Vec<&Crash>> = BTreeMap::new();
     for crash in crashes {
         by_version.entry(&crash.version).or_default().push(crash);
@@ -111,7 +111,7 @@ fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<Version
             crashes.len(),
             signal_name(last.signal)
         );
-        Some((version.clone(), Rest { until: instant + left, reason }))
+        Some((version.clone(), Cooldown { until: instant + left, reason }))
     };
     by_version.into_iter().filter_map(rest_of).collect()
 }
@@ -181,12 +181,12 @@ mod tests {
         assert!(!file.exists());
         std::fs::write(&file, "8 digits 3\n11 dig\n8 digits 3\n1 11 digits 3\n").unwrap();
         let history = CrashHistory::open(&file);
-        let rest = history.rest(&version("digits", 3), Instant::now()).unwrap();
+        let rest = history.cooldown(&version("digits", 3), Instant::now()).unwrap();
         assert_eq!(
             rest.reason,
             "it has ended the process of this node 2 times within a day, the last time by SIGFPE; it is tried again later"
         );
-        assert_eq!(history.rest(&version("digits", 3), rest.until), None);
+        assert_eq!(history.cooldown(&version("digits", 3), rest.until), None);
         let kept = std::fs::read_to_string(&file).unwrap();
         let lines: Vec<Vec<&str>> = kept.lines().map(|line| line.split(' ').collect()).collect();
         assert_eq!(lines.len(), 2);

@@ -1,20 +1,20 @@
 //! Handles versions that crash the whole process, because native code reads invalid memory or aborts. The
-//! [`witness`] writes down the version that is at work in that moment. The next process reads it in its
+//! [`marker`] writes down the version that is at work in that moment. The next process reads it in its
 //! [`history`], and does not load that version again at once.
 
 mod history;
-mod witness;
+mod marker;
 
 use std::path::Path;
 
 pub use history::CrashHistory;
-pub(crate) use witness::Suspect;
+pub(crate) use marker::Suspect;
 
 /// Returns the crashes of earlier processes of this node, and lets this process write to the same file. If
 /// that is not possible, nothing is remembered. Blocks for a small file.
 pub(crate) fn watch(file: &Path) -> CrashHistory {
     let history = CrashHistory::open(file);
-    if let Err(error) = witness::call(file) {
+    if let Err(error) = marker::install(file) {
         tracing::warn!(%error, file = %file.display(), "what ends this process will not be known to the next");
     }
     history

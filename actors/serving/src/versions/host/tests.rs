@@ -18,8 +18,8 @@ mod shapes;
 mod threads;
 
 use super::*;
-use crate::answer::Answer;
 use crate::testing::{eventually, fp32_values, int64_bytes, raw_request};
+use crate::timed_response::TimedResponse;
 
 /// Creates a request to `slow_loop`, which takes about 4 µs per trip.
 fn slow(trips: i64) -> ModelInferRequest {
@@ -27,14 +27,14 @@ fn slow(trips: i64) -> ModelInferRequest {
 }
 
 /// Returns the number of trips that `slow_loop` has made, which is its answer.
-fn trips_made(answer: &Answer) -> i64 {
+fn trips_made(answer: &TimedResponse) -> i64 {
     fp32_values(&answer.response.raw_output_contents[0])[0] as i64
 }
 
 fn spawn_infer(
     version: &Arc<LoadedVersion>,
     request: ModelInferRequest,
-) -> tokio::task::JoinHandle<Result<Answer, InferError>> {
+) -> tokio::task::JoinHandle<Result<TimedResponse, InferError>> {
     let version = Arc::clone(version);
     tokio::spawn(async move { version.infer(request, None).await })
 }

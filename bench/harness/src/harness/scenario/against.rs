@@ -2,11 +2,11 @@
 //! anything slower.
 
 use anyhow::{Context, Result};
-use starling_bench::figures::{Asked, Measurement, Row, ratios, spread};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal, LoadSeries, ratios, spread};
+use starling_bench::load::LoadProtocol;
 
-use super::{Bench, Found};
-use crate::harness::contest::Entry;
+use super::{Bench, ScenarioResult};
+use crate::harness::contest::BenchEntry;
 use crate::harness::contestants::{FIRST, Starling, by_default};
 
 const NAME: &str = "against";
@@ -17,42 +17,42 @@ const FORWARDED: &str = "forwarded";
 const CASES: [(&str, usize); 7] =
     [("tiny", 1), ("tiny", 16), ("tiny", 64), ("mlp", 16), ("mlp", 64), (FORWARDED, 1), (FORWARDED, 16)];
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let other = bench.against.as_deref().context("it takes another build: --against BINARY")?;
     let mut other = Starling::start_build(bench, other, NODES)?;
     let mut this = Starling::start(bench, NODES)?;
     let theirs = entries(bench, &mut other, "the other build")?;
     let ours = entries(bench, &mut this, "this build")?;
-    let entries: Vec<Entry> =
+    let entries: Vec<BenchEntry> =
         theirs.into_iter().zip(ours).flat_map(|(theirs, ours)| [theirs, ours]).collect();
     let measurements = bench.alternate_all(NAME, &entries)?;
     let pairs = measurements.as_chunks::<2>().0.iter();
     let rows = CASES.iter().zip(pairs).flat_map(|((model, clients), pair)| compare(model, *clients, pair));
-    Ok(Found { rows: rows.collect(), measurements })
+    Ok(ScenarioResult { rows: rows.collect(), measurements })
 }
 
 /// Measurements of all cases for one build.
-fn entries(bench: &Bench, starling: &mut Starling<'_>, build: &str) -> Result<Vec<Entry>> {
+fn entries(bench: &Bench, starling: &mut Starling<'_>, build: &str) -> Result<Vec<BenchEntry>> {
     starling.serve("tiny", &bench.models.tiny, by_default())?;
     starling.serve("mlp", &bench.models.mlp, by_default())?;
     starling.push(FORWARDED, FIRST, &bench.models.tiny, by_default(), NODES)?;
     let holder = starling.place_on_one(FORWARDED)?;
     let asked = |model: &str| if model == FORWARDED { (holder + 1) % NODES } else { 0 };
     let entry = |(model, clients): (&str, usize)| {
-        let entry = starling.entry(asked(model), Protocol::Grpc, model, clients)?;
-        Ok(Entry { name: format!("{build}, {}", entry.name), ..entry })
+        let entry = starling.entry(asked(model), LoadProtocol::Grpc, model, clients)?;
+        Ok(BenchEntry { name: format!("{build}, {}", entry.name), ..entry })
     };
     CASES.into_iter().map(entry).collect()
 }
 
 /// Accepts a difference between the builds that is no larger than the spread of their rounds.
-fn compare(model: &str, clients: usize, [theirs, ours]: &[Measurement; 2]) -> [Row; 2] {
+fn compare(model: &str, clients: usize, [theirs, ours]: &[LoadSeries; 2]) -> [Figure; 2] {
     let figure = |what| format!("{model}, clients {clients}: {what} / the other build's");
     let (rates, p50s) = (theirs.rates(), theirs.p50s());
-    let rate = Asked::AtLeast(1.0 - spread(&rates).max(spread(&ours.rates())));
-    let p50 = Asked::AtMost(1.0 + spread(&p50s).max(spread(&ours.p50s())));
+    let rate = Goal::AtLeast(1.0 - spread(&rates).max(spread(&ours.rates())));
+    let p50 = Goal::AtMost(1.0 + spread(&p50s).max(spread(&ours.p50s())));
     [
-        Row::new(NAME, figure("rate"), rate, ratios(&ours.rates(), &rates)),
-        Row::new(NAME, figure("p50"), p50, ratios(&ours.p50s(), &p50s)),
+        Figure::new(NAME, figure("rate"), rate, ratios(&ours.rates(), &rates)),
+        Figure::new(NAME, figure("p50"), p50, ratios(&ours.p50s(), &p50s)),
     ]
 }

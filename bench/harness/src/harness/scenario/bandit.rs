@@ -2,10 +2,10 @@
 //! has a single version.
 
 use anyhow::Result;
-use starling_bench::figures::{Asked, Row, ratios};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal, ratios};
+use starling_bench::load::LoadProtocol;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{FIRST, Starling, by_default};
 
 const NAME: &str = "bandit";
@@ -31,7 +31,7 @@ spec:
       publishEvery: 1s
 ";
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     starling.serve("plain", &bench.models.tiny, by_default())?;
     for arm in ARMS {
@@ -41,16 +41,16 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     std::fs::write(&manifest, MANIFEST)?;
     starling.apply(&manifest)?;
     let entries = [
-        starling.entry(0, Protocol::Grpc, "plain", CLIENTS)?,
-        starling.entry(0, Protocol::Grpc, "arms", CLIENTS)?,
+        starling.entry(0, LoadProtocol::Grpc, "plain", CLIENTS)?,
+        starling.entry(0, LoadProtocol::Grpc, "arms", CLIENTS)?,
     ];
     let measurements = bench.alternate(NAME, &entries)?;
     let [plain, arms] = &measurements;
-    let rows = vec![Row::new(
+    let rows = vec![Figure::new(
         NAME,
         "requests per second, a bandit of 4 arms / a plain route, 16 clients",
-        Asked::AtLeast(0.95),
+        Goal::AtLeast(0.95),
         ratios(&arms.rates(), &plain.rates()),
     )];
-    Ok(Found { rows, measurements: measurements.into() })
+    Ok(ScenarioResult { rows, measurements: measurements.into() })
 }

@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use anyhow::{Context, Result};
-use starling_bench::figures::{Asked, Row, ratios};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal, ratios};
+use starling_bench::load::LoadProtocol;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default};
 
 const NAME: &str = "capture";
@@ -20,7 +20,7 @@ spec: {}
 ";
 const MISSING: &str = "starling_unrecorded_predictions_total{";
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     starling.serve("plain", &bench.models.mlp, by_default())?;
     starling.serve("recorded", &bench.models.mlp, by_default())?;
@@ -28,26 +28,26 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     std::fs::write(&manifest, MANIFEST)?;
     starling.apply(&manifest)?;
     let entries = [
-        starling.entry(0, Protocol::Grpc, "plain", CLIENTS)?,
-        starling.entry(0, Protocol::Grpc, "recorded", CLIENTS)?,
+        starling.entry(0, LoadProtocol::Grpc, "plain", CLIENTS)?,
+        starling.entry(0, LoadProtocol::Grpc, "recorded", CLIENTS)?,
     ];
     let measurements = bench.alternate(NAME, &entries)?;
     let [plain, recorded] = &measurements;
     let rows = vec![
-        Row::new(
+        Figure::new(
             NAME,
             "requests per second, recorded / not, mlp, 16 clients",
-            Asked::AtLeast(0.9),
+            Goal::AtLeast(0.9),
             ratios(&recorded.rates(), &plain.rates()),
         ),
-        Row::new(
+        Figure::new(
             NAME,
             "of them, missing in the record",
-            Asked::AtMost(0.0),
+            Goal::AtMost(0.0),
             vec![missing(&starling.metrics(0)?)?],
         ),
     ];
-    Ok(Found { rows, measurements: measurements.into() })
+    Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
 fn missing(metrics: &str) -> Result<f64> {
@@ -56,7 +56,6 @@ fn missing(metrics: &str) -> Result<f64> {
 }
 
 impl Starling<'_> {
-    /// Returns the metrics of a node.
     fn metrics(&mut self, node: usize) -> Result<String> {
         let mut stream = TcpStream::connect(self.metrics_address(node))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;

@@ -1,11 +1,11 @@
 //! Saturates all of three nodes. Heartbeats must still arrive in time.
 
 use anyhow::{Result, ensure};
-use starling_bench::figures::{Asked, Measurement, Row, Sample};
+use starling_bench::figures::{Figure, Goal, LoadSeries, Sample};
 use starling_bench::generator;
-use starling_bench::load::{LoadSpec, Protocol};
+use starling_bench::load::{LoadProtocol, LoadSpec};
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default};
 
 const NAME: &str = "elections";
@@ -13,14 +13,14 @@ const MODEL: &str = "tiny";
 const NODES: usize = 3;
 const CLIENTS_PER_NODE: usize = 64;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, NODES)?;
     starling.serve(MODEL, &bench.models.tiny, by_default())?;
     let before = starling.term()?;
     let load = LoadSpec::closed(CLIENTS_PER_NODE, bench.pace.warm_up, bench.pace.saturation);
     let mut all_running = Vec::new();
     for node in 0..NODES {
-        let entry = starling.entry(node, Protocol::Grpc, MODEL, CLIENTS_PER_NODE)?;
+        let entry = starling.entry(node, LoadProtocol::Grpc, MODEL, CLIENTS_PER_NODE)?;
         all_running.push(generator::start(&entry.served.server, &entry.payload, &load)?);
     }
     let mut measurements = Vec::new();
@@ -28,7 +28,7 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
         let outcome = running.finish()?;
         ensure!(outcome.answered > 0, "node {} answered nothing", node + 1);
         let sample = Sample::of(&outcome);
-        measurements.push(Measurement {
+        measurements.push(LoadSeries {
             scenario: NAME.to_owned(),
             contestant: format!("tiny at node {} of 3, 64 clients", node + 1),
             rounds: vec![sample],
@@ -38,6 +38,6 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     let elections = starling.term()?.saturating_sub(before) as f64;
     let seconds = bench.pace.saturation.as_secs();
     let figure = format!("elections within {seconds} s of a saturated data plane");
-    let rows = vec![Row::new(NAME, figure, Asked::AtMost(0.0), vec![elections])];
-    Ok(Found { rows, measurements })
+    let rows = vec![Figure::new(NAME, figure, Goal::AtMost(0.0), vec![elections])];
+    Ok(ScenarioResult { rows, measurements })
 }

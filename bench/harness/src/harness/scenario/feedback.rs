@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
-use starling_bench::figures::{Asked, Row};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal};
+use starling_bench::load::LoadProtocol;
 use starling_bench::payload::{Inputs, random_request};
 use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::feedback::feedback_item::Said;
@@ -15,7 +15,7 @@ use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServi
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use tonic::transport::Channel;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{FIRST, Starling, by_default};
 
 const NAME: &str = "feedback";
@@ -42,7 +42,7 @@ spec:
       publishEvery: 1s
 ";
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     for arm in [FIRST, "v2"] {
         starling.push("rewarded", arm, &bench.models.tiny, by_default(), 1)?;
@@ -50,7 +50,7 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     let manifest = bench.file("feedback.yaml");
     std::fs::write(&manifest, MANIFEST)?;
     starling.apply(&manifest)?;
-    let served = starling.served(0, Protocol::Grpc, "rewarded");
+    let served = starling.served(0, LoadProtocol::Grpc, "rewarded");
     let signature = bench.signature(&served)?;
     let request = random_request(&signature, &Inputs { batch: 1, ..Inputs::default() }, 0)?;
     let server = format!("http://{}", served.server);
@@ -66,13 +66,13 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
         bench.runtime.block_on(reward(&feedback, decisions))?;
         per_second.push(DECISIONS_PER_ROUND as f64 / begun.elapsed().as_secs_f64());
     }
-    let rows = vec![Row::new(
+    let rows = vec![Figure::new(
         NAME,
         "feedback taken by one node per second, batches of 1,000, on disk before each answer",
-        Asked::AtLeast(20_000.0),
+        Goal::AtLeast(20_000.0),
         per_second,
     )];
-    Ok(Found { rows, measurements: Vec::new() })
+    Ok(ScenarioResult { rows, measurements: Vec::new() })
 }
 
 /// Requests as many predictions as a round rewards, and returns their decisions.

@@ -1,25 +1,25 @@
 //! Measures two nodes of which only one has the model, to find the cost of forwarding.
 
 use anyhow::{Context, Result};
-use starling_bench::figures::{Asked, Row};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal};
+use starling_bench::load::LoadProtocol;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{FIRST, Starling, by_default};
 
 const NAME: &str = "forward";
 const MODEL: &str = "tiny";
 const NODES: usize = 2;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, NODES)?;
     starling.push(MODEL, FIRST, &bench.models.tiny, by_default(), NODES)?;
     let holder = starling.place_on_one(MODEL)?;
     let other = (0..NODES).find(|node| *node != holder).context("there is no other node")?;
     let echo = starling.echo_of(MODEL)?;
-    let mut direct = starling.entry(holder, Protocol::Grpc, MODEL, 1)?;
+    let mut direct = starling.entry(holder, LoadProtocol::Grpc, MODEL, 1)?;
     direct.name = "starling, tiny at the node that has it, 1 client".to_owned();
-    let mut forwarded = starling.entry(other, Protocol::Grpc, MODEL, 1)?;
+    let mut forwarded = starling.entry(other, LoadProtocol::Grpc, MODEL, 1)?;
     forwarded.name = "starling, tiny at the other node, 1 client".to_owned();
     let entries = [echo.entry(bench, 1), direct, forwarded];
     let measurements = bench.alternate(NAME, &entries)?;
@@ -31,6 +31,6 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
         .zip(echo.p50s())
         .map(|((forwarded, direct), echo)| (forwarded - direct) / echo)
         .collect();
-    let rows = vec![Row::new(NAME, "1 client: added p50 / echo's p50", Asked::AtMost(1.2), added)];
-    Ok(Found { rows, measurements: measurements.into() })
+    let rows = vec![Figure::new(NAME, "1 client: added p50 / echo's p50", Goal::AtMost(1.2), added)];
+    Ok(ScenarioResult { rows, measurements: measurements.into() })
 }

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use starling_bench::figures::{Asked, Row};
+use starling_bench::figures::{Figure, Goal};
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default};
 use crate::harness::machine;
 
@@ -16,7 +16,7 @@ const STEADY_LIMIT: Duration = Duration::from_secs(30);
 const POLL_EVERY: Duration = Duration::from_millis(200);
 const MIB: f64 = 1_048_576.0;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     let empty = steady_resident_bytes(starling.pid(0))?;
     let models = [("tiny", &bench.models.tiny), ("mlp", &bench.models.mlp), ("trees", &bench.models.trees)];
@@ -30,11 +30,11 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     // A model takes at least the size of its file, so the result is too large rather than too small.
     let besides = with_models.saturating_sub(files);
     let rows = vec![
-        Row::new(NAME, "idle, three models, besides their files, MiB", Asked::AtMost(120.0), mib(besides)),
-        Row::new(NAME, "idle, three models, all of it, MiB", Asked::Nothing, mib(with_models)),
-        Row::new(NAME, "idle, no model, MiB", Asked::Nothing, mib(empty)),
+        Figure::new(NAME, "idle, three models, besides their files, MiB", Goal::AtMost(120.0), mib(besides)),
+        Figure::new(NAME, "idle, three models, all of it, MiB", Goal::Nothing, mib(with_models)),
+        Figure::new(NAME, "idle, no model, MiB", Goal::Nothing, mib(empty)),
     ];
-    Ok(Found { rows, measurements: Vec::new() })
+    Ok(ScenarioResult { rows, measurements: Vec::new() })
 }
 
 /// Returns the resident memory once it has changed by less than 1 % for a while, or when the time limit is

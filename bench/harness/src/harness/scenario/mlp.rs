@@ -2,16 +2,16 @@
 //! instances. The results are compared with the limits of transport and sessions.
 
 use anyhow::Result;
-use starling_bench::figures::{Asked, Row, bounds, ratios};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal, bounds, ratios};
+use starling_bench::load::LoadProtocol;
 use starling_proto::admin::InstanceMode;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default, mode, unbatched};
 
 const NAME: &str = "mlp";
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let file = &bench.models.mlp;
     let mut starling = Starling::start(bench, 1)?;
     starling.serve("mlp", file, by_default())?;
@@ -20,7 +20,7 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     starling.serve("mlp-dedicated", file, mode(InstanceMode::Dedicated))?;
     let echo = starling.echo_of("mlp")?;
     let batch = bench.best_batch(file)?;
-    let mut ours = |model, clients| starling.entry(0, Protocol::Grpc, model, clients);
+    let mut ours = |model, clients| starling.entry(0, LoadProtocol::Grpc, model, clients);
     let entries = [
         echo.entry(bench, 16),
         echo.entry(bench, 64),
@@ -37,15 +37,15 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     let [echo_16, echo_64, on, off, local_16, local_64, dedicated_16, dedicated_64, _, _] = &measurements;
     let raw = sessions.rates();
     let (bound_16, bound_64) = (bounds(&echo_16.rates(), &raw), bounds(&echo_64.rates(), &raw));
-    let row = |figure: &str, asked, rounds| Row::new(NAME, figure, asked, rounds);
-    let at_least = Asked::AtLeast;
+    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
+    let at_least = Goal::AtLeast;
     let rows = vec![
         row("64 clients: batching on / off, rate", at_least(2.0), ratios(&on.rates(), &off.rates())),
-        row("64 clients: batching on / off, p99", Asked::AtMost(1.0), ratios(&on.p99s(), &off.p99s())),
+        row("64 clients: batching on / off, p99", Goal::AtMost(1.0), ratios(&on.p99s(), &off.p99s())),
         row("local, 16 clients: rate / bound", at_least(0.80), ratios(&local_16.rates(), &bound_16)),
         row("local, 64 clients: rate / bound", at_least(0.90), ratios(&local_64.rates(), &bound_64)),
         row("dedicated, 16 clients: rate / bound", at_least(0.70), ratios(&dedicated_16.rates(), &bound_16)),
         row("dedicated, 64 clients: rate / bound", at_least(0.75), ratios(&dedicated_64.rates(), &bound_64)),
     ];
-    Ok(Found { rows, measurements: measurements.into_iter().chain([sessions]).collect() })
+    Ok(ScenarioResult { rows, measurements: measurements.into_iter().chain([sessions]).collect() })
 }

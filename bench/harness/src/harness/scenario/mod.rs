@@ -26,7 +26,7 @@ use std::fmt;
 use anyhow::Result;
 use clap::ValueEnum;
 
-use super::contest::{Bench, Found};
+use super::contest::{Bench, ScenarioResult};
 
 /// One of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -94,7 +94,7 @@ impl Scenario {
     }
 
     /// Starts the servers, measures them, and stops them.
-    pub fn run(self, bench: &Bench) -> Result<Found> {
+    pub fn run(self, bench: &Bench) -> Result<ScenarioResult> {
         match self {
             Self::Tiny => tiny::run(bench),
             Self::Rest => rest::run(bench),

@@ -2,11 +2,11 @@
 //! answer as many as at its peak, and accepted requests must not wait long.
 
 use anyhow::{Result, bail};
-use starling_bench::figures::{Asked, Measurement, Row, median, ratios};
-use starling_bench::load::{LoadSpec, Protocol};
+use starling_bench::figures::{Figure, Goal, LoadSeries, median, ratios};
+use starling_bench::load::{LoadProtocol, LoadSpec};
 
-use super::{Bench, Found};
-use crate::harness::contest::Turn;
+use super::{Bench, ScenarioResult};
+use crate::harness::contest::RoundSample;
 use crate::harness::contestants::{Starling, by_default};
 use crate::harness::models::SLOW_LAYERS;
 
@@ -23,7 +23,7 @@ const LAYERS_MAX: usize = 4_096;
 /// Factor for the duration of a measurement, since queues and estimates need time to settle.
 pub(super) const LONGER: u32 = 2;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let one_row = make_slow_enough(bench)?;
     let mut starling = Starling::start(bench, 1)?;
     starling.serve(MODEL, &bench.models.slow, by_default())?;
@@ -33,7 +33,7 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     let mut twice = measurement("slow at twice the peak");
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
-        let mut entry = starling.entry(0, Protocol::Grpc, MODEL, clients)?;
+        let mut entry = starling.entry(0, LoadProtocol::Grpc, MODEL, clients)?;
         peak.rounds.push(answered(bench.turn(&entry)?)?);
         // The median of all rounds is used, so that one slow round does not determine the rate of the next
         // ones.
@@ -46,21 +46,17 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
         entry.load = open(2.0);
         twice.rounds.push(answered(bench.turn(&entry)?)?);
     }
-    let row = |figure: &str, asked, rounds| Row::new(NAME, figure, asked, rounds);
+    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
     let rows = vec![
-        row("2 × peak: goodput / peak", Asked::AtLeast(0.9), ratios(&twice.rates(), &peak.rates())),
-        row(
-            "2 × peak: p99 of admitted / p99 at 0.9",
-            Asked::AtMost(2.0),
-            ratios(&twice.p99s(), &near.p99s()),
-        ),
-        row("one row of the slow model, µs", Asked::Nothing, vec![one_row]),
+        row("2 × peak: goodput / peak", Goal::AtLeast(0.9), ratios(&twice.rates(), &peak.rates())),
+        row("2 × peak: p99 of admitted / p99 at 0.9", Goal::AtMost(2.0), ratios(&twice.p99s(), &near.p99s())),
+        row("one row of the slow model, µs", Goal::Nothing, vec![one_row]),
     ];
-    Ok(Found { rows, measurements: vec![peak, near, twice] })
+    Ok(ScenarioResult { rows, measurements: vec![peak, near, twice] })
 }
 
-fn measurement(contestant: &str) -> Measurement {
-    Measurement { scenario: NAME.to_owned(), contestant: contestant.to_owned(), rounds: Vec::new() }
+fn measurement(contestant: &str) -> LoadSeries {
+    LoadSeries { scenario: NAME.to_owned(), contestant: contestant.to_owned(), rounds: Vec::new() }
 }
 
 /// Adds layers until a row takes long enough on this machine. Returns the time in microseconds.
@@ -84,7 +80,7 @@ pub(super) fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Res
     for _ in 0..TURNS_PER_COUNT {
         for (clients, rates) in &mut rates {
             let Some(of_turns) = rates else { continue };
-            let turn = bench.turn(&starling.entry(0, Protocol::Grpc, MODEL, *clients)?)?;
+            let turn = bench.turn(&starling.entry(0, LoadProtocol::Grpc, MODEL, *clients)?)?;
             of_turns.push(turn.sample.rate);
             if !turn.outcome.errors.is_empty() {
                 *rates = None;
@@ -97,7 +93,7 @@ pub(super) fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Res
 }
 
 /// Refused requests are expected in this measurement. It fails only if no request was answered.
-pub(super) fn answered(turn: Turn) -> Result<starling_bench::figures::Sample> {
+pub(super) fn answered(turn: RoundSample) -> Result<starling_bench::figures::Sample> {
     if turn.outcome.answered == 0 {
         let examples: Vec<String> = turn
             .outcome

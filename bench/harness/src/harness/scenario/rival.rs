@@ -2,11 +2,11 @@
 //! backend, which is not its fastest.
 
 use anyhow::{Context, Result};
-use starling_bench::figures::{Asked, Row, ratios};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal, ratios};
+use starling_bench::load::LoadProtocol;
 
-use super::{Bench, Found};
-use crate::harness::contest::Entry;
+use super::{Bench, ScenarioResult};
+use crate::harness::contest::BenchEntry;
 use crate::harness::contestants::{Starling, by_default};
 use crate::harness::triton::Triton;
 
@@ -15,13 +15,13 @@ const CLIENTS: [usize; 3] = [1, 16, 64];
 /// Required rate of Starling, as a multiple of Triton's.
 const ASKED: [(&str, f64); 2] = [("tiny", 1.8), ("mlp", 1.5)];
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     let files = [&bench.models.tiny, &bench.models.mlp];
     let mut described = Vec::new();
     for ((model, _), file) in ASKED.iter().zip(files) {
         starling.serve(model, file, by_default())?;
-        let signature = bench.signature(&starling.served(0, Protocol::Grpc, model))?;
+        let signature = bench.signature(&starling.served(0, LoadProtocol::Grpc, model))?;
         let answer = starling.answer_of(model)?;
         let output = answer.outputs.first().context("an answer without outputs")?;
         let columns = *output.shape.last().context("an output without axes")?;
@@ -36,8 +36,8 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     for (signature, ..) in &described {
         for clients in CLIENTS {
             let served = triton.served(&signature.model);
-            let payload = bench.payload(Protocol::Grpc, &served.server, signature)?;
-            entries.push(Entry {
+            let payload = bench.payload(LoadProtocol::Grpc, &served.server, signature)?;
+            entries.push(BenchEntry {
                 name: format!("triton (Python backend), {}, clients: {clients}", signature.model),
                 served,
                 // The processor time of Triton's Python process would be missing, so none is measured.
@@ -45,7 +45,7 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
                 payload,
                 load: bench.clients(clients),
             });
-            entries.push(starling.entry(0, Protocol::Grpc, &signature.model, clients)?);
+            entries.push(starling.entry(0, LoadProtocol::Grpc, &signature.model, clients)?);
         }
     }
     let measurements = bench.alternate_all(NAME, &entries)?;
@@ -53,18 +53,18 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     let points = ASKED.iter().flat_map(|asked| CLIENTS.iter().map(move |clients| (asked, clients)));
     for (((model, times), clients), pair) in points.zip(measurements.chunks_exact(2)) {
         let [theirs, ours] = pair else { continue };
-        rows.push(Row::new(
+        rows.push(Figure::new(
             NAME,
             format!("{model}, clients: {clients}: rate / Triton's"),
-            Asked::AtLeast(*times),
+            Goal::AtLeast(*times),
             ratios(&ours.rates(), &theirs.rates()),
         ));
-        rows.push(Row::new(
+        rows.push(Figure::new(
             NAME,
             format!("{model}, clients: {clients}: p99 / Triton's"),
-            Asked::AtMost(1.0),
+            Goal::AtMost(1.0),
             ratios(&ours.p99s(), &theirs.p99s()),
         ));
     }
-    Ok(Found { rows, measurements })
+    Ok(ScenarioResult { rows, measurements })
 }

@@ -4,13 +4,13 @@
 use std::path::Path;
 
 use anyhow::Result;
-use starling_bench::figures::{Asked, Row, ratios};
-use starling_bench::load::{LoadSpec, Protocol};
+use starling_bench::figures::{Figure, Goal, ratios};
+use starling_bench::load::{LoadProtocol, LoadSpec};
 use starling_proto::admin::{
     self as wire, BatchingSettings, InstanceMode, RouteShadow, VersionSettings, agreement,
 };
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default};
 
 const CLIENTS_AT_PEAK: usize = 16;
@@ -21,7 +21,7 @@ const WHOLE_PPM: u32 = 1_000_000;
 
 /// The shadow's instance waits for a batch that never becomes full. It holds each request for a second
 /// without using a core.
-pub(super) fn run_sleep(bench: &Bench) -> Result<Found> {
+pub(super) fn run_sleep(bench: &Bench) -> Result<ScenarioResult> {
     let sleeping = VersionSettings {
         mode: InstanceMode::Dedicated.into(),
         batching: Some(BatchingSettings {
@@ -35,7 +35,7 @@ pub(super) fn run_sleep(bench: &Bench) -> Result<Found> {
     run_with(bench, "shadow-sleep", &bench.models.tiny, sleeping, (figure, 1.1))
 }
 
-pub(super) fn run_same(bench: &Bench) -> Result<Found> {
+pub(super) fn run_same(bench: &Bench) -> Result<ScenarioResult> {
     let name = "shadow-same";
     let figure = "p99 at a quarter of the peak, tiny with a shadow of the same model / without";
     let mut found = run_with(bench, name, &bench.models.tiny, by_default(), (figure, 1.3))?;
@@ -53,17 +53,19 @@ fn run_with(
     file: &Path,
     shadow: VersionSettings,
     (figure, at_most): (&str, f64),
-) -> Result<Found> {
+) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     starling.serve("plain", file, by_default())?;
     starling.serve("shadowed", file, by_default())?;
     starling.push("shadowed", SHADOW, file, shadow, 1)?;
     let admin = starling.admin()?;
     bench.runtime.block_on(admin.set_shadows("shadowed", vec![of_everything()]))?;
-    let peak = starling.entry(0, Protocol::Grpc, "plain", CLIENTS_AT_PEAK)?;
+    let peak = starling.entry(0, LoadProtocol::Grpc, "plain", CLIENTS_AT_PEAK)?;
     let rate = bench.expectant_turn(&peak)?.sample.rate * QUARTER;
-    let mut entries =
-        [starling.entry(0, Protocol::Grpc, "plain", 1)?, starling.entry(0, Protocol::Grpc, "shadowed", 1)?];
+    let mut entries = [
+        starling.entry(0, LoadProtocol::Grpc, "plain", 1)?,
+        starling.entry(0, LoadProtocol::Grpc, "shadowed", 1)?,
+    ];
     for (entry, whose) in entries.iter_mut().zip(["without a shadow", "with a shadow"]) {
         entry.load = LoadSpec::open(rate, bench.pace.warm_up, bench.pace.duration);
         entry.name = format!("{rate:.0} requests per second, {whose}");
@@ -71,15 +73,15 @@ fn run_with(
     let measurements = bench.alternate(name, &entries)?;
     let [plain, shadowed] = &measurements;
     let rows = vec![
-        Row::new(name, figure, Asked::AtMost(at_most), ratios(&shadowed.p99s(), &plain.p99s())),
-        Row::new(
+        Figure::new(name, figure, Goal::AtMost(at_most), ratios(&shadowed.p99s(), &plain.p99s())),
+        Figure::new(
             name,
             "copies that ran, of all",
-            Asked::Nothing,
+            Goal::Nothing,
             vec![share_that_ran(bench, &mut starling)?],
         ),
     ];
-    Ok(Found { rows, measurements: measurements.into() })
+    Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
 fn of_everything() -> RouteShadow {

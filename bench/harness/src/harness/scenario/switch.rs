@@ -4,11 +4,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use starling_bench::figures::{Asked, Measurement, Row, Sample};
+use starling_bench::figures::{Figure, Goal, LoadSeries, Sample};
 use starling_bench::generator;
-use starling_bench::load::{Ending, LoadSpec, Protocol};
+use starling_bench::load::{EndCondition, LoadProtocol, LoadSpec};
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default};
 
 const NAME: &str = "switch";
@@ -20,30 +20,30 @@ const SLICE: Duration = Duration::from_millis(100);
 /// The scenario ends the load earlier.
 const LONGEST: Duration = Duration::from_secs(600);
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut rounds = Rounds::default();
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
         // Each round starts a new node, because a node loads a version faster the second time.
         one_round(bench, &mut rounds)?;
     }
-    let row = |figure: &str, asked, rounds| Row::new(NAME, figure, asked, rounds);
-    let measurement = |contestant: &str, rounds| Measurement {
+    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
+    let measurement = |contestant: &str, rounds| LoadSeries {
         scenario: NAME.to_owned(),
         contestant: contestant.to_owned(),
         rounds,
     };
     let worst = rounds.failed.iter().copied().fold(0.0, f64::max);
     let rows = vec![
-        row("failed requests, worst round", Asked::AtMost(0.0), vec![worst]),
-        row("p99 from the push to after the switch / steady p99", Asked::AtMost(2.0), rounds.ratio),
-        row("from the push to the switch, s", Asked::Nothing, rounds.took_seconds),
+        row("failed requests, worst round", Goal::AtMost(0.0), vec![worst]),
+        row("p99 from the push to after the switch / steady p99", Goal::AtMost(2.0), rounds.ratio),
+        row("from the push to the switch, s", Goal::Nothing, rounds.took_seconds),
     ];
     let measurements = vec![
         measurement("mlp at half load, before the push", rounds.before),
         measurement("mlp at half load, from the push to after the switch", rounds.during),
     ];
-    Ok(Found { rows, measurements })
+    Ok(ScenarioResult { rows, measurements })
 }
 
 #[derive(Default)]
@@ -58,11 +58,11 @@ struct Rounds {
 fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
     let mut starling = Starling::start(bench, 1)?;
     starling.serve(MODEL, &bench.models.mlp, by_default())?;
-    let entry = starling.entry(0, Protocol::Grpc, MODEL, CLIENTS_AT_PEAK)?;
+    let entry = starling.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS_AT_PEAK)?;
     let peak = bench.expectant_turn(&entry)?.sample.rate;
     let warm_up = bench.pace.warm_up * 2;
     let load = LoadSpec {
-        ending: Ending::After(LONGEST),
+        ending: EndCondition::After(LONGEST),
         slice: SLICE,
         ..LoadSpec::open(peak / 2.0, warm_up, LONGEST)
     };
@@ -87,7 +87,7 @@ fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
     }
     rounds.failed.push(outcome.failed as f64);
     rounds.ratio.push(switch_p99 / steady_p99);
-    let sample = |window: starling_bench::outcome::Window, length: Duration, p99_us| Sample {
+    let sample = |window: starling_bench::outcome::SliceSum, length: Duration, p99_us| Sample {
         rate: window.answered as f64 / length.as_secs_f64(),
         p50_us: 0.0,
         p99_us,

@@ -1,19 +1,19 @@
 //! Measures the cost of exporting metrics and one trace in a hundred, compared with a node that exports nothing.
 
 use anyhow::{Result, ensure};
-use starling_bench::figures::{Asked, Row, ratios};
-use starling_bench::load::Protocol;
-use starling_chaos::receiver::Receiver;
+use starling_bench::figures::{Figure, Goal, ratios};
+use starling_bench::load::LoadProtocol;
+use starling_chaos::receiver::WebhookReceiver;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default};
 
 const NAME: &str = "telemetry";
 const MODEL: &str = "tiny";
 const CLIENTS: usize = 16;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
-    let (receiver, port) = bench.runtime.block_on(Receiver::start(None))?;
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
+    let (receiver, port) = bench.runtime.block_on(WebhookReceiver::start(None))?;
     let receiver_url = format!("http://127.0.0.1:{port}");
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", receiver_url.as_str()),
@@ -29,16 +29,16 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     silent.serve(MODEL, &bench.models.tiny, by_default())?;
     exporting.serve(MODEL, &bench.models.tiny, by_default())?;
     let entries = [
-        silent.entry(0, Protocol::Grpc, MODEL, CLIENTS)?,
-        exporting.entry(0, Protocol::Grpc, MODEL, CLIENTS)?,
+        silent.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?,
+        exporting.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?,
     ];
     let measurements = bench.alternate(NAME, &entries)?;
-    let told = receiver.told();
+    let told = receiver.received();
     let has = |part: &str| told.iter().any(|message| message.get(part).is_some());
     ensure!(has("resourceSpans") && has("resourceMetrics"), "the node has exported no traces or no metrics");
     let [silent, exporting] = &measurements;
     let figure = "tiny, 16 clients: rate, exporting metrics and 1 % of traces / not";
     let rows =
-        vec![Row::new(NAME, figure, Asked::AtLeast(0.97), ratios(&exporting.rates(), &silent.rates()))];
-    Ok(Found { rows, measurements: measurements.into() })
+        vec![Figure::new(NAME, figure, Goal::AtLeast(0.97), ratios(&exporting.rates(), &silent.rates()))];
+    Ok(ScenarioResult { rows, measurements: measurements.into() })
 }

@@ -1,21 +1,21 @@
 //! Measures the tiny model with TLS and a token, and compares it with an echo server that uses the same TLS.
 
 use anyhow::Result;
-use starling_bench::access::Access;
-use starling_bench::figures::{Asked, Row, ratios};
-use starling_bench::load::Protocol;
+use starling_bench::access::ServerAccess;
+use starling_bench::figures::{Figure, Goal, ratios};
+use starling_bench::load::LoadProtocol;
 use starling_bench::payload::Payload;
 use starling_bench::tls::Tls;
 
-use super::{Bench, Found};
-use crate::harness::contest::Entry;
+use super::{Bench, ScenarioResult};
+use crate::harness::contest::BenchEntry;
 use crate::harness::contestants::{Starling, by_default};
 
 const NAME: &str = "tls";
 const MODEL: &str = "tiny";
 const CLIENTS: usize = 16;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let (certificate, key) = (bench.file("tls.crt"), bench.file("tls.key"));
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
     std::fs::write(&certificate, made.cert.pem())?;
@@ -25,19 +25,19 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
     starling.serve(MODEL, &bench.models.tiny, by_default())?;
     let echo = starling.echo_with(MODEL, "echo under TLS", &pair)?;
     let pem = std::fs::read(&certificate)?;
-    let tls = || Tls::new(Protocol::Grpc, Some((&certificate, &pem)));
-    let mut entries = [echo.entry(bench, CLIENTS), starling.entry(0, Protocol::Grpc, MODEL, CLIENTS)?];
-    reach(&mut entries[0], Access::new(&[], Some(tls()?))?)?;
+    let tls = || Tls::new(LoadProtocol::Grpc, Some((&certificate, &pem)));
+    let mut entries = [echo.entry(bench, CLIENTS), starling.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?];
+    reach(&mut entries[0], ServerAccess::new(&[], Some(tls()?))?)?;
     let token = format!("authorization=Bearer {}", starling.token("bench", "predictor")?);
-    reach(&mut entries[1], Access::new(&[token], Some(tls()?))?)?;
+    reach(&mut entries[1], ServerAccess::new(&[token], Some(tls()?))?)?;
     let measurements = bench.alternate(NAME, &entries)?;
     let [echo, ours] = &measurements;
     let figure = "16 clients with a token: rate / that of an echo under the same TLS";
-    let rows = vec![Row::new(NAME, figure, Asked::AtLeast(0.9), ratios(&ours.rates(), &echo.rates()))];
-    Ok(Found { rows, measurements: measurements.into() })
+    let rows = vec![Figure::new(NAME, figure, Goal::AtLeast(0.9), ratios(&ours.rates(), &echo.rates()))];
+    Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
-fn reach(entry: &mut Entry, access: Access) -> Result<()> {
+fn reach(entry: &mut BenchEntry, access: ServerAccess) -> Result<()> {
     entry.payload = Payload::clone(&entry.payload).with_access(&access, &entry.served.server)?.into();
     entry.served.access = access;
     Ok(())

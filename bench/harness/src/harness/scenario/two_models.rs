@@ -4,30 +4,30 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use starling_bench::figures::{Asked, Measurement, Row, ratios};
+use starling_bench::figures::{Figure, Goal, LoadSeries, ratios};
 use starling_bench::generator;
-use starling_bench::load::{LoadSpec, Protocol};
+use starling_bench::load::{LoadProtocol, LoadSpec};
 use starling_proto::admin::InstanceMode;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{Starling, by_default, mode};
 
 const NAME: &str = "two-models";
 const TINY_RATE: f64 = 1_000.0;
 const SATURATING_CLIENTS: usize = 16;
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     starling.serve("tiny", &bench.models.tiny, by_default())?;
     starling.serve("mlp", &bench.models.mlp, mode(InstanceMode::Dedicated))?;
-    let mut tiny = starling.entry(0, Protocol::Grpc, "tiny", 1)?;
+    let mut tiny = starling.entry(0, LoadProtocol::Grpc, "tiny", 1)?;
     tiny.load = LoadSpec::open(TINY_RATE, bench.pace.warm_up, bench.pace.duration);
-    let saturating = starling.entry(0, Protocol::Grpc, "mlp", SATURATING_CLIENTS)?;
+    let saturating = starling.entry(0, LoadProtocol::Grpc, "mlp", SATURATING_CLIENTS)?;
     let mut endless = saturating.load.clone();
     // The scenario ends the load earlier.
-    endless.ending = starling_bench::load::Ending::After(Duration::from_secs(3_600));
-    let mut alone = Measurement::new(NAME, "tiny at 1,000 per second, alone");
-    let mut beside = Measurement::new(NAME, "tiny at 1,000 per second, mlp saturated");
+    endless.ending = starling_bench::load::EndCondition::After(Duration::from_secs(3_600));
+    let mut alone = LoadSeries::new(NAME, "tiny at 1,000 per second, alone");
+    let mut beside = LoadSeries::new(NAME, "tiny at 1,000 per second, mlp saturated");
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
         alone.rounds.push(bench.expectant_turn(&tiny)?.sample);
@@ -40,11 +40,11 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
         sample.server_cpu_us = 0.0;
         beside.rounds.push(sample);
     }
-    let rows = vec![Row::new(
+    let rows = vec![Figure::new(
         NAME,
         "tiny's p99 while mlp is saturated / alone",
-        Asked::AtMost(5.0),
+        Goal::AtMost(5.0),
         ratios(&beside.p99s(), &alone.p99s()),
     )];
-    Ok(Found { rows, measurements: vec![alone, beside] })
+    Ok(ScenarioResult { rows, measurements: vec![alone, beside] })
 }

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use starling_bench::figures::{Asked, Row};
-use starling_bench::load::Protocol;
+use starling_bench::figures::{Figure, Goal};
+use starling_bench::load::LoadProtocol;
 use starling_bench::payload::{Inputs, random_request};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use tonic::transport::Channel;
 
-use super::{Bench, Found};
+use super::{Bench, ScenarioResult};
 use crate::harness::contestants::{FIRST, Starling, by_default};
 
 const NAME: &str = "weights";
@@ -19,17 +19,17 @@ const NODES: usize = 3;
 const CHANGES_PER_ROUND: usize = 100;
 const VISIBLE_LIMIT: Duration = Duration::from_secs(5);
 
-pub(super) fn run(bench: &Bench) -> Result<Found> {
+pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, NODES)?;
     starling.serve("tiny", &bench.models.tiny, by_default())?;
     starling.push("tiny", "v2", &bench.models.tiny, by_default(), NODES)?;
     let admin = starling.admin()?;
-    let served = starling.served(0, Protocol::Grpc, "tiny");
+    let served = starling.served(0, LoadProtocol::Grpc, "tiny");
     let signature = bench.signature(&served)?;
     let request = random_request(&signature, &Inputs { batch: 1, ..Inputs::default() }, 0)?;
     let mut nodes = Vec::new();
     for node in 0..NODES {
-        let server = format!("http://{}", starling.served(node, Protocol::Grpc, "tiny").server);
+        let server = format!("http://{}", starling.served(node, LoadProtocol::Grpc, "tiny").server);
         nodes.push(bench.runtime.block_on(GrpcInferenceServiceClient::connect(server))?);
     }
     let (mut p99s, mut medians) = (Vec::new(), Vec::new());
@@ -53,10 +53,15 @@ pub(super) fn run(bench: &Bench) -> Result<Found> {
         p99s.push(took_ms[CHANGES_PER_ROUND * 99 / 100]);
     }
     let rows = vec![
-        Row::new(NAME, "new weights on all of 3 nodes after the commit, p99, ms", Asked::AtMost(50.0), p99s),
-        Row::new(NAME, "the same, p50, ms", Asked::Nothing, medians),
+        Figure::new(
+            NAME,
+            "new weights on all of 3 nodes after the commit, p99, ms",
+            Goal::AtMost(50.0),
+            p99s,
+        ),
+        Figure::new(NAME, "the same, p50, ms", Goal::Nothing, medians),
     ];
-    Ok(Found { rows, measurements: Vec::new() })
+    Ok(ScenarioResult { rows, measurements: Vec::new() })
 }
 
 /// Sends requests to a node until it answers by this epoch or a later one.

@@ -12,11 +12,11 @@ use starling_proto::peer::{GatePoints, GatePointsRequest, ReportRolloutRequest};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
-use super::{commands, shown, unknown};
+use super::{commands, to_wire, unknown};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 const CALL_LIMIT: Duration = Duration::from_secs(2);
@@ -60,13 +60,13 @@ impl PeerRolloutService {
         &self,
         request: Request<GatePointsRequest>,
     ) -> Result<Response<GatePoints>, Status> {
-        let seen = self.node.running()?.rollouts.gates_seen();
+        let seen = self.node.running()?.rollouts.gate_store();
         Ok(Response::new(seen.points(request.get_ref().started_at_index)))
     }
 }
 
 /// Returns the leader's report of a rollout, or the reason why there is none.
-pub(super) async fn report(running: &Running, name: &str, timeout: Duration) -> Result<Rollout, String> {
+pub(super) async fn report(running: &RunningNode, name: &str, timeout: Duration) -> Result<Rollout, String> {
     let asked = until(timeout, || async {
         let leader = leader(running)?;
         if leader == running.consensus.node_id() {
@@ -84,7 +84,7 @@ pub(super) async fn report(running: &Running, name: &str, timeout: Duration) -> 
 
 /// Returns what a plan would do.
 pub(super) async fn dry_run(
-    running: &Running,
+    running: &RunningNode,
     request: DryRunRolloutRequest,
     timeout: Duration,
 ) -> Result<DryRunRolloutResponse, Status> {
@@ -100,7 +100,7 @@ pub(super) async fn dry_run(
     .await
 }
 
-fn leader(running: &Running) -> Result<starling_domain::NodeId, Status> {
+fn leader(running: &RunningNode) -> Result<starling_domain::NodeId, Status> {
     running.consensus.status().leader.ok_or_else(|| Status::unavailable("there is no leader"))
 }
 
@@ -125,20 +125,23 @@ async fn until<T, F: Future<Output = Result<T, Status>>>(
     }
 }
 
-fn own_report(running: &Running, name: &str) -> Result<Rollout, Status> {
+fn own_report(running: &RunningNode, name: &str) -> Result<Rollout, Status> {
     if !running.consensus.status().is_leader {
         return Err(Status::unavailable("this node does not lead; ask the leader"));
     }
     let report = running.rollouts.report(name).ok_or_else(|| unknown(name))?;
-    Ok(shown::report(&running.consensus.applied().state, &report))
+    Ok(to_wire::report(&running.consensus.applied().state, &report))
 }
 
-fn own_dry_run(running: &Running, request: &DryRunRolloutRequest) -> Result<DryRunRolloutResponse, Status> {
+fn own_dry_run(
+    running: &RunningNode,
+    request: &DryRunRolloutRequest,
+) -> Result<DryRunRolloutResponse, Status> {
     let state = running.consensus.applied().state;
     let spec = request.spec.as_ref();
     let (name, spec) = commands::resolved_by(&state, &request.name, spec, request.again)?;
     match running.rollouts.dry_run(&name, &spec, request.again) {
-        Ok(dry_run) => Ok(shown::dry_run(&state, &dry_run)),
+        Ok(dry_run) => Ok(to_wire::dry_run(&state, &dry_run)),
         Err(DryRunError::NotLeading) => Err(Status::unavailable(DryRunError::NotLeading.to_string())),
         Err(DryRunError::Refused(rejection)) => Err(propose_status(&rejection.into())),
     }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use starling_control::rollout::{Asked, GateSeries};
+use starling_control::rollout::{GateRequirement, GateSeries};
 use starling_proto::admin::{self as wire, GateHistoryRequest, GateHistoryResponse};
 use tonic::Status;
 
-use super::shown::Labels;
+use super::to_wire::Labels;
 use super::unknown;
 use crate::rollout_wire::{gate_to_wire, guardrail_to_wire};
 use crate::servers::Node;
@@ -21,7 +21,7 @@ pub(super) async fn history(
     let state = lists::state(running, request.stale, timeout).await?.state;
     let rollout = state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     models.check(rollout.spec.model.as_str())?;
-    let seen = running.rollouts.gates_seen();
+    let seen = running.rollouts.gate_store();
     let copied = match request.stale {
         true => Ok(()),
         false => seen.copy(rollout.started_at.get()).await,
@@ -29,8 +29,8 @@ pub(super) async fn history(
     let labels = Labels::of(&state, rollout);
     let series = |GateSeries { asked, version, points }: GateSeries| {
         let (gate, guardrail) = match &asked {
-            Asked::Gate(gate) => (Some(gate_to_wire(gate)), None),
-            Asked::Guardrail(guardrail) => (None, Some(guardrail_to_wire(guardrail))),
+            GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),
+            GateRequirement::Guardrail(guardrail) => (None, Some(guardrail_to_wire(guardrail))),
         };
         wire::GateSeries { gate, guardrail, version: labels.label(version), points }
     };

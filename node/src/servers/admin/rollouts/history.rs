@@ -10,10 +10,10 @@ use starling_raft::log::history::HistoryRecord;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::shown::{Labels, ending_wire};
+use super::to_wire::{Labels, ending_wire};
 use super::unknown;
 use crate::servers::Node;
-use crate::servers::admin::pages::{Of, page};
+use crate::servers::admin::pages::{EventFilter, page};
 use crate::servers::admin::streams;
 use crate::servers::admin::{Caller, lists};
 use crate::servers::node::Starting;
@@ -47,7 +47,7 @@ async fn send(
     let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
     let (mut from, mut sent) = (first, 0_u64);
     loop {
-        let page = page(running, Of::Audit, from, PAGE).await?;
+        let page = page(running, EventFilter::Audit, from, PAGE).await?;
         let is_end = page.is_empty();
         for record in page {
             from = record.log_index.get() + 1;

@@ -6,11 +6,11 @@ use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::DropRolloutLearningRequest;
 use tonic::Status;
 
-use super::super::pages::{Of, page};
+use super::super::pages::{EventFilter, page};
 use super::super::{Caller, lists};
 use super::unknown;
 use crate::servers::Node;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,9 +63,9 @@ pub(super) async fn of_window(
     Ok(Window::new(rollout, running.consensus.log_time_now(), request, [from, to]))
 }
 
-async fn log_time(running: &Running, mut search: Search) -> Result<LogTime, Status> {
+async fn log_time(running: &RunningNode, mut search: Search) -> Result<LogTime, Status> {
     while let Some(index) = search.wants() {
-        let page = page(running, Of::All, index, 1).await?;
+        let page = page(running, EventFilter::All, index, 1).await?;
         search.learn(page.first().map(|record| {
             let (wall_us, log_us) = (record.wall_time.as_unix_micros(), record.log_time.as_micros());
             (record.log_index.get(), Moment { wall_us, log_us })

@@ -8,7 +8,7 @@ use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{Rejection, RolloutName, State, VersionRef};
 use tonic::Status;
 
-use super::super::stand_in::{at, require_outputs, require_successor};
+use super::super::signature_compatibility::{at, require_outputs, require_successor};
 use super::soundness::check_soundness;
 use crate::servers::errors::propose_status;
 

@@ -6,7 +6,7 @@ use starling_domain::rollouts::spec::{GateTest, Guardrail, Micro, Reward, Reward
 
 /// A mistake in a plan, with the path of its field in the manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unsound {
+pub(super) enum UnsoundPlan {
     /// The reward is outside the allowed range, so it would never be accepted.
     #[error("{field}: counts for {value}, which is no reward here: {allowed}")]
     LabelBeyondReward {
@@ -14,7 +14,6 @@ pub(super) enum Unsound {
         field: String,
         /// Reward that the label should count for.
         value: String,
-        /// Allowed rewards.
         allowed: String,
     },
     /// The arm would get the rewards for answers of the stable version when it fails.
@@ -25,7 +24,7 @@ pub(super) enum Unsound {
 }
 
 /// Refuses a plan with such a mistake.
-pub(super) fn check_soundness<V>(spec: &RolloutSpec<V>) -> Result<(), Unsound> {
+pub(super) fn check_soundness<V>(spec: &RolloutSpec<V>) -> Result<(), UnsoundPlan> {
     match &spec.strategy {
         Strategy::AbTest(experiment) => {
             let path = "spec.strategy.abTest";
@@ -40,12 +39,12 @@ pub(super) fn check_soundness<V>(spec: &RolloutSpec<V>) -> Result<(), Unsound> {
     let counts_errors =
         |test: &GateTest| matches!(test, GateTest::ErrorRate { .. } | GateTest::ErrorRateDifference { .. });
     if spec.retry_on_stable && !spec.gates.iter().any(|gate| counts_errors(&gate.test)) {
-        return Err(Unsound::RewardsOfOthers);
+        return Err(UnsoundPlan::RewardsOfOthers);
     }
     Ok(())
 }
 
-fn check_labels(path: &str, reward: &Reward) -> Result<(), Unsound> {
+fn check_labels(path: &str, reward: &Reward) -> Result<(), UnsoundPlan> {
     let in_units = |micro: Micro| micro.0 as f64 / 1e6;
     let (is_reward, allowed): (&dyn Fn(Micro) -> bool, String) = match reward.kind {
         RewardKind::Conversion => {
@@ -61,7 +60,7 @@ fn check_labels(path: &str, reward: &Reward) -> Result<(), Unsound> {
         None => Ok(()),
         Some((label, value)) => {
             let (field, value) = (format!("{path}.labels.{label}"), in_units(*value).to_string());
-            Err(Unsound::LabelBeyondReward { field, value, allowed })
+            Err(UnsoundPlan::LabelBeyondReward { field, value, allowed })
         }
     }
 }
@@ -126,7 +125,7 @@ mod tests {
     #[test]
     fn whoever_is_answered_for_has_its_failures_looked_at() {
         let mut spec = RolloutSpec { retry_on_stable: true, ..bandit(RewardKind::Conversion, &[]) };
-        assert_eq!(check_soundness(&spec), Err(Unsound::RewardsOfOthers));
+        assert_eq!(check_soundness(&spec), Err(UnsoundPlan::RewardsOfOthers));
         let test = GateTest::ErrorRate { max: PartsPerMillion::new(10_000).unwrap() };
         let alpha = PartsPerMillion::new(50_000).unwrap();
         spec.gates = vec![Gate { test, min_samples: 100, alpha, window: GATE_WINDOW }];

@@ -9,10 +9,10 @@ use starling_proto::admin::{Rollout, WatchRolloutRequest};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{ask_leader, shown, unknown};
+use super::{ask_leader, to_wire, unknown};
 use crate::servers::Node;
 use crate::servers::admin::streams;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::Starting;
 
 const EVERY: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ async fn send(
                 (report, over)
             }
             (Err(problem), Some(known)) => {
-                (Rollout { problem, ..shown::rollout(&state, known) }, known.is_over())
+                (Rollout { problem, ..to_wire::rollout(&state, known) }, known.is_over())
             }
             (Err(_), None) => return Err(unknown(&request.name)),
         };

@@ -4,11 +4,11 @@
 
 use super::*;
 
-fn log_id(term: u64, node_id: u64, index: u64) -> LogIdOfStarling {
+fn log_id(term: u64, node_id: u64, index: u64) -> RaftLogId {
     LogId::new(LeaderId { term, node_id }, index)
 }
 
-fn normal(index: u64, bytes: Vec<u8>) -> EntryOfStarling {
+fn normal(index: u64, bytes: Vec<u8>) -> LogEntry {
     Entry { log_id: log_id(3, 2, index), payload: EntryPayload::Normal(EnvelopeBytes(Bytes::from(bytes))) }
 }
 
@@ -19,13 +19,13 @@ fn membership() -> Membership<u64, BasicNode> {
     Membership::new(configs, nodes).unwrap()
 }
 
-fn only_chunk(entry: &EntryOfStarling) -> (String, String) {
+fn only_chunk(entry: &LogEntry) -> (String, String) {
     let chunks = encode_entry(entry);
     assert_eq!(chunks.len(), 1);
     (hex::encode(&chunks[0].0), hex::encode(&chunks[0].1))
 }
 
-fn read_back(chunks: &[(Vec<u8>, Vec<u8>)]) -> Result<EntryOfStarling, FormatError> {
+fn read_back(chunks: &[(Vec<u8>, Vec<u8>)]) -> Result<LogEntry, FormatError> {
     let chunks: Result<Vec<_>, _> = chunks.iter().map(|(key, value)| decode_chunk(key, value)).collect();
     join_chunks(&chunks?)
 }

@@ -4,11 +4,11 @@ use futures::future::join_all;
 use starling_domain::models::InstanceMode;
 
 use super::*;
-use crate::answer::Answer;
 use crate::scheduling::local::core::ReadRequest;
 use crate::testing::{
     eventually, fp32_bytes, host, host_for_a_core, inspect, key, load, model_file, on_a_core,
 };
+use crate::timed_response::TimedResponse;
 
 const WAIT_FOR_OTHERS: u64 = 200_000;
 
@@ -23,11 +23,11 @@ fn row(values: &[f32]) -> ModelInferRequest {
 async fn infer_all(
     version: &LoadedVersion,
     requests: Vec<ModelInferRequest>,
-) -> Vec<Result<Answer, InferError>> {
+) -> Vec<Result<TimedResponse, InferError>> {
     join_all(requests.into_iter().map(|request| version.infer(request, None))).await
 }
 
-fn values(answer: &Answer) -> Vec<f32> {
+fn values(answer: &TimedResponse) -> Vec<f32> {
     fp32_values(&answer.response.raw_output_contents[0])
 }
 
@@ -117,7 +117,7 @@ async fn only_equal_shapes_share_a_run() {
     let version = load(&host, "identity_any_width", gathering(4)).await;
     let requests = vec![row(&[1.0, 2.0]), row(&[3.0]), row(&[4.0, 5.0]), row(&[6.0])];
     let answers = infer_all(&version, requests).await;
-    let answers: Vec<Answer> = answers.into_iter().map(Result::unwrap).collect();
+    let answers: Vec<TimedResponse> = answers.into_iter().map(Result::unwrap).collect();
     assert_eq!(
         answers.iter().map(values).collect::<Vec<_>>(),
         [vec![1.0, 2.0], vec![3.0], vec![4.0, 5.0], vec![6.0]]
@@ -161,7 +161,7 @@ async fn rows_that_nothing_could_be_shown_of_run_together_where_the_settings_ask
     let version = load(&host, "offset_lookup", gathering(2)).await;
     let requests = [1_001, 1_003].map(|number| raw_request("number", "INT64", &[1], int64_bytes(&[number])));
     let answers = infer_all(&version, requests.to_vec()).await;
-    let answers: Vec<Answer> = answers.into_iter().map(Result::unwrap).collect();
+    let answers: Vec<TimedResponse> = answers.into_iter().map(Result::unwrap).collect();
     assert_eq!(answers.iter().map(|answer| answer.batch_rows).collect::<Vec<_>>(), [2, 2]);
     assert_eq!(answers.iter().map(values).collect::<Vec<_>>(), [[10.0, 11.0], [30.0, 31.0]]);
 }

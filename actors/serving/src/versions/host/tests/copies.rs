@@ -41,7 +41,7 @@ async fn a_copy_is_refused_where_a_request_waits_and_a_request_goes_before_it() 
     });
     eventually("the copy waits", || version.version.queue.len() == 1).await;
     let asked = spawn_infer(&version, slow(2));
-    eventually("a request waits", || version.version.queue.asked_len() == 1).await;
+    eventually("a request waits", || version.version.queue.live_len() == 1).await;
     let refused = copy(&version, slow(1)).await;
     assert!(matches!(refused, Err(InferError::Overloaded { .. })), "{refused:?}");
     for request in [running, asked] {

@@ -83,15 +83,15 @@ async fn the_monitor_finds_an_idle_version_that_does_not_work_and_one_that_works
     local.insert(id, &version);
     let mut changes = local.watch_health();
     let monitor = tokio::spawn(health_monitor::run(Arc::clone(&local), Duration::from_millis(100)));
-    assert!(local.is_well(id));
+    assert!(local.is_healthy(id));
     let hanging: Vec<_> = (0..4).map(|_| spawn_infer(&version, slow(i64::MAX))).collect();
     // All of these requests hang for longer than a request may take.
     tokio::time::timeout(PATIENCE, changes.changed()).await.unwrap().unwrap();
-    assert!(!local.is_well(id), "{:?}", version.ailment());
+    assert!(!local.is_healthy(id), "{:?}", version.problem());
     for request in hanging {
         request.await.unwrap().unwrap_err();
     }
-    eventually("it works again", || local.is_well(id)).await;
+    eventually("it works again", || local.is_healthy(id)).await;
     monitor.abort();
 }
 
@@ -109,7 +109,7 @@ async fn the_monitor_finds_a_version_that_breaks_while_it_is_idle() {
         eventually("the monitor has seen it", || version.version.metrics.healthy.get() == 1).await;
         breaks(&version);
         eventually("the monitor has noticed", || version.version.metrics.healthy.get() == 0).await;
-        assert!(version.ailment().unwrap().contains("it is broken"));
+        assert!(version.problem().unwrap().contains("it is broken"));
         monitor.abort();
     }
 }

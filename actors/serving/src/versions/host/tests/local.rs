@@ -5,13 +5,13 @@ use futures::poll;
 use starling_domain::models::InstanceMode;
 
 use super::*;
-use crate::answer::Answer;
 use crate::error::Overload;
 use crate::scheduling::worker::PANICKING_ID;
 use crate::testing::{
     PATIENCE, fp32_bytes, host, host_for_a_core, host_for_cores, inspect, int64_values, key, load,
     model_file, on_a_core, on_core,
 };
+use crate::timed_response::TimedResponse;
 
 fn local() -> VersionSettings {
     VersionSettings { mode: InstanceMode::Local, max_batch: 8, ..VersionSettings::default() }
@@ -21,7 +21,7 @@ fn row(values: &[f32]) -> ModelInferRequest {
     raw_request("x", "FP32", &[1, values.len() as i64], fp32_bytes(values))
 }
 
-fn values(answer: &Answer) -> Vec<f32> {
+fn values(answer: &TimedResponse) -> Vec<f32> {
     fp32_values(&answer.response.raw_output_contents[0])
 }
 
@@ -37,7 +37,7 @@ fn is_dedicated_now(version: &LoadedVersion) -> bool {
 async fn infer_all(
     version: &Arc<LoadedVersion>,
     requests: Vec<ModelInferRequest>,
-) -> Vec<Result<Answer, InferError>> {
+) -> Vec<Result<TimedResponse, InferError>> {
     let version = Arc::clone(version);
     on_a_core(async move { join_all(requests.into_iter().map(|request| version.infer(request, None))).await })
         .await
@@ -58,7 +58,8 @@ async fn what_has_arrived_on_a_core_runs_together_up_to_the_batch_size() {
     let host = host_for_a_core().await;
     let version = load(&host, "identity_fp32", local()).await;
     let requests = (0..20).map(|n| row(&[n as f32, 0.0, 0.0, 1.0])).collect();
-    let answers: Vec<Answer> = infer_all(&version, requests).await.into_iter().map(Result::unwrap).collect();
+    let answers: Vec<TimedResponse> =
+        infer_all(&version, requests).await.into_iter().map(Result::unwrap).collect();
     for (n, answer) in answers.iter().enumerate() {
         assert_eq!(values(answer), [n as f32, 0.0, 0.0, 1.0]);
         assert_eq!(answer.response.outputs[0].shape, [1, 4]);
@@ -329,8 +330,7 @@ async fn the_parts_of_the_statistics_cover_the_time_from_arrival_to_the_encoder(
             for _ in 0..REQUESTS {
                 let counted_before = nanos_of_parts(&of_core);
                 let arrived = Instant::now();
-                let (answer, account) =
-                    of_core.infer_on_account(row(&[1.0; 64]), arrived, None).await.unwrap();
+                let (answer, account) = of_core.infer_timed(row(&[1.0; 64]), arrived, None).await.unwrap();
                 std::hint::black_box(answer);
                 drop(account);
                 let took = arrived.elapsed();

@@ -1,0 +1,372 @@
+//! Evaluates all alerts and returns the changes for the log. Pure.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use starling_domain::resources::{Detail, DetailUpdate};
+use starling_domain::{LogTime, Resource, State};
+
+use super::condition::{AlertCondition, Bound, ConditionTest, NoData};
+use super::episode::{AlertNotice, AlertState, AlertTiming, Episode, Evaluation, Transition, next};
+use super::readings::{EvaluationContext, Readings, window_suffix};
+use super::{Alert, Silence};
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+use crate::signals::{Per, Reading, name_of, window_in_words};
+
+/// Number of names that [`short_list`] spells out.
+const NAMED_MAX: usize = 3;
+pub(super) const NO_LONGER_MET: &str = "the condition is no longer met";
+
+/// The document of an alert, parsed once for each revision.
+#[derive(Debug)]
+pub(super) struct AlertPolicy {
+    pub alert: Alert,
+    pub condition: AlertCondition,
+}
+
+pub(super) struct ParsedAlert {
+    pub resource: Arc<Resource>,
+    pub policy: Arc<AlertPolicy>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EvaluationTime {
+    /// The log's clock, which never jumps.
+    pub log_time: LogTime,
+    /// The wall clock, for times that people see and for silences.
+    pub wall: Timestamp,
+}
+
+/// Returns the changed episodes of all alerts.
+pub(super) fn evaluate(
+    watched: &[ParsedAlert],
+    silences: &[Silence],
+    context: &mut EvaluationContext<'_>,
+    now: EvaluationTime,
+) -> Vec<DetailUpdate> {
+    let mut news = Vec::new();
+    for one in watched {
+        if one.resource.is_terminating {
+            news.extend(one.resource.details.iter().map(|(about, detail)| one.end(about, detail)));
+        } else {
+            one.judge(silences, context, now, &mut news);
+        }
+    }
+    tell_the_end_once(watched, &mut news);
+    news.into_iter().filter_map(|news| news.written()).collect()
+}
+
+struct AlertEvaluation<'a> {
+    of: &'a ParsedAlert,
+    about: Arc<str>,
+    episode: Episode,
+    is_last: bool,
+}
+
+impl AlertEvaluation<'_> {
+    fn written(&self) -> Option<DetailUpdate> {
+        let (key, uid) = (self.of.resource.key.clone(), self.of.resource.uid);
+        let after = self.of.resource.details.get(&self.about).map(|detail| detail.index).unwrap_or_default();
+        let text = serde_json::to_string(&self.episode).ok()?.into();
+        Some(DetailUpdate { key, uid, about: Arc::clone(&self.about), after, text, is_last: self.is_last })
+    }
+}
+
+impl ParsedAlert {
+    fn judge<'a>(
+        &'a self,
+        silences: &[Silence],
+        context: &mut EvaluationContext<'_>,
+        now: EvaluationTime,
+        news: &mut Vec<AlertEvaluation<'a>>,
+    ) {
+        let (condition, details) = (&self.policy.condition, &self.resource.details);
+        let seen = ConditionReadings::through(condition, context);
+        for place in seen.indexes(condition) {
+            let reading = &seen.first.all[place];
+            let known = details.get(&*reading.about);
+            let (holds, is_clear) = seen.verdict(condition, place);
+            if known.is_none() && holds != Some(true) {
+                continue;
+            }
+            let is_silenced = self.is_silenced(silences, &reading.about, now);
+            let look = Evaluation { holds, is_clear, is_silenced };
+            let why = || seen.describe(condition, place);
+            news.extend(self.news(&reading.about, known, look, now, why));
+        }
+        // A condition no longer holds for a subject that is gone, or for a fact that is no longer reported.
+        for (about, detail) in details {
+            if seen.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).is_err()
+                || !condition.applies_to(name_of(about))
+            {
+                let is_silenced = self.is_silenced(silences, about, now);
+                let look = Evaluation { holds: Some(false), is_clear: true, is_silenced };
+                news.extend(self.news(about, Some(detail), look, now, || NO_LONGER_MET.to_owned()));
+            }
+        }
+    }
+
+    /// Whether the alert is silenced for this subject, or names no contacts.
+    fn is_silenced(&self, silences: &[Silence], about: &str, now: EvaluationTime) -> bool {
+        let name = self.resource.key.name.as_str();
+        self.policy.alert.notify.is_empty()
+            || silences.iter().any(|silence| silence.covers(name, about, now.wall))
+    }
+
+    fn news(
+        &self,
+        about: &str,
+        known: Option<&Detail>,
+        look: Evaluation,
+        now: EvaluationTime,
+        why: impl Fn() -> String,
+    ) -> Option<AlertEvaluation<'_>> {
+        let (alert, condition) = (&self.policy.alert, &self.policy.condition);
+        let episode = known.and_then(Episode::read);
+        // A newer binary has written this episode and will continue it.
+        if known.is_some() && episode.is_none() {
+            return None;
+        }
+        let told = known.zip(episode.as_ref()).and_then(|(detail, episode)| {
+            // The alert was handed over to other contacts, which have not been told yet.
+            let is_handed_over =
+                episode.state == AlertState::Firing && episode.tell == Some(AlertNotice::IsOver);
+            if is_handed_over { None } else { episode.notified_at(detail.index) }
+        });
+        let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
+        let told_last = known.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
+        let told_last = told_last.filter(|_| told.is_some());
+        let before = known
+            .zip(episode.as_ref())
+            .map(|(detail, episode)| (episode.state, passed(detail.at.as_micros()), told_last.map(passed)));
+        let times = AlertTiming {
+            held_for: condition.held_for,
+            clear_for: condition.clear_for,
+            repeat: alert.repeats_after(),
+        };
+        let fires = episode.as_ref().filter(|episode| {
+            episode.state == AlertState::Firing && look.holds == Some(true) && !look.is_silenced
+        });
+        let is_new = |name: &String| fires.is_some_and(|episode| !episode.notify.contains(name));
+        let names_others = told.is_some() && alert.notify.iter().any(is_new);
+        let (state, tell, is_last) = match next(before, look, times) {
+            // The old contacts hear that the alert is over. The next round tells the new ones that it fires.
+            Transition::Stay if names_others => (AlertState::Firing, Some(AlertNotice::IsOver), false),
+            Transition::Stay => return None,
+            Transition::Forget => (AlertState::Over, None, true),
+            Transition::Become(state, tell) => (state, tell, state == AlertState::Over),
+        };
+        let since = episode.as_ref().map_or_else(|| seconds(now.wall), |episode| episode.since.clone());
+        // Contacts that were told of the beginning are told of the end, even if the alert names others by
+        // now.
+        let was = episode.filter(|_| told.is_some());
+        let (severity, notify, runbook) = match was {
+            Some(was) => (was.severity, was.notify, was.runbook),
+            None => (alert.severity, alert.notify.clone(), alert.runbook.clone()),
+        };
+        let why = match (state, tell) {
+            (AlertState::Firing, Some(AlertNotice::IsOver)) => {
+                "the alert is still firing, but its contacts have changed; the new contacts are notified next"
+                    .to_owned()
+            }
+            _ => why(),
+        };
+        let told_last = told_last.filter(|_| tell.is_none());
+        let episode = Episode { state, since, why, severity, notify, runbook, tell, told, told_last };
+        Some(AlertEvaluation { of: self, about: about.into(), episode, is_last })
+    }
+
+    /// Ends an episode because its alert is being deleted.
+    fn end(&self, about: &Arc<str>, detail: &Detail) -> AlertEvaluation<'_> {
+        let alert = &self.policy.alert;
+        let known = Episode::read(detail);
+        let told = known.as_ref().and_then(|episode| episode.notified_at(detail.index));
+        let episode = Episode {
+            state: AlertState::Over,
+            since: known.as_ref().map(|known| known.since.clone()).unwrap_or_default(),
+            why: "the alert was deleted".to_owned(),
+            severity: known.as_ref().map_or(alert.severity, |known| known.severity),
+            notify: known.map(|known| known.notify).unwrap_or_default(),
+            runbook: None,
+            tell: told.map(|_| AlertNotice::IsOver),
+            told,
+            told_last: None,
+        };
+        AlertEvaluation { of: self, about: Arc::clone(about), episode, is_last: true }
+    }
+}
+
+/// Lists the first few names, and the number of the others.
+pub(crate) fn short_list(names: &[&str]) -> String {
+    let more = names.len().saturating_sub(NAMED_MAX);
+    let named = names[..names.len() - more].join(", ");
+    if more == 0 { named } else { format!("{named} and {more} more") }
+}
+
+/// Formats a time in RFC 3339, in whole seconds.
+pub(super) fn seconds(at: Timestamp) -> String {
+    let whole = jiff::TimestampRound::new().smallest(jiff::Unit::Second).mode(jiff::RoundMode::Trunc);
+    at.round(whole).unwrap_or(at).to_string()
+}
+
+/// If several alerts were reported together, only the last one to end sends a message.
+fn tell_the_end_once(watched: &[ParsedAlert], news: &mut [AlertEvaluation<'_>]) {
+    if !news.iter().any(|news| news.episode.tell == Some(AlertNotice::IsOver)) {
+        return;
+    }
+    let mut open: HashMap<(u64, Vec<String>), i64> = HashMap::new();
+    for (detail, episode) in watched
+        .iter()
+        .flat_map(|one| one.resource.details.values())
+        .filter_map(|detail| Some((detail, Episode::read(detail)?)))
+    {
+        if let Some(told) = episode.notified_at(detail.index) {
+            *open.entry((told, episode.notify)).or_default() += 1;
+        }
+    }
+    let key = |episode: &Episode| Some((episode.told?, episode.notify.clone()));
+    for ended in news.iter().filter(|news| news.is_last || news.episode.tell == Some(AlertNotice::IsOver)) {
+        if let Some(left) = key(&ended.episode).and_then(|key| open.get_mut(&key)) {
+            *left -= 1;
+        }
+    }
+    for ended in news.iter_mut().filter(|news| news.episode.tell == Some(AlertNotice::IsOver)) {
+        if key(&ended.episode).is_some_and(|key| open.get(&key).is_some_and(|left| *left > 0)) {
+            ended.episode.tell = None;
+        }
+    }
+}
+
+/// Readings for one condition. All of them list the same subjects in the same order.
+pub(super) struct ConditionReadings {
+    pub first: Rc<Readings>,
+    burns: Vec<(Rc<Readings>, Rc<Readings>)>,
+}
+
+impl AlertCondition {
+    pub(crate) fn applies_to(&self, name: &str) -> bool {
+        self.only.as_ref().is_none_or(|only| super::is_about(only, name))
+    }
+}
+
+impl ConditionReadings {
+    pub(super) fn through(condition: &AlertCondition, context: &mut EvaluationContext<'_>) -> Self {
+        let mut look = |over| context.readings(condition.signal, condition.per, over);
+        match &condition.test {
+            ConditionTest::Bound { over, .. } => Self { first: look(*over), burns: Vec::new() },
+            ConditionTest::Burn { rates } => {
+                let burns: Vec<_> = rates.iter().map(|rate| (look(rate.long), look(rate.short))).collect();
+                let first = burns.first().map(|(long, _)| Rc::clone(long)).unwrap_or_default();
+                Self { first, burns }
+            }
+        }
+    }
+
+    /// Indexes of the readings to which the condition applies.
+    pub(super) fn indexes(&self, condition: &AlertCondition) -> Vec<usize> {
+        let all = &self.first.all;
+        match &condition.only {
+            // The binary search keeps ten thousand alerts fast if each of them names one of a thousand
+            // models.
+            Some(only) if !only.contains('*') && condition.per != Per::Version => {
+                let kind =
+                    all.first().and_then(|reading| reading.about.split(' ').next()).unwrap_or_default();
+                let about = format!("{kind} {only}");
+                all.binary_search_by(|reading| (*reading.about).cmp(&about)).into_iter().collect()
+            }
+            Some(_) => (0..all.len()).filter(|place| condition.applies_to(all[*place].name())).collect(),
+            None => (0..all.len()).collect(),
+        }
+    }
+
+    /// Whether the condition holds (`None` if that is unknown), and whether the alert is clear.
+    pub(super) fn verdict(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
+        let ConditionTest::Bound { bound, .. } = &condition.test else {
+            return self.burn_verdict(condition, place);
+        };
+        let reading = &self.first.all[place];
+        let value = match (known(reading, condition), condition.no_data) {
+            (Some(value), _) => value,
+            (None, NoData::Keep) => return (None, false),
+            // A node that has not reported may know the value.
+            (None, _) if !self.first.is_complete => return (None, false),
+            (None, NoData::Zero) => 0.0,
+            (None, NoData::Fire) => return (Some(true), false),
+            (None, NoData::Clear) => return (Some(false), true),
+        };
+        let is_low = bound.is_low() && condition.signal.is_of_requests();
+        if is_low && !self.first.is_complete {
+            return (None, false);
+        }
+        let holds = bound.holds(value);
+        (Some(holds), condition.clear.map_or(!holds, |clear: Bound| clear.holds(value)))
+    }
+
+    fn burn_verdict(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
+        let ConditionTest::Burn { rates } = &condition.test else { return (None, false) };
+        let mut is_known = false;
+        for (rate, (long, short)) in rates.iter().zip(&self.burns) {
+            let Some(over_long) = known(&long.all[place], condition) else { continue };
+            is_known = true;
+            // If the short window has no requests, the budget is not being used up.
+            if over_long > rate.ratio && short.all[place].value.is_some_and(|value| value > rate.ratio) {
+                return (Some(true), false);
+            }
+        }
+        match condition.no_data {
+            _ if is_known => (Some(false), true),
+            NoData::Keep => (None, false),
+            _ if !self.first.is_complete => (None, false),
+            NoData::Fire => (Some(true), false),
+            NoData::Zero | NoData::Clear => (Some(false), true),
+        }
+    }
+
+    /// Describes the values and limits, such as `errorRatio is 2%, of 340 requests over 5m
+    /// (threshold: above 1%)`.
+    pub(super) fn describe(&self, condition: &AlertCondition, place: usize) -> String {
+        let (reading, signal) = (&self.first.all[place], condition.signal);
+        match &condition.test {
+            ConditionTest::Bound { .. } if signal.unit() == crate::signals::Unit::Fact => reading.why.clone(),
+            ConditionTest::Bound { over, bound } => {
+                let limit = bound.describe(signal.unit());
+                let least = condition.min_requests;
+                let few = if reading.value.is_some() && reading.requests < least {
+                    format!("; fewer than minRequests: {least}")
+                } else {
+                    String::new()
+                };
+                format!(
+                    "{}{} (threshold: {limit}{few})",
+                    reading.describe(signal),
+                    window_suffix(signal, *over)
+                )
+            }
+            ConditionTest::Burn { rates } => {
+                let of_rate = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {
+                    let limit = signal.unit().show(rate.ratio);
+                    format!(
+                        "{} over {} (threshold: above {limit})",
+                        long.all[place].describe(signal),
+                        window_in_words(rate.long)
+                    )
+                });
+                of_rate.collect::<Vec<_>>().join("; ")
+            }
+        }
+    }
+}
+
+/// The value of a reading; `None` if it is unknown or based on too few requests.
+fn known(reading: &Reading, condition: &AlertCondition) -> Option<f64> {
+    reading.value.filter(|_| reading.requests >= condition.min_requests)
+}
+
+/// Returns all silences except those that only a newer binary can read.
+pub(super) fn silences(state: &State) -> Vec<Silence> {
+    all_of::<Silence>(state).filter_map(|resource| spec_of(resource)).collect()
+}

@@ -1,0 +1,198 @@
+//! Builds the messages about alerts. Changes in one log entry share a message if they go to the same contacts
+//! and were first reported together. Pure.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use starling_domain::resources::{Detail, DetailUpdate};
+use starling_domain::{Event, LogIndex, ResourceEvent, WallTime};
+use starling_raft::log::history::HistoryRecord;
+
+use super::episode::{AlertNotice, Episode};
+use super::evaluator::short_list;
+use super::readings::EvaluationContext;
+use super::{Alert, CurrentValues};
+use crate::contacts::message::{Message, MessageAlert, SubjectState};
+use crate::contacts::outbox::CONTACT;
+use crate::resources::{Kind, all_of};
+use crate::signals::name_of;
+
+/// Number of reasons that one message spells out.
+const REASONS_MAX: usize = 10;
+
+struct SubjectAlert<'a> {
+    alert: String,
+    about: &'a str,
+    episode: Episode,
+}
+
+/// Changes with the same key share a message: its kind, the log entry that first told the contacts, and the
+/// contacts.
+type GroupKey = (AlertNotice, u64, Vec<String>);
+
+/// Returns the messages that one log entry sends, each with its contact.
+pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
+    let Event::Resource(ResourceEvent::ResourceDetailsSet { details }) = &record.event else {
+        return Vec::new();
+    };
+    let mut together: BTreeMap<GroupKey, Vec<SubjectAlert<'_>>> = BTreeMap::new();
+    for DetailUpdate { key, about, text, .. } in
+        details.iter().filter(|update| update.key.kind.as_str() == Alert::NAME)
+    {
+        let detail = Detail { text: text.clone(), index: record.log_index, at: record.log_time };
+        let Some(episode) = Episode::read(&detail) else { continue };
+        let (Some(tell), Some(told)) = (episode.tell, episode.notified_at(record.log_index)) else {
+            continue;
+        };
+        let group = (tell, told, episode.notify.clone());
+        together.entry(group).or_default().push(SubjectAlert { alert: key.name.to_string(), about, episode });
+    }
+    let to_all = |((tell, told, notify), alerts): (GroupKey, Vec<SubjectAlert<'_>>)| {
+        let message = message(tell, told, &notify, &alerts, record.log_index, record.wall_time);
+        notify.into_iter().map(move |name| (format!("{CONTACT}{name}"), message.clone())).collect::<Vec<_>>()
+    };
+    together.into_iter().flat_map(to_all).collect()
+}
+
+/// Returns the contacts that one entry of an alert's history told, and the thread of their message. `json` is
+/// the detail that the entry has set. Returns `None` if nobody was told.
+pub fn notified(json: &str, entry: u64) -> Option<(Vec<String>, String)> {
+    let episode: Episode = serde_json::from_str(json).ok()?;
+    episode.tell?;
+    let thread = thread(episode.notified_at(LogIndex::new(entry))?, &episode.notify);
+    Some((episode.notify, thread))
+}
+
+/// Thread of all messages about alerts that were reported together. `told` is the log entry of the first
+/// message.
+fn thread(told: u64, notify: &[String]) -> String {
+    format!("alert/{told}/{}", notify.join("+"))
+}
+
+/// Returns everything that contacts were told and that still fires, by contact. It is repeated to contacts
+/// that would otherwise take it for over, with the current values.
+pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<String, Message> {
+    let mut by_contact: BTreeMap<String, Vec<SubjectAlert<'_>>> = BTreeMap::new();
+    for alert in all_of::<Alert>(context.state).filter(|alert| !alert.details.is_empty()) {
+        let current = CurrentValues::of(alert, context);
+        for (about, detail) in &alert.details {
+            let Some(mut episode) =
+                Episode::read(detail).filter(|episode| episode.notified_at(detail.index).is_some())
+            else {
+                continue;
+            };
+            if let Some(current) = &current {
+                episode.why = current.describe(about, &episode.why);
+            }
+            for name in &episode.notify {
+                let of_contact = by_contact.entry(name.clone()).or_default();
+                of_contact.push(SubjectAlert {
+                    alert: alert.key.name.to_string(),
+                    about,
+                    episode: episode.clone(),
+                });
+            }
+        }
+    }
+    let message = |(name, alerts): (String, Vec<_>)| {
+        let message = message(
+            AlertNotice::StillFires,
+            0,
+            std::slice::from_ref(&name),
+            &alerts,
+            LogIndex::default(),
+            at,
+        );
+        (name, message)
+    };
+    by_contact.into_iter().map(message).collect()
+}
+
+fn message(
+    tell: AlertNotice,
+    told: u64,
+    notify: &[String],
+    alerts: &[SubjectAlert<'_>],
+    index: LogIndex,
+    at: WallTime,
+) -> Message {
+    let mut names: Vec<&str> = alerts.iter().map(|one| one.alert.as_str()).collect();
+    names.dedup();
+    let about: Vec<&str> = alerts.iter().map(|one| one.about).collect();
+    let (what, happened, condition) = match tell {
+        AlertNotice::Fires => ("", "fires", SubjectState::Problem),
+        AlertNotice::StillFires => (" is still firing", "stillFires", SubjectState::StillProblem),
+        AlertNotice::IsOver => (" is resolved", "isOver", SubjectState::Over),
+    };
+    let title = format!("Alert {}{what}: {}", short_list(&names), short_list(&about));
+    let mut reasons: Vec<String> =
+        alerts.iter().take(REASONS_MAX).map(|one| format!("{}: {}", one.about, one.episode.why)).collect();
+    if let [only] = alerts {
+        reasons = vec![only.episode.why.clone()];
+    }
+    if alerts.len() > REASONS_MAX {
+        reasons.push(format!("and {} more", alerts.len() - REASONS_MAX));
+    }
+    let why = reasons.join("\n");
+    let severity = alerts.iter().map(|one| one.episode.severity).max().unwrap_or_default();
+    let runbook = alerts.iter().find_map(|one| one.episode.runbook.clone());
+    let mut labels =
+        BTreeMap::from([("alert", short_list(&names)), ("severity", severity.name().to_owned())]);
+    if let [about] = about[..] {
+        labels.extend(subject(about));
+    }
+    let said = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| json!({ "alert": alert, "about": about, "why": episode.why, "severity": episode.severity, "since": episode.since });
+    let all: Vec<_> = alerts.iter().map(said).collect();
+    let details = json!({
+        "text": format!("{title}\n{why}"),
+        "id": index,
+        "event": happened,
+        "severity": severity,
+        "runbook": runbook,
+        "alerts": all,
+        "unixMicros": at,
+    });
+    let command = |alert: &str| format!("starling describe alert {alert}");
+    let to_alert = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| MessageAlert {
+        name: alert.clone(),
+        severity: episode.severity,
+        labels: subject(about),
+        title: format!("Alert {alert}: {about}"),
+        why: episode.why.clone(),
+        command: command(alert),
+        runbook: episode.runbook.clone(),
+    };
+    Message {
+        id: String::new(),
+        entry: None,
+        about: thread(told, notify),
+        condition,
+        severity,
+        title,
+        why,
+        labels,
+        command: command(names.first().copied().unwrap_or_default()),
+        runbook,
+        at,
+        details,
+        alerts: alerts.iter().map(to_alert).collect(),
+    }
+}
+
+/// Returns the labels of a subject: `model: digits` for `model digits`, and also the label of a version.
+fn subject(about: &str) -> BTreeMap<&'static str, String> {
+    let name = name_of(about).to_owned();
+    match about.split(' ').next().unwrap_or_default() {
+        "node" => BTreeMap::from([("node", name)]),
+        "model" => BTreeMap::from([("model", name)]),
+        "rollout" => BTreeMap::from([("rollout", name)]),
+        "contact" => BTreeMap::from([("contact", name)]),
+        "job" => BTreeMap::from([("job", name)]),
+        "token" => BTreeMap::from([("token", name)]),
+        "version" => {
+            let (model, version) = name.split_once(' ').unwrap_or((&name, ""));
+            BTreeMap::from([("model", model.to_owned()), ("version", version.to_owned())])
+        }
+        _ => BTreeMap::new(),
+    }
+}

@@ -1,0 +1,214 @@
+//! Reasons why a contact was not told, and whether another try could help.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use http::StatusCode;
+use thiserror::Error;
+
+use super::message::shortened;
+use crate::resources::SecretError;
+
+/// Longest list of mailboxes and their refusals, in characters.
+const MISSED_CHARACTERS_MAX: usize = 350;
+
+#[derive(Debug, Error)]
+pub enum DeliveryError {
+    /// The address is not a valid URL.
+    #[error("it is not an http:// or https:// URL: {0}")]
+    Address(String),
+    /// This machine trusts no certificates, so no server can prove its identity.
+    #[error(
+        "this machine trusts no certificates (install ca-certificates, or name a file in SSL_CERT_FILE): {0}"
+    )]
+    NothingTrusted(String),
+    /// This machine refuses the server's certificate, for example because it is for another name.
+    #[error("its certificate is refused: {0}")]
+    Certificate(String),
+    /// The message did not reach the server in time.
+    #[error("no answer within {0:?}")]
+    TimedOut(Duration),
+    /// The server has the whole message, but has not answered in time.
+    #[error("it accepted the notification but did not respond within {0:?}")]
+    Unanswered(Duration),
+    /// There was no connection, or it broke.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The server has refused the message.
+    #[error("it answered with {status}{}{said}{}", if said.is_empty() { "" } else { ": " }, redirected(status))]
+    Refused {
+        status: StatusCode,
+        /// Beginning of the answer's text.
+        said: String,
+        /// Time after which the server wants to be asked again, if it says so.
+        retry_after: Option<Duration>,
+    },
+    /// The contact is not declared, or not yet.
+    #[error("there is no contact '{0}'; `starling get contacts` lists the existing ones")]
+    Unknown(String),
+    /// A newer binary has written the contact.
+    #[error("this node cannot read contact '{0}', which a newer binary has written; update it")]
+    Newer(String),
+    /// This node cannot read a secret of the contact.
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    /// The mail server has accepted none of the mailboxes.
+    #[error("{reason}")]
+    Mail {
+        /// Whether the server will refuse later tries too.
+        is_final: bool,
+        /// The server's own words.
+        reason: String,
+    },
+    /// The mail server has accepted only some of the mailboxes.
+    #[error("{0}; all others were notified")]
+    Partly(Unreached),
+}
+
+/// The mailboxes that one message has not reached, each with the server's refusal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Unreached {
+    /// Mailboxes that the server may take later.
+    pub later: BTreeMap<String, String>,
+    /// Mailboxes that the server refuses for good.
+    pub never: BTreeMap<String, String>,
+}
+
+impl Unreached {
+    /// Combines the results of earlier tries with those of the last one, which has missed `now`.
+    pub(super) fn and_then(&self, now: Self, has_told_somebody: bool) -> Result<(), DeliveryError> {
+        let is_first = *self == Self::default();
+        let missed =
+            Self { never: self.never.clone().into_iter().chain(now.never).collect(), later: now.later };
+        match missed == Self::default() {
+            true => Ok(()),
+            false if has_told_somebody || !is_first => Err(DeliveryError::Partly(missed)),
+            false => {
+                Err(DeliveryError::Mail { is_final: missed.later.is_empty(), reason: missed.to_string() })
+            }
+        }
+    }
+}
+
+impl fmt::Display for Unreached {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let each = self
+            .never
+            .iter()
+            .chain(&self.later)
+            .map(|(to, refusal)| format!("{to} was not notified: {refusal}"));
+        f.write_str(&shortened(&each.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
+    }
+}
+
+fn redirected(status: &StatusCode) -> &'static str {
+    if status.is_redirection() {
+        "; redirects are not followed, so give the address that it leads to"
+    } else {
+        ""
+    }
+}
+
+impl DeliveryError {
+    /// Removes the secret from the error, in case the server has repeated it.
+    pub(crate) fn without(self, secret: &str) -> Self {
+        match self {
+            Self::Refused { status, said, retry_after } => {
+                Self::Refused { status, said: said.replace(secret, "…"), retry_after }
+            }
+            other => other,
+        }
+    }
+
+    /// Whether another try may succeed.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Address(_) | Self::NothingTrusted(_) | Self::Certificate(_) => false,
+            Self::TimedOut(_) | Self::Unanswered(_) | Self::Unreachable(_) => true,
+            // Somebody may fix the cause in time.
+            Self::Unknown(_) | Self::Newer(_) | Self::Secret(_) => true,
+            Self::Mail { is_final, .. } => !is_final,
+            Self::Partly(missed) => !missed.later.is_empty(),
+            Self::Refused { status, retry_after, .. } => {
+                let is_transient = [
+                    StatusCode::REQUEST_TIMEOUT,
+                    StatusCode::TOO_MANY_REQUESTS,
+                    // This answer comes from a proxy, so the message has not reached the server yet.
+                    StatusCode::PROXY_AUTHENTICATION_REQUIRED,
+                ];
+                // GitHub reports a rate limit with 403 and a time to wait.
+                let is_rate_limit = *status == StatusCode::FORBIDDEN && retry_after.is_some();
+                status.is_server_error() || is_transient.contains(status) || is_rate_limit
+            }
+        }
+    }
+
+    /// Whether the message has reached somebody, despite the error.
+    pub fn is_partial(&self) -> bool {
+        matches!(self, Self::Partly(_))
+    }
+
+    /// The reason in one word, for the metric.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::Address(_) => "address",
+            Self::NothingTrusted(_) | Self::Certificate(_) => "certificate",
+            Self::TimedOut(_) | Self::Unanswered(_) => "timeout",
+            Self::Unreachable(_) => "unreachable",
+            Self::Refused { .. } | Self::Mail { .. } | Self::Partly(_) => "refused",
+            Self::Unknown(_) | Self::Newer(_) => "unknown",
+            Self::Secret(_) => "secret",
+        }
+    }
+
+    /// Time for which the server does not want to be asked again.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Refused { retry_after, .. } => *retry_after,
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mailbox_that_is_gone_is_named_and_only_those_that_may_take_it_later_are_tried_again() {
+        let of = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), "no".to_owned())).collect();
+        let missed = |later: &[&str], never: &[&str]| Unreached { later: of(later), never: of(never) };
+        let (first, second) = (missed(&["slow"], &["gone"]), missed(&["slow"], &[]));
+        for (before, now, has_told, expected, again) in [
+            (missed(&[], &[]), missed(&[], &[]), true, "", false),
+            (
+                missed(&[], &[]),
+                missed(&[], &["gone"]),
+                true,
+                "gone was not notified: no; all others were notified",
+                false,
+            ),
+            (missed(&[], &[]), missed(&[], &["gone"]), false, "gone was not notified: no", false),
+            (missed(&[], &[]), second.clone(), false, "slow was not notified: no", true),
+            (
+                first.clone(),
+                missed(&[], &[]),
+                true,
+                "gone was not notified: no; all others were notified",
+                false,
+            ),
+            (
+                first,
+                second,
+                false,
+                "gone was not notified: no; slow was not notified: no; all others were notified",
+                true,
+            ),
+        ] {
+            let outcome = before.and_then(now, has_told);
+            let said = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            assert_eq!((&*said, outcome.is_err_and(|error| error.is_retryable())), (expected, again));
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Sends messages to contacts, records the results, and keeps the status of contacts up to date.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use starling_domain::{KindName, LogIndex, NodeId, Resource, ResourceCommand, ResourceKey, State, WallTime};
+use starling_proto::peer::node_report::MissingSecret;
+use starling_raft::consensus::Consensus;
+use tokio::sync::Notify;
+use uuid::Uuid;
+
+use super::cluster_link::ClusterLink;
+use super::contact_status::{self, ContactFacts, ContactState, ContactStatus};
+use super::delivery_error::{DeliveryError, Unreached};
+use super::message::{self, Message};
+use super::post::Webhooks;
+use super::target::below;
+use super::{Contact, Webhook, alertmanager, github, last_delivery, pagerduty, signature, slack, teams};
+use crate::resources::controller::{Controller, propose, set_details, set_statuses};
+use crate::resources::document::spec_of;
+use crate::resources::{Kind, SecretError, all_of};
+use starling_serving::node_reports::NodeReports;
+
+/// Time limit for reading secrets or the log. A disk may not answer.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of tries to record a result. Another node may record its own in between.
+const WRITES_MAX: usize = 5;
+/// Longest pause between two checks of the secrets, which may appear or disappear.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// Shortest pause between two checks.
+const PAUSE: Duration = Duration::from_secs(1);
+/// A node's report of its missing secrets is used for this long.
+const REPORTED_WITHIN: Duration = Duration::from_secs(30);
+/// Most contacts with missing secrets in one report.
+const MISSING_MAX: usize = 100;
+
+pub struct NotificationDispatcher {
+    consensus: Consensus,
+    reports: Arc<NodeReports>,
+    posts: Webhooks,
+    /// URL of this node's REST port, for links to the web UI.
+    node_url: String,
+    /// Contacts whose secrets this node cannot read, by revision, with the reason.
+    missing: Arc<Mutex<BTreeMap<LogIndex, String>>>,
+    news: Notify,
+}
+
+impl NotificationDispatcher {
+    pub fn new(consensus: Consensus, reports: Arc<NodeReports>, node_url: String) -> Self {
+        let (posts, news) = (Webhooks::default(), Notify::new());
+        let missing: Arc<Mutex<BTreeMap<LogIndex, String>>> = Arc::default();
+        let reported = Arc::clone(&missing);
+        reports.add_section(move |report| report.missing_secrets = missing_secrets(&reported));
+        Self { consensus, reports, posts, node_url, missing, news }
+    }
+
+    /// The cluster as a contact knows it. Webhooks that a rollout names by their URL have no `contact`.
+    pub fn cluster_link(&self, contact: Option<&Resource>) -> ClusterLink {
+        ClusterLink::new(self.consensus.cluster_id(), &self.node_url, contact)
+    }
+
+    /// Sends a message to the contact of this name, once. The caller decides about further tries, and passes
+    /// the mailboxes that the last one has `missed`.
+    pub async fn notify(
+        &self,
+        name: &str,
+        message: &Message,
+        missed: &Unreached,
+    ) -> Result<(), DeliveryError> {
+        let state = self.consensus.applied().state;
+        let resource = contact(&state, name).ok_or_else(|| DeliveryError::Unknown(name.to_owned()))?;
+        let outcome = match spec_of::<Contact>(resource) {
+            // PagerDuty would open an incident. Nothing is recorded, since the contact was not tried.
+            Some(Contact::PagerDuty(_)) if message.condition == message::SubjectState::Notice => {
+                return Ok(());
+            }
+            Some(spec) => {
+                let link = self.cluster_link(Some(resource));
+                self.send(&spec, &link.annotate(message), &link.id, missed).await
+            }
+            None => Err(DeliveryError::Newer(name.to_owned())),
+        };
+        self.write_down(resource, message, &outcome).await;
+        outcome
+    }
+
+    /// Records the result before it is returned to the caller. So results are recorded in the order of the
+    /// messages, whichever nodes send them.
+    async fn write_down(&self, told: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) {
+        for _ in 0..WRITES_MAX {
+            let applied = match self.consensus.status().is_leader {
+                true => self.consensus.applied(),
+                false => match self.consensus.linearize(READ_TIMEOUT).await {
+                    Ok(applied) => applied,
+                    Err(error) => {
+                        return tracing::warn!(contact = %told.key.name, %error, "the result of a notification was not recorded");
+                    }
+                },
+            };
+            let now = applied.state.resources.get(&told.key).filter(|now| now.uid == told.uid);
+            let news = now.and_then(|now| last_delivery::changed(told, now, message, outcome));
+            let Some(update) = news else { return };
+            let written =
+                propose(&self.consensus, ResourceCommand::SetDetails { details: vec![update] }).await;
+            // The log refuses the update if another result was recorded in between.
+            if written != Some(false) {
+                return self.show(&told.key).await;
+            }
+        }
+    }
+
+    /// A leader of the release before does not read details, so all other nodes also write the status.
+    async fn show(&self, key: &ResourceKey) {
+        if self.consensus.status().is_leader {
+            return;
+        }
+        let Ok(applied) = self.consensus.linearize(READ_TIMEOUT).await else { return };
+        // Only the leader can tell when the secret is no longer missing.
+        let misses_secret = |contact: &Resource| {
+            ContactStatus::of(contact).is_some_and(|status| status.state == ContactState::SecretMissing)
+        };
+        let contact = applied.state.resources.get(key).filter(|contact| !misses_secret(contact));
+        let facts = ContactFacts { now: now(), ..ContactFacts::default() };
+        for command in set_statuses(&contact_status::changes(contact.into_iter(), &facts)) {
+            propose(&self.consensus, command).await;
+        }
+    }
+
+    /// Sends a message that tests the contact.
+    pub async fn test(&self, name: &str) -> Result<(), DeliveryError> {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let at = WallTime::from_unix_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
+        self.notify(name, &Message::test(Uuid::now_v7().to_string(), name, at), &Unreached::default()).await
+    }
+
+    /// Repeats what still fires if the contact is an Alertmanager, which would otherwise take it for over.
+    pub async fn remind(&self, name: &str, message: &Message) -> Result<(), DeliveryError> {
+        let state = self.consensus.applied().state;
+        match contact(&state, name).and_then(|resource| spec_of::<Contact>(resource)) {
+            Some(Contact::Alertmanager(_)) => self.notify(name, message, &Unreached::default()).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn send(
+        &self,
+        contact: &Contact,
+        message: &Message,
+        cluster: &str,
+        missed: &Unreached,
+    ) -> Result<(), DeliveryError> {
+        match contact {
+            Contact::Slack(slack) => {
+                let url = slack.url.clone();
+                let url = reading(move || url.read()).await?;
+                self.posts.post(&url, &[], slack::body(message).to_string()).await
+            }
+            Contact::Webhook(Webhook { url, secret }) => {
+                let (url, secret) = (url.clone(), secret.clone());
+                let read =
+                    reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
+                let (url, secret) = read.await?;
+                let body = teams::body(message, &url);
+                let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                let headers = signature::headers(&message.id, now.as_secs(), &body, secret.as_deref());
+                self.posts.post(&url, &headers, body).await
+            }
+            Contact::PagerDuty(service) => {
+                let (host, key) = (service.host(), service.routing_key.clone());
+                let (host, key) = reading(move || Ok((host.read()?, key.read()?))).await?;
+                let url = below(&host, "/v2/enqueue");
+                for event in pagerduty::events(message, &key, cluster) {
+                    let told = self.posts.post(&url, &[], event.to_string()).await;
+                    told.map_err(|error| error.without(&key))?;
+                }
+                Ok(())
+            }
+            Contact::Alertmanager(at) => {
+                let url = at.url.clone();
+                let url = reading(move || url.read()).await?;
+                let alerts = alertmanager::alerts(message).to_string();
+                self.posts.post(&below(&url, "/api/v2/alerts"), &[], alerts).await
+            }
+            Contact::GitHub(repository) => {
+                let (api, token) = (github::api(repository.url.as_ref()), repository.token.clone());
+                let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
+                let (url, body) = (below(&api, &repository.path()), repository.body(message));
+                self.posts.post_following_redirects(&url, &github::headers(&token), body.to_string()).await
+            }
+            Contact::Email(email) => {
+                let password = email.password.clone();
+                let password = reading(move || password.map(|password| password.read()).transpose()).await?;
+                email.send(message, cluster, password, missed).await
+            }
+        }
+    }
+
+    /// Checks without end which secrets this node cannot read, because it may lead one day.
+    pub async fn watch_secrets(self: Arc<Self>) {
+        let mut applied = self.consensus.watch_applied();
+        loop {
+            let state = Arc::clone(&applied.borrow_and_update().state);
+            let (looking, began) = (Arc::clone(&state), Instant::now());
+            if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&looking)).await {
+                *self.missing.lock().unwrap_or_else(PoisonError::into_inner) = missing;
+            }
+            // Checking ten thousand contacts takes a while.
+            tokio::time::sleep((began.elapsed() * 10).clamp(PAUSE, LOOK_EVERY)).await;
+            let changed = applied.wait_for(|applied| !applied.state.resources.is_same(&state.resources));
+            if let Ok(Err(_)) = tokio::time::timeout(LOOK_EVERY, changed).await {
+                return;
+            }
+        }
+    }
+
+    /// Adds what other nodes that may lead next have reported. For each contact, one such node is enough.
+    fn with_others(&self, state: &State, facts: ContactFacts) -> ContactFacts {
+        // Nodes without a vote count too, because they may get the vote of a node that is gone.
+        let others = state.members.iter().map(|member| member.node_id);
+        let others = others.filter(|node_id| *node_id != self.consensus.node_id());
+        let mut silent: BTreeSet<u64> = others.map(NodeId::get).collect();
+        let mut unreadable_elsewhere = BTreeMap::new();
+        for report in self.reports.latest(REPORTED_WITHIN) {
+            // The report comes from this node, or from one that was removed.
+            if !silent.remove(&report.node_id) {
+                continue;
+            }
+            for MissingSecret { revision, why } in report.missing_secrets {
+                let why = format!("node {}, which may become the leader: {why}", report.node_id);
+                unreadable_elsewhere.entry(LogIndex::new(revision)).or_insert((report.node_id, why));
+            }
+        }
+        ContactFacts { unreadable_elsewhere, silent, ..facts }
+    }
+}
+
+/// Returns the missing secrets that this node reports to the leader.
+fn missing_secrets(missing: &Mutex<BTreeMap<LogIndex, String>>) -> Vec<MissingSecret> {
+    let missing = missing.lock().unwrap_or_else(PoisonError::into_inner);
+    let reported = missing.iter().take(MISSING_MAX);
+    reported.map(|(revision, why)| MissingSecret { revision: revision.get(), why: why.clone() }).collect()
+}
+
+/// Reads secrets on other threads than those of Raft, because a file may be on a remote disk.
+pub(crate) async fn reading<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, SecretError> + Send + 'static,
+) -> Result<T, DeliveryError> {
+    let read = tokio::time::timeout(READ_TIMEOUT, tokio::task::spawn_blocking(read)).await;
+    let read = read.map_err(|_| DeliveryError::TimedOut(READ_TIMEOUT))?;
+    Ok(read.map_err(|error| DeliveryError::Unreachable(error.to_string()))??)
+}
+
+fn contact<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Resource>> {
+    let key = ResourceKey { kind: kind()?, name: name.parse().ok()? };
+    state.resources.get(&key)
+}
+
+fn kind() -> Option<KindName> {
+    Contact::NAME.parse().ok()
+}
+
+impl Controller for NotificationDispatcher {
+    const INTERVAL: Duration = LOOK_EVERY;
+
+    async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
+        let (looking, leader) = (Arc::clone(state), self.consensus.node_id());
+        let unreadable = tokio::task::spawn_blocking(move || unreadable(&looking)).await.unwrap_or_default();
+        let here = |(revision, why)| (revision, format!("node {leader}, the leader: {why}"));
+        let unreadable = unreadable.into_iter().map(here).collect();
+        let facts =
+            self.with_others(state, ContactFacts { unreadable, now: now(), ..ContactFacts::default() });
+        let forgotten = contact_status::forgotten(all_of::<Contact>(state), &facts);
+        let forgotten = set_details(&forgotten);
+        set_statuses(&contact_status::changes(all_of::<Contact>(state), &facts)).chain(forgotten).collect()
+    }
+
+    async fn wakeup(&self) {
+        self.news.notified().await;
+    }
+}
+
+fn now() -> String {
+    let now = jiff::Timestamp::now();
+    now.round(jiff::Unit::Second).unwrap_or(now).to_string()
+}
+
+/// Returns the contacts whose secrets this node cannot read, with the reason. Reads files.
+fn unreadable(state: &State) -> BTreeMap<LogIndex, String> {
+    let missing = |contact: &Arc<Resource>| {
+        let reason = spec_of::<Contact>(contact)?.require_secrets().err()?;
+        Some((contact.revision, reason.to_string()))
+    };
+    all_of::<Contact>(state).filter_map(missing).collect()
+}

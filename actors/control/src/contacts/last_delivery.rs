@@ -1,0 +1,122 @@
+//! The result of the last message to a contact. The log keeps it as a detail of the contact, so that a new
+//! result replaces the one before, whichever node writes it. Pure.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use starling_domain::Resource;
+use starling_domain::resources::{Detail, DetailUpdate};
+
+use super::contact_status::{ContactState, ContactStatus};
+use super::delivery_error::DeliveryError;
+use super::message::{Message, shortened};
+
+/// Name of the detail that holds the result.
+pub const LAST_MESSAGE: &str = "last message";
+/// Longest reason. A status has room for more.
+const WHY_CHARACTERS_MAX: usize = 400;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum DeliveryResult {
+    /// The contact has the message.
+    Told,
+    /// Some of its mailboxes have the message.
+    PartlyTold,
+    /// Nobody has the message.
+    NotTold,
+    /// The leader could not read the secret, which says nothing about the contact itself.
+    SecretMissing,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LastDelivery {
+    pub state: DeliveryResult,
+    /// Reason why not everybody was told.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub why: String,
+    /// Revision of the contact's document that the message was sent with.
+    pub revision: u64,
+    /// Index of the log entry that the message was about; `None` for tests and reminders.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<u64>,
+    /// Thread of the message. All messages about one subject share it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub thread: String,
+    /// The `since` of the contact's status when this was written. If the status has another one now, it is
+    /// newer.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    after_status: String,
+}
+
+impl LastDelivery {
+    /// `told` is the contact as it was when the message was sent, `now` as it is in the current state.
+    fn new(told: &Resource, now: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) -> Self {
+        let state = match outcome {
+            Ok(()) => DeliveryResult::Told,
+            Err(DeliveryError::Secret(_)) => DeliveryResult::SecretMissing,
+            Err(error) if error.is_partial() => DeliveryResult::PartlyTold,
+            Err(_) => DeliveryResult::NotTold,
+        };
+        let why = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
+        let (why, revision) = (shortened(&why, WHY_CHARACTERS_MAX), told.revision.get());
+        let after_status = ContactStatus::of(now).map(|status| status.since).unwrap_or_default();
+        Self { state, why, revision, entry: message.entry, thread, after_status }
+    }
+
+    /// Returns `None` if no message was sent, or if a newer binary has written the result.
+    pub fn of(contact: &Resource) -> Option<(Self, &Detail)> {
+        let detail = contact.details.get(LAST_MESSAGE)?;
+        Some((serde_json::from_str(&detail.text).ok()?, detail))
+    }
+
+    /// Whether the contact works with its current document; `None` if that is not known.
+    pub fn verdict(&self, contact: &Resource) -> Option<Result<(), &str>> {
+        // While a cluster is updated, nodes of the release before write their results only into the status.
+        let is_older = ContactStatus::of(contact)
+            .is_some_and(|status| status.last_message.is_none() && status.since != self.after_status);
+        match self.state {
+            _ if is_older || self.revision != contact.revision.get() => None,
+            DeliveryResult::SecretMissing => None,
+            DeliveryResult::Told => Some(Ok(())),
+            DeliveryResult::PartlyTold | DeliveryResult::NotTold => Some(Err(&self.why)),
+        }
+    }
+}
+
+/// Returns the result of a message if it has to be written. Results of messages about a log entry are always
+/// written, because the history shows them. Others are only written if they change what is known of the
+/// contact. `told` is the contact as it was when the message was sent, `now` as it is in the current state.
+pub(super) fn changed(
+    told: &Resource,
+    now: &Resource,
+    message: &Message,
+    outcome: &Result<(), DeliveryError>,
+) -> Option<DetailUpdate> {
+    let heard = LastDelivery::new(told, now, message, outcome);
+    let known = LastDelivery::of(now).map(|(known, _)| known);
+    let seems_well = ContactStatus::of(now).is_none_or(|status| status.state != ContactState::Failing);
+    let is_news = match heard.verdict(now) {
+        None => false,
+        Some(verdict) => match known.as_ref().and_then(|known| known.verdict(now)) {
+            Some(known) => known != verdict,
+            None => verdict.is_err() || !seems_well,
+        },
+    };
+    let is_same = |known: &LastDelivery| {
+        *known == LastDelivery { after_status: known.after_status.clone(), ..heard.clone() }
+    };
+    if !is_news && (heard.entry.is_none() || known.as_ref().is_some_and(is_same)) {
+        return None;
+    }
+    Some(update(now, serde_json::to_string(&heard).ok()?.into(), false))
+}
+
+/// Replaces the result that `contact` has, but no later one.
+pub(super) fn update(contact: &Resource, text: Arc<str>, is_last: bool) -> DetailUpdate {
+    let after = contact.details.get(LAST_MESSAGE).map(|detail| detail.index).unwrap_or_default();
+    let (key, uid) = (contact.key.clone(), contact.uid);
+    DetailUpdate { key, uid, about: LAST_MESSAGE.into(), after, text, is_last }
+}

@@ -1,0 +1,256 @@
+//! The state that the journal adds up to: the decisions that have their reward, and the sums that the log has
+//! not confirmed. The same code applies the records when feedback is taken and when the journal is read back.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+
+use starling_domain::decision::DecisionNumber;
+use starling_domain::rollouts::Credits;
+use starling_domain::{LogIndex, LogTime, NodeId};
+
+use super::account::RewardAccount;
+use super::credit_records::{FollowedCredits, StoredAccount, Takeover, decision_number};
+use super::deltas::{Delta, Sign};
+use super::disk::FileStore;
+use super::following::FollowedNodes;
+use super::inheritance::InheritedAccount;
+use super::records::{ArmCounts, Checkpoint, Content, StoredDelta, StoredFeedback, StoredSpan};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SealedDelta {
+    /// The deltas of a node are numbered from 1.
+    pub number: u64,
+    pub delta: Delta,
+}
+
+pub(super) struct JournalState {
+    /// This node.
+    home: NodeId,
+    pub(super) own: RewardAccount,
+    /// Removed nodes that this one answers for, and nodes that it may have to answer for.
+    pub(super) inherited: BTreeMap<NodeId, InheritedAccount>,
+    /// All credits of other nodes before this log entry are included.
+    heard_until: LogIndex,
+    /// Deltas that the log has not confirmed, in order of number.
+    pub(super) sealed: VecDeque<SealedDelta>,
+    pub(super) open: Delta,
+    /// Number of the open delta.
+    pub(super) next_delta: u64,
+    /// First and last rewarded decision in each segment of the journal, over all nodes.
+    spans: BTreeMap<u64, (DecisionNumber, DecisionNumber)>,
+}
+
+impl JournalState {
+    /// Restores the state of a checkpoint; `None` if [`JournalState::checkpoint`] cannot have made it. This node's
+    /// decisions up to `unnamed` may have been credited without being named in the log.
+    pub(super) fn at(
+        checkpoint: &Checkpoint,
+        disk: &impl FileStore,
+        home: NodeId,
+        unnamed: DecisionNumber,
+    ) -> io::Result<Option<Self>> {
+        let (mut sealed, mut open) = (VecDeque::new(), Delta::default());
+        for stored in &checkpoint.deltas {
+            let Some(delta) = stored.delta() else { return Ok(None) };
+            match stored.number < checkpoint.next_delta {
+                true => sealed.push_back(SealedDelta { number: stored.number, delta }),
+                false => open = delta,
+            }
+        }
+        let number = |boot, sequence| DecisionNumber { boot, sequence };
+        let spans = checkpoint.spans.iter().map(|span| {
+            let first = number(span.first_boot, span.first_sequence);
+            (span.segment, (first, number(span.last_boot, span.last_sequence)))
+        });
+        let own =
+            StoredAccount { marks: checkpoint.marks.clone(), ..checkpoint.own.clone().unwrap_or_default() };
+        let mut inherited = BTreeMap::new();
+        for stored in &checkpoint.inherited {
+            let of = NodeId::new(stored.home);
+            inherited.insert(of, InheritedAccount::open(disk, of, stored)?);
+        }
+        Ok(Some(Self {
+            home,
+            own: RewardAccount::own(disk, unnamed, &own)?,
+            inherited,
+            heard_until: LogIndex::new(checkpoint.heard_until),
+            sealed,
+            open,
+            next_delta: checkpoint.next_delta.max(1),
+            spans: spans.collect(),
+        }))
+    }
+
+    /// Makes a checkpoint, after which the journal is read from `from_segment` on.
+    pub(super) fn checkpoint(&self, from_segment: u64) -> Checkpoint {
+        let sealed = self.sealed.iter().map(|sealed| StoredDelta::new(sealed.number, &sealed.delta));
+        let deltas = sealed.chain([StoredDelta::new(self.next_delta, &self.open)]).collect();
+        let spans = self.spans.iter().map(|(segment, (first, last))| StoredSpan {
+            segment: *segment,
+            first_boot: first.boot,
+            first_sequence: first.sequence,
+            last_boot: last.boot,
+            last_sequence: last.sequence,
+        });
+        let mut own = self.own.stored();
+        let marks = std::mem::take(&mut own.marks);
+        let inherited = self.inherited.iter().map(|(home, inheritance)| inheritance.stored(*home));
+        Checkpoint {
+            from_segment,
+            next_delta: self.next_delta,
+            deltas,
+            spans: spans.collect(),
+            marks,
+            own: Some(own),
+            inherited: inherited.collect(),
+            heard_until: self.heard_until.get(),
+        }
+    }
+
+    /// Writes the changed bitmaps of rewarded decisions.
+    pub(super) fn save(&mut self, disk: &mut impl FileStore) -> io::Result<()> {
+        self.own.rewarded.save(disk)?;
+        for inheritance in self.inherited.values_mut() {
+            // There may be many of these nodes, and most are rarely asked for, so their bitmaps leave memory.
+            inheritance.account.rewarded.save(disk)?;
+            inheritance.account.rewarded.evict_saved();
+        }
+        Ok(())
+    }
+
+    /// Whether this node judges feedback about the decisions of `home`.
+    pub(super) fn answers_for(&self, home: NodeId) -> bool {
+        home == self.home || self.inherited.get(&home).is_some_and(|inheritance| inheritance.since.is_some())
+    }
+
+    pub(super) fn following(&self) -> FollowedNodes {
+        let known = |is_wanted: fn(&InheritedAccount) -> bool| {
+            let known = self.inherited.iter().filter(|(_, inheritance)| is_wanted(inheritance));
+            known.map(|(home, _)| *home).collect()
+        };
+        FollowedNodes {
+            until: self.heard_until,
+            nodes: known(|inheritance| inheritance.is_followed),
+            answered: known(|inheritance| inheritance.since.is_some()),
+        }
+    }
+
+    /// Returns the account of a node's decisions, and creates it if needed.
+    pub(super) fn account(&mut self, disk: &impl FileStore, home: NodeId) -> io::Result<&mut RewardAccount> {
+        match home == self.home {
+            true => Ok(&mut self.own),
+            false => Ok(&mut self.inheritance(disk, home)?.account),
+        }
+    }
+
+    fn inheritance(&mut self, disk: &impl FileStore, home: NodeId) -> io::Result<&mut InheritedAccount> {
+        if !self.inherited.contains_key(&home) {
+            let nothing = InheritedAccount::open(disk, home, &StoredAccount::default())?;
+            return Ok(self.inherited.entry(home).or_insert(nothing));
+        }
+        self.inherited.get_mut(&home).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    /// Applies one record from this segment of the journal.
+    pub(super) fn fold(&mut self, disk: &impl FileStore, segment: u64, content: &Content) -> io::Result<()> {
+        match content {
+            Content::Sealed(number) => self.seal(disk, *number)?,
+            Content::Committed(number) => self.confirm(*number),
+            Content::Kept(kept) => self.fold_kept(disk, segment, kept)?,
+            Content::Counted(counted) => self.fold_counted(counted),
+            Content::Heard(FollowedCredits { home, has_missed: true, .. }) => {
+                self.inheritance(disk, NodeId::new(*home))?.mark_gap();
+            }
+            Content::Heard(FollowedCredits { home, has_missed: false, credits, at }) => {
+                let inheritance = self.inheritance(disk, NodeId::new(*home))?;
+                for credits in credits {
+                    inheritance.apply_credits(disk, &Credits::from(credits))?;
+                }
+                inheritance.mark(LogTime::from_micros(*at));
+            }
+            Content::HeardUntil(until) => {
+                self.heard_until = self.heard_until.max(LogIndex::new(*until));
+                self.inherited.values_mut().for_each(|inheritance| inheritance.is_followed = true);
+            }
+            Content::Succeeded(Takeover { home, newest, since }) => {
+                let inheritance = self.inheritance(disk, NodeId::new(*home))?;
+                inheritance.take_over(decision_number(*newest), LogTime::from_micros(*since));
+            }
+        }
+        Ok(())
+    }
+
+    fn fold_kept(&mut self, disk: &impl FileStore, segment: u64, kept: &StoredFeedback) -> io::Result<()> {
+        let key = kept.key();
+        let decision = key.decision;
+        let sign = if kept.retract { Sign::TakeBack } else { Sign::Credit };
+        let account = self.account(disk, key.home)?;
+        match sign {
+            Sign::Credit => account.rewarded.set_rewarded(disk, &key)?,
+            Sign::TakeBack => account.rewarded.set_retracted(disk, &key)?,
+        }
+        // A reward that is credited to no arm need not be named: a successor would not credit it either.
+        let is_named = kept.credit.is_some() || kept.retract;
+        if is_named {
+            account.newest = account.newest.max(decision);
+        }
+        if sign == Sign::Credit {
+            let span = self.spans.entry(segment).or_insert((decision, decision));
+            *span = (span.0.min(decision), span.1.max(decision));
+        }
+        if let Some(credited) = &kept.credit {
+            self.open.add(credited.cell(), credited.units, sign);
+        }
+        if is_named {
+            self.open.name(key, sign);
+        }
+        Ok(())
+    }
+
+    fn fold_counted(&mut self, counted: &ArmCounts) {
+        if let Some(mark) = &counted.mark {
+            self.own.times.mark(mark.into());
+            self.open.mark(self.home, mark.into());
+        }
+        for arm in &counted.arms {
+            if let Some(cell) = &arm.cell {
+                self.open.count(cell.cell(), arm.count);
+            }
+        }
+    }
+
+    fn seal(&mut self, disk: &impl FileStore, number: u64) -> io::Result<()> {
+        let mut delta = std::mem::take(&mut self.open);
+        // The delta always has an entry for this node, so that the log knows how far it was credited.
+        delta.credited_of(self.home);
+        for (home, credited) in delta.credited_mut() {
+            let account = self.account(disk, home)?;
+            (credited.before, credited.newest) = (account.told, account.newest);
+            account.told = account.newest;
+        }
+        self.sealed.push_back(SealedDelta { number, delta });
+        self.next_delta = number + 1;
+        Ok(())
+    }
+
+    fn confirm(&mut self, number: u64) {
+        while self.sealed.front().is_some_and(|first| first.number <= number) {
+            self.sealed.pop_front();
+        }
+        // Only a home that has lost its files is told of numbers that it did not give.
+        self.next_delta = self.next_delta.max(number + 1);
+    }
+
+    /// Segments that may hold one of these decisions, the newest first.
+    pub(super) fn segments_with(&self, decisions: &[DecisionNumber]) -> Vec<u64> {
+        let holds = |(first, last): &(DecisionNumber, DecisionNumber)| {
+            decisions.iter().any(|decision| (first..=last).contains(&decision))
+        };
+        self.spans.iter().rev().filter(|(_, span)| holds(span)).map(|(segment, _)| *segment).collect()
+    }
+
+    /// Called after the segments before this one were removed.
+    pub(super) fn forget_segments_before(&mut self, segment: u64) {
+        self.spans = self.spans.split_off(&segment);
+    }
+}

@@ -1,0 +1,370 @@
+//! Tells which decisions have their reward. Each metric has a compressed bitmap, split into chunks that are
+//! files. A chunk on disk may be newer than the checkpoint beside it, but never older; reading the journal
+//! sets the same bits again.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use roaring::RoaringBitmap;
+use starling_domain::decision::DecisionNumber;
+use starling_domain::rollouts::credits::{CreditsOfLife, RangeSet};
+use starling_domain::{MetricName, NodeId};
+
+use super::disk::FileStore;
+
+/// Number of bits in the index of a chunk. A chunk of 2²⁰ decisions takes 128 KiB at worst.
+const CHUNK_BITS: u32 = 20;
+/// Most chunks that stay in memory after a checkpoint.
+const CHUNKS_KEPT: usize = 256;
+/// Most chunks of one node, enough for 17 billion decisions. The limit is needed for removed nodes: nobody
+/// knows how many decisions they have made, so anybody can invent one.
+const CHUNKS_MAX: usize = 1 << 14;
+
+/// Identifies a reward. A decision has one for each metric.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RewardKey {
+    /// The node that made the decision.
+    pub home: NodeId,
+    pub decision: DecisionNumber,
+    /// `None` for the metric that decides.
+    pub metric: Option<MetricName>,
+}
+
+/// Identifies the rewards of one metric for decisions of one life of a node whose numbers differ only in the
+/// low bits.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ChunkId {
+    boot: u32,
+    chunk: u64,
+    metric: Option<MetricName>,
+}
+
+#[derive(Debug, Default)]
+struct Chunk {
+    rewarded: RoaringBitmap,
+    retracted: RoaringBitmap,
+    is_saved: bool,
+    last_used: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct RewardState {
+    /// The decision has its reward.
+    pub rewarded: bool,
+    /// The reward does not count, even if it comes later.
+    pub retracted: bool,
+}
+
+#[derive(Debug)]
+pub struct RewardIndex {
+    folder: String,
+    chunks: BTreeMap<ChunkId, Chunk>,
+    /// Chunks that have a file.
+    files: BTreeMap<ChunkId, ()>,
+    uses: u64,
+}
+
+impl RewardIndex {
+    /// Finds the files without reading them.
+    pub fn open(disk: &impl FileStore, folder: String) -> io::Result<Self> {
+        let names = disk.list()?;
+        let files = names.iter().filter_map(|name| Some((ChunkId::of_file(&folder, name)?, ()))).collect();
+        Ok(Self { folder, chunks: BTreeMap::new(), files, uses: 0 })
+    }
+
+    pub fn has_capacity(&self, key: &RewardKey) -> bool {
+        let (id, _) = place(key);
+        let is_known = self.chunks.contains_key(&id) || self.files.contains_key(&id);
+        is_known || self.chunks.len().max(self.files.len()) < CHUNKS_MAX
+    }
+
+    pub fn state(&mut self, disk: &impl FileStore, key: &RewardKey) -> io::Result<RewardState> {
+        let (id, bit) = place(key);
+        // A lookup must not create a chunk.
+        if !self.chunks.contains_key(&id) && !self.files.contains_key(&id) {
+            return Ok(RewardState::default());
+        }
+        let chunk = self.chunk(disk, id)?;
+        Ok(RewardState { rewarded: chunk.rewarded.contains(bit), retracted: chunk.retracted.contains(bit) })
+    }
+
+    pub fn set_rewarded(&mut self, disk: &impl FileStore, key: &RewardKey) -> io::Result<()> {
+        let (id, bit) = place(key);
+        let chunk = self.chunk(disk, id)?;
+        chunk.rewarded.insert(bit);
+        chunk.is_saved = false;
+        Ok(())
+    }
+
+    pub fn set_retracted(&mut self, disk: &impl FileStore, key: &RewardKey) -> io::Result<()> {
+        let (id, bit) = place(key);
+        let chunk = self.chunk(disk, id)?;
+        chunk.retracted.insert(bit);
+        chunk.is_saved = false;
+        Ok(())
+    }
+
+    /// Sets all decisions of one life that a delta names.
+    pub fn set_all(&mut self, disk: &impl FileStore, life: &CreditsOfLife) -> io::Result<()> {
+        let id = |chunk| ChunkId { boot: life.boot, chunk, metric: life.metric.clone() };
+        for (chunk, first, last) in parts(&life.rewarded) {
+            let chunk = self.chunk(disk, id(chunk))?;
+            chunk.rewarded.insert_range(first..=last);
+            chunk.is_saved = false;
+        }
+        for (chunk, first, last) in parts(&life.retracted) {
+            let chunk = self.chunk(disk, id(chunk))?;
+            chunk.retracted.insert_range(first..=last);
+            chunk.is_saved = false;
+        }
+        Ok(())
+    }
+
+    /// Writes the changed chunks, then keeps only the recently used ones in memory.
+    pub fn save(&mut self, disk: &mut impl FileStore) -> io::Result<()> {
+        for (id, chunk) in &mut self.chunks {
+            let is_empty = chunk.rewarded.is_empty() && chunk.retracted.is_empty();
+            if chunk.is_saved || is_empty {
+                continue;
+            }
+            disk.replace(&id.file(&self.folder), &chunk.to_bytes()?)?;
+            chunk.is_saved = true;
+            self.files.insert(id.clone(), ());
+        }
+        self.forget_unused();
+        Ok(())
+    }
+
+    /// Drops the saved chunks from memory. They are read again when they are needed.
+    pub fn evict_saved(&mut self) {
+        self.chunks.retain(|_, chunk| !chunk.is_saved);
+    }
+
+    /// Drops the chunks whose decisions all belong to this life and are not after `sequence`.
+    pub fn forget_up_to(&mut self, disk: &mut impl FileStore, boot: u32, sequence: u64) -> io::Result<()> {
+        let first_kept = (sequence + 1) >> CHUNK_BITS;
+        self.forget_where(disk, |id| id.boot == boot && id.chunk < first_kept)
+    }
+
+    /// Drops the chunks whose decisions are all not after `last`, those of earlier lives included.
+    pub fn forget_until(&mut self, disk: &mut impl FileStore, last: DecisionNumber) -> io::Result<()> {
+        let first_kept = last.sequence.saturating_add(1) >> CHUNK_BITS;
+        self.forget_where(disk, |id| (id.boot, id.chunk) < (last.boot, first_kept))
+    }
+
+    fn forget_where(
+        &mut self,
+        disk: &mut impl FileStore,
+        is_old: impl Fn(&ChunkId) -> bool,
+    ) -> io::Result<()> {
+        self.chunks.retain(|id, _| !is_old(id));
+        let old: Vec<ChunkId> = self.files.keys().filter(|id| is_old(id)).cloned().collect();
+        for id in old {
+            disk.remove(&id.file(&self.folder))?;
+            self.files.remove(&id);
+        }
+        Ok(())
+    }
+
+    fn chunk(&mut self, disk: &impl FileStore, id: ChunkId) -> io::Result<&mut Chunk> {
+        self.uses += 1;
+        if !self.chunks.contains_key(&id) {
+            let chunk = match self.files.contains_key(&id) {
+                true => {
+                    let file = id.file(&self.folder);
+                    Chunk::from_bytes(&file, &disk.read(&file)?)?
+                }
+                false => Chunk::default(),
+            };
+            self.chunks.insert(id.clone(), chunk);
+        }
+        let chunk = self.chunks.entry(id).or_default();
+        chunk.last_used = self.uses;
+        Ok(chunk)
+    }
+
+    fn forget_unused(&mut self) {
+        if self.chunks.len() <= CHUNKS_KEPT {
+            return;
+        }
+        let mut uses: Vec<u64> = self.chunks.values().map(|chunk| chunk.last_used).collect();
+        uses.sort_unstable();
+        let oldest_kept = uses[uses.len() - CHUNKS_KEPT];
+        self.chunks.retain(|_, chunk| chunk.last_used >= oldest_kept);
+    }
+}
+
+fn place(key: &RewardKey) -> (ChunkId, u32) {
+    let DecisionNumber { boot, sequence } = key.decision;
+    (ChunkId { boot, chunk: sequence >> CHUNK_BITS, metric: key.metric.clone() }, bit_of(sequence))
+}
+
+fn bit_of(sequence: u64) -> u32 {
+    (sequence & ((1 << CHUNK_BITS) - 1)) as u32
+}
+
+/// Splits runs by chunk. Returns each chunk with its first and last bit.
+fn parts(runs: &RangeSet) -> impl Iterator<Item = (u64, u32, u32)> {
+    runs.iter().flat_map(|(first, last)| {
+        let (first_chunk, last_chunk) = (first >> CHUNK_BITS, last >> CHUNK_BITS);
+        (first_chunk..=last_chunk).map(move |chunk| {
+            let from = if chunk == first_chunk { bit_of(first) } else { 0 };
+            let until = if chunk == last_chunk { bit_of(last) } else { bit_of(u64::MAX) };
+            (chunk, from, until)
+        })
+    })
+}
+
+impl ChunkId {
+    fn file(&self, folder: &str) -> String {
+        let metric = self.metric.as_ref().map(|metric| format!("-{metric}")).unwrap_or_default();
+        format!("{folder}/{:010}-{:013}{metric}", self.boot, self.chunk)
+    }
+
+    fn of_file(folder: &str, name: &str) -> Option<Self> {
+        let mut parts = name.strip_prefix(folder)?.strip_prefix('/')?.splitn(3, '-');
+        let (boot, chunk) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let metric = parts.next().map(str::parse).transpose().ok()?;
+        Some(Self { boot, chunk, metric })
+    }
+}
+
+impl Chunk {
+    /// A checksum, then both bitmaps.
+    fn to_bytes(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; 4];
+        self.rewarded.serialize_into(&mut bytes)?;
+        self.retracted.serialize_into(&mut bytes)?;
+        let crc = crc32c::crc32c(&bytes[4..]);
+        bytes[..4].copy_from_slice(&crc.to_le_bytes());
+        Ok(bytes)
+    }
+
+    fn from_bytes(file: &str, bytes: &[u8]) -> io::Result<Self> {
+        let damaged = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!(
+                    "{file} is damaged; restore it from a backup, or remove the folder `feedback`: \
+                     rewards of decisions made until now are then too late"
+                ),
+            )
+        };
+        let (crc, mut rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
+        if crc32c::crc32c(rest) != u32::from_le_bytes(*crc) {
+            return Err(damaged());
+        }
+        let rewarded = RoaringBitmap::deserialize_from(&mut rest).map_err(|_| damaged())?;
+        let retracted = RoaringBitmap::deserialize_from(&mut rest).map_err(|_| damaged())?;
+        Ok(Self { rewarded, retracted, is_saved: true, last_used: 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+    use super::super::memory_disk::MemoryStore;
+    use super::super::testing::HOME;
+    use super::*;
+
+    const REWARDED: RewardState = RewardState { rewarded: true, retracted: false };
+
+    fn key(boot: u32, sequence: u64) -> RewardKey {
+        RewardKey { home: HOME, decision: DecisionNumber { boot, sequence }, metric: None }
+    }
+
+    fn open(disk: &MemoryStore) -> RewardIndex {
+        RewardIndex::open(disk, "rewarded".to_owned()).unwrap()
+    }
+
+    #[test]
+    fn bits_are_kept_by_life_and_number_and_survive_a_restart() {
+        let mut disk = MemoryStore::default();
+        let mut bits = open(&disk);
+        bits.set_rewarded(&disk, &key(1, 5)).unwrap();
+        bits.set_rewarded(&disk, &key(1, (1 << 40) + 5)).unwrap();
+        bits.set_retracted(&disk, &key(2, 5)).unwrap();
+        bits.save(&mut disk).unwrap();
+        let mut bits = open(&disk);
+        assert_eq!(bits.state(&disk, &key(1, 5)).unwrap(), REWARDED);
+        assert_eq!(bits.state(&disk, &key(1, (1 << 40) + 5)).unwrap(), REWARDED);
+        assert_eq!(bits.state(&disk, &key(1, 6)).unwrap(), RewardState::default());
+        assert_eq!(bits.state(&disk, &key(2, 5)).unwrap(), RewardState { rewarded: false, retracted: true });
+
+        let basket = RewardKey { metric: Some("basket-2".parse().unwrap()), ..key(1, 7) };
+        bits.set_rewarded(&disk, &basket).unwrap();
+        bits.save(&mut disk).unwrap();
+        let mut bits = open(&disk);
+        assert_eq!(bits.state(&disk, &basket).unwrap(), REWARDED);
+        assert_eq!(bits.state(&disk, &key(1, 7)).unwrap(), RewardState::default(), "each metric has its own");
+    }
+
+    #[test]
+    fn runs_from_the_log_are_set_across_chunks_and_apart_from_those_of_other_nodes() {
+        let mut disk = MemoryStore::default();
+        let mut bits = RewardIndex::open(&disk, "rewarded-of-1007".to_owned()).unwrap();
+        let border = 1 << CHUNK_BITS;
+        let mut rewarded: RangeSet = [5, 6].into_iter().collect();
+        rewarded.push(border - 2, 2 * border);
+        let retracted = [6].into_iter().collect();
+        bits.set_all(&disk, &CreditsOfLife { boot: 1, metric: None, rewarded, retracted }).unwrap();
+        bits.save(&mut disk).unwrap();
+        let mut bits = RewardIndex::open(&disk, "rewarded-of-1007".to_owned()).unwrap();
+        for (sequence, is_rewarded) in
+            [(4, false), (5, true), (7, false), (border - 3, false), (border - 2, true), (border, true)]
+                .into_iter()
+                .chain([(2 * border - 1, true), (2 * border, true), (2 * border + 1, false)])
+        {
+            let reward_state = bits.state(&disk, &key(1, sequence)).unwrap();
+            assert_eq!(reward_state.rewarded, is_rewarded, "{sequence}");
+        }
+        assert!(bits.state(&disk, &key(1, 6)).unwrap().retracted);
+        assert_eq!(open(&disk).state(&disk, &key(1, 5)).unwrap(), RewardState::default());
+        bits.forget_until(&mut disk, DecisionNumber::ALL).unwrap();
+        assert_eq!(disk.list().unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn whole_chunks_are_forgotten_and_no_bit_of_another() {
+        let mut disk = MemoryStore::default();
+        let mut bits = open(&disk);
+        let (old, young) = ((1 << CHUNK_BITS) - 1, 1 << CHUNK_BITS);
+        for (boot, sequence) in [(1, old), (1, young), (2, old)] {
+            bits.set_rewarded(&disk, &key(boot, sequence)).unwrap();
+        }
+        bits.save(&mut disk).unwrap();
+        bits.forget_up_to(&mut disk, 1, old - 1).unwrap();
+        assert_eq!(bits.state(&disk, &key(1, old)).unwrap(), REWARDED);
+        bits.forget_up_to(&mut disk, 1, old).unwrap();
+        assert_eq!(bits.state(&disk, &key(1, old)).unwrap(), RewardState::default());
+        assert_eq!(bits.state(&disk, &key(1, young)).unwrap(), REWARDED);
+        assert_eq!(bits.state(&disk, &key(2, old)).unwrap(), REWARDED);
+        assert_eq!(disk.list().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn more_chunks_than_stay_in_memory_are_read_again() {
+        let mut disk = MemoryStore::default();
+        let mut bits = open(&disk);
+        for chunk in 0..400_u64 {
+            bits.set_rewarded(&disk, &key(1, chunk << CHUNK_BITS)).unwrap();
+        }
+        bits.save(&mut disk).unwrap();
+        assert_eq!(bits.chunks.len(), CHUNKS_KEPT);
+        assert_eq!(bits.state(&disk, &key(1, 0)).unwrap(), REWARDED);
+        bits.evict_saved();
+        assert_eq!(bits.chunks.len(), 0);
+        assert_eq!(bits.state(&disk, &key(1, 0)).unwrap(), REWARDED);
+    }
+
+    #[test]
+    fn a_damaged_chunk_is_named() {
+        let mut disk = MemoryStore::default();
+        let mut bits = open(&disk);
+        bits.set_rewarded(&disk, &key(1, 5)).unwrap();
+        bits.save(&mut disk).unwrap();
+        disk.replace("rewarded/0000000001-0000000000000", b"????????").unwrap();
+        let error = open(&disk).state(&disk, &key(1, 5)).unwrap_err();
+        assert!(error.to_string().contains("rewarded/0000000001-0000000000000 is damaged"), "{error}");
+    }
+}

@@ -1,0 +1,59 @@
+//! The fields around the `spec`, which manifests of models and rollouts have in common.
+
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::reader::{self, Parsed};
+use super::values::Text;
+use crate::resources::document::API_VERSION;
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Whole<Spec> {
+    #[expect(dead_code, reason = "looked at before the kind is known")]
+    api_version: String,
+    #[expect(dead_code, reason = "looked at before the kind is known")]
+    kind: String,
+    metadata: Metadata,
+    spec: Spec,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+struct Metadata {
+    /// Letters, digits, `.`, `_`, `-`; at most 128.
+    #[schemars(extend("pattern" = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"))]
+    name: Text,
+}
+
+/// Returns the name and the `spec` of a document. `written` is the same document, with numbers and booleans as
+/// the texts in the file.
+pub fn read<Spec: DeserializeOwned>(document: &Value, written: &Value) -> Parsed<(String, Spec)> {
+    let whole: Whole<Spec> = reader::read(document, written)?;
+    Ok((whole.metadata.name.0, whole.spec))
+}
+
+/// Returns the schema of whole manifests of a kind.
+pub fn schema<Spec: JsonSchema>(kind: &str, generator: &mut SchemaGenerator) -> Value {
+    let mut schema = Whole::<Spec>::json_schema(generator).to_value();
+    schema["properties"]["apiVersion"] = json!({ "const": API_VERSION });
+    schema["properties"]["kind"] = json!({ "const": kind });
+    schema
+}
+
+/// Adds to the schema of an enum that each alternative may also be a word, or have nothing after its name. For
+/// enums whose alternatives need no fields.
+pub fn or_word(schema: &mut Schema) {
+    let Some(Value::Array(alternatives)) = schema.get_mut("oneOf") else { return };
+    let mut words = Vec::new();
+    for (word, content) in
+        alternatives.iter_mut().filter_map(|one| one["properties"].as_object_mut()).flatten()
+    {
+        content["type"] = json!(["object", "null"]);
+        words.push(word.clone());
+    }
+    alternatives.push(json!({ "enum": words }));
+}

@@ -1,0 +1,384 @@
+//! Keeps the record on one node: sets what is captured, has the journal written to the tables, and has
+//! queries answered.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use prometheus::Registry;
+use starling_domain::{NodeId, State};
+use starling_proto::admin::AnswerFormat;
+use starling_raft::cluster_node::ClusterNode;
+use starling_raft::consensus::Consensus;
+use starling_raft::membership::is_non_voting;
+use starling_raft::peers::Peers;
+use tokio::sync::Mutex;
+
+use super::Capture;
+use super::drift;
+use super::entry::Hasher;
+use super::journal::Journal;
+use super::peers::{self, PeerRecordService};
+use super::table_writer::WriterState;
+use super::worker_protocol::{DriftResult, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
+use crate::peer_health::obstacle;
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+use crate::worker_process::{self, ProcessError};
+use starling_serving::Inference;
+use starling_serving::task_supervisor::TaskSupervisor;
+
+/// Argument that starts this program as the process that works on the record.
+pub const COMMAND: &str = "record-work";
+const SILENT_MAX: Duration = Duration::from_mins(10);
+/// Subfolders of the record: the node's own tables, and copies of other nodes' tables.
+const TABLES: &str = "tables";
+const COPIES: &str = "copies";
+
+#[derive(Debug, Clone)]
+pub struct RecordConfig {
+    /// A bucket that all nodes share; `None` if each node keeps its tables on its own disk.
+    pub place: Option<String>,
+    /// Time between two writes of the journal to the tables.
+    pub interval: Duration,
+    /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
+    pub is_non_voting: bool,
+}
+
+pub struct RecordQuery {
+    pub sql: String,
+    pub format: AnswerFormat,
+    /// File for the answer.
+    pub out: PathBuf,
+    /// Whether the caller may also see the tables that cover all models: rewards, and answers of shadows.
+    pub sees_all: bool,
+    /// A file with the events of the cluster, if the query needs them.
+    pub events: Option<PathBuf>,
+}
+
+pub struct QueryInfo {
+    pub rows: u64,
+    /// Name and type of each column.
+    pub columns: Vec<(String, String)>,
+    /// Warnings about rows that the answer may lack.
+    pub notes: Vec<String>,
+}
+
+/// Keeps the record until the last clone is dropped. Cheap to clone.
+#[derive(Clone)]
+pub struct InferenceLog {
+    pub(super) record: Arc<InferenceLogInner>,
+    tasks: Arc<TaskSupervisor>,
+}
+
+pub(super) struct InferenceLogInner {
+    pub(super) consensus: Consensus,
+    pub(super) peers: Peers,
+    pub(super) journal: Arc<Journal>,
+    pub(super) folder: PathBuf,
+    pub(super) config: RecordConfig,
+    /// Only one process writes at a time.
+    pub(super) writing: Mutex<WriterState>,
+    /// Two copies of the same files at the same time would damage each other.
+    pub(super) copying: Mutex<()>,
+}
+
+/// Reason why a query has no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    /// The query is wrong.
+    #[error("{0}")]
+    Mistake(String),
+    /// There is no record that could be queried.
+    #[error("{0}")]
+    NothingRecorded(String),
+    /// The disk, the bucket or the process failed.
+    #[error("the inference log cannot be read or written now: {0}")]
+    Failed(String),
+    /// The process crashed during the work.
+    #[error("this was too much for the process that works on the inference log: {0}")]
+    Died(String),
+}
+
+impl From<ProcessError> for RecordError {
+    fn from(lost: ProcessError) -> Self {
+        match lost {
+            ProcessError::Died(why) => Self::Died(why),
+            ProcessError::Spawn(_) | ProcessError::Silent(_) => Self::Failed(lost.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for RecordError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl InferenceLog {
+    /// The tasks run on the runtime of the caller.
+    pub fn start(
+        cluster: &ClusterNode,
+        inference: &Inference,
+        peer_service: &PeerRecordService,
+        config: RecordConfig,
+        registry: &Registry,
+    ) -> io::Result<Self> {
+        let consensus = cluster.consensus.clone();
+        let folder = cluster.data_dir().join("record");
+        let hasher = Hasher::new(consensus.cluster_id().uuid().as_bytes());
+        let hasher = hasher.ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
+        let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
+        inference.capturing().set_sink(Arc::clone(&journal) as _);
+        let missing = Arc::clone(&journal);
+        let reports = inference.reports();
+        reports.add_section(move |report| {
+            report.machine.get_or_insert_default().unrecorded = Some(missing.dropped_of_late());
+        });
+        let peers = cluster.peers.clone();
+        let record = Arc::new(InferenceLogInner {
+            consensus,
+            peers,
+            journal,
+            folder,
+            config,
+            writing: Mutex::default(),
+            copying: Mutex::default(),
+        });
+        peer_service.attach(&record);
+        let tasks = TaskSupervisor::default();
+        let (backgrounds, explaining) = (Arc::clone(&record), inference.clone());
+        tasks.supervise("backgrounds", move || {
+            Arc::clone(&backgrounds).follow_backgrounds(explaining.clone())
+        });
+        let freezing = Arc::clone(&record);
+        tasks.supervise("new backgrounds", move || Arc::clone(&freezing).run_sampler());
+        let (following, inference) = (Arc::clone(&record), inference.clone());
+        tasks.supervise("captures", move || follow(following.consensus.clone(), inference.clone()));
+        let writing = Arc::clone(&record);
+        tasks.supervise("record", move || Arc::clone(&writing).run_writer());
+        drift::start(&record, reports, &tasks);
+        Ok(Self { record, tasks: Arc::new(tasks) })
+    }
+
+    /// Answers a query about the models for which `is_allowed` returns true. The answer includes everything
+    /// that any node has answered until now. Returns the number of rows, and notes about missing data.
+    pub async fn query(
+        &self,
+        question: RecordQuery,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<QueryInfo, RecordError> {
+        self.record.query(question, is_allowed).await
+    }
+
+    /// Writes all predictions that were logged until now to the tables. Call it before [`Self::stop`].
+    pub async fn flush(&self) -> Result<(), RecordError> {
+        self.record.write().await
+    }
+
+    /// Writes what is in the queue, and takes nothing more.
+    pub fn stop(&self) {
+        self.tasks.stop();
+        self.record.journal.close();
+    }
+}
+
+/// Updates the rules for capturing whenever they change. Runs until the node stops.
+async fn follow(consensus: Consensus, inference: Inference) {
+    let mut applied = consensus.watch_applied();
+    loop {
+        let state = Arc::clone(&applied.borrow_and_update().state);
+        let rules = captures(&state)
+            .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
+        inference.capturing().set_rules(rules.collect::<HashMap<_, _>>());
+        let is_other = |applied: &starling_raft::consensus::AppliedState| {
+            let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
+            let mut changed = applied.state.models.changed_since(&state.models);
+            !applied.state.resources.is_same(&state.resources)
+                || changed.any(|name| id(&applied.state, name.as_str()) != id(&state, name.as_str()))
+        };
+        if applied.wait_for(is_other).await.is_err() {
+            return;
+        }
+    }
+}
+
+pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
+    all_of::<Capture>(state).filter_map(|resource| Some((resource.key.name.to_string(), spec_of(resource)?)))
+}
+
+impl InferenceLogInner {
+    /// Returns the other members: first the healthy ones, then the rest, each with a message that says what is
+    /// wrong.
+    pub(super) fn others(&self) -> (Vec<NodeId>, BTreeMap<NodeId, String>) {
+        let (me, health) = (self.consensus.node_id(), self.peers.health().borrow().clone());
+        let state = self.consensus.applied().state;
+        let (mut healthy, mut unhealthy) = (Vec::new(), BTreeMap::new());
+        for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
+            match obstacle(&health, me, node) {
+                None => healthy.push(node),
+                Some(why) => drop(unhealthy.insert(node, format!("node {node} is not heard ({why})"))),
+            }
+        }
+        (healthy, unhealthy)
+    }
+
+    /// Splits nodes into the non-voting and the ordinary ones. Rows move from the first to the second, so work
+    /// that must see every row visits them in this order.
+    pub(super) fn non_voting_first(&self, nodes: Vec<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
+        let state = self.consensus.applied().state;
+        nodes.into_iter().partition(|node| state.members.get(*node).is_some_and(|one| is_non_voting(one)))
+    }
+
+    pub(super) async fn query(
+        &self,
+        question: RecordQuery,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<QueryInfo, RecordError> {
+        let RecordQuery { sql, format, out, sees_all, events } = question;
+        let mut notes = Vec::new();
+        if let Err(error) = self.write().await {
+            notes.push(format!("the newest predictions of this node are missing: {error}"));
+        }
+        let (copies, missing_elsewhere) = self.copy_others(&mut notes).await;
+        let missing = self.missing() + missing_elsewhere;
+        if missing > 0 {
+            notes.push(format!("{missing} predictions could not be recorded since their nodes started"));
+        }
+        let mut places = vec![self.place()];
+        places.extend(copies);
+        let tables = |name: &str| places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
+        let models = self.recorded_models(&places)?.into_iter().filter(|model| is_allowed(model));
+        let tables = TablePaths {
+            predictions: models.map(|model| (model.clone(), tables(&model))).collect(),
+            rewards: sees_all.then(|| tables(REWARDS)),
+            shadows: sees_all.then(|| tables(SHADOWS)),
+            events,
+        };
+        let (rows, columns) = match ask(&RecordRequest::Query { sql, tables, format, out }).await? {
+            RecordReply::Done { rows, columns } => (rows, columns),
+            _ => (0, Vec::new()),
+        };
+        Ok(QueryInfo { rows, columns, notes })
+    }
+
+    /// Copies the tables of other nodes. Returns the path of each copy, and the number of predictions that
+    /// the other nodes could not log.
+    async fn copy_others(&self, notes: &mut Vec<String>) -> (Vec<String>, u64) {
+        let copies = self.folder.join(COPIES);
+        let (heard, silent) = self.others();
+        notes.extend(silent.values().map(|problem| format!("{problem}: what is new there is missing")));
+        let copy = |node: NodeId| {
+            let folder = copies.join(node.to_string());
+            async move { (node, peers::copy(&self.peers, node, &folder).await) }
+        };
+        // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
+        // may be the receiver, so it must hold no lock meanwhile.
+        let (non_voting, ordinary) = self.non_voting_first(heard);
+        let mut results = join_all(non_voting.into_iter().map(copy)).await;
+        let _copying = self.copying.lock().await;
+        results.extend(join_all(ordinary.into_iter().map(copy)).await);
+        let mut missing = 0;
+        for (node, copied) in results {
+            match copied {
+                Ok(of_node) => missing += of_node,
+                Err(error) => notes.push(format!("what is new on node {node} is missing: {error}")),
+            }
+        }
+        // Copies of removed nodes are included, because they may be all that is left.
+        let known = self.copies().unwrap_or_default().into_iter().map(|copy| copy.display().to_string());
+        (if self.config.place.is_some() { Vec::new() } else { known.collect() }, missing)
+    }
+
+    /// Returns `None` if the tables are in a bucket.
+    pub(super) fn own_tables(&self) -> Option<PathBuf> {
+        self.config.place.is_none().then(|| self.folder.join(TABLES))
+    }
+
+    /// Number of predictions that are missing in the record since this node started.
+    pub(super) fn missing(&self) -> u64 {
+        self.journal.dropped()
+    }
+
+    /// Returns the copies of other nodes' tables on this node.
+    pub(super) fn copies(&self) -> io::Result<Vec<PathBuf>> {
+        match fs::read_dir(self.folder.join(COPIES)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            copies => copies?.map(|copy| Ok(copy?.path())).collect(),
+        }
+    }
+
+    /// Returns the copies of nodes that were removed. No other node maintains them.
+    pub(super) fn left_copies(&self) -> io::Result<Vec<PathBuf>> {
+        let state = &self.consensus.applied().state;
+        let is_left =
+            |copy: &PathBuf| !state.members.iter().any(|member| copy.ends_with(member.node_id.to_string()));
+        Ok(self.copies()?.into_iter().filter(is_left).collect())
+    }
+
+    /// Compares the last day of a model with the time before, on all nodes.
+    pub(super) async fn drift(&self, model: String) -> Result<DriftResult, RecordError> {
+        self.write().await?;
+        // Data that other nodes do not provide is left out.
+        let mut places = vec![self.place()];
+        places.extend(self.copy_others(&mut Vec::new()).await.0);
+        let tables = places.iter().map(|place| table(place, &model)).collect();
+        match ask(&RecordRequest::Drift { model, tables }).await? {
+            RecordReply::Looked(drifted) => Ok(drifted),
+            _ => Ok(DriftResult::default()),
+        }
+    }
+
+    pub(super) fn place(&self) -> String {
+        let own = || self.folder.join(TABLES).display().to_string();
+        self.config.place.clone().unwrap_or_else(own)
+    }
+
+    /// Includes models that are not captured any more, as far as this node can see them.
+    fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
+        let state = &self.consensus.applied().state;
+        let mut models: BTreeSet<String> = captures(state).map(|(model, _)| model).collect();
+        for place in places.iter().filter(|_| self.config.place.is_none()) {
+            match fs::read_dir(place) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+                Ok(tables) => {
+                    for table in tables {
+                        models.extend(table?.file_name().into_string());
+                    }
+                }
+            }
+        }
+        // These tables hold rewards, answers of shadows, and marks.
+        models.retain(|model| !model.starts_with('_'));
+        Ok(models)
+    }
+}
+
+pub(super) fn table(place: &str, name: &str) -> String {
+    format!("{}/{name}", place.trim_end_matches('/'))
+}
+
+pub(super) async fn work(order: &RecordRequest) -> Result<u64, RecordError> {
+    match ask(order).await? {
+        RecordReply::Done { rows, .. } => Ok(rows),
+        _ => Ok(0),
+    }
+}
+
+async fn ask(order: &RecordRequest) -> Result<RecordReply, RecordError> {
+    let mut said = None;
+    let hear = |line: &str| said = serde_json::from_str(line).ok();
+    worker_process::run(COMMAND, order, None, SILENT_MAX, hear).await?;
+    match said {
+        Some(RecordReply::NothingRecorded { why }) => Err(RecordError::NothingRecorded(why)),
+        Some(RecordReply::Failed { why, is_mistake: true }) => Err(RecordError::Mistake(why)),
+        Some(RecordReply::Failed { why, is_mistake: false }) => Err(RecordError::Failed(why)),
+        Some(said) => Ok(said),
+        None => Err(RecordError::Failed("the process ended without a word".to_owned())),
+    }
+}

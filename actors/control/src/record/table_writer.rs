@@ -1,0 +1,158 @@
+//! Writes the journal of one node to its tables, and maintains the tables.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_domain::{NodeId, State};
+
+use super::inference_log::{InferenceLogInner, RecordError, captures, work};
+use super::peers;
+use super::worker_protocol::{REWARDS, RecordRequest, SHADOWS};
+
+/// Most pieces for one process. If a process fails, only its own pieces are repeated.
+const PIECES_AT_ONCE: usize = 16;
+const TIDY_EVERY: Duration = Duration::from_hours(1);
+/// After this many writes the tables are tidied, because each write adds a file to each table.
+const COMMITS_MAX: u32 = 20;
+/// A piece is put aside if the process fails this often with that piece alone.
+const TRIES_MAX: u32 = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct WriterState {
+    /// Time at which all tables were last tidied.
+    tidied: Option<Instant>,
+    /// Number of writes since then.
+    commits: u32,
+    /// A piece of the journal that could not be written to the tables, and the number of tries.
+    stuck: Option<(PathBuf, u32)>,
+}
+
+impl WriterState {
+    /// Counts a try, and tells whether it was the last one for this piece.
+    fn is_hopeless(&mut self, piece: &Path) -> bool {
+        let tries = self.stuck.take().filter(|(stuck, _)| stuck == piece).map_or(0, |(_, tries)| tries) + 1;
+        self.stuck = Some((piece.to_owned(), tries));
+        tries >= TRIES_MAX
+    }
+}
+
+impl InferenceLogInner {
+    pub(super) async fn run_writer(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(self.config.interval).await;
+            if let Err(error) = self.bring(Tries::AreCounted).await {
+                tracing::warn!(%error, "predictions wait in the journal; trying again");
+            }
+            if let Err(error) = self.settle().await {
+                tracing::warn!(%error, "another node still has feedback that is to be forgotten; trying again");
+            }
+            if let Err(error) = self.tidy().await {
+                tracing::warn!(%error, "tables of the record were not looked after; trying again in an hour");
+            }
+        }
+    }
+
+    /// After this, the tables contain everything that was answered here before the call.
+    pub(super) async fn write(&self) -> Result<(), RecordError> {
+        self.bring(Tries::AreNot).await
+    }
+
+    async fn bring(&self, tries: Tries) -> Result<(), RecordError> {
+        let mut writing = self.writing.lock().await;
+        self.journal.seal().await;
+        let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
+        loop {
+            let mut pieces = self.journal.pieces()?;
+            pieces.truncate(at_once);
+            if pieces.is_empty() {
+                return Ok(());
+            }
+            let written = match self.forwards_journal() {
+                true => self.forward(&pieces[0]).await,
+                false => self.append(self.consensus.node_id(), pieces.clone()).await,
+            };
+            match (written, &pieces[..]) {
+                (Ok(()), _) => {
+                    for piece in pieces {
+                        fs::remove_file(piece)?;
+                    }
+                    writing.commits += 1;
+                }
+                // Either one of the pieces or the disk is the cause, so the pieces are tried one by one.
+                (Err(_), [_, _, ..]) => at_once = 1,
+                (Err(error @ (RecordError::Mistake(_) | RecordError::Died(_))), [piece])
+                    if tries == Tries::AreCounted && writing.is_hopeless(piece) =>
+                {
+                    self.journal.quarantine(piece, &error)?;
+                }
+                (Err(error), _) => return Err(error),
+            }
+        }
+    }
+
+    /// Writes a file of another node's journal to the tables of this node.
+    pub(super) async fn write_for(&self, node: NodeId, piece: PathBuf) -> Result<(), RecordError> {
+        let mut writing = self.writing.lock().await;
+        writing.commits += 1;
+        self.append(node, vec![piece]).await
+    }
+
+    /// The tables remember the last file of each node, and skip those that they have.
+    async fn append(&self, node: NodeId, pieces: Vec<PathBuf>) -> Result<(), RecordError> {
+        let cluster = self.consensus.cluster_id().uuid().simple().to_string();
+        let writer = format!("starling-{}-{node}", &cluster[..8]);
+        work(&RecordRequest::Write { pieces, writer, place: self.place() }).await.map(drop)
+    }
+
+    /// Merges small files and deletes old rows, if that is due.
+    async fn tidy(&self) -> Result<(), RecordError> {
+        let mut writing = self.writing.lock().await;
+        let is_due = writing.tidied.is_none_or(|tidied| tidied.elapsed() >= TIDY_EVERY);
+        let state = Arc::clone(&self.consensus.applied().state);
+        if !(is_due || writing.commits >= COMMITS_MAX) || captures(&state).next().is_none() {
+            return Ok(());
+        }
+        (writing.tidied, writing.commits) = (Some(Instant::now()), 0);
+        work(&RecordRequest::Tidy { place: self.place(), keep: kept(&state) }).await?;
+        for copy in self.left_copies()? {
+            peers::mark_changed(&copy)?;
+            work(&RecordRequest::Tidy { place: copy.display().to_string(), keep: kept(&state) }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a failure counts as a try of the piece. Queries may repeat within seconds, so their failures do
+/// not count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Tries {
+    AreCounted,
+    AreNot,
+}
+
+/// Returns how long the rows of each table are kept; `None` for ever.
+fn kept(state: &State) -> BTreeMap<String, Option<Duration>> {
+    let mut keep: BTreeMap<String, Option<Duration>> =
+        captures(state).map(|(model, capture)| (model, capture.keep.map(|keep| keep.0))).collect();
+    // Tables that cover several models are kept for as long as the longest of them.
+    let longest = keep.values().copied().collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
+    keep.extend([REWARDS, SHADOWS].map(|table| (table.to_owned(), longest)));
+    keep
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::WriterState;
+
+    #[test]
+    fn only_what_fails_again_and_again_is_put_aside() {
+        let (mut writing, one, other) = (WriterState::default(), Path::new("1"), Path::new("2"));
+        let tries = [one, one, other, one, one, one].map(|piece| writing.is_hopeless(piece));
+        assert_eq!(tries, [false, false, false, false, false, true]);
+    }
+}

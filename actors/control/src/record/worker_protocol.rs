@@ -1,0 +1,203 @@
+//! The orders that a node gives to the process that works on its record, and the replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use starling_proto::admin::AnswerFormat;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum RecordRequest {
+    /// Write pieces of the journal to tables.
+    Write {
+        /// Files of the journal, the oldest first.
+        pieces: Vec<PathBuf>,
+        /// Name of the writer, unique among all nodes that write to these tables.
+        writer: String,
+        /// Folder with a table for each model.
+        place: String,
+    },
+    /// Merge small files, and delete old rows.
+    Tidy {
+        /// Folder with a table for each model.
+        place: String,
+        /// Time for which the rows of each table are kept; `None` for ever.
+        keep: BTreeMap<String, Option<Duration>>,
+    },
+    /// Answer a query.
+    Query {
+        sql: String,
+        /// Tables that the query may use.
+        tables: TablePaths,
+        format: AnswerFormat,
+        /// File for the answer.
+        out: PathBuf,
+    },
+    /// Find the decisions whose rows are to be forgotten.
+    Find {
+        name: String,
+        /// Paths of the tables with this name.
+        tables: Vec<String>,
+        /// Files of the journal.
+        pieces: Vec<PathBuf>,
+        which: RowFilter,
+        /// File to which [`MatchedDecisions`] is written.
+        out: PathBuf,
+    },
+    /// Delete rows from a table.
+    Forget {
+        /// Path of the table.
+        table: String,
+        /// Whether other nodes write to the table too.
+        is_shared: bool,
+        which: RowFilter,
+    },
+    /// Delete rows from a file of the journal.
+    ForgetPiece {
+        piece: PathBuf,
+        /// Name of the table that the rows are meant for.
+        name: String,
+        which: RowFilter,
+    },
+    /// Take rows out of an answer, with the inputs of a version.
+    TakeCases {
+        /// Parquet file with whole rows.
+        rows: PathBuf,
+        /// Rows that are left out.
+        left_out: Option<RowFilter>,
+        inputs: Vec<ModelInput>,
+        /// File to which [`starling_proto::record::Cases`] are written.
+        out: PathBuf,
+    },
+    /// Compare a model's recent inputs and answers with earlier ones.
+    Drift {
+        model: String,
+        /// Paths of the model's tables.
+        tables: Vec<String>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ModelInput {
+    pub name: String,
+    /// Name of the type in the protocol.
+    pub datatype: String,
+    pub shape: Vec<i64>,
+    pub optional: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RowFilter {
+    /// Condition in SQL.
+    pub condition: String,
+    /// Key that values were hashed with.
+    pub hash_key: Vec<u8>,
+}
+
+/// Decisions that are to be forgotten, on one node or on several.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MatchedDecisions {
+    /// Whether anything was ever recorded under the name.
+    pub is_recorded: bool,
+    /// Columns in the condition that no row has.
+    pub missing: BTreeSet<String>,
+    /// Decisions of the selected rows.
+    pub decisions: BTreeSet<String>,
+}
+
+impl MatchedDecisions {
+    /// Adds the result of another node or file.
+    pub fn add(&mut self, other: Self) {
+        self.decisions.extend(other.decisions);
+        if self.is_recorded && other.is_recorded {
+            self.missing.retain(|column| other.missing.contains(column));
+        } else if other.is_recorded {
+            (self.is_recorded, self.missing) = (true, other.missing);
+        }
+    }
+}
+
+/// Paths of the tables that a query may use. Each node may have its own tables.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TablePaths {
+    /// Tables by model.
+    pub predictions: BTreeMap<String, Vec<String>>,
+    /// Rewards of all models; `None` if the caller may not see all models.
+    pub rewards: Option<Vec<String>>,
+    /// Answers of shadows; `None` if the caller may not see all models.
+    pub shadows: Option<Vec<String>>,
+    /// A file with the events of the cluster.
+    pub events: Option<PathBuf>,
+}
+
+/// Table of rewards. Tables that belong to no model begin with a character that no model's name begins with.
+pub const REWARDS: &str = "_feedback";
+/// Table of the answers of shadows.
+pub const SHADOWS: &str = "_shadows";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DriftResult {
+    /// Number of rows from the last day; 0 if they are too few to compare.
+    pub rows: u64,
+    /// Number of inputs and outputs.
+    pub columns: u32,
+    /// Inputs and outputs whose distribution has changed, beyond chance.
+    pub drifted: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum RecordReply {
+    /// The work is done.
+    Done {
+        /// Number of rows that were found or deleted, or of pieces that were written.
+        rows: u64,
+        /// Name and type of each column in the answer to a query.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        columns: Vec<(String, String)>,
+    },
+    Looked(DriftResult),
+    /// There is no table to query.
+    NothingRecorded {
+        /// Explains how a table is created.
+        why: String,
+    },
+    /// The work cannot be done.
+    Failed {
+        why: String,
+        /// Whether the caller made a mistake, and not the disk or the bucket.
+        is_mistake: bool,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MatchedDecisions;
+
+    #[test]
+    fn a_column_is_missing_if_no_node_has_it() {
+        let found = |is_recorded, missing: &[&str], decision: &str| MatchedDecisions {
+            is_recorded,
+            missing: missing.iter().map(|name| (*name).to_owned()).collect(),
+            decisions: [decision.to_owned()].into(),
+        };
+        let mut all = MatchedDecisions::default();
+        for (other, missing) in [
+            (found(false, &[], "A"), vec![]),
+            (found(true, &["x", "y"], "B"), vec!["x", "y"]),
+            (found(false, &[], "C"), vec!["x", "y"]),
+            (found(true, &["y", "z"], "D"), vec!["y"]),
+        ] {
+            all.add(other);
+            assert_eq!(all.missing.iter().collect::<Vec<_>>(), missing);
+        }
+        assert_eq!((all.is_recorded, all.decisions.len()), (true, 4));
+    }
+}

@@ -1,0 +1,187 @@
+//! Looks once at a bandit: estimates the worth of each arm, and decides which weights would be published and
+//! whether there is a winner. Pure.
+
+use std::collections::BTreeMap;
+
+use starling_domain::rollouts::Weights;
+use starling_domain::rollouts::spec::{Bandit, BanditPolicy};
+use starling_domain::{LogTime, Ordinal, PartsPerMillion, Rollout};
+use starling_statistics::bandits::epsilon::Epsilon;
+use starling_statistics::bandits::{
+    ArmEstimate, ArmId, ArmRewards, BanditError, BatchNumber, Bounds, Discount, Explore, InitialPrior,
+    Policy, StopCriteria, StopVerdict, UnmetCondition, should_publish,
+};
+use starling_statistics::sums::Moments;
+
+use super::measures::{Measures, weights_in_force};
+use super::reward_scale::{initial_prior, oriented, unoriented};
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct BanditAnalysis {
+    /// Version and estimate of each arm, in the order of the plan.
+    pub arms: Vec<(Ordinal, ArmEstimate)>,
+    /// Weights that follow from the estimates.
+    pub weights: Weights,
+    /// Whether the weights differ enough from those in force.
+    pub is_material: bool,
+    /// The arm that has won, if there is one.
+    pub winner: Option<Ordinal>,
+    /// Conditions that the stop rule still waits for; empty if there is no rule.
+    pub waiting: Vec<UnmetCondition>,
+    /// Number of rewards of all arms.
+    pub rewards: u64,
+}
+
+pub fn analyze(
+    rollout: &Rollout,
+    bandit: &Bandit,
+    measures: &Measures,
+    now: LogTime,
+) -> Result<BanditAnalysis, BanditError> {
+    let nothing = ArmRewards::default();
+    let mut rewards: BTreeMap<ArmId, ArmRewards> = BTreeMap::new();
+    let mut pooled = Moments::default();
+    for (id, arm) in ids(bandit) {
+        let own = oriented(&bandit.reward, measures.slices.get(&arm).unwrap_or(&nothing))?;
+        for (_, moments) in own.batches() {
+            pooled.merge(moments)?;
+        }
+        rewards.insert(id, own);
+    }
+    let policy = policy_of(rollout, bandit, &pooled)?;
+    let takes_part =
+        |arm| version_of(bandit, arm).is_some_and(|version| !rollout.quarantined.contains(&version));
+    let publication = policy.publish(&rewards, takes_part, BatchNumber(rollout.slice_of(now).into()))?;
+
+    let (winner, waiting) = match bandit.stop {
+        None => (None, Vec::new()),
+        Some(stop) => {
+            let sure = f64::from(stop.probability_best.get()) / 1e6;
+            let loss = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
+            match StopCriteria::new(sure, loss, stop.min_rewards)?.judge(&publication) {
+                StopVerdict::Winner(winner) => (version_of(bandit, winner.arm), Vec::new()),
+                StopVerdict::Wait(waiting) => (None, waiting),
+            }
+        }
+    };
+    let in_force = weights_in_force(rollout);
+    let old: Vec<(ArmId, u32)> =
+        ids(bandit).map(|(id, version)| (id, in_force.get(&version).copied().unwrap_or(0))).collect();
+    let new: Vec<(ArmId, u32)> = publication.probabilities_ppm().collect();
+    let outlooks = ids(bandit).map(|(_, version)| version).zip(publication.arms);
+    let arms: Vec<(Ordinal, ArmEstimate)> = outlooks
+        .map(|(version, outlook)| {
+            let posterior_mean = unoriented(&bandit.reward, outlook.posterior_mean);
+            (version, ArmEstimate { posterior_mean, ..outlook })
+        })
+        .collect();
+    Ok(BanditAnalysis {
+        weights: weights(&arms),
+        is_material: should_publish(&old, &new),
+        winner,
+        waiting,
+        rewards: pooled.count(),
+        arms,
+    })
+}
+
+/// Arms by their index in the plan.
+fn ids(bandit: &Bandit) -> impl Iterator<Item = (ArmId, Ordinal)> {
+    (0..).map(ArmId).zip(bandit.arms.iter().map(|arm| arm.version))
+}
+
+pub fn version_of(bandit: &Bandit, arm: ArmId) -> Option<Ordinal> {
+    bandit.arms.get(arm.0 as usize).map(|arm| arm.version)
+}
+
+fn weights(arms: &[(Ordinal, ArmEstimate)]) -> Weights {
+    let mut weights: Weights = arms
+        .iter()
+        .filter(|(_, outlook)| outlook.probability_ppm > 0)
+        .filter_map(|(version, outlook)| {
+            Some((*version, PartsPerMillion::new(outlook.probability_ppm).ok()?))
+        })
+        .collect();
+    weights.sort();
+    weights
+}
+
+fn policy_of(rollout: &Rollout, bandit: &Bandit, pooled: &Moments) -> Result<Policy, BanditError> {
+    let share = |parts: PartsPerMillion| f64::from(parts.get()) / 1e6;
+    let InitialPrior { model, width } = initial_prior(&bandit.reward, pooled);
+    let explore = match bandit.policy {
+        BanditPolicy::EpsilonGreedy { epsilon, half_after: 0 } => {
+            Explore::EpsilonGreedy(Epsilon::constant(share(epsilon))?)
+        }
+        BanditPolicy::EpsilonGreedy { epsilon, half_after } => {
+            Explore::EpsilonGreedy(Epsilon::decaying(share(epsilon), 0.0, half_after as f64)?)
+        }
+        BanditPolicy::Ucb1 => Explore::Ucb1 { alpha: width },
+        BanditPolicy::Thompson => Explore::Thompson,
+        BanditPolicy::TopTwoThompson { leader } => Explore::TopTwoThompson { leader: share(leader) },
+    };
+    let discount = match bandit.half_life {
+        None => Discount::NONE,
+        Some(half_life) => Discount::half_life(half_life.0 as f64 / rollout.slice().0.max(1) as f64)?,
+    };
+    Policy::new(explore, model, discount, Bounds::new(share(bandit.floor), 1.0)?)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use starling_domain::rollouts::spec::Strategy;
+
+    use super::super::testing::{CANDIDATE, STABLE, THIRD, World, bandit, ppm, spec};
+    use super::*;
+
+    /// Returns the share of each arm in percent. `rewards` has the numbers of rewards and of successes of
+    /// each arm.
+    fn shares(policy: BanditPolicy, floor: u32, rewards: [(i64, i64); 3]) -> [f64; 3] {
+        let plan = Bandit { policy, floor: ppm(floor), ..bandit(&[400_000, 300_000, 300_000]) };
+        let mut world = World::start(spec(Strategy::Bandit(plan), vec![]));
+        for (version, (count, successes)) in [STABLE, CANDIDATE, THIRD].into_iter().zip(rewards) {
+            world.rewards(version, count, successes);
+        }
+        let rollout = world.rollout();
+        let Strategy::Bandit(plan) = &rollout.spec.strategy else { panic!("it is a bandit") };
+        let now = LogTime::from_micros(world.now_micros);
+        let look = analyze(&rollout, plan, &world.measures(), now).unwrap();
+        [STABLE, CANDIDATE, THIRD].map(|version| {
+            let weight = look.weights.iter().find(|(arm, _)| *arm == version);
+            weight.map_or(0.0, |(_, weight)| f64::from(weight.get()) / 1e4)
+        })
+    }
+
+    #[test]
+    fn each_policy_spreads_traffic_as_its_paper_says() {
+        let known = [(100, 20), (100, 30), (100, 25)];
+        let third_is_new = [(100, 20), (100, 30), (10, 2)];
+        let greedy = |half_after| BanditPolicy::EpsilonGreedy { epsilon: ppm(300_000), half_after };
+        let top_two = BanditPolicy::TopTwoThompson { leader: ppm(500_000) };
+        let rows = [
+            ("a tenth to each, the rest to the highest mean", greedy(0), 10_000, known, [10.0, 80.0, 10.0]),
+            ("half as much after 300 rewards", greedy(300), 10_000, known, [5.0, 90.0, 5.0]),
+            ("a quarter after 100 and 200 more", greedy(100), 10_000, known, [2.5, 95.0, 2.5]),
+            ("never below the floor", greedy(100), 50_000, known, [5.0, 90.0, 5.0]),
+            ("to the highest bound", BanditPolicy::Ucb1, 50_000, known, [5.0, 90.0, 5.0]),
+            (
+                "which is that of an arm that is little known",
+                BanditPolicy::Ucb1,
+                50_000,
+                third_is_new,
+                [5.0, 5.0, 90.0],
+            ),
+            // The probabilities of being the best are 3.1, 76.2 and 20.6 %: see docs/reference/rollouts.md.
+            ("as likely as it is the best", BanditPolicy::Thompson, 50_000, known, [5.0, 74.8, 20.2]),
+            ("half to the best, half to the next", top_two, 10_000, known, [6.9, 49.3, 43.8]),
+        ];
+        for (case, policy, floor, rewards, expected) in rows {
+            let shares = shares(policy, floor, rewards);
+            let is_near =
+                shares.iter().zip(expected).all(|(share, expected)| (share - expected).abs() < 0.15);
+            assert!(is_near, "{case}: {shares:?} instead of {expected:?}");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Looks once at an A/B test: compares each arm with the control, and draws the conclusion. Pure; the
+//! p-values of earlier looks are passed in.
+
+use std::collections::BTreeMap;
+
+use starling_domain::rollouts::learning::PRIMARY;
+use starling_domain::rollouts::spec::{self, Experiment};
+use starling_domain::{Ordinal, Rollout};
+use starling_statistics::confidence::{AsymptoticSequence, BernoulliSequence, RunningPValue};
+use starling_statistics::correction::CorrectionMethod;
+use starling_statistics::experiment::{ArmData, Design, ExperimentResult, Recommendation, decide};
+use starling_statistics::sums::{ArmSums, Effect, MeanEstimate, Repetition};
+use starling_statistics::verdict::Verdict;
+use starling_statistics::{Alpha, InferenceError};
+
+use super::guardrails::{GuardrailResult, to_spec};
+use super::measures::Measures;
+use super::reward_scale::metric_of;
+
+/// The smallest p-values of all looks so far. The next look starts from them.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RunningPValues {
+    arms: BTreeMap<Ordinal, RunningPValue>,
+    sample_ratio: RunningPValue,
+}
+
+impl RunningPValues {
+    /// Keeps only the p-values that do not depend on rewards.
+    #[must_use]
+    pub fn without_rewards(&self) -> Self {
+        Self { arms: BTreeMap::new(), sample_ratio: self.sample_ratio }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct ExperimentAnalysis {
+    /// The arms in the order of [`control_first`]. [`ExperimentResult::arms`] refers to their indexes.
+    pub arms: Vec<Ordinal>,
+    /// Result of the statistics.
+    pub outcome: ExperimentResult,
+    /// Every guardrail for every arm but the control, arm by arm.
+    pub guardrails: Vec<GuardrailResult>,
+    /// The p-values for the next look.
+    pub kept: RunningPValues,
+}
+
+impl ExperimentAnalysis {
+    /// The arm that is to be promoted.
+    pub fn winner(&self) -> Option<Ordinal> {
+        match self.outcome.recommendation {
+            Recommendation::Winner { arm } => self.arms.get(arm).copied(),
+            _ => None,
+        }
+    }
+
+    /// Guardrails that arms provably fail. Empty if the units are not distributed as planned, because then no
+    /// comparison can be trusted.
+    pub fn failed_guardrails(&self) -> impl Iterator<Item = &GuardrailResult> {
+        let is_believed = !matches!(self.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
+        self.guardrails.iter().filter(move |guarded| is_believed && guarded.fails())
+    }
+
+    /// Guardrails that still keep an arm from winning, although it is better than the control.
+    pub fn open_guardrails(&self) -> impl Iterator<Item = &GuardrailResult> {
+        let better = self.outcome.arms.iter().filter(|result| result.better.verdict == Verdict::Pass);
+        let better: Vec<Ordinal> = better.filter_map(|result| self.arms.get(result.arm).copied()).collect();
+        let is_open = |guarded: &&GuardrailResult| guarded.judgement.verdict != Verdict::Pass;
+        self.guardrails.iter().filter(is_open).filter(move |guarded| better.contains(&guarded.version))
+    }
+
+    /// Approximate number of units behind the rewards of an arm and of the control, if they are too few to
+    /// tell much.
+    pub fn few_units(&self) -> Option<u64> {
+        let known = self.outcome.arms.iter().filter_map(|result| match &result.comparison {
+            Ok(comparison) => Some(comparison.units),
+            Err(InferenceError::TooFewUnits { have, .. }) => Some(*have),
+            Err(_) => None,
+        });
+        known.min().filter(|units| *units < AsymptoticSequence::UNITS_MIN)
+    }
+
+    /// Whether every other arm does harm, so that the control has won.
+    pub fn control_wins(&self) -> bool {
+        match &self.outcome.recommendation {
+            Recommendation::Harm { arms } => arms.len() + 1 == self.arms.len(),
+            _ => false,
+        }
+    }
+}
+
+pub fn analyze(
+    rollout: &Rollout,
+    experiment: &Experiment,
+    measures: &Measures,
+    kept: &RunningPValues,
+) -> Result<ExperimentAnalysis, InferenceError> {
+    let versions = control_first(rollout);
+    let nothing = ArmSums::default();
+    let numbered = || (PRIMARY + 1..).zip(&experiment.guardrails);
+    let of_metric = |metric, version| measures.guardrails.get(&(metric, version)).unwrap_or(&nothing);
+    let arms: Vec<ArmData<'_>> = versions
+        .iter()
+        .map(|version| ArmData {
+            primary: measures.rewards.get(version).unwrap_or(&nothing),
+            guardrails: numbered().map(|(metric, _)| of_metric(metric, *version)).collect(),
+            before: kept.arms.get(version).copied().unwrap_or_default(),
+        })
+        .collect();
+    let plan = Design {
+        alpha: alpha_of(experiment),
+        correction: correction_of(experiment.correction),
+        samples_min: experiment.min_rewards.max(1),
+        guardrails: numbered()
+            .map(|(metric, guardrail)| to_spec(guardrail, of_metric(metric, rollout.stable())))
+            .collect(),
+        ..Design::new(metric_of(Some(&experiment.metric)))
+    };
+    let outcome = decide(&plan, &arms, &measures.exposures, kept.sample_ratio)?;
+    let kept = RunningPValues {
+        arms: outcome
+            .arms
+            .iter()
+            .filter_map(|result| Some((*versions.get(result.arm)?, result.p_value)))
+            .collect(),
+        sample_ratio: outcome.sample_ratio,
+    };
+    let guardrails = guarded(experiment, &versions, &outcome);
+    Ok(ExperimentAnalysis { arms: versions, outcome, guardrails, kept })
+}
+
+fn guarded(
+    experiment: &Experiment,
+    versions: &[Ordinal],
+    outcome: &ExperimentResult,
+) -> Vec<GuardrailResult> {
+    let mut guarded = Vec::new();
+    for result in &outcome.arms {
+        let Some(version) = versions.get(result.arm).copied() else { continue };
+        for (guardrail, judgement) in experiment.guardrails.iter().zip(&result.guardrails) {
+            let (guardrail, judgement) = (guardrail.clone(), judgement.clone());
+            guarded.push(GuardrailResult {
+                guardrail,
+                version,
+                judgement,
+                min_rewards: experiment.min_rewards,
+            });
+        }
+    }
+    guarded
+}
+
+/// The control, then the other arms that take part in the order of the plan.
+pub fn control_first(rollout: &Rollout) -> Vec<Ordinal> {
+    let others = rollout.arms_taking_part().map(|arm| arm.version).filter(|arm| *arm != rollout.stable());
+    std::iter::once(rollout.stable()).chain(others).collect()
+}
+
+/// Range of an arm's mean that is valid at every look; `None` if too little is known.
+pub fn mean_interval(experiment: &Experiment, sums: &ArmSums) -> Option<(f64, f64)> {
+    let alpha = alpha_of(experiment);
+    let interval = match experiment.metric.kind {
+        spec::RewardKind::Conversion => {
+            let total = sums.total().ok()?;
+            let repeated = Repetition::of(&[sums], (0.0, 1.0)).ok()?.design_effect;
+            let count = total.count() as f64;
+            let sum = total.sum().clamp(0.0, count);
+            BernoulliSequence::DEFAULT.effective_mean(sum / repeated, count / repeated, alpha)
+        }
+        spec::RewardKind::Bounded { .. } | spec::RewardKind::Unbounded => {
+            let mean = MeanEstimate::of_arm(sums).ok()?;
+            let effect = Effect::new(mean.mean, mean.variance, mean.count).ok()?;
+            AsymptoticSequence::DEFAULT.evaluate(&effect, alpha).map(|look| look.interval)
+        }
+    };
+    interval.ok().map(|interval| (interval.lower(), interval.upper()))
+}
+
+fn alpha_of(experiment: &Experiment) -> Alpha {
+    Alpha::new(f64::from(experiment.alpha.get()) / 1e6).unwrap_or(Alpha::FIVE_PERCENT)
+}
+
+fn correction_of(correction: spec::Correction) -> CorrectionMethod {
+    match correction {
+        spec::Correction::None => CorrectionMethod::None,
+        spec::Correction::Bonferroni => CorrectionMethod::Bonferroni,
+        spec::Correction::Holm => CorrectionMethod::Holm,
+        spec::Correction::BenjaminiHochberg => CorrectionMethod::BenjaminiHochberg,
+    }
+}

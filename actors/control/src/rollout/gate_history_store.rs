@@ -1,0 +1,153 @@
+//! Keeps the history of gates on every node. The leader writes it, the others copy it from there, and each
+//! has it on disk. If a leader dies, or all nodes stop, the points since the last copy are lost.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use prost::Message;
+use starling_domain::{Ordinal, Rollout, State};
+use starling_proto::admin::GatePoint;
+use starling_proto::peer::peer_rollouts_client::PeerRolloutsClient;
+use starling_proto::peer::{GatePoints, GatePointsRequest};
+use starling_raft::atomic_file;
+use starling_raft::cluster_node::ClusterNode;
+use starling_raft::consensus::Consensus;
+use starling_raft::peers::Peers;
+
+use super::controller::lock;
+use super::describe::describe;
+use super::final_analysis;
+use super::gate_history::{GateHistory, GateSeries};
+use super::report::RolloutReport;
+use super::rounds::PlannedRollout;
+
+/// File in the data directory.
+const FILE: &str = "gate-history";
+const COPY_EVERY: Duration = Duration::from_secs(30);
+/// Shortest time between two copies, which matters when many rollouts finish in a row.
+const COPY_PAUSE: Duration = Duration::from_secs(1);
+const COPY_TIMEOUT: Duration = Duration::from_secs(2);
+/// More than all gates with all their points take.
+const COPY_BYTES_MAX: usize = 64 << 20;
+
+pub struct GateHistoryStore {
+    consensus: Consensus,
+    peers: Peers,
+    file: PathBuf,
+    history: Mutex<GateHistory>,
+}
+
+impl GateHistoryStore {
+    pub(super) fn open(cluster: &ClusterNode) -> Self {
+        let file = cluster.data_dir().join(FILE);
+        let read = std::fs::read(&file).and_then(|bytes| Ok(GatePoints::decode(&*bytes)?));
+        let mut history = GateHistory::default();
+        match read {
+            Ok(kept) => history.merge(kept),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(%error, file = %file.display(), "what gates saw earlier cannot be read");
+            }
+        }
+        let (consensus, peers) = (cluster.consensus.clone(), cluster.peers.clone());
+        Self { consensus, peers, file, history: Mutex::new(history) }
+    }
+
+    /// Adds the looks of one pass, on the leader.
+    pub(super) fn record(&self, state: &State, looked: &[PlannedRollout]) {
+        let reports = looked.iter().filter_map(|PlannedRollout { rollout, measures, plan }| {
+            let model = state.models.get(rollout.spec.model.as_str())?;
+            Some((describe(rollout, model, measures, plan, Vec::new()), plan.command.is_some()))
+        });
+        let reports: Vec<(RolloutReport, bool)> = reports.collect();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+        let mut history = lock(&self.history);
+        let at = history.time_of(unix_us);
+        looked.iter().for_each(|looked| history.add(looked, at));
+        reports.iter().for_each(|(report, has_decided)| history.add_report(report, *has_decided, at));
+    }
+
+    /// Gives the report of a finished rollout the verdicts and counts of its last look.
+    pub(super) fn restore(&self, report: &mut RolloutReport) {
+        let history = lock(&self.history);
+        let last = history.last_look(&report.rollout);
+        final_analysis::restore(report, last);
+    }
+
+    /// Returns the difference between each arm of an A/B test and the control, over time.
+    pub fn differences(&self, rollout: &Rollout) -> Vec<(Ordinal, Vec<GatePoint>)> {
+        lock(&self.history).differences(rollout)
+    }
+
+    /// Returns the points that this node has of a rollout, by gate and version.
+    pub fn of(&self, rollout: &Rollout) -> Vec<GateSeries> {
+        lock(&self.history).of(rollout)
+    }
+
+    /// The points of the run that this log index started, for another node; 0: of all.
+    pub fn points(&self, started_at_index: u64) -> GatePoints {
+        lock(&self.history).to_wire(started_at_index)
+    }
+
+    /// Copies the points of a run from the leader; 0: of all.
+    pub async fn copy(&self, started_at_index: u64) -> Result<(), String> {
+        let leader = self.consensus.status().leader.ok_or("there is no leader")?;
+        if leader == self.consensus.node_id() {
+            return Ok(());
+        }
+        let channel = self.peers.channel(leader).map_err(|error| error.to_string())?;
+        let mut client = PeerRolloutsClient::new(channel).max_decoding_message_size(COPY_BYTES_MAX);
+        let asked = client.copy_gate_points(GatePointsRequest { started_at_index });
+        let answer = tokio::time::timeout(COPY_TIMEOUT, asked).await;
+        let answer = answer.map_err(|_| format!("no answer within {COPY_TIMEOUT:?}"))?;
+        let points = answer.map_err(|status| status.message().to_owned())?.into_inner();
+        lock(&self.history).merge(points);
+        Ok(())
+    }
+
+    /// Copies and writes while there are rollouts, for ever. The result of a rollout that finishes is copied and
+    /// written at once.
+    pub(super) async fn run(self: Arc<Self>) {
+        let mut applied = self.consensus.watch_applied();
+        let active_count = || self.consensus.applied().state.rollouts.active_count();
+        let mut is_behind = true;
+        loop {
+            let mut active = active_count();
+            if is_behind || active > 0 {
+                let copied = self.copy(0).await;
+                if let Err(reason) = &copied {
+                    tracing::debug!(%reason, "what gates saw was not copied from the leader");
+                }
+                is_behind = copied.is_err();
+            }
+            self.write().await;
+            let pause = tokio::time::sleep(COPY_PAUSE);
+            let one_finishes = async {
+                loop {
+                    let before = std::mem::replace(&mut active, active_count());
+                    is_behind |= before > 0;
+                    if active < before || applied.changed().await.is_err() {
+                        return;
+                    }
+                }
+            };
+            // Both outcomes lead to the next round.
+            let _ = tokio::time::timeout(COPY_EVERY, one_finishes).await;
+            pause.await;
+        }
+    }
+
+    async fn write(&self) {
+        let changed = lock(&self.history).take_changed();
+        let (Some(points), file) = (changed, self.file.clone()) else { return };
+        let written = tokio::task::spawn_blocking(move || {
+            atomic_file::replace(&file, |mut file| file.write_all(&points.encode_to_vec()))
+        });
+        if let Err(error) = written.await.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+            tracing::warn!(%error, file = %self.file.display(), "what gates saw is not on disk");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Logs the messages of ONNX Runtime with the name of the version that caused them. Many warnings come with
+//! every run, so each warning is logged once per version.
+
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use ort::logging::{LogLevel, LoggerFunction};
+
+use crate::VersionKey;
+
+/// Most different warnings that are logged for one version. An exporter may cause one for each weight.
+const WARNINGS_MAX: usize = 16;
+
+/// Warnings that were logged for one version. All of its sessions share them.
+#[derive(Default)]
+pub(crate) struct RuntimeLog {
+    /// `None` while a file is only inspected. When the version is loaded, the warnings come again, with its
+    /// name.
+    about: Option<VersionKey>,
+    warned: Mutex<HashSet<u64>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LogDecision {
+    /// The warning is logged.
+    New,
+    /// The warning is logged, with a note that no others will be.
+    Last,
+    /// The warning was logged before, or there were too many.
+    Old,
+}
+
+impl RuntimeLog {
+    pub(crate) fn about(version: VersionKey) -> Self {
+        Self { about: Some(version), warned: Mutex::default() }
+    }
+
+    /// The version that the messages are about; `None` while a file is only inspected.
+    pub(crate) fn version(&self) -> Option<&VersionKey> {
+        self.about.as_ref()
+    }
+
+    /// Returns the logger for a session. The runtime calls it in the middle of a run.
+    pub(crate) fn logger(self: &Arc<Self>) -> LoggerFunction {
+        let words = Arc::clone(self);
+        Arc::new(move |level, _category: &str, _id: &str, place: &str, text: &str| {
+            words.hear(level, place, text);
+        })
+    }
+
+    // The target is that of the binding, which logs the messages that belong to no session. One filter covers
+    // both.
+    fn hear(&self, level: LogLevel, place: &str, text: &str) {
+        let model = self.about.as_ref().map(|version| version.model.as_str());
+        let version = self.about.as_ref().map(|version| version.ordinal.get());
+        match level {
+            LogLevel::Error | LogLevel::Fatal => {
+                tracing::error!(target: "ort", model, version, place, "{text}");
+            }
+            LogLevel::Warning if self.about.is_some() => {
+                let news = self.record(place, text);
+                if news != LogDecision::Old {
+                    tracing::warn!(target: "ort", model, version, place, "{text}");
+                }
+                if news == LogDecision::Last {
+                    tracing::warn!(target: "ort", model, version, "other warnings of this version are not logged");
+                }
+            }
+            _ => tracing::debug!(target: "ort", model, version, place, "{text}"),
+        }
+    }
+
+    fn record(&self, place: &str, text: &str) -> LogDecision {
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned.len() >= WARNINGS_MAX || !warned.insert(gist(place, text)) {
+            return LogDecision::Old;
+        }
+        if warned.len() == WARNINGS_MAX { LogDecision::Last } else { LogDecision::New }
+    }
+}
+
+/// Hashes a warning without its digits, because warnings name the shapes of the request.
+fn gist(place: &str, text: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    place.hash(&mut hasher);
+    text.bytes().filter(|byte| !byte.is_ascii_digit()).for_each(|byte| byte.hash(&mut hasher));
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use super::*;
+    use crate::testing::key;
+
+    const PLACE: &str = "execution_frame.cc:880 VerifyOutputSizes";
+
+    #[test]
+    fn a_warning_that_comes_with_every_request_is_news_once_whatever_its_shapes() {
+        let words = RuntimeLog::about(key("net"));
+        let of_rows = |rows: usize, output: &str| {
+            let text = format!(
+                "Expected shape from model of {{1,2}} does not match actual shape of {{{rows},2}} for output {output}"
+            );
+            words.record(PLACE, &text)
+        };
+        assert_eq!(of_rows(2, "y"), LogDecision::New);
+        assert!((2..2_000).all(|rows| of_rows(rows, "y") == LogDecision::Old));
+        assert_eq!(of_rows(2, "z"), LogDecision::New);
+    }
+
+    #[test]
+    fn of_many_warnings_the_first_are_logged_and_the_last_says_so() {
+        let words = RuntimeLog::about(key("net"));
+        let weights = ('a'..='z').map(|name| {
+            words.record("graph.cc:4093", &format!("Initializer {name} appears in graph inputs"))
+        });
+        let heard: Vec<LogDecision> = weights.collect();
+        assert!(heard[..WARNINGS_MAX - 1].iter().all(|news| *news == LogDecision::New));
+        assert_eq!(heard[WARNINGS_MAX - 1], LogDecision::Last);
+        assert!(heard[WARNINGS_MAX..].iter().all(|news| *news == LogDecision::Old));
+    }
+}

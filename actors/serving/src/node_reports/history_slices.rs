@@ -1,0 +1,74 @@
+//! Keeps this node's part of plots on disk, and asks other nodes for theirs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::NodeId;
+use starling_proto::peer::peer_inference_client::PeerInferenceClient;
+use starling_proto::peer::{Piece, PiecesRequest};
+
+use super::{NodeReports, REPORT_BYTES_MAX};
+
+/// A process that is killed loses the plots of this time at most.
+const SAVE_EVERY: Duration = Duration::from_mins(1);
+
+impl NodeReports {
+    /// Writes the pieces of this node to disk now and then, for ever.
+    pub(crate) async fn persist_history(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SAVE_EVERY).await;
+            self.save_history().await;
+        }
+    }
+
+    pub(crate) async fn save_history(self: &Arc<Self>) {
+        let reports = Arc::clone(self);
+        if let Err(error) = tokio::task::spawn_blocking(move || reports.traffic.history.save()).await {
+            tracing::error!(%error, "the file of plots was not written");
+        }
+    }
+
+    /// Asks these nodes for pieces of time. Returns those of each node that answers within `timeout`, and the
+    /// other nodes.
+    pub async fn fetch_history(
+        &self,
+        nodes: Vec<NodeId>,
+        request: PiecesRequest,
+        timeout: Duration,
+    ) -> (Vec<Vec<Piece>>, Vec<NodeId>) {
+        let request = &request;
+        let asked = nodes.into_iter().map(|node_id| async move {
+            let answer = tokio::time::timeout(timeout, self.pieces_of(node_id, request)).await;
+            (node_id, answer.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}"))))
+        });
+        let (mut heard, mut missing) = (Vec::new(), Vec::new());
+        for (node_id, answer) in futures::future::join_all(asked).await {
+            match answer {
+                Ok(pieces) => heard.push(pieces),
+                Err(reason) => {
+                    tracing::debug!(node = %node_id, %reason, "plots lack what a node counted");
+                    missing.push(node_id);
+                }
+            }
+        }
+        (heard, missing)
+    }
+
+    async fn pieces_of(&self, node_id: NodeId, request: &PiecesRequest) -> Result<Vec<Piece>, String> {
+        if node_id == self.consensus.node_id() {
+            return Ok(self.traffic.history.answer(request));
+        }
+        if !self.peers.live().borrow().contains_key(&node_id) {
+            return Err("nobody hears it".to_owned());
+        }
+        let channel = self.peers.channel(node_id).map_err(|error| error.to_string())?;
+        let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
+        let answer = client.pieces(request.clone()).await.map_err(|status| status.to_string())?;
+        let pieces = answer.into_inner().pieces;
+        // An earlier release knows nothing of rates, and answers with the machine.
+        match request.rates && pieces.iter().any(|piece| piece.machine.is_some()) {
+            true => Err("its release does not tell rates".to_owned()),
+            false => Ok(pieces),
+        }
+    }
+}

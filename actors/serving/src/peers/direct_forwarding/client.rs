@@ -1,0 +1,258 @@
+//! The asking end of a connection: sends requests and passes each answer to its caller.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use prost::Message;
+use starling_domain::NodeId;
+use starling_proto::inference::ModelInferResponse;
+use starling_proto::peer::{ForwardHello, ForwardRefusal, ForwardRequest};
+use starling_raft::cluster_node::FORWARDING_MARK;
+use starling_raft::peers::PeerIdentity;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+
+use super::frame::{DirectFrame, FrameKind, HEAD_BYTES, bare, begun, framed};
+use super::incoming::{FrameReader, set_options};
+use super::outgoing::FrameWriter;
+use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
+use crate::InferError;
+use crate::peers::forward::{FORWARD_BYTES_MAX, Forwarded, envelope};
+use crate::peers::forward_status::from_refusal;
+
+/// Setting a timer costs nothing if another one is due earlier; otherwise the runtime has to wake itself. So
+/// one timer is always due within this time, and the timers of requests are free unless their deadlines are
+/// shorter.
+const TIMER_ALWAYS_DUE_WITHIN: Duration = Duration::from_millis(250);
+/// Key of field 1 of a `ForwardRequest`, which is a message.
+const REQUEST_KEY: u8 = 1 << 3 | 2;
+
+/// An open connection. Belongs to one core.
+pub(super) struct DirectClient {
+    outgoing: FrameWriter,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    last_id: u64,
+    waiting: HashMap<u64, oneshot::Sender<DirectFrame>>,
+    /// Reason why the connection has ended and takes no more requests.
+    over: Option<String>,
+    /// The peer accepts no new requests.
+    is_leaving: bool,
+}
+
+impl DirectClient {
+    /// Connects to a peer and performs the handshake.
+    pub(super) async fn open(
+        address: &str,
+        own: PeerIdentity,
+        to: NodeId,
+    ) -> Result<(Arc<Self>, FrameReader), CloseReason> {
+        let greeted = tokio::time::timeout(GREETING_TIMEOUT, greet(address, own, to));
+        let (outgoing, incoming) = greeted.await.map_err(|_| CloseReason::Silent)??;
+        Ok((Arc::new(Self { outgoing, state: Mutex::default() }), incoming))
+    }
+
+    /// Distributes answers until the connection ends, and returns the reason.
+    pub(super) async fn run(&self, incoming: &mut FrameReader) -> CloseReason {
+        let mut timer = tokio::time::interval(TIMER_ALWAYS_DUE_WITHIN);
+        timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let frame = tokio::select! {
+                biased;
+                frame = incoming.next() => frame,
+                _ = timer.tick() => continue,
+                flushed = self.outgoing.flush() => match flushed {
+                    Ok(()) => continue,
+                    Err(error) => return error.into(),
+                },
+            };
+            match frame {
+                Ok(frame) => {
+                    if let Some(over) = self.receive(frame) {
+                        return over;
+                    }
+                }
+                Err(over) => return over,
+            }
+        }
+    }
+
+    /// Fails all waiting requests, because no more answers will arrive.
+    pub(super) fn end(&self, over: &CloseReason) {
+        let mut state = self.lock();
+        state.over.get_or_insert_with(|| over.to_string());
+        state.waiting.clear();
+    }
+
+    /// Whether the connection takes no more requests, now or later.
+    pub(super) fn is_over(&self) -> bool {
+        let state = self.lock();
+        state.is_leaving || state.over.is_some()
+    }
+
+    /// Sends a request. `None` if it does not suit this connection or too many are on their way.
+    pub(super) fn request(
+        self: &Arc<Self>,
+        forwarded: Forwarded<'_>,
+        remaining: Option<Duration>,
+    ) -> Option<PendingCall> {
+        let request = forwarded.request;
+        let envelope = envelope(forwarded, remaining);
+        let request_bytes = request.encoded_len();
+        let body_bytes =
+            envelope.encoded_len() + 1 + prost::length_delimiter_len(request_bytes) + request_bytes;
+        if body_bytes > REQUEST_BYTES_MAX || self.outgoing.is_clogged() {
+            return None;
+        }
+        let (sender, reply) = oneshot::channel();
+        let id = self.enter(sender)?;
+        let pending = PendingCall { connection: Arc::clone(self), id, reply, is_settled: false };
+        // The reader sees the same error, and then fails the reply.
+        let _ = self.outgoing.send(request_frame(id, &envelope, request, body_bytes));
+        Some(pending)
+    }
+
+    fn enter(&self, sender: oneshot::Sender<DirectFrame>) -> Option<u64> {
+        let mut state = self.lock();
+        if state.is_leaving || state.over.is_some() || state.waiting.len() >= REQUESTS_MAX {
+            return None;
+        }
+        state.last_id += 1;
+        let id = state.last_id;
+        state.waiting.insert(id, sender);
+        Some(id)
+    }
+
+    /// Handles a frame. Returns the reason if the connection has to end.
+    fn receive(&self, frame: DirectFrame) -> Option<CloseReason> {
+        let mut state = self.lock();
+        match frame.kind {
+            FrameKind::Answer | FrameKind::Refusal => {
+                if let Some(waiting) = state.waiting.remove(&frame.id) {
+                    // If the request has just been cancelled, no caller waits for the answer.
+                    let _ = waiting.send(frame);
+                }
+            }
+            FrameKind::Leaving => state.is_leaving = true,
+            FrameKind::Hello | FrameKind::Welcome | FrameKind::Request | FrameKind::Cancel => {
+                return Some(CloseReason::Frame(format!("{:?} is not for the one who asks", frame.kind)));
+            }
+        }
+        (state.is_leaving && state.waiting.is_empty()).then_some(CloseReason::Closed)
+    }
+
+    fn cancel(&self, id: u64) {
+        if self.lock().waiting.remove(&id).is_some() {
+            let _ = self.outgoing.send(bare(FrameKind::Cancel, id));
+        }
+    }
+
+    fn why_over(&self) -> String {
+        self.lock().over.clone().unwrap_or_else(|| CloseReason::Closed.to_string())
+    }
+
+    /// Ignores poisoning: every update is a single step, so a panic leaves the state consistent.
+    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn greet(
+    address: &str,
+    own: PeerIdentity,
+    to: NodeId,
+) -> Result<(FrameWriter, FrameReader), CloseReason> {
+    let stream = TcpStream::connect(address).await?;
+    set_options(&stream)?;
+    let (read, mut write) = stream.into_split();
+    let hello =
+        ForwardHello { cluster_id: own.cluster_id.to_string(), from: own.node_id.get(), to: to.get() };
+    let greeting = [&FORWARDING_MARK[..], &framed(FrameKind::Hello, 0, &hello)].concat();
+    write.write_all(&greeting).await?;
+    let mut incoming = FrameReader::new(read, FORWARD_BYTES_MAX);
+    let answer = incoming.next().await?;
+    match answer.kind {
+        FrameKind::Welcome => Ok((FrameWriter::new(write), incoming)),
+        FrameKind::Refusal => Err(CloseReason::Refused(refusal(answer.body)?.text)),
+        other => Err(CloseReason::Frame(format!("{other:?} answers no greeting"))),
+    }
+}
+
+/// Encodes the same bytes as `ForwardRequest`, but without copying the request first.
+fn request_frame(id: u64, envelope: &ForwardRequest, request: &impl Message, body_bytes: usize) -> Bytes {
+    let mut frame = begun(FrameKind::Request, id, body_bytes);
+    envelope.encode_raw(&mut frame);
+    frame.put_u8(REQUEST_KEY);
+    let encoded = request.encode_length_delimited(&mut frame);
+    debug_assert!(encoded.is_ok() && frame.len() == HEAD_BYTES + body_bytes);
+    frame.freeze()
+}
+
+fn refusal(body: Bytes) -> Result<ForwardRefusal, CloseReason> {
+    ForwardRefusal::decode(body).map_err(|error| CloseReason::Frame(error.to_string()))
+}
+
+/// A request that was sent. Dropping it cancels the request at the peer.
+pub(crate) struct PendingCall {
+    connection: Arc<DirectClient>,
+    id: u64,
+    reply: oneshot::Receiver<DirectFrame>,
+    is_settled: bool,
+}
+
+impl PendingCall {
+    /// Returns the answer without copying its contents. Fails with [`InferError::Unavailable`] if the peer or
+    /// the connection is gone.
+    pub(crate) async fn answer(mut self) -> Result<ModelInferResponse, InferError> {
+        let reply = (&mut self.reply).await;
+        self.is_settled = true;
+        let unreadable =
+            |error: String| InferError::Unavailable(format!("its answer cannot be read: {error}"));
+        match reply {
+            Ok(DirectFrame { kind: FrameKind::Answer, body, .. }) => {
+                ModelInferResponse::decode(body).map_err(|error| unreadable(error.to_string()))
+            }
+            Ok(DirectFrame { body, .. }) => match refusal(body) {
+                Ok(refusal) => Err(from_refusal(refusal)),
+                Err(error) => Err(unreadable(error.to_string())),
+            },
+            Err(_) => Err(InferError::Unavailable(self.connection.why_over())),
+        }
+    }
+}
+
+impl Drop for PendingCall {
+    fn drop(&mut self) {
+        if !self.is_settled {
+            self.connection.cancel(self.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use starling_proto::inference::ModelInferRequest;
+
+    use super::*;
+
+    #[test]
+    fn a_request_is_encoded_as_one_message_although_it_is_written_in_two() {
+        let request = ModelInferRequest {
+            model_name: "m".repeat(200),
+            raw_input_contents: vec![Bytes::from_static(&[7; 300])],
+            ..ModelInferRequest::default()
+        };
+        let envelope = ForwardRequest { ordinal: 3, decision: "d".into(), ..ForwardRequest::default() };
+        let whole = ForwardRequest { request: Some(request.clone()), ..envelope.clone() };
+        let frame = request_frame(9, &envelope, &request, whole.encoded_len());
+        assert_eq!(ForwardRequest::decode(frame.slice(HEAD_BYTES..)).unwrap(), whole);
+    }
+}

@@ -1,0 +1,102 @@
+//! The direct connections of each core, one to each peer that the core has sent requests to. A connection is
+//! opened in the background at the first request and kept until the peer leaves or cannot be reached.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use starling_domain::NodeId;
+use starling_raft::peers::Peers;
+
+use super::CloseReason;
+use super::client::{DirectClient, PendingCall};
+use crate::peers::forward::Forwarded;
+use crate::placement::readiness_view::Replica;
+use crate::scheduling::local::core;
+
+/// Pause before a new attempt after a peer has refused or broken the connection.
+const REDIAL_PAUSE: Duration = Duration::from_secs(1);
+
+/// All connections of this node, by core. Each core uses only its own.
+pub(crate) struct DirectPool {
+    peers: Peers,
+    cores: Box<[Mutex<HashMap<NodeId, PoolSlot>>]>,
+}
+
+enum PoolSlot {
+    Opening,
+    Open(Arc<DirectClient>),
+    Closed { until: Instant },
+}
+
+impl DirectPool {
+    /// Starts without connections. With 0 cores there never are any.
+    pub(crate) fn new(peers: Peers, cores: usize) -> Self {
+        Self { peers, cores: (0..cores).map(|_| Mutex::default()).collect() }
+    }
+
+    /// Sends a request to a peer. `None` if it has to use the ordinary channel.
+    pub(crate) fn request(
+        self: &Arc<Self>,
+        peer: &Replica,
+        forwarded: Forwarded<'_>,
+        remaining: Option<Duration>,
+    ) -> Option<PendingCall> {
+        // These connections are not encrypted.
+        let core = core::current().filter(|_| self.peers.are_open())?;
+        self.open_way(core, peer)?.request(forwarded, remaining)
+    }
+
+    fn open_way(self: &Arc<Self>, core: usize, peer: &Replica) -> Option<Arc<DirectClient>> {
+        let node_id = peer.node_id;
+        let mut ways = lock(self.cores.get(core)?);
+        match ways.get(&node_id) {
+            Some(PoolSlot::Open(asking)) if !asking.is_over() => return Some(Arc::clone(asking)),
+            // The task that keeps the connection will close it in a moment.
+            Some(PoolSlot::Opening | PoolSlot::Open(_)) => return None,
+            Some(PoolSlot::Closed { until }) if Instant::now() < *until => return None,
+            Some(PoolSlot::Closed { .. }) | None => {}
+        }
+        ways.insert(node_id, PoolSlot::Opening);
+        // The task runs on this core's own runtime and is aborted with it.
+        tokio::spawn(Arc::clone(self).keep(core, peer.clone()));
+        None
+    }
+
+    /// Opens a connection and runs it until it ends.
+    async fn keep(self: Arc<Self>, core: usize, peer: Replica) {
+        let (node_id, over) = (peer.node_id, self.open_and_run(core, &peer).await);
+        tracing::debug!(peer = %node_id, %over, "requests are forwarded to it the ordinary way for now");
+        let Some(ways) = self.cores.get(core) else { return };
+        match peer.load.lost.is_cancelled() {
+            false => lock(ways).insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE }),
+            true => lock(ways).remove(&node_id),
+        };
+    }
+
+    async fn open_and_run(&self, core: usize, peer: &Replica) -> CloseReason {
+        let node_id = peer.node_id;
+        let Some(address) = self.peers.address(node_id) else { return CloseReason::Gone };
+        let (asking, mut incoming) = match DirectClient::open(&address, self.peers.identity(), node_id).await
+        {
+            Ok(opened) => opened,
+            Err(over) => return over,
+        };
+        if let Some(ways) = self.cores.get(core) {
+            lock(ways).insert(node_id, PoolSlot::Open(Arc::clone(&asking)));
+        }
+        let over = tokio::select! {
+            biased;
+            over = asking.run(&mut incoming) => over,
+            // A node that is dead, paused or behind a broken link does not close the connection.
+            () = peer.load.lost.cancelled() => CloseReason::Gone,
+        };
+        asking.end(&over);
+        over
+    }
+}
+
+/// Ignores poisoning: every update is a single insert, so a panic leaves the map consistent.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,194 @@
+//! The answering end of a connection: reads requests on a core, runs each one there as a separate task, and
+//! sends back the outcome.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use starling_proto::inference::ModelInferResponse;
+use starling_proto::peer::{ForwardHello, ForwardRequest};
+use starling_raft::cluster_node::FORWARDING_MARK;
+use starling_raft::peers::PeerIdentity;
+use tokio::net::TcpStream;
+use tokio::task::{AbortHandle, JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::frame::{DirectFrame, FrameKind, bare, framed};
+use super::incoming::{FrameReader, set_options};
+use super::outgoing::FrameWriter;
+use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
+use crate::InferError;
+use crate::peers::forward::FORWARD_BYTES_MAX;
+use crate::peers::forward_status::to_refusal;
+use crate::scheduling::local::core::ReadRequest;
+
+/// After it was told that this node is leaving, a peer hangs up within this time.
+const FAREWELL_MAX: Duration = Duration::from_secs(1);
+
+/// Serves a connection until the peer hangs up or, once `end` is cancelled, until all its requests are
+/// answered. If the connection breaks, running requests are cancelled. `own` is the identity that callers
+/// must address.
+pub(crate) async fn serve<A>(
+    stream: TcpStream,
+    own: PeerIdentity,
+    answer: impl Fn(ForwardRequest) -> A,
+    end: CancellationToken,
+) where
+    A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+{
+    let Err(over) = try_serve(stream, own, answer, end).await;
+    match over {
+        CloseReason::Closed | CloseReason::Io(_) => {
+            tracing::debug!(reason = %over, "a connection from a peer has ended")
+        }
+        over => tracing::warn!(reason = %over, "a connection of forwarded requests was given up"),
+    }
+}
+
+async fn try_serve<A>(
+    stream: TcpStream,
+    own: PeerIdentity,
+    answer: impl Fn(ForwardRequest) -> A,
+    end: CancellationToken,
+) -> Result<std::convert::Infallible, CloseReason>
+where
+    A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+{
+    set_options(&stream)?;
+    let (read, write) = stream.into_split();
+    let mut incoming = FrameReader::new(read, REQUEST_BYTES_MAX);
+    let outgoing = Arc::new(FrameWriter::new(write));
+    let greeted = tokio::time::timeout(GREETING_TIMEOUT, welcome(&mut incoming, &outgoing, own));
+    greeted.await.map_err(|_| CloseReason::Silent)??;
+    let mut running = Running::default();
+    let mut is_leaving = false;
+    loop {
+        let has_room = running.tasks.len() < REQUESTS_MAX && !outgoing.is_clogged();
+        tokio::select! {
+            biased;
+            Some(ended) = running.tasks.join_next() => running.record(ended),
+            frame = incoming.next(), if has_room => {
+                let DirectFrame { kind, id, body } = frame?;
+                match kind {
+                    FrameKind::Request => {
+                        // The request is counted as soon as it is read, not when its task first runs.
+                        let read = ReadRequest::begin();
+                        let request = ForwardRequest::decode(body).map_err(|error| CloseReason::Frame(error.to_string()))?;
+                        running.begin(id, Reply { outgoing: Arc::clone(&outgoing), id, is_sent: false }, answer(request), read);
+                    }
+                    FrameKind::Cancel => running.cancel(id),
+                    other => return Err(CloseReason::Frame(format!("{other:?} is not for the one who answers"))),
+                }
+            }
+            flushed = outgoing.flush() => flushed?,
+            () = end.cancelled(), if !is_leaving => {
+                is_leaving = true;
+                outgoing.send(bare(FrameKind::Leaving, 0))?;
+            }
+            () = tokio::time::sleep(FAREWELL_MAX), if is_leaving && running.tasks.is_empty() => {
+                return Err(CloseReason::Closed);
+            }
+        }
+    }
+}
+
+/// Admits the same callers as the peer port.
+async fn welcome(
+    incoming: &mut FrameReader,
+    outgoing: &FrameWriter,
+    own: PeerIdentity,
+) -> Result<(), CloseReason> {
+    incoming.expect(&FORWARDING_MARK).await?;
+    let DirectFrame { kind, body, .. } = incoming.next().await?;
+    if kind != FrameKind::Hello {
+        return Err(CloseReason::Frame(format!("{kind:?} is no greeting")));
+    }
+    let hello = ForwardHello::decode(body).map_err(|error| CloseReason::Frame(error.to_string()))?;
+    let (from, to) = (hello.from.to_string(), hello.to.to_string());
+    match own.check_caller(&hello.cluster_id, &from, &to) {
+        Ok(()) => Ok(outgoing.send(bare(FrameKind::Welcome, 0))?),
+        Err(status) => {
+            let text = status.message().to_owned();
+            let refusal = starling_proto::peer::ForwardRefusal {
+                code: Code::FailedPrecondition.into(),
+                text: text.clone(),
+                ..Default::default()
+            };
+            outgoing.send(framed(FrameKind::Refusal, 0, &refusal))?;
+            Err(CloseReason::Frame(text))
+        }
+    }
+}
+
+/// The peer's requests that are running.
+#[derive(Default)]
+struct Running {
+    tasks: JoinSet<u64>,
+    handles: HashMap<u64, AbortHandle>,
+}
+
+impl Running {
+    fn begin<A>(&mut self, id: u64, reply: Reply, answer: A, read: ReadRequest)
+    where
+        A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+    {
+        let task = self.tasks.spawn(async move {
+            let _read = read;
+            reply.send(answer.await);
+            id
+        });
+        self.handles.insert(id, task);
+    }
+
+    fn cancel(&mut self, id: u64) {
+        if let Some(task) = self.handles.remove(&id) {
+            task.abort();
+        }
+    }
+
+    fn record(&mut self, ended: Result<u64, JoinError>) {
+        match ended {
+            Ok(id) => drop(self.handles.remove(&id)),
+            // The task was cancelled or panicked. The error does not contain the id of the request.
+            Err(_) => self.handles.retain(|_, task| !task.is_finished()),
+        }
+    }
+}
+
+/// Sends exactly one answer to a request, even if its task fails.
+struct Reply {
+    outgoing: Arc<FrameWriter>,
+    id: u64,
+    is_sent: bool,
+}
+
+impl Reply {
+    fn send(mut self, answer: Result<ModelInferResponse, InferError>) {
+        self.send_once(answer);
+    }
+
+    fn send_once(&mut self, answer: Result<ModelInferResponse, InferError>) {
+        self.is_sent = true;
+        let answer = answer.and_then(|response| match response.encoded_len() {
+            bytes if bytes <= FORWARD_BYTES_MAX => Ok(framed(FrameKind::Answer, self.id, &response)),
+            bytes => Err(InferError::Internal(format!(
+                "the answer has {bytes} bytes and {FORWARD_BYTES_MAX} can be sent between nodes; ask for fewer outputs"
+            ))),
+        });
+        let frame = answer.unwrap_or_else(|error| framed(FrameKind::Refusal, self.id, &to_refusal(&error)));
+        // The reader sees the same error, and ends the connection.
+        let _ = self.outgoing.send(frame);
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        if !self.is_sent {
+            // The core is shutting down or the task panicked. If the peer cancelled the request, it ignores
+            // this answer.
+            self.send_once(Err(InferError::Unavailable("the request was given up there".to_owned())));
+        }
+    }
+}

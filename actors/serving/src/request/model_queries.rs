@@ -1,0 +1,260 @@
+//! Answers questions about models: signatures, configuration, counts and states.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use starling_domain::routes::fence::WhenCutOff;
+use starling_domain::{Model, NodeId, Ordinal, Phase, State};
+use starling_proto::admin::ModelSampleResponse;
+use starling_proto::inference::{
+    ModelConfigResponse, ModelMetadataResponse, ModelStatistics, ModelStatisticsResponse,
+    RepositoryIndexResponse,
+};
+
+use super::model_config::{config, index_entry, metadata, statistics_of_none};
+use super::serve::Inference;
+use crate::InferError;
+use crate::engine::text::is_prompt_name;
+use crate::placement::absence::{Absence, absences};
+use crate::placement::node_ready::{MissingVersion, missing_versions};
+use crate::placement::readiness_view::ReadinessView;
+use crate::routing::router::{find_model, find_version};
+use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
+use crate::traffic::run_statistics::FailureCounts;
+use crate::traffic::stage_traffic::Traffic;
+
+const LOADING_LOOK_AGAIN: Duration = Duration::from_millis(20);
+
+impl Inference {
+    /// Whether this node can answer for the model. `version` is a label or ordinal; if empty, the versions in
+    /// the route count. An idle version is ready, and asking does not load it.
+    pub fn model_ready(&self, model: &str, version: &str) -> Result<bool, InferError> {
+        let view = self.inner.board.view();
+        self.inner.look_up(|table| {
+            let model = find_model(table, model)?;
+            if !version.is_empty() {
+                let version = find_version(model, version)?;
+                return Ok(version.version.phase == Phase::Ready && view.can_serve(version));
+            }
+            let all_held = model.versions_in_route().all(|version| view.can_serve(version));
+            let refuses = model.fence.as_ref().is_some_and(|fence| fence.when_cut_off == WhenCutOff::Refuse);
+            let may_answer = !refuses || table.lease.covers(Instant::now());
+            Ok(model.route.is_some() && all_held && may_answer)
+        })
+    }
+
+    /// Versions that routes name and no live node has loaded, for one model or for all.
+    pub fn missing_versions(&self, model: Option<&str>) -> Vec<MissingVersion> {
+        // The lock comes first, so that `NodeReady` never gets an older table than the one before.
+        let mut node_ready = self.inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let (view, table) = (self.inner.board.view(), self.inner.routing.table());
+        match model {
+            Some(model) => missing_versions(table.model(model).into_iter(), &view),
+            None => node_ready.missing_versions(&table, &view),
+        }
+    }
+
+    /// Returns once this node can answer for the model. Idle versions in the route are loaded. Fails with the
+    /// reason if no version is ready or being loaded, or after `timeout`.
+    pub async fn wait_until_loaded(&self, model: &str, timeout: Duration) -> Result<(), InferError> {
+        let failed = |reason: &str| InferError::Unavailable(format!("failed to load '{model}': {reason}"));
+        let give_up_at = Instant::now() + timeout;
+        self.inner.wait_until_caught_up(Some(give_up_at)).await?;
+        loop {
+            let view = self.inner.board.view();
+            let progress = self.inner.look_up(|table| {
+                let model = find_model(table, model)?;
+                model.versions_in_route().for_each(|version| self.inner.usage.record(version));
+                Ok(loading(model, &view))
+            })?;
+            match progress {
+                Loading::Done => return Ok(()),
+                Loading::Failed(reason) => return Err(failed(&reason)),
+                Loading::UnderWay if Instant::now() < give_up_at => {}
+                Loading::UnderWay => return Err(failed(&format!("it is not ready after {timeout:?}"))),
+            }
+            tokio::time::sleep(LOADING_LOOK_AGAIN).await;
+        }
+    }
+
+    /// Number of decisions that this node has made since its start.
+    pub fn decisions_made(&self) -> u64 {
+        self.inner.decisions.issued()
+    }
+
+    /// Requests that this node has answered since its start, by version and epoch.
+    pub fn answered(&self) -> Traffic {
+        Traffic::from(&self.inner.reports.traffic.own_ledger())
+    }
+
+    /// Whether requests to the model can name a prompt. Its metadata does not show that.
+    pub fn has_prompts(&self, model: &str) -> Result<bool, InferError> {
+        self.inner.look_up(|table| {
+            let (_, version) = described(table, model, "")?;
+            Ok(version.version.signature.inputs.iter().any(is_prompt_name))
+        })
+    }
+
+    /// The signature in the format of the Open Inference Protocol.
+    pub fn model_metadata(&self, model: &str, version: &str) -> Result<ModelMetadataResponse, InferError> {
+        self.inner.look_up(|table| {
+            let (model, version) = described(table, model, version)?;
+            Ok(metadata(model, version))
+        })
+    }
+
+    /// The signature in Triton's format.
+    pub fn model_config(&self, model: &str, version: &str) -> Result<ModelConfigResponse, InferError> {
+        self.inner.look_up(|table| {
+            let (model, version) = described(table, model, version)?;
+            let instances_here = self.inner.local.get(version.id).map(|loaded| loaded.instances());
+            let config = config(model, version, &self.inner.board.view(), instances_here);
+            Ok(ModelConfigResponse { config: Some(config) })
+        })
+    }
+
+    /// Cumulative counts of one model or, if `model` is empty, of all that are loaded here. They include
+    /// requests from peers. The counts of a version that is not loaded here are zero.
+    pub fn model_statistics(
+        &self,
+        model: &str,
+        version: &str,
+    ) -> Result<ModelStatisticsResponse, InferError> {
+        let inner = &*self.inner;
+        let of = |version: &Arc<RoutedVersion>| match inner.local.get(version.id) {
+            Some(loaded) => loaded.statistics(),
+            None => statistics_of_none(version),
+        };
+        let is_loaded = |version: &&Arc<RoutedVersion>| inner.local.get(version.id).is_some();
+        let model_stats = inner.look_up(|table| {
+            if model.is_empty() {
+                let models = table.models_by_name();
+                return Ok(models
+                    .iter()
+                    .flat_map(|model| model.versions().filter(is_loaded).map(of))
+                    .collect());
+            }
+            let model = find_model(table, model)?;
+            if version.is_empty() {
+                return Ok(model.versions().filter(is_loaded).map(of).collect());
+            }
+            Ok(vec![of(find_version(model, version)?)])
+        })?;
+        Ok(ModelStatisticsResponse { model_stats })
+    }
+
+    /// The sample that was pushed with a version; `None` if the version is not loaded here.
+    pub fn example_input(&self, model_id: u64, ordinal: Ordinal) -> Option<ModelSampleResponse> {
+        Some(self.inner.local.get(VersionId { model_id, ordinal })?.example_input())
+    }
+
+    /// Counts of the versions that are loaded here, sorted by name.
+    pub fn loaded_counts(&self) -> Vec<(ModelStatistics, FailureCounts)> {
+        let table = self.inner.routing.table();
+        let models = table.models_by_name();
+        let loaded = models.iter().flat_map(|model| model.versions());
+        let loaded = loaded.filter_map(|version| self.inner.local.get(version.id));
+        loaded.map(|version| (version.statistics(), version.failures())).collect()
+    }
+
+    /// Every version with its state as this node sees it.
+    pub fn repository_index(&self, ready_only: bool) -> RepositoryIndexResponse {
+        let view = self.inner.board.view();
+        let table = self.inner.routing.table();
+        let models = table.models_by_name();
+        let entries = models
+            .iter()
+            .flat_map(|model| model.versions().map(|version| index_entry(model, version, &view)))
+            .filter(|entry| !ready_only || entry.state == "READY");
+        RepositoryIndexResponse { models: entries.collect() }
+    }
+
+    /// Nodes that are known to have the version loaded and warm.
+    pub fn loaded_on(&self, model: &str, ordinal: u64) -> Vec<NodeId> {
+        let table = self.inner.routing.table();
+        let Some(version) = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal))) else {
+            return Vec::new();
+        };
+        self.inner.board.view().holders(version.id).iter().map(|holder| holder.node_id).collect()
+    }
+
+    /// Whether the version is unloaded because it has had no requests.
+    pub fn is_idle(&self, model: &str, ordinal: u64) -> bool {
+        let (table, view) = (self.inner.routing.table(), self.inner.board.view());
+        let version = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal)));
+        version.is_some_and(|version| view.is_available_on_demand(version))
+    }
+
+    /// For each version, the nodes that should have loaded it and have not, as far as this node knows.
+    pub fn absences(
+        &self,
+        state: &State,
+        live: &BTreeSet<NodeId>,
+        model: &Model,
+    ) -> BTreeMap<Ordinal, Vec<Absence>> {
+        absences(state, live, &self.inner.board.view(), model)
+    }
+
+    /// Says why a loaded version is not batched and how to change that.
+    pub fn batching_notice(&self, model: &str, ordinal: u64) -> Option<String> {
+        let table = self.inner.routing.table();
+        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
+        self.inner.board.view().batching_notice(version.id).map(str::to_owned)
+    }
+
+    /// Says which engine runs a loaded tree model, and why.
+    pub fn engine(&self, model: &str, ordinal: u64) -> Option<String> {
+        let table = self.inner.routing.table();
+        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
+        self.inner.board.view().engine(version.id).map(str::to_owned)
+    }
+
+    /// A node that has failed to load the version, with the reason.
+    pub fn load_failure(&self, model: &str, ordinal: u64) -> Option<(NodeId, String)> {
+        let table = self.inner.routing.table();
+        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
+        let view = self.inner.board.view();
+        let (node_id, failure) = view.failure(version.id)?;
+        Some((node_id, failure.reason.clone()))
+    }
+}
+
+/// Whether a model can answer.
+enum Loading {
+    Done,
+    UnderWay,
+    /// With the reason.
+    Failed(String),
+}
+
+fn loading(model: &RoutedModel, view: &ReadinessView) -> Loading {
+    let answers = |version: &Arc<RoutedVersion>| {
+        version.version.phase == Phase::Ready && !view.holders(version.id).is_empty()
+    };
+    if model.versions().any(answers) && model.versions_in_route().all(answers) {
+        return Loading::Done;
+    }
+    let may_come =
+        |version: &Arc<RoutedVersion>| matches!(version.version.phase, Phase::Ready | Phase::Registered);
+    if model.versions().any(may_come) {
+        return Loading::UnderWay;
+    }
+    let newest = model.versions().max_by_key(|version| version.id.ordinal);
+    let reason = newest.map(|newest| index_entry(model, newest, view).reason);
+    Loading::Failed(reason.unwrap_or_else(|| "it has no version".to_owned()))
+}
+
+fn described<'a>(
+    table: &'a RoutingTable,
+    model: &str,
+    version: &str,
+) -> Result<(&'a Arc<RoutedModel>, &'a Arc<RoutedVersion>), InferError> {
+    let model = find_model(table, model)?;
+    if !version.is_empty() {
+        return Ok((model, find_version(model, version)?));
+    }
+    let name = &model.model.name;
+    let none = || InferError::Unavailable(format!("model '{name}' has no versions; push one"));
+    Ok((model, model.representative().ok_or_else(none)?))
+}

@@ -1,0 +1,121 @@
+//! The history of this node and its file. Without the file, plots begin with the process.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use prost::Message;
+use starling_proto::peer::{NodeReport, Piece, PiecesFile, PiecesRequest};
+use starling_raft::atomic_file;
+
+use super::TrafficHistory;
+use crate::traffic::sharded::lock;
+use crate::traffic::windows::ByVersion;
+
+#[derive(Debug)]
+pub(crate) struct TrafficStore {
+    history: Mutex<TrafficHistory>,
+    /// Held while the file is written.
+    file: Mutex<PathBuf>,
+}
+
+impl TrafficStore {
+    /// Reads the file. Blocks.
+    pub(crate) fn open(file: PathBuf) -> Self {
+        let history = read(&file).unwrap_or_else(|error| {
+            tracing::warn!(%error, file = %file.display(), "plots begin anew, for their file cannot be read");
+            TrafficHistory::default()
+        });
+        Self { history: Mutex::new(history), file: Mutex::new(file) }
+    }
+
+    /// Adds the requests of the time that has just passed.
+    pub(crate) fn add(&self, passed: Duration, came: &ByVersion) {
+        lock(&self.history).add(now_s(), passed, came);
+    }
+
+    /// Notes the state of the machine and of streams.
+    pub(crate) fn record(&self, report: &NodeReport) {
+        lock(&self.history).record(report);
+    }
+
+    pub(crate) fn answer(&self, request: &PiecesRequest) -> Vec<Piece> {
+        lock(&self.history).answer(now_s(), request)
+    }
+
+    /// Writes the file. Blocks.
+    pub(crate) fn save(&self) {
+        let file = lock(&self.file);
+        let pieces = {
+            let mut history = lock(&self.history);
+            history.close();
+            history.to_file()
+        };
+        if let Err(error) = write(&file, &pieces) {
+            tracing::warn!(%error, file = %file.display(), "plots will lack the last minutes after a restart");
+        }
+    }
+}
+
+/// Seconds since the Unix epoch.
+fn now_s() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+fn write(file: &Path, pieces: &PiecesFile) -> io::Result<()> {
+    let content = pieces.encode_to_vec();
+    atomic_file::replace(file, |mut file| {
+        file.write_all(&crc32c::crc32c(&content).to_le_bytes())?;
+        file.write_all(&content)
+    })
+}
+
+fn read(file: &Path) -> io::Result<TrafficHistory> {
+    let bytes = match std::fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(TrafficHistory::default()),
+        other => other?,
+    };
+    let content = bytes.split_first_chunk::<4>().and_then(|(checksum, content)| {
+        (crc32c::crc32c(content) == u32::from_le_bytes(*checksum)).then_some(content)
+    });
+    let content = content.ok_or_else(|| io::Error::other("it is damaged, or another file"))?;
+    Ok(TrafficHistory::from_file(PiecesFile::decode(content)?))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use starling_domain::Ordinal;
+
+    use super::*;
+    use crate::routing::routing_table::VersionId;
+    use crate::traffic::windows::WindowCounts;
+
+    fn requests(history: &TrafficStore) -> u64 {
+        let now_s = now_s();
+        let request = PiecesRequest { now_s, until_s: now_s + 60, step_s: 60, ..PiecesRequest::default() };
+        history.answer(&request).iter().map(|piece| piece.requests).sum()
+    }
+
+    #[test]
+    fn plots_go_on_after_a_restart_and_begin_anew_without_a_good_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("series");
+        let version = VersionId { model_id: 7, ordinal: Ordinal::new(1) };
+        let came = ByVersion::from([(version, WindowCounts { requests: 5, ..WindowCounts::default() })]);
+        for all in [5, 10, 15] {
+            let history = TrafficStore::open(file.clone());
+            history.add(Duration::from_secs(2), &came);
+            history.save();
+            assert_eq!(requests(&history), all);
+        }
+        let good = std::fs::read(&file).unwrap();
+        let mut changed = good.clone();
+        changed[good.len() / 2] ^= 1;
+        for content in [&changed[..], &good[..good.len() - 1], b"", b"somebody else's notes"] {
+            std::fs::write(&file, content).unwrap();
+            assert_eq!(requests(&TrafficStore::open(file.clone())), 0);
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Counts each request when it ends, even if its caller goes away. Requests are counted by the way their
+//! version was chosen, because only versions drawn by weight can be compared.
+
+use std::time::Instant;
+
+use super::exposure_recorder::ExposureRecorder;
+use super::exposures::RouteEpoch;
+use super::request_metrics::{RequestMetrics, code_of};
+use super::{CellKey, RequestOutcome, TrafficRecorder};
+use crate::InferError;
+use crate::deferred_counts::DeferredCounts;
+use crate::fault::Fault;
+use crate::routing::router::Routed;
+
+/// Most requests that may be held back before they are counted.
+const HELD_MAX: u64 = 100_000;
+
+#[derive(Debug, Default)]
+pub struct RequestCounts {
+    /// Requests whose version was drawn by the weights of the route.
+    pub drawn: TrafficRecorder,
+    /// Requests that named their version, matched a rule or took no part in the rollout. They say nothing
+    /// about the versions that the rollout compares.
+    pub directed: TrafficRecorder,
+    /// Units of A/B tests.
+    pub exposures: ExposureRecorder,
+    held: DeferredCounts<Ended, HELD_MAX>,
+}
+
+#[derive(Debug, Clone)]
+struct Ended {
+    routed: Routed,
+    ending: RequestOutcome,
+    /// Name of the gRPC code of the answer.
+    code: &'static str,
+}
+
+impl RequestCounts {
+    pub fn count(&self, routed: &Routed, ending: RequestOutcome) {
+        let (version, epoch) = (routed.version.id, routed.decision.epoch.get());
+        let key = CellKey { version, epoch };
+        let Some(unit) = routed.decision.arm else { return self.directed.record(key, ending) };
+        self.drawn.record(key, ending);
+        let counts_units = routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_units);
+        if counts_units && matches!(ending, RequestOutcome::Answered(_)) {
+            self.exposures.record(RouteEpoch { model_id: version.model_id, epoch }, unit);
+        }
+    }
+
+    /// Counts the requests held back for this group, and returns their number.
+    pub(crate) fn count_held(&self, group: &str, metrics: &RequestMetrics) -> usize {
+        let held = self.held.take(group);
+        for Ended { routed, ending, code } in &held {
+            metrics.ended(&routed.version, *ending, code);
+            self.count(routed, *ending);
+        }
+        held.len()
+    }
+}
+
+/// A routed request that has not ended yet. If it is dropped before it is finished, it counts as cancelled.
+pub(crate) struct CountGuard<'a> {
+    metrics: &'a RequestMetrics,
+    counts: &'a RequestCounts,
+    routed: &'a Routed,
+    started: Instant,
+    deadline: Option<Instant>,
+    /// The group with which the request is counted; `None` to count it at once.
+    group: Option<String>,
+    counted: bool,
+}
+
+impl<'a> CountGuard<'a> {
+    pub(crate) fn new(
+        metrics: &'a RequestMetrics,
+        counts: &'a RequestCounts,
+        routed: &'a Routed,
+        started: Instant,
+        deadline: Option<Instant>,
+    ) -> Self {
+        Self { metrics, counts, routed, started, deadline, group: None, counted: false }
+    }
+
+    /// Leaves the counting to [`RequestCounts::count_held`].
+    pub(crate) fn hold_with(mut self, group: Option<&str>) -> Self {
+        self.group = group.map(str::to_owned);
+        self
+    }
+
+    /// `error` is the reason if the request was not answered.
+    pub(crate) fn finish(mut self, error: Option<&InferError>) {
+        self.counted = true;
+        match error {
+            None => self.ended(RequestOutcome::Answered(self.started.elapsed()), "OK"),
+            Some(error) => self.failed(error),
+        }
+    }
+
+    fn failed(&self, error: &InferError) {
+        let fault = match error {
+            InferError::Cancelled => Fault::of_departure(self.started, self.deadline, Instant::now()),
+            _ => Fault::of(error),
+        };
+        self.ended(RequestOutcome::Failed(fault), code_of(error));
+    }
+
+    fn ended(&self, ending: RequestOutcome, code: &'static str) {
+        if let Some(group) = &self.group {
+            let ended = Ended { routed: self.routed.clone(), ending, code };
+            if self.counts.held.hold(group, ended, 1, Instant::now()).is_none() {
+                return;
+            }
+        }
+        self.metrics.ended(&self.routed.version, ending, code);
+        self.counts.count(self.routed, ending);
+    }
+}
+
+impl Drop for CountGuard<'_> {
+    fn drop(&mut self) {
+        if !self.counted {
+            self.failed(&InferError::Cancelled);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use std::time::Duration;
+
+    use starling_domain::rollouts::spec::Strategy;
+    use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
+    use starling_domain::{NodeId, PartsPerMillion};
+
+    use super::*;
+    use crate::request::decision_parameters::ParameterMap;
+    use crate::routing::decision_ids::DecisionIds;
+    use crate::routing::router::{RouteRequest, route};
+    use crate::routing::routing_table::RoutingTable;
+    use crate::routing::rule_matching::Attributes;
+    use crate::test_states::{TestState, ab_test};
+
+    const ANSWERED: RequestOutcome = RequestOutcome::Answered(Duration::from_millis(1));
+
+    /// A table with an A/B test in which 40 % take part, and a rule that sends staff to `v2`.
+    fn table() -> RoutingTable {
+        let mut cluster = TestState::default();
+        for _ in 0..2 {
+            let ordinal = cluster.register("digits");
+            cluster.ready("digits", ordinal);
+        }
+        cluster.route("digits", &[("v1", 1_000_000)]);
+        let test = Test::Equals("staff".to_owned());
+        let rule = Rule {
+            name: "staff".parse().unwrap(),
+            when: vec![Condition { attribute: Attribute::Parameter("group".to_owned()), test }],
+            portion: PartsPerMillion::WHOLE,
+            version: "v2".parse().unwrap(),
+        };
+        cluster.configure("digits", vec![rule], Vec::new());
+        let mut spec = ab_test("digits", &[("a", "v1", 500_000), ("b", "v2", 500_000)]);
+        let Strategy::AbTest(experiment) = &mut spec.strategy else { panic!("an A/B test") };
+        experiment.enrolment = PartsPerMillion::new(400_000).unwrap();
+        cluster.start_rollout("ab", spec);
+        RoutingTable::default().updated(&cluster.state).unwrap()
+    }
+
+    fn requests(recorder: &TrafficRecorder) -> u64 {
+        recorder.read().cells().map(|(_, cell)| cell.requests).sum()
+    }
+
+    #[test]
+    fn only_requests_whose_version_was_drawn_are_counted_for_a_comparison() {
+        use starling_proto::inference::InferParameter;
+        use starling_proto::inference::infer_parameter::ParameterChoice;
+        let (table, ids) = (table(), DecisionIds::new(NodeId::new(1_000), 1));
+        let staff = InferParameter { parameter_choice: Some(ParameterChoice::StringParam("staff".into())) };
+        let staff = ParameterMap::from([("group".to_owned(), staff)]);
+        let counts = RequestCounts::default();
+        let ask = |version: &str, parameters: Option<&ParameterMap>, key: &str, ending: RequestOutcome| {
+            let attributes = Attributes { parameters, metadata: None };
+            let request = RouteRequest { model: "digits", version, key: Some(key), attributes };
+            counts.count(&route(&table, request, || ids.next()).unwrap(), ending);
+        };
+        for number in 0..100 {
+            let key = format!("user-{number}");
+            ask("v2", None, &key, RequestOutcome::Failed(Fault::Version));
+            ask("", Some(&staff), &key, ANSWERED);
+        }
+        assert_eq!((requests(&counts.drawn), requests(&counts.directed)), (0, 200));
+        for number in 0..1_000 {
+            ask("", None, &format!("user-{number}"), ANSWERED);
+        }
+        let drawn = requests(&counts.drawn);
+        assert!((350..450).contains(&drawn), "{drawn} of 1000 take part");
+        assert_eq!(requests(&counts.directed), 1_200 - drawn);
+    }
+
+    #[test]
+    fn a_request_that_is_held_counts_once_when_its_group_does_and_not_before() {
+        let (table, ids) = (table(), DecisionIds::new(NodeId::new(1_000), 1));
+        let (counts, registry) = (RequestCounts::default(), prometheus::Registry::new());
+        let metrics = RequestMetrics::register(&registry).unwrap();
+        let request = || RouteRequest {
+            model: "digits",
+            version: "v2",
+            key: None,
+            attributes: Attributes { parameters: None, metadata: None },
+        };
+        let end = |group: Option<&str>, error: Option<&InferError>| {
+            let routed = route(&table, request(), || ids.next()).unwrap();
+            CountGuard::new(&metrics, &counts, &routed, Instant::now(), None).hold_with(group).finish(error);
+        };
+        // The first transaction fails, and the second repeats its messages.
+        for group in ["first", "second"] {
+            end(Some(group), None);
+            end(Some(group), Some(&InferError::Internal("it broke".into())));
+        }
+        assert_eq!(requests(&counts.directed), 0);
+        assert_eq!((counts.count_held("second", &metrics), counts.count_held("second", &metrics)), (2, 0));
+        assert_eq!(requests(&counts.directed), 2);
+        end(Some(&"long".repeat(20)), None);
+        end(None, None);
+        assert_eq!(requests(&counts.directed), 4, "these count at once");
+        let shown = prometheus::TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        for line in [
+            r#"code="OK",model="digits",version="v2"} 3"#,
+            r#"code="INTERNAL",model="digits",version="v2"} 1"#,
+        ] {
+            assert!(shown.contains(line), "{line} is not in\n{shown}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Keeps the sample that was pushed with a version, to offer it as an example request. Unlike the request for
+//! probes, it never comes from a client.
+
+use std::sync::OnceLock;
+
+use starling_domain::Signature;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::admin::model_sample_response::Input;
+
+use crate::engine::oversize::SplitRequest;
+use crate::engine::probe_request::is_small;
+use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::engine::tensor::input_rules::without_missing_texts;
+
+#[derive(Default)]
+pub(crate) struct ExampleInput(OnceLock<Vec<Input>>);
+
+impl ExampleInput {
+    /// Keeps the first row of this sample, unless the row is too large or another one is kept already.
+    pub(crate) fn offer(&self, signature: &Signature, sample: &CheckedRequest) {
+        let first_row =
+            sample.concatenable.then(|| SplitRequest::new(sample, signature).parts(1).next()).flatten();
+        let sample = first_row.as_ref().unwrap_or(sample);
+        // Samples have raw contents, so only absent inputs are skipped.
+        let input = |(spec, input): (&TensorSpec, &CheckedInput)| match &input.data {
+            InputData::Raw(raw) => Some(Input {
+                name: spec.name.clone(),
+                datatype: spec.data_type.name().to_owned(),
+                shape: input.shape.clone(),
+                // A copy, because a slice would keep all rows in memory.
+                contents: match spec.data_type {
+                    DataType::Bytes => without_missing_texts(raw).0,
+                    _ => raw.to_vec().into(),
+                },
+            }),
+            InputData::Typed(_) | InputData::Floats(_) | InputData::Absent => None,
+        };
+        if is_small(sample) {
+            self.0.get_or_init(|| signature.inputs.iter().zip(&sample.inputs).filter_map(input).collect());
+        }
+    }
+
+    /// Empty if the version has no sample.
+    pub(crate) fn inputs(&self) -> Vec<Input> {
+        self.0.get().cloned().unwrap_or_default()
+    }
+}

@@ -1,0 +1,63 @@
+//! Measures the time of one answered request. The request is counted when it is over, because the time
+//! between the run and the encoder belongs to it as well.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::InferError;
+use crate::timed_response::TimedResponse;
+use crate::traffic::run_statistics::Phases;
+use crate::versions::served_version::ServedVersion;
+
+/// Counts an answered request when it is closed or dropped. The time of the request ends then, or when the
+/// encoder took over.
+pub struct RequestTimer {
+    version: Arc<ServedVersion>,
+    phases: Phases,
+    rows: usize,
+    arrived: Instant,
+    answered_at: Instant,
+    encoded_from: Option<Instant>,
+    refused: Option<InferError>,
+}
+
+impl RequestTimer {
+    /// Opens the account of a request that came at `arrived`.
+    pub(crate) fn open(version: Arc<ServedVersion>, arrived: Instant, answer: &TimedResponse) -> Self {
+        let phases = Phases {
+            queue: answer.queue,
+            compute_input: answer.compute_input,
+            compute_infer: answer.compute_infer,
+            compute_output: answer.compute_output,
+        };
+        let (rows, answered_at) = (answer.request_rows, answer.answered_at);
+        Self { version, phases, rows, arrived, answered_at, encoded_from: None, refused: None }
+    }
+
+    /// Stops the clock when the encoder takes over, because its time does not belong to the request.
+    pub fn stop_clock(account: &mut Option<Self>) {
+        if let Some(account) = account {
+            account.encoded_from = Some(Instant::now());
+        }
+    }
+
+    /// Counts the request. If it has run, but the caller cannot get the answer, it counts as a failure.
+    pub fn close<T>(account: Option<Self>, told: Result<T, InferError>) -> Result<T, InferError> {
+        if let (Some(mut account), Err(error)) = (account, &told) {
+            account.refused = Some(error.clone());
+        }
+        told
+    }
+}
+
+impl Drop for RequestTimer {
+    fn drop(&mut self) {
+        let ended = self.encoded_from.unwrap_or_else(Instant::now);
+        let took = ended.saturating_duration_since(self.arrived);
+        if let Some(error) = &self.refused {
+            return self.version.statistics.failure(took, error);
+        }
+        self.phases.compute_output += ended.saturating_duration_since(self.answered_at);
+        self.version.statistics.success(took, &self.phases, self.rows);
+    }
+}

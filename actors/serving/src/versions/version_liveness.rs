@@ -1,0 +1,180 @@
+//! Collects the signs that a loaded version works: the ages of its requests, its latest answer, and the probe
+//! that is sent if there are no requests.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use starling_domain::Signature;
+
+use super::in_flight_ages::InFlightAges;
+use crate::InferError;
+use crate::engine::probe_request::{is_small, synthetic};
+use crate::engine::tensor::check::CheckedRequest;
+use crate::queue_policy::QueuePolicy;
+use crate::scheduling::queue::{Arrival, ArrivalKind, RequestQueue};
+use crate::scheduling::watch_signal::WatchSignal;
+
+/// Time that a request may take in addition to waiting and running.
+const SLACK: Duration = Duration::from_secs(1);
+const PROBE_TERMS: QueuePolicy = QueuePolicy { class: 1, timeout: None };
+
+pub(crate) struct VersionLiveness {
+    pub ages: InFlightAges,
+    /// Calls the health monitor, which does not watch idle versions.
+    pub watch_signal: WatchSignal,
+    /// Whether something has failed since the last probe began.
+    is_in_doubt: AtomicBool,
+    max_run_time: Duration,
+    /// A made-up request for probes; `None` if none can be created.
+    made_up: Option<Arc<CheckedRequest>>,
+    /// A real request that has worked, which is a better probe than a made-up one.
+    sample: OnceLock<Arc<CheckedRequest>>,
+    /// Until a probe has worked, the model may not accept the made-up request.
+    probe_has_worked: AtomicBool,
+    /// Whether the model does not accept the made-up request, or none could be created.
+    lacks_sample: AtomicBool,
+    problem: ArcSwapOption<String>,
+}
+
+impl VersionLiveness {
+    pub(crate) fn new(signature: &Signature, max_run_time: Duration) -> Self {
+        let made_up = synthetic(signature).map(Arc::new);
+        Self {
+            ages: InFlightAges::new(Instant::now(), max_run_time / 8),
+            watch_signal: WatchSignal::default(),
+            is_in_doubt: AtomicBool::new(false),
+            max_run_time,
+            lacks_sample: AtomicBool::new(made_up.is_none()),
+            made_up,
+            sample: OnceLock::new(),
+            probe_has_worked: AtomicBool::new(false),
+            problem: ArcSwapOption::empty(),
+        }
+    }
+
+    /// Uses this request, which has just worked, for all further probes, unless there is one already.
+    pub(crate) fn probe_with(&self, sample: Arc<CheckedRequest>) {
+        if self.sample.set(sample).is_ok() {
+            self.probe_has_worked.store(true, Relaxed);
+            self.lacks_sample.store(false, Relaxed);
+        }
+    }
+
+    /// Notes that a request that fits into one run was answered at this moment. If no made-up request works,
+    /// probes use this one from now on.
+    pub(crate) fn has_answered(&self, request: &Arc<CheckedRequest>, now: Instant) {
+        self.ages.succeed(now);
+        if self.lacks_sample.load(Relaxed) && is_small(request) {
+            self.probe_with(Arc::clone(request));
+        }
+    }
+
+    /// Notes that a request has failed or an instance has ended. The version is watched until it is probed.
+    pub(crate) fn mark_suspect(&self) {
+        if !self.is_suspect() {
+            self.is_in_doubt.store(true, SeqCst);
+        }
+        self.watch_signal.request();
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.is_in_doubt.load(SeqCst)
+    }
+
+    /// Longest time that a request can be in flight, which is waiting and running together.
+    pub(crate) fn max_in_flight(&self, queue: &RequestQueue) -> Duration {
+        self.max_run_time + queue.longest_wait().unwrap_or(self.max_run_time) + SLACK
+    }
+
+    /// Sends an inference through the queue, like a request, for as long as a request may take. If the model
+    /// refuses a made-up request and no probe has worked before, this is not an error, because everything
+    /// else has worked.
+    pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
+        self.is_in_doubt.store(false, SeqCst);
+        let Some(request) = self.sample.get().or(self.made_up.as_ref()) else { return Ok(()) };
+        let arrival = Arrival {
+            request: Arc::clone(request),
+            check: Duration::ZERO,
+            terms: PROBE_TERMS,
+            deadline: None,
+            kind: ArrivalKind::Probe,
+        };
+        let limit = self.max_in_flight(queue);
+        match tokio::time::timeout(limit, queue.answer(&arrival)).await {
+            Ok(Ok(_)) => {
+                self.probe_has_worked.store(true, Relaxed);
+                Ok(())
+            }
+            Ok(Err(InferError::InvalidArgument(_) | InferError::RefusedByModel(_)))
+                if !self.probe_has_worked.load(Relaxed) =>
+            {
+                self.lacks_sample.store(true, Relaxed);
+                Ok(())
+            }
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("it was not answered within {limit:.1?}")),
+        }
+    }
+
+    /// Reason why the version does not work; `None` if it works.
+    pub(crate) fn problem(&self) -> Option<Arc<String>> {
+        self.problem.load_full()
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.problem.load().is_none()
+    }
+
+    /// Returns true if the health of the version has changed.
+    pub(crate) fn set_problem(&self, problem: Option<String>) -> bool {
+        let is_ill = problem.is_some();
+        self.problem.swap(problem.map(Arc::new)).is_some() != is_ill
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use starling_domain::models::{DataType, TensorSpec};
+
+    use super::*;
+    use crate::scheduling::load_gate::QueueTime;
+    use crate::scheduling::queue::{BatchLimits, QueueRules};
+    use crate::scheduling::wait_estimator::Parallelism;
+
+    /// A queue in which the model refuses every request.
+    fn refusing() -> Arc<RequestQueue> {
+        let parallelism = Parallelism { instances: 1, max_rows: 1 };
+        let rules =
+            QueueRules { model: "m".into(), max_requests: 9, max_time: QueueTime::Adaptive, parallelism };
+        let queue = Arc::new(RequestQueue::new(rules));
+        let taken_from = Arc::clone(&queue);
+        std::thread::spawn(move || {
+            while let Some(jobs) = taken_from
+                .take(BatchLimits { max_rows: 1, max_bytes: None, max_delay: Duration::ZERO }, || false)
+            {
+                for job in jobs {
+                    let _ = job.reply.send(Err(InferError::RefusedByModel("no such row".to_owned())));
+                }
+            }
+        });
+        queue
+    }
+
+    #[tokio::test]
+    async fn a_model_that_refuses_made_up_rows_is_probed_with_what_it_has_answered() {
+        let spec =
+            TensorSpec { name: "x".into(), data_type: DataType::Int64, shape: vec![-1], optional: false };
+        let signature = Signature { inputs: vec![spec], outputs: vec![], batchable: true };
+        let liveness = VersionLiveness::new(&signature, Duration::from_secs(20));
+        let queue = refusing();
+        assert_eq!(liveness.probe(&queue).await, Ok(()), "what was made up may be wrong");
+        liveness.has_answered(&Arc::new(synthetic(&signature).unwrap()), Instant::now());
+        let refused = liveness.probe(&queue).await.unwrap_err();
+        assert!(refused.contains("no such row"), "{refused}");
+        queue.drain();
+    }
+}

@@ -1,0 +1,154 @@
+//! Detects whether a connection is receiving the head of an HTTP/1.1 request. hyper has a single time limit
+//! for slow heads and for connections that are idle between two requests. To limit only slow heads, each
+//! connection notes when it reads and when it answers.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::client_stream::ClientStream;
+
+/// First bytes of an HTTP/2 connection. No method of HTTP/1.1 begins with them.
+const HTTP2_MARK: &[u8] = b"PRI ";
+
+/// Counters of one connection. Only one task at a time writes them.
+#[derive(Debug, Default)]
+pub(super) struct HeaderTracker {
+    is_http2: AtomicBool,
+    /// Number of reads that returned data.
+    reads: AtomicU64,
+    /// Value of `reads` when the last request was answered.
+    reads_at_rest: AtomicU64,
+    is_answering: AtomicBool,
+    /// Number of complete heads.
+    received: AtomicU64,
+}
+
+impl HeaderTracker {
+    /// Number of the head that has begun and is not complete; `None` if there is no such head.
+    pub(super) fn awaited(&self) -> Option<u64> {
+        let is_awaited = !self.is_http2.load(Relaxed)
+            && !self.is_answering.load(Relaxed)
+            && self.reads.load(Relaxed) != self.reads_at_rest.load(Relaxed);
+        is_awaited.then(|| self.received.load(Relaxed))
+    }
+
+    /// Marks a request with a complete head as being answered, until the returned value is dropped.
+    pub(super) fn answering(&self) -> ResponseGuard<'_> {
+        if !self.is_http2.load(Relaxed) {
+            self.is_answering.store(true, Relaxed);
+            self.received.store(self.received.load(Relaxed) + 1, Relaxed);
+        }
+        ResponseGuard(self)
+    }
+
+    fn note_read(&self, read: &[u8]) {
+        if read.is_empty() || self.is_http2.load(Relaxed) {
+            return;
+        }
+        let reads = self.reads.load(Relaxed);
+        if reads == 0 && read.starts_with(HTTP2_MARK) {
+            self.is_http2.store(true, Relaxed);
+        }
+        self.reads.store(reads + 1, Relaxed);
+    }
+}
+
+pub(super) struct ResponseGuard<'a>(&'a HeaderTracker);
+
+impl Drop for ResponseGuard<'_> {
+    fn drop(&mut self) {
+        let Self(heads) = self;
+        if !heads.is_http2.load(Relaxed) {
+            heads.reads_at_rest.store(heads.reads.load(Relaxed), Relaxed);
+            heads.is_answering.store(false, Relaxed);
+        }
+    }
+}
+
+/// A stream that reports its reads to [`HeaderTracker`].
+pub(super) struct TrackedStream<N> {
+    stream: ClientStream,
+    notes: Arc<N>,
+}
+
+impl<N: AsRef<HeaderTracker>> TrackedStream<N> {
+    pub(super) fn new(stream: ClientStream, notes: Arc<N>) -> Self {
+        Self { stream, notes }
+    }
+}
+
+impl<N: AsRef<HeaderTracker>> AsyncRead for TrackedStream<N> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let outcome = Pin::new(&mut self.stream).poll_read(context, buffer);
+        (*self.notes).as_ref().note_read(&buffer.filled()[before..]);
+        outcome
+    }
+}
+
+impl<N> AsyncWrite for TrackedStream<N> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_head_is_awaited_from_its_first_byte_to_its_last() {
+        let heads = HeaderTracker::default();
+        assert_eq!(heads.awaited(), None, "nothing has come yet");
+        heads.note_read(b"POST / HT");
+        assert_eq!(heads.awaited(), Some(0));
+        let answering = heads.answering();
+        assert_eq!(heads.awaited(), None);
+        heads.note_read(b"the body");
+        drop(answering);
+        assert_eq!(heads.awaited(), None, "the connection is idle");
+        heads.note_read(b"G");
+        assert_eq!(heads.awaited(), Some(1));
+    }
+
+    #[test]
+    fn http2_sends_other_things_than_heads() {
+        let heads = HeaderTracker::default();
+        heads.note_read(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
+        heads.note_read(b"a ping");
+        assert_eq!(heads.awaited(), None);
+    }
+}

@@ -1,0 +1,158 @@
+//! Closes connections that hold resources and make no progress. Each core checks its own connections once a
+//! second.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::task::AbortHandle;
+
+use super::connection::ConnectionState;
+
+/// Pause between two checks of a core's connections.
+pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Upper bound of `ClientTimeouts::write_stall` while unsent answers leave little room for others.
+const NOTHING_TAKEN_MAX_WHEN_SHORT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClientTimeouts {
+    /// Time within which a client must read something of its waiting answers.
+    pub(super) write_stall: Duration,
+    /// Time within which a client must complete the head of a request that it has begun.
+    pub(super) slow_head: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CloseCause {
+    NothingTaken,
+    SlowHead,
+}
+
+impl CloseCause {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::NothingTaken => "nothing_taken",
+            Self::SlowHead => "slow_head",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Snapshot {
+    unsent_bytes: u64,
+    taken: u64,
+    awaited_head: Option<u64>,
+}
+
+/// Observations of a connection so far, with their times.
+#[derive(Debug)]
+struct Record {
+    taken: u64,
+    taken_at: Instant,
+    head: Option<(u64, Instant)>,
+}
+
+impl Record {
+    fn new(now: Instant) -> Self {
+        Self { taken: 0, taken_at: now, head: None }
+    }
+
+    fn judge(&mut self, context: Snapshot, patience: ClientTimeouts, now: Instant) -> Option<CloseCause> {
+        if context.unsent_bytes == 0 || context.taken != self.taken {
+            (self.taken, self.taken_at) = (context.taken, now);
+        } else if now - self.taken_at >= patience.write_stall {
+            return Some(CloseCause::NothingTaken);
+        }
+        // While an answer is being sent, the head of the next request has no time limit.
+        let awaited = context.awaited_head.filter(|_| context.unsent_bytes == 0);
+        self.head = awaited.map(|number| match self.head {
+            Some((known, since)) if known == number => (known, since),
+            _ => (number, now),
+        });
+        let is_slow = self.head.is_some_and(|(_, since)| now - since >= patience.slow_head);
+        is_slow.then_some(CloseCause::SlowHead)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct IdleReaper {
+    connections: Vec<(Arc<ConnectionState>, AbortHandle, Record)>,
+}
+
+impl IdleReaper {
+    /// Watches a connection until its `task` ends.
+    pub(super) fn add(&mut self, link: Arc<ConnectionState>, task: AbortHandle) {
+        self.connections.push((link, task, Record::new(Instant::now())));
+    }
+
+    /// Checks all connections, and closes those that exceed a limit.
+    pub(super) fn sweep(&mut self) {
+        let now = Instant::now();
+        self.connections.retain_mut(|(link, task, record)| {
+            if task.is_finished() {
+                return false;
+            }
+            let unsent = &link.peer.unsent;
+            let context = Snapshot {
+                unsent_bytes: unsent.bytes(),
+                taken: unsent.taken(),
+                awaited_head: link.heads.awaited(),
+            };
+            let mut patience = link.port.patience;
+            if unsent.budget().is_short() {
+                patience.write_stall = patience.write_stall.min(NOTHING_TAKEN_MAX_WHEN_SHORT);
+            }
+            let Some(fault) = record.judge(context, patience, now) else { return true };
+            link.port.count_closed(fault.as_str());
+            let (port, peer, reason) = (link.port.name, link.peer.address, fault.as_str());
+            tracing::debug!(port, %peer, reason, unsent_bytes = context.unsent_bytes, "a connection is closed");
+            task.abort();
+            false
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: ClientTimeouts =
+        ClientTimeouts { write_stall: Duration::from_secs(90), slow_head: Duration::from_secs(30) };
+    const IDLE: Snapshot = Snapshot { unsent_bytes: 0, taken: 0, awaited_head: None };
+
+    /// Returns the verdict on a connection that was in these states, each after this number of seconds.
+    fn judged(sights: &[(u64, Snapshot)]) -> Option<CloseCause> {
+        let began = Instant::now();
+        let mut record = Record::new(began);
+        sights.iter().find_map(|(seconds, context)| {
+            record.judge(*context, PATIENCE, began + Duration::from_secs(*seconds))
+        })
+    }
+
+    #[test]
+    fn an_idle_connection_stays_for_as_long_as_it_likes() {
+        assert_eq!(judged(&[(1, IDLE), (100_000, IDLE)]), None);
+    }
+
+    #[test]
+    fn who_takes_nothing_of_its_answers_is_given_up_and_who_takes_a_little_is_not() {
+        let unsent = |taken| Snapshot { unsent_bytes: 5_000, taken, ..IDLE };
+        assert_eq!(judged(&[(1_000, IDLE), (1_001, unsent(0)), (1_089, unsent(0))]), None);
+        assert_eq!(
+            judged(&[(1_000, IDLE), (1_001, unsent(0)), (1_090, unsent(0))]),
+            Some(CloseCause::NothingTaken)
+        );
+        assert_eq!(judged(&[(1, unsent(1)), (80, unsent(2)), (160, unsent(3)), (240, unsent(4))]), None);
+    }
+
+    #[test]
+    fn a_head_has_so_long_from_its_beginning_and_the_next_one_again() {
+        let awaited = |number| Snapshot { awaited_head: Some(number), ..IDLE };
+        assert_eq!(
+            judged(&[(100, awaited(0)), (129, awaited(0)), (130, awaited(1)), (159, awaited(1))]),
+            None
+        );
+        assert_eq!(judged(&[(100, awaited(0)), (130, awaited(0))]), Some(CloseCause::SlowHead));
+        let beside_an_answer = Snapshot { unsent_bytes: 5_000, ..awaited(0) };
+        assert_eq!(judged(&[(1, beside_an_answer), (80, beside_an_answer)]), None);
+    }
+}

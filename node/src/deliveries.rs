@@ -1,0 +1,116 @@
+//! Lists the contacts that were told of an alert, and those that were not. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_control::alerts::notifications::notified;
+use starling_control::contacts::last_delivery::{DeliveryResult, LAST_MESSAGE, LastDelivery};
+use starling_proto::admin::ResourceChange;
+
+/// Results of messages, by contact, by the index of the log entry that the message was about, and by thread.
+#[derive(Debug, Default)]
+pub struct Deliveries(BTreeMap<(String, u64, String), LastDelivery>);
+
+impl Deliveries {
+    /// `changes` are those of contacts, the oldest first.
+    pub fn of<'a>(changes: impl IntoIterator<Item = &'a ResourceChange>) -> Self {
+        let mut answers = BTreeMap::new();
+        for change in changes.into_iter().filter(|change| change.about == LAST_MESSAGE) {
+            let Ok(heard) = serde_json::from_str::<LastDelivery>(&change.json) else { continue };
+            let Some(entry) = heard.entry else { continue };
+            let known = answers.entry((change.name.clone(), entry, heard.thread.clone()));
+            // A new leader may send a message again that has already arrived.
+            let known = known.or_insert_with(|| heard.clone());
+            if known.state != DeliveryResult::Told {
+                *known = heard;
+            }
+        }
+        Self(answers)
+    }
+
+    /// Returns the contacts that one change of an alert has told, and those that it has not told, each with the
+    /// reason. `declared` are the names of all contacts.
+    pub fn recipients(
+        &self,
+        change: &ResourceChange,
+        declared: &BTreeSet<String>,
+    ) -> (Vec<String>, Vec<String>) {
+        let (names, thread) = notified(&change.json, change.log_index).unwrap_or_default();
+        let (mut told, mut not_told) = (Vec::new(), Vec::new());
+        for name in names {
+            let answer = self.0.get(&(name.clone(), change.log_index, thread.clone()));
+            if answer
+                .is_some_and(|heard| matches!(heard.state, DeliveryResult::Told | DeliveryResult::PartlyTold))
+            {
+                told.push(name.clone());
+            }
+            match answer {
+                Some(heard) if heard.state == DeliveryResult::Told => {}
+                Some(heard) => not_told.push(format!("{name} ({})", heard.why)),
+                None if declared.contains(&name) => not_told.push(format!("{name} (no result was recorded)")),
+                None => not_told.push(format!("{name} (there is no such contact)")),
+            }
+        }
+        (told, not_told)
+    }
+}
+
+pub fn state_name(state: &str) -> &str {
+    match state {
+        "clearing" => "resolving",
+        "over" => "resolved",
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn detail(name: &str, about: &str, log_index: u64, json: &serde_json::Value) -> ResourceChange {
+        let (name, about) = (name.to_owned(), about.to_owned());
+        let happened = "detail".to_owned();
+        ResourceChange {
+            name,
+            about,
+            log_index,
+            happened,
+            json: json.to_string(),
+            ..ResourceChange::default()
+        }
+    }
+
+    #[test]
+    fn only_whom_a_message_has_reached_was_told() {
+        let notify = json!(["works", "refuses", "list", "silent", "typo"]);
+        let episode = json!({
+            "state": "firing", "since": "then", "why": "diskFree is 4%", "notify": notify, "tell": "stillFires", "told": 7,
+        });
+        let heard = |name: &str, entry: u64, state: &str, why: &str| {
+            let thread = "alert/7/works+refuses+list+silent+typo";
+            let heard =
+                json!({ "state": state, "why": why, "revision": 1, "entry": entry, "thread": thread });
+            detail(name, LAST_MESSAGE, entry + 1, &heard)
+        };
+        let answers = Deliveries::of(&[
+            heard("works", 9, "notTold", "no answer within 20s"),
+            heard("works", 9, "told", ""),
+            heard("refuses", 9, "notTold", "it answered with 403 Forbidden"),
+            heard("list", 9, "partlyTold", "gone@example.org was not notified: 550"),
+            heard("silent", 8, "told", ""),
+        ]);
+        let declared = ["works", "refuses", "list", "silent"].map(str::to_owned).into();
+        let (told, not_told) = answers.recipients(&detail("full", "node 1000", 9, &episode), &declared);
+        assert_eq!(told, ["works", "list"]);
+        assert_eq!(
+            not_told,
+            [
+                "refuses (it answered with 403 Forbidden)",
+                "list (gone@example.org was not notified: 550)",
+                "silent (no result was recorded)",
+                "typo (there is no such contact)",
+            ]
+        );
+    }
+}

@@ -1,0 +1,198 @@
+//! Translates the settings into the configuration types of the other crates.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use starling_control::feedback::FeedbackConfig;
+use starling_control::jobs::JobsConfig;
+use starling_control::record::RecordConfig;
+use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
+use starling_domain::{Addresses, FeatureLevel};
+use starling_raft::cluster_node::{ClusterNodeConfig, Durability, ForwardingAcceptor};
+use starling_raft::log::log_store::LogStoreOptions;
+use starling_raft::membership::NON_VOTING_LABEL;
+use starling_raft::peers::tls::PeerTls;
+use starling_serving::InferenceConfig;
+use starling_serving::request::decision_records::RecordLimits;
+use starling_serving::scheduling::load_gate::QueueTime;
+use starling_serving::shadowing::ShadowLimits;
+
+use super::StartupError;
+use crate::config::Settings;
+use crate::data_plane;
+use crate::servers::Node;
+
+pub(super) fn cluster_node_config(
+    settings: &Settings,
+    peer_listener: TcpListener,
+    addresses: Addresses,
+    forwarding: ForwardingAcceptor,
+    tls: PeerTls,
+) -> Result<ClusterNodeConfig, StartupError> {
+    let voters_max = settings
+        .voters_max
+        .parse()
+        .map_err(|_| StartupError::AsItIsSet("key 'voters_max' is no number".into()))?;
+    let mut labels = settings.labels.clone();
+    if settings.non_voting {
+        labels.insert(NON_VOTING_LABEL.to_owned(), "true".to_owned());
+    }
+    Ok(ClusterNodeConfig {
+        data_dir: settings.data_dir.clone(),
+        peer_listener,
+        addresses,
+        join: settings.join.clone(),
+        bootstrap_expect: u32::try_from(settings.bootstrap_expect).ok().filter(|expect| *expect > 0),
+        labels,
+        max_feature_level: feature_level(settings),
+        starling_version: env!("CARGO_PKG_VERSION").into(),
+        durability: match settings.durability.as_str() {
+            "process-crash" => Durability::ProcessCrash,
+            _ => Durability::PowerLoss,
+        },
+        heartbeat_interval: settings.heartbeat_interval,
+        election_timeout_min: settings.election_timeout_min,
+        election_timeout_max: settings.election_timeout_max,
+        snapshot_every_entries: settings.snapshot_every_entries,
+        log_entries_kept: settings.log_entries_kept,
+        voters_max,
+        dead_after: settings.dead_after,
+        forget_after: settings.forget_after,
+        gossip_interval: settings.gossip_interval,
+        max_artefact_bytes: settings.max_artefact_bytes,
+        forwarding: Some(forwarding),
+        tls,
+        restore: settings.restore.clone(),
+    })
+}
+
+pub(super) fn log_store_options(settings: &Settings, config: &ClusterNodeConfig) -> LogStoreOptions {
+    LogStoreOptions {
+        durability: config.durability,
+        fail_after_appends: Some(settings.fail_log_after).filter(|appends| *appends > 0),
+        ..LogStoreOptions::default()
+    }
+}
+
+pub(super) fn inference_config(node: &Node) -> InferenceConfig {
+    let settings = &node.settings;
+    InferenceConfig {
+        max_queue: usize::try_from(settings.max_queue).unwrap_or(usize::MAX),
+        max_queue_time: match settings.max_queue_time {
+            Duration::ZERO => QueueTime::Adaptive,
+            given => QueueTime::Fixed(given),
+        },
+        max_run_time: settings.max_run_time,
+        min_epoch_wait_max: settings.min_epoch_wait_max,
+        traffic_report_interval: settings.traffic_report_interval,
+        load_timeout: settings.load_timeout,
+        data_plane_cores: data_plane::thread_count(settings),
+        decision_records: RecordLimits {
+            records: in_memory(settings.decision_records),
+            parameters_max: in_memory(settings.decision_parameters_max),
+            parameter_bytes_max: in_memory(settings.decision_parameter_bytes),
+        },
+        health_probe_interval: settings.health_probe_interval,
+        max_request_bytes_in_flight: settings.max_request_bytes_in_flight,
+        shadow: ShadowLimits {
+            queue_max: in_memory(settings.shadow_queue_max),
+            queue_bytes_max: settings.shadow_queue_bytes_max,
+            concurrency: in_memory(settings.shadow_concurrency),
+            deadline: settings.shadow_deadline,
+            examples_max: in_memory(settings.shadow_examples_max),
+        },
+        spans: node.tracer.as_ref().map(|tracer| tracer.spans.clone()),
+    }
+}
+
+pub(super) fn feedback_config(settings: &Settings) -> FeedbackConfig {
+    FeedbackConfig {
+        folder: settings.data_dir.join("feedback"),
+        is_durable: settings.durability != "process-crash",
+        horizon: settings.feedback_horizon,
+        journal_bytes_max: settings.feedback_journal_bytes_max,
+        outbox_bytes_max: settings.feedback_outbox_bytes_max,
+        flush_interval: settings.feedback_flush_interval,
+    }
+}
+
+pub(super) fn record_config(settings: &Settings) -> RecordConfig {
+    RecordConfig {
+        place: settings.record_place.clone(),
+        interval: settings.record_interval,
+        is_non_voting: settings.non_voting,
+    }
+}
+
+pub(super) fn runner_config(
+    node: &Node,
+    host: IpAddr,
+    addresses: &Addresses,
+    secret_file: Option<PathBuf>,
+) -> JobsConfig {
+    if !cfg!(feature = "tables") {
+        // Without the feature `tables` the runner could only fail each part.
+        return JobsConfig::default();
+    }
+    JobsConfig {
+        places: node.settings.job_places.clone(),
+        kafka_properties: node.settings.kafka_properties.clone(),
+        server: own_address(&node.settings, host, &addresses.grpc, secret_file.is_some()),
+        secret_file,
+        databases: node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect(),
+        devices: node.onnx.devices().iter().map(ToString::to_string).collect(),
+        cuda_tf32: node.settings.cuda_tf32,
+        preload_libraries: node.settings.preload_libraries.clone(),
+        custom_op_libraries: node.settings.custom_op_libraries.clone(),
+        python: node.onnx.python().cloned(),
+        load_timeout: node.settings.load_timeout,
+    }
+}
+
+/// Address at which processes of this node reach it. The advertised name may only lead here from other
+/// machines. If the node does not listen on loopback, even its own processes have to show the secret.
+fn own_address(settings: &Settings, host: IpAddr, advertised: &str, is_locked: bool) -> String {
+    let port = advertised.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default();
+    let address = match host {
+        IpAddr::V4(host) if host.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
+        IpAddr::V6(host) if host.is_unspecified() => SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
+        host => SocketAddr::from((host, port)),
+    };
+    match address.ip().is_loopback() || !is_locked {
+        true => address.to_string(),
+        // The user's certificate names the advertised address.
+        false if settings.tls_cert.is_some() => format!("https://{advertised}"),
+        false => format!("https://{address}"),
+    }
+}
+
+fn in_memory(count: u64) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
+}
+
+fn feature_level(settings: &Settings) -> FeatureLevel {
+    match u32::try_from(settings.announce_feature_level) {
+        Ok(level) if level > 0 => FeatureLevel::new(level),
+        _ => FEATURE_LEVEL_SUPPORTED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_asked_by_its_own_processes_where_it_listens() {
+        let settings = Settings::default();
+        let asked = |host: &str, is_locked: bool| {
+            own_address(&settings, host.parse().unwrap(), "starling-0.example:8001", is_locked)
+        };
+        assert_eq!(asked("0.0.0.0", true), "127.0.0.1:8001");
+        assert_eq!(asked("::", true), "[::1]:8001");
+        assert_eq!(asked("10.0.0.1", false), "10.0.0.1:8001");
+        assert_eq!(asked("10.0.0.1", true), "https://10.0.0.1:8001");
+    }
+}

@@ -1,0 +1,215 @@
+//! Loads ONNX Runtime with the libraries, operators and devices of the configuration, and finds the Python for
+//! models that are code. If something that was configured is missing, the node does not start.
+
+use std::env;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use starling_serving::engine::devices::Device;
+use starling_serving::engine::preload;
+use starling_serving::{OnnxRuntime, OrtOptions, PythonSettings};
+
+use super::StartupError;
+use crate::config::Settings;
+use crate::python;
+
+/// The runtime, with messages to log once logging has started.
+pub(super) struct LoadedRuntime {
+    pub(super) onnx: OnnxRuntime,
+    /// Reasons why ONNX Runtime does not use GPUs of this machine. Empty if the configuration names the devices.
+    pub(super) unusable_gpus: Vec<String>,
+}
+
+/// Loads everything for a node that listens on `host`, on a machine with this number of GPUs. Blocks. Called once
+/// per process.
+pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<LoadedRuntime, StartupError> {
+    let python = python_for(settings, host)?;
+    for library in &settings.preload_libraries {
+        preload::load_globally(Path::new(library))
+            .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+    }
+    let onnx = OnnxRuntime::find_and_load().map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+    let mut devices = asked_for(&settings.devices)?;
+    let mut unusable_gpus = Vec::new();
+    let mut python_devices = devices.clone();
+    if devices.is_empty() {
+        (devices, unusable_gpus) = usable(gpus, |gpu| onnx.try_device(gpu));
+        python_devices = of_driver(gpus, env::var("CUDA_VISIBLE_DEVICES").ok().as_deref());
+    }
+    let python = python.map(|python| PythonSettings { devices: python_devices, ..python });
+    let custom_op_libraries = settings.custom_op_libraries.iter().map(PathBuf::from).collect();
+    let equipment = OrtOptions {
+        devices,
+        cuda_tf32: settings.cuda_tf32,
+        custom_op_libraries,
+        python,
+        ..OrtOptions::default()
+    };
+    let equipped = onnx.with_options(equipment).map_err(|error| {
+        StartupError::AsItIsSet(format!("{error} (config keys `devices` and `custom_op_libraries`)"))
+    })?;
+    Ok(LoadedRuntime { onnx: equipped, unusable_gpus })
+}
+
+/// `None` if this node runs no models that are code. Where others can reach it, that has to be asked for.
+fn python_for(settings: &Settings, host: IpAddr) -> Result<Option<PythonSettings>, StartupError> {
+    let interpreter = match &settings.python {
+        Some(program) => {
+            let named = python::named(program);
+            Some(named.map_err(|problem| StartupError::AsItIsSet(format!("key 'python': {problem}")))?)
+        }
+        None if host.is_loopback() => python::usual(),
+        None => None,
+    };
+    let folder = std::path::absolute(settings.data_dir.join("python"));
+    let folder = folder.map_err(|error| StartupError::AsItIsSet(format!("key 'data_dir': {error}")))?;
+    Ok(interpreter.map(|interpreter| PythonSettings {
+        variables: settings.python_env.clone(),
+        byte_code: Some(folder.join("byte-code")),
+        environments: (settings.python_packages == "install").then_some(folder),
+        ..PythonSettings::new(interpreter)
+    }))
+}
+
+fn asked_for(names: &[String]) -> Result<Vec<Device>, StartupError> {
+    let mut devices: Vec<Device> = Vec::with_capacity(names.len());
+    for name in names {
+        let device =
+            name.parse().map_err(|error| StartupError::AsItIsSet(format!("key 'devices': {error}")))?;
+        if devices.contains(&device) {
+            return Err(StartupError::AsItIsSet(format!(
+                "key 'devices': {device} is there twice; `instances` is per device"
+            )));
+        }
+        devices.push(device);
+    }
+    Ok(devices)
+}
+
+/// Chooses the devices if the configuration names none, and returns the reasons for GPUs left out. The driver
+/// also counts GPUs that `CUDA_VISIBLE_DEVICES` hides from this process.
+fn usable(gpus: u32, try_gpu: impl Fn(Device) -> Result<(), String>) -> (Vec<Device>, Vec<String>) {
+    let (mut devices, mut reasons) = (Vec::new(), Vec::new());
+    for gpu in (0..gpus).map(Device::Cuda) {
+        match try_gpu(gpu) {
+            Ok(()) => devices.push(gpu),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    devices.push(Device::Cpu);
+    (devices, reasons)
+}
+
+/// Returns the devices of Python models if the configuration names none. Their libraries need only the driver,
+/// and see the GPUs that `CUDA_VISIBLE_DEVICES` lists, up to the first that is none.
+fn of_driver(gpus: u32, visible: Option<&str>) -> Vec<Device> {
+    let is_gpu = |name: &&str| !name.trim().is_empty() && !name.trim().starts_with('-');
+    let visible = match visible {
+        Some(names) if gpus > 0 => names.split(',').take_while(is_gpu).count() as u32,
+        _ => gpus,
+    };
+    (0..visible).map(Device::Cuda).chain([Device::Cpu]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+    #[test]
+    fn others_reach_no_python_that_nobody_has_asked_for() {
+        let outer = "192.0.2.1".parse().unwrap();
+        let nothing_said = Settings::default();
+        assert_eq!(python_for(&nothing_said, outer), Ok(None));
+        assert_eq!(python_for(&nothing_said, "0.0.0.0".parse().unwrap()), Ok(None));
+        let here = python_for(&nothing_said, HERE).unwrap().map(|python| python.interpreter);
+        assert_eq!(here, python::usual());
+
+        let asked_for = Settings {
+            python: Some("/bin/sh".into()),
+            python_packages: "install".to_owned(),
+            python_env: vec!["HF_HOME".to_owned()],
+            data_dir: "/data".into(),
+            ..Settings::default()
+        };
+        let expected = PythonSettings {
+            variables: vec!["HF_HOME".to_owned()],
+            environments: Some("/data/python".into()),
+            byte_code: Some("/data/python/byte-code".into()),
+            ..PythonSettings::new("/bin/sh".into())
+        };
+        assert_eq!(python_for(&asked_for, outer), Ok(Some(expected)));
+        let missing = Settings { python: Some("/no/python".into()), ..Settings::default() };
+        let refused = python_for(&missing, HERE).unwrap_err().to_string();
+        assert_eq!(refused, "key 'python': '/no/python' is no program that can be run here");
+    }
+
+    #[test]
+    fn devices_are_taken_in_the_order_of_the_configuration() {
+        let names = ["cuda:1".to_owned(), "cpu".to_owned()];
+        assert_eq!(asked_for(&names), Ok(vec![Device::Cuda(1), Device::Cpu]));
+        assert_eq!(asked_for(&[]), Ok(vec![]));
+    }
+
+    #[test]
+    fn what_is_no_device_or_there_twice_stops_the_start() {
+        let refused = |names: &[&str]| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            asked_for(&names).unwrap_err().to_string()
+        };
+        assert_eq!(
+            refused(&["gpu"]),
+            "key 'devices': 'gpu' is no device; write cpu, cuda:NUMBER or tensorrt:NUMBER"
+        );
+        assert_eq!(
+            refused(&["cuda:0", "cuda"]),
+            "key 'devices': cuda:0 is there twice; `instances` is per device"
+        );
+    }
+
+    #[test]
+    fn gpus_that_the_runtime_cannot_use_are_left_alone_and_told_of() {
+        // No machine has this many GPUs, so the last one cannot be used by any build of the runtime.
+        const GPUS: u32 = 64;
+        let LoadedRuntime { onnx, unusable_gpus } = load(&Settings::default(), HERE, GPUS).unwrap();
+        assert_eq!(onnx.devices().last(), Some(&Device::Cpu));
+        let reason = unusable_gpus.last().expect("the last GPU cannot be used");
+        assert!(reason.starts_with("device cuda:63 cannot be used: "), "{reason}");
+
+        let asked_for = Settings { devices: vec!["cuda:63".to_owned()], ..Settings::default() };
+        let refused = load(&asked_for, HERE, GPUS).err().expect("what was asked for stops the start");
+        assert!(refused.to_string().contains("config keys `devices`"), "{refused}");
+    }
+
+    #[test]
+    fn python_models_have_the_gpus_that_the_driver_shows() {
+        for (gpus, visible, expected) in [
+            (0, None, 0),
+            (0, Some("0"), 0),
+            (2, None, 2),
+            (4, Some("3, 1"), 2),
+            (4, Some("GPU-3f,-1,2"), 1),
+            (4, Some(""), 0),
+        ] {
+            let devices = of_driver(gpus, visible);
+            let expected: Vec<Device> = (0..expected).map(Device::Cuda).chain([Device::Cpu]).collect();
+            assert_eq!(devices, expected, "{gpus} {visible:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_was_told_nothing_prefers_the_gpus_that_it_may_use() {
+        let (devices, reasons) = usable(0, |_| Ok(()));
+        assert_eq!((devices, reasons.len()), (vec![Device::Cpu], 0));
+        // The machine has four GPUs, and CUDA_VISIBLE_DEVICES names two of them.
+        let two_are_visible = |gpu| if gpu < Device::Cuda(2) { Ok(()) } else { Err(format!("no {gpu}")) };
+        let (devices, reasons) = usable(4, two_are_visible);
+        assert_eq!(devices, [Device::Cuda(0), Device::Cuda(1), Device::Cpu]);
+        assert_eq!(reasons, ["no cuda:2", "no cuda:3"]);
+    }
+}

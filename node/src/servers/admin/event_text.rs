@@ -1,0 +1,613 @@
+//! Describes events for people, and names what they are about. Pure.
+
+use std::borrow::Cow;
+
+use serde_json::Value;
+use starling_control::rollout::plan::outcome_name;
+use starling_domain::resources::{DetailUpdate, StatusUpdate};
+use starling_domain::rollouts::Weights;
+use starling_domain::routes::fence::FenceEvent;
+use starling_domain::{
+    ClusterEvent, Event, MemberEvent, ModelEvent, Ordinal, PartsPerMillion, ResourceEvent, ResourceKey,
+    RolloutEvent, RouteEvent, State,
+};
+
+/// Number of parts of resources that one line spells out.
+const NAMED_MAX: usize = 3;
+/// Said of details that only their controller understands.
+pub(crate) const CONTROLLER_NOTES: &str = "notes of its controller";
+
+/// Describes an event in one line. `before` are the weights that the route had, if they are known. `label`
+/// names a version of the event's model.
+pub(super) fn describe(event: &Event, before: Option<&Weights>, label: &dyn Fn(Ordinal) -> String) -> String {
+    match event {
+        Event::Cluster(event) => of_cluster(event),
+        Event::Member(event) => of_member(event),
+        Event::Model(event) => of_model(event, label),
+        Event::Route(event) => of_route(event, before, label),
+        Event::Rollout(event) => of_rollout(event, label),
+        Event::Resource(event) => of_resource(event),
+    }
+}
+
+/// Names the things that an event is about, such as `rollout/eta-v5` and `model/eta`, the closest first.
+pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
+    let model = model_of(event, state).map(|model| format!("model/{model}"));
+    let things: Vec<String> = match event {
+        Event::Cluster(_) => vec!["cluster".to_owned()],
+        Event::Member(event) => vec![format!("node/{}", node_of(event))],
+        Event::Rollout(RolloutEvent::FeedbackRecorded { node, .. }) => vec![format!("node/{node}")],
+        Event::Rollout(event) => event.rollout().map(|name| format!("rollout/{name}")).into_iter().collect(),
+        Event::Resource(event) => {
+            let mut things: Vec<String> = keys(event).into_iter().map(|key| named(key, '/')).collect();
+            things.dedup();
+            things
+        }
+        Event::Model(_) | Event::Route(_) => Vec::new(),
+    };
+    things.into_iter().chain(model).collect()
+}
+
+/// The model whose versions the event names.
+pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
+    use ModelEvent::{
+        IdleTimeSet, ModelDeleted, OriginSet, PlacementSet, VersionDeleted, VersionFailed, VersionReady,
+        VersionRegistered, VersionRetired, VersionRetried,
+    };
+    let model = match event {
+        Event::Model(
+            VersionRegistered { model, .. }
+            | VersionReady { model, .. }
+            | VersionFailed { model, .. }
+            | VersionRetried { model, .. }
+            | VersionRetired { model, .. }
+            | VersionDeleted { model, .. }
+            | ModelDeleted { model }
+            | PlacementSet { model, .. }
+            | IdleTimeSet { model, .. }
+            | OriginSet { model, .. },
+        )
+        | Event::Route(
+            RouteEvent::RouteSet { model, .. }
+            | RouteEvent::RouteConfigured { model, .. }
+            | RouteEvent::Fence(
+                FenceEvent::RouteFenced { model, .. }
+                | FenceEvent::RoutePrepared { model, .. }
+                | FenceEvent::RouteActivated { model, .. }
+                | FenceEvent::RouteSettled { model, .. }
+                | FenceEvent::RouteDelayed { model, .. },
+            ),
+        ) => model,
+        Event::Rollout(RolloutEvent::RolloutStarted { spec, .. }) => &spec.model,
+        Event::Rollout(event) => &state.rollouts.get(event.rollout()?.as_str())?.spec.model,
+        Event::Cluster(_) | Event::Member(_) | Event::Resource(_) => return None,
+    };
+    Some(model.as_str())
+}
+
+/// The weights that are in force from this event on, if it changes them.
+pub(super) fn new_weights(event: &Event) -> Option<&Weights> {
+    match event {
+        Event::Route(
+            RouteEvent::RouteSet { weights, .. }
+            | RouteEvent::Fence(FenceEvent::RouteActivated { weights, .. }),
+        )
+        | Event::Rollout(
+            RolloutEvent::RolloutStarted { weights, .. }
+            | RolloutEvent::RolloutAdvanced { weights, .. }
+            | RolloutEvent::RolloutPublished { weights, .. }
+            | RolloutEvent::RolloutFinished { weights, .. }
+            | RolloutEvent::RolloutArmsSet { weights, .. }
+            | RolloutEvent::RolloutArmsQuarantined { weights, .. },
+        ) => Some(weights),
+        _ => None,
+    }
+}
+
+fn of_cluster(event: &ClusterEvent) -> String {
+    match event {
+        ClusterEvent::ClusterFounded { .. } => "the cluster was founded".to_owned(),
+        ClusterEvent::FeatureLevelRaised { level } => format!("feature level {level} is in force"),
+        ClusterEvent::CheckpointTaken {} => "every node noted the digest of its state".to_owned(),
+    }
+}
+
+fn of_member(event: &MemberEvent) -> String {
+    let happened = match event {
+        MemberEvent::NodeJoined { starling_version, .. } => {
+            format!("joined with starling {starling_version}")
+        }
+        MemberEvent::NodeAnnounced { starling_version, .. } => {
+            format!("came back with starling {starling_version}")
+        }
+        MemberEvent::NodeDrained { .. } => "is drained: it gets no work".to_owned(),
+        MemberEvent::NodeUndrained { .. } => "gets work again".to_owned(),
+        MemberEvent::NodeRemoved { .. } => "was removed".to_owned(),
+        MemberEvent::NodeLabelsSet { .. } => "has other labels".to_owned(),
+    };
+    format!("node {} {happened}", node_of(event))
+}
+
+fn node_of(event: &MemberEvent) -> starling_domain::NodeId {
+    match event {
+        MemberEvent::NodeJoined { node_id, .. }
+        | MemberEvent::NodeAnnounced { node_id, .. }
+        | MemberEvent::NodeDrained { node_id }
+        | MemberEvent::NodeUndrained { node_id }
+        | MemberEvent::NodeRemoved { node_id }
+        | MemberEvent::NodeLabelsSet { node_id, .. } => *node_id,
+    }
+}
+
+fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
+    match event {
+        ModelEvent::VersionRegistered { model, label, .. } => format!("{model}: {label} was pushed"),
+        ModelEvent::VersionReady { model, ordinal } => format!("{model}: {} is ready", label(*ordinal)),
+        ModelEvent::VersionFailed { model, ordinal, reason } => {
+            format!("{model}: {} cannot be loaded: {reason}", label(*ordinal))
+        }
+        ModelEvent::VersionRetried { model, ordinal } => {
+            format!("{model}: {} is loaded again", label(*ordinal))
+        }
+        ModelEvent::VersionRetired { model, ordinal } => {
+            format!("{model}: {} gets no requests any more and is unloaded", label(*ordinal))
+        }
+        ModelEvent::VersionDeleted { model, ordinal } => format!("{model}: {} was deleted", label(*ordinal)),
+        ModelEvent::ModelDeleted { model } => format!("{model} was deleted"),
+        ModelEvent::PlacementSet { model, replicas: 0 } => format!("{model}: every node loads it"),
+        ModelEvent::PlacementSet { model, replicas: 1 } => format!("{model}: 1 node loads it"),
+        ModelEvent::PlacementSet { model, replicas } => format!("{model}: {replicas} nodes load it"),
+        ModelEvent::IdleTimeSet { model, idle_millis: 0 } => format!("{model}: its versions stay loaded"),
+        ModelEvent::IdleTimeSet { model, idle_millis } => {
+            let idle = starling_control::duration::from_millis(*idle_millis);
+            format!("{model}: a version is unloaded after {idle} without requests")
+        }
+        ModelEvent::OriginSet { model, ordinal, origin } => {
+            let run = origin.run.as_ref().map(|run| format!(", run {run}")).unwrap_or_default();
+            format!("{model}: {} came from {}{run}", label(*ordinal), origin.address())
+        }
+    }
+}
+
+fn of_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal) -> String) -> String {
+    match event {
+        RouteEvent::RouteSet { model, weights }
+        | RouteEvent::Fence(FenceEvent::RouteActivated { model, weights, .. }) => {
+            let before = before.filter(|before| *before != weights);
+            let before = before.map(|before| format!(", before {}", had(before, label))).unwrap_or_default();
+            format!("{model}: {}{before}", get(weights, "gets", label))
+        }
+        RouteEvent::RouteConfigured { model, rules, shadows } => {
+            format!("{model}: {} and {}", count(rules.len(), "rule"), count(shadows.len(), "shadow"))
+        }
+        RouteEvent::Fence(FenceEvent::RouteFenced { model, when_cut_off: Some(when) }) => {
+            format!("{model}: a fence, {} for nodes that are cut off", when.as_str())
+        }
+        RouteEvent::Fence(FenceEvent::RouteFenced { model, when_cut_off: None }) => {
+            format!("{model}: no fence any more")
+        }
+        RouteEvent::Fence(FenceEvent::RoutePrepared { model, weights }) => {
+            format!("{model}: {} as soon as every node can go by it", get(weights, "will get", label))
+        }
+        RouteEvent::Fence(FenceEvent::RouteSettled { model, .. }) => {
+            format!("{model}: every node goes by the new route")
+        }
+        RouteEvent::Fence(FenceEvent::RouteDelayed { model, waits_for }) => {
+            let waits = waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node, awaited.why));
+            format!("{model}: the new route waits for {}", some(waits))
+        }
+    }
+}
+
+/// Uses the words of `starling rollout history`.
+fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String {
+    let (happened, why): (Cow<'_, str>, &str) = match event {
+        RolloutEvent::RolloutStarted { .. } => ("started".into(), ""),
+        RolloutEvent::RolloutPaused { .. } => ("paused".into(), ""),
+        RolloutEvent::RolloutResumed { .. } => ("resumed".into(), ""),
+        RolloutEvent::RolloutApproved { .. } => ("approved".into(), ""),
+        RolloutEvent::RolloutAdvanced { stage, why, .. } => (format!("stage {}", stage + 1).into(), why),
+        RolloutEvent::RolloutHeld { why, .. } => ("held".into(), why),
+        RolloutEvent::RolloutPublished { why, .. } => ("published".into(), why),
+        RolloutEvent::RolloutFinished { ending, why, .. } => (outcome_name(*ending).into(), why),
+        RolloutEvent::RolloutArmsSet { .. } => ("arms set".into(), ""),
+        RolloutEvent::RolloutArmsQuarantined { why, .. } => ("arms taken out".into(), why),
+        RolloutEvent::RolloutLearningDropped { rewards, .. } => {
+            (format!("{rewards} rewards forgotten").into(), "")
+        }
+        RolloutEvent::FeedbackRecorded { node, .. } => return format!("node {node} sent rewards"),
+    };
+    let name = event.rollout().map(ToString::to_string).unwrap_or_default();
+    let weights = match event {
+        RolloutEvent::RolloutStarted { weights, .. }
+        | RolloutEvent::RolloutAdvanced { weights, .. }
+        | RolloutEvent::RolloutPublished { weights, .. }
+        | RolloutEvent::RolloutFinished { weights, .. }
+        | RolloutEvent::RolloutArmsSet { weights, .. }
+        | RolloutEvent::RolloutArmsQuarantined { weights, .. } => {
+            format!(", {}", get(weights, "gets", label))
+        }
+        _ => String::new(),
+    };
+    format!("rollout {name}: {happened}{weights}{}", after_colon(why))
+}
+
+fn of_resource(event: &ResourceEvent) -> String {
+    match event {
+        ResourceEvent::ResourcePut { key, .. } => format!("{} was applied", named(key, ' ')),
+        ResourceEvent::ResourceStatusesSet { statuses } => {
+            let status =
+                |update: &StatusUpdate| format!("{}: {}", named(&update.key, ' '), state(&update.status));
+            some(statuses.iter().map(status))
+        }
+        ResourceEvent::ResourceDetailsSet { details } => {
+            let detail = |update: &DetailUpdate| {
+                format!("{}, {}: {}", named(&update.key, ' '), update.about, state(&update.text))
+            };
+            // Notes of a controller to itself begin with a dot.
+            let shown: Vec<String> =
+                details.iter().filter(|update| !update.about.starts_with('.')).map(detail).collect();
+            match (shown.is_empty(), details.first()) {
+                (true, Some(update)) => format!("{}: {CONTROLLER_NOTES}", named(&update.key, ' ')),
+                _ => some(shown.into_iter()),
+            }
+        }
+        ResourceEvent::ResourceGoing { key } => format!("{} is being deleted", named(key, ' ')),
+        ResourceEvent::ResourceDeleted { key } => format!("{} was deleted", named(key, ' ')),
+    }
+}
+
+fn keys(event: &ResourceEvent) -> Vec<&ResourceKey> {
+    match event {
+        ResourceEvent::ResourcePut { key, .. }
+        | ResourceEvent::ResourceGoing { key }
+        | ResourceEvent::ResourceDeleted { key } => vec![key],
+        ResourceEvent::ResourceStatusesSet { statuses } => {
+            statuses.iter().map(|update| &update.key).collect()
+        }
+        ResourceEvent::ResourceDetailsSet { details } => details.iter().map(|update| &update.key).collect(),
+    }
+}
+
+/// Names a resource, such as `job nightly`.
+pub(super) fn named(key: &ResourceKey, between: char) -> String {
+    format!("{}{between}{}", key.kind.as_str().to_ascii_lowercase(), key.name)
+}
+
+/// Returns the state in a status or detail, with its reason.
+fn state(json: &str) -> String {
+    let said: Value = serde_json::from_str(json).unwrap_or_default();
+    let text = |field: &str| said[field].as_str().unwrap_or_default();
+    let state = if text("state").is_empty() { "changed" } else { text("state") };
+    let why = if text("why").is_empty() { text("reason") } else { text("why") };
+    format!("{state}{}", after_colon(why))
+}
+
+fn after_colon(why: &str) -> String {
+    if why.is_empty() { String::new() } else { format!(": {why}") }
+}
+
+/// Joins the first few parts, and counts the others.
+fn some(parts: impl ExactSizeIterator<Item = String>) -> String {
+    let more = parts.len().saturating_sub(NAMED_MAX);
+    let named = parts.take(NAMED_MAX).collect::<Vec<_>>().join("; ");
+    if more == 0 { named } else { format!("{named}; and {more} more") }
+}
+
+fn count(count: usize, one: &str) -> String {
+    if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
+}
+
+/// Returns a text such as `v4 gets 90%, v5 10%`.
+fn get(weights: &Weights, gets: &str, label: &dyn Fn(Ordinal) -> String) -> String {
+    let Some(((first, weight), others)) = weights.split_first() else {
+        return "no version gets traffic".to_owned();
+    };
+    let first = format!("{} {gets} {}", label(*first), percent(*weight));
+    let others = others.iter().map(|(ordinal, weight)| format!("{} {}", label(*ordinal), percent(*weight)));
+    [first].into_iter().chain(others).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns a text such as `v4`, or `v4 90%, v5 10%`.
+fn had(weights: &Weights, label: &dyn Fn(Ordinal) -> String) -> String {
+    if let [(only, _)] = weights.as_slice() {
+        return label(*only);
+    }
+    let shares = weights.iter().map(|(ordinal, weight)| format!("{} {}", label(*ordinal), percent(*weight)));
+    shares.collect::<Vec<_>>().join(", ")
+}
+
+fn percent(weight: PartsPerMillion) -> String {
+    format!("{}%", f64::from(weight.get()) / 10_000.0)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use starling_domain::models::{Origin, VersionSettings};
+    use starling_domain::rollouts::RolloutOutcome;
+    use starling_domain::rollouts::spec::{RolloutSpec, Strategy};
+    use starling_domain::routes::fence::{PendingNode, WhenCutOff, Witnesses};
+    use starling_domain::{
+        Addresses, ArtefactDigest, ClusterId, FeatureLevel, LogIndex, NodeId, NodeUuid, Signature,
+    };
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn weights(shares: &[(u64, u32)]) -> Weights {
+        let share =
+            |(ordinal, ppm): &(u64, u32)| (Ordinal::new(*ordinal), PartsPerMillion::new(*ppm).unwrap());
+        shares.iter().map(share).collect()
+    }
+
+    fn cluster_and_members() -> Vec<(Event, &'static str)> {
+        let node_id = NodeId::new(1_003);
+        let (labels, max_feature_level) = (BTreeMap::new(), FeatureLevel::new(9));
+        let member = |event, words| (Event::Member(event), words);
+        let joined = MemberEvent::NodeJoined {
+            node_id,
+            node_uuid: NodeUuid::new(Uuid::nil()),
+            addresses: Addresses::default(),
+            labels: labels.clone(),
+            max_feature_level,
+            starling_version: "0.4.0".to_owned(),
+        };
+        let announced = MemberEvent::NodeAnnounced {
+            node_id,
+            addresses: Addresses::default(),
+            labels: labels.clone(),
+            max_feature_level,
+            starling_version: "0.5.0".to_owned(),
+        };
+        vec![
+            (
+                Event::Cluster(ClusterEvent::ClusterFounded { cluster_id: ClusterId::new(Uuid::nil()) }),
+                "the cluster was founded",
+            ),
+            (
+                Event::Cluster(ClusterEvent::FeatureLevelRaised { level: max_feature_level }),
+                "feature level 9 is in force",
+            ),
+            (Event::Cluster(ClusterEvent::CheckpointTaken {}), "every node noted the digest of its state"),
+            member(joined, "node 1003 joined with starling 0.4.0"),
+            member(announced, "node 1003 came back with starling 0.5.0"),
+            member(MemberEvent::NodeDrained { node_id }, "node 1003 is drained: it gets no work"),
+            member(MemberEvent::NodeUndrained { node_id }, "node 1003 gets work again"),
+            member(MemberEvent::NodeRemoved { node_id }, "node 1003 was removed"),
+            member(MemberEvent::NodeLabelsSet { node_id, labels }, "node 1003 has other labels"),
+        ]
+    }
+
+    fn models() -> Vec<(Event, &'static str)> {
+        let (model, ordinal) = ("eta".parse::<starling_domain::ModelName>().unwrap(), Ordinal::new(5));
+        let of = |event, words| (Event::Model(event), words);
+        let registered = ModelEvent::VersionRegistered {
+            model: model.clone(),
+            ordinal,
+            label: "autumn".parse().unwrap(),
+            digest: ArtefactDigest::new([7; 32]),
+            size_bytes: 3,
+            signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true },
+            settings: VersionSettings::default(),
+        };
+        let reason = "no room".to_owned();
+        let origin = Origin { source: "mlflow:eta/5".to_owned(), run: Some("eb04".to_owned()) };
+        vec![
+            of(registered, "eta: autumn was pushed"),
+            of(ModelEvent::VersionReady { model: model.clone(), ordinal }, "eta: v5 is ready"),
+            of(
+                ModelEvent::VersionFailed { model: model.clone(), ordinal, reason },
+                "eta: v5 cannot be loaded: no room",
+            ),
+            of(ModelEvent::VersionRetried { model: model.clone(), ordinal }, "eta: v5 is loaded again"),
+            of(
+                ModelEvent::VersionRetired { model: model.clone(), ordinal },
+                "eta: v5 gets no requests any more and is unloaded",
+            ),
+            of(ModelEvent::VersionDeleted { model: model.clone(), ordinal }, "eta: v5 was deleted"),
+            of(ModelEvent::ModelDeleted { model: model.clone() }, "eta was deleted"),
+            of(ModelEvent::PlacementSet { model: model.clone(), replicas: 0 }, "eta: every node loads it"),
+            of(ModelEvent::PlacementSet { model: model.clone(), replicas: 2 }, "eta: 2 nodes load it"),
+            of(
+                ModelEvent::IdleTimeSet { model: model.clone(), idle_millis: 3_600_000 },
+                "eta: a version is unloaded after 1h without requests",
+            ),
+            of(ModelEvent::OriginSet { model, ordinal, origin }, "eta: v5 came from mlflow:eta/5, run eb04"),
+        ]
+    }
+
+    fn routes() -> Vec<(Event, &'static str)> {
+        let model = || "eta".parse().unwrap();
+        let of = |event, words| (Event::Route(event), words);
+        let fence = |event, words| (Event::Route(RouteEvent::Fence(event)), words);
+        let waits_for = vec![PendingNode { node: NodeId::new(1_003), why: "v5 is not loaded".to_owned() }];
+        let (all, witnesses) = (weights(&[(5, 1_000_000)]), Witnesses::default());
+        vec![
+            of(RouteEvent::RouteSet { model: model(), weights: all.clone() }, "eta: v5 gets 100%, before v4"),
+            of(
+                RouteEvent::RouteSet { model: model(), weights: weights(&[(4, 875_000), (5, 125_000)]) },
+                "eta: v4 gets 87.5%, v5 12.5%, before v4",
+            ),
+            of(
+                RouteEvent::RouteConfigured { model: model(), rules: Vec::new(), shadows: Vec::new() },
+                "eta: 0 rules and 0 shadows",
+            ),
+            fence(
+                FenceEvent::RouteFenced { model: model(), when_cut_off: Some(WhenCutOff::Refuse) },
+                "eta: a fence, refuse for nodes that are cut off",
+            ),
+            fence(FenceEvent::RouteFenced { model: model(), when_cut_off: None }, "eta: no fence any more"),
+            fence(
+                FenceEvent::RoutePrepared { model: model(), weights: all.clone() },
+                "eta: v5 will get 100% as soon as every node can go by it",
+            ),
+            fence(
+                FenceEvent::RouteActivated { model: model(), weights: all, witnesses: witnesses.clone() },
+                "eta: v5 gets 100%, before v4",
+            ),
+            fence(
+                FenceEvent::RouteSettled { model: model(), at: LogIndex::new(7), witnesses },
+                "eta: every node goes by the new route",
+            ),
+            fence(
+                FenceEvent::RouteDelayed { model: model(), waits_for },
+                "eta: the new route waits for node 1003: v5 is not loaded",
+            ),
+        ]
+    }
+
+    fn rollouts() -> Vec<(Event, &'static str)> {
+        let name = || "eta-v5".parse().unwrap();
+        let of = |event, words| (Event::Rollout(event), words);
+        let (half, all) = (|| weights(&[(4, 500_000), (5, 500_000)]), || weights(&[(4, 1_000_000)]));
+        let (why, evidence) = (|| "too slow".to_owned(), Vec::new);
+        let strategy = Strategy::Canary { to: Ordinal::new(5), steps: Vec::new() };
+        let spec = RolloutSpec::new("eta".parse().unwrap(), Ordinal::new(4), strategy);
+        let feedback = RolloutEvent::FeedbackRecorded {
+            node: NodeId::new(1_003),
+            sequence: 1,
+            sums: Vec::new(),
+            credits: Vec::new(),
+            previous: None,
+        };
+        vec![
+            of(
+                RolloutEvent::RolloutStarted { name: name(), spec: Box::new(spec), weights: half() },
+                "rollout eta-v5: started, v4 gets 50%, v5 50%",
+            ),
+            of(RolloutEvent::RolloutPaused { name: name() }, "rollout eta-v5: paused"),
+            of(RolloutEvent::RolloutResumed { name: name() }, "rollout eta-v5: resumed"),
+            of(RolloutEvent::RolloutApproved { name: name() }, "rollout eta-v5: approved"),
+            of(
+                RolloutEvent::RolloutAdvanced {
+                    name: name(),
+                    stage: 1,
+                    weights: half(),
+                    why: String::new(),
+                    evidence: evidence(),
+                },
+                "rollout eta-v5: stage 2, v4 gets 50%, v5 50%",
+            ),
+            of(
+                RolloutEvent::RolloutHeld { name: name(), why: why(), evidence: evidence() },
+                "rollout eta-v5: held: too slow",
+            ),
+            of(
+                RolloutEvent::RolloutPublished {
+                    name: name(),
+                    weights: half(),
+                    why: why(),
+                    evidence: evidence(),
+                },
+                "rollout eta-v5: published, v4 gets 50%, v5 50%: too slow",
+            ),
+            of(
+                RolloutEvent::RolloutFinished {
+                    name: name(),
+                    ending: RolloutOutcome::RolledBack,
+                    weights: all(),
+                    why: why(),
+                    evidence: evidence(),
+                },
+                "rollout eta-v5: rolled back, v4 gets 100%: too slow",
+            ),
+            of(
+                RolloutEvent::RolloutArmsSet { name: name(), arms: Vec::new(), weights: half() },
+                "rollout eta-v5: arms set, v4 gets 50%, v5 50%",
+            ),
+            of(
+                RolloutEvent::RolloutArmsQuarantined {
+                    name: name(),
+                    arms: vec![Ordinal::new(5)],
+                    weights: all(),
+                    why: why(),
+                    evidence: evidence(),
+                },
+                "rollout eta-v5: arms taken out, v4 gets 100%: too slow",
+            ),
+            of(
+                RolloutEvent::RolloutLearningDropped {
+                    name: name(),
+                    first_slice: 0,
+                    last_slice: 1,
+                    rewards: 7,
+                },
+                "rollout eta-v5: 7 rewards forgotten",
+            ),
+            of(feedback, "node 1003 sent rewards"),
+        ]
+    }
+
+    fn resources() -> Vec<(Event, &'static str)> {
+        let key =
+            |kind: &str, name: &str| ResourceKey { kind: kind.parse().unwrap(), name: name.parse().unwrap() };
+        let of = |event, words| (Event::Resource(event), words);
+        let detail = |about: &str, text: &str| DetailUpdate {
+            key: key("Alert", "errors"),
+            uid: LogIndex::new(3),
+            about: about.into(),
+            after: LogIndex::new(0),
+            text: text.into(),
+            is_last: false,
+        };
+        let status = StatusUpdate {
+            key: key("Contact", "ops"),
+            uid: LogIndex::new(3),
+            revision: LogIndex::new(3),
+            status: r#"{"state":"failing","reason":"it answered with 404"}"#.into(),
+        };
+        let fires = detail("model eta", r#"{"state":"firing","why":"errorRatio is 2%"}"#);
+        let many = vec![fires.clone(), fires.clone(), fires.clone(), fires.clone(), detail(".plan", "{}")];
+        vec![
+            of(
+                ResourceEvent::ResourcePut { key: key("Job", "nightly"), document: "{}".into() },
+                "job nightly was applied",
+            ),
+            of(
+                ResourceEvent::ResourceStatusesSet { statuses: vec![status] },
+                "contact ops: failing: it answered with 404",
+            ),
+            of(
+                ResourceEvent::ResourceDetailsSet { details: vec![fires] },
+                "alert errors, model eta: firing: errorRatio is 2%",
+            ),
+            of(
+                ResourceEvent::ResourceDetailsSet { details: many },
+                "alert errors, model eta: firing: errorRatio is 2%; alert errors, model eta: firing: errorRatio is 2%; \
+                 alert errors, model eta: firing: errorRatio is 2%; and 1 more",
+            ),
+            of(
+                ResourceEvent::ResourceDetailsSet { details: vec![detail(".plan", "{}")] },
+                "alert errors: notes of its controller",
+            ),
+            of(ResourceEvent::ResourceGoing { key: key("Job", "nightly") }, "job nightly is being deleted"),
+            of(ResourceEvent::ResourceDeleted { key: key("Job", "nightly") }, "job nightly was deleted"),
+        ]
+    }
+
+    #[test]
+    fn every_kind_of_event_has_words() {
+        let (before, label) = (weights(&[(4, 1_000_000)]), |ordinal: Ordinal| format!("v{ordinal}"));
+        let all = [cluster_and_members(), models(), routes(), rollouts(), resources()].concat();
+        for (event, expected) in &all {
+            assert_eq!(describe(event, Some(&before), &label), *expected);
+        }
+        let kinds: BTreeSet<&str> = all.iter().map(|(event, _)| event.kind()).collect();
+        assert_eq!(kinds.len(), 43);
+    }
+
+    #[test]
+    fn an_event_names_what_it_is_about() {
+        let all = [cluster_and_members(), models(), routes(), rollouts(), resources()];
+        let found: Vec<Vec<String>> = all
+            .iter()
+            .filter_map(|events| events.last())
+            .map(|(event, _)| about(event, &State::default()))
+            .collect();
+        assert_eq!(found, [["node/1003"], ["model/eta"], ["model/eta"], ["node/1003"], ["job/nightly"]]);
+        assert_eq!(about(&rollouts()[0].0, &State::default()), ["rollout/eta-v5", "model/eta"]);
+    }
+}

@@ -1,0 +1,145 @@
+//! Finds the latest change of a thing before something went wrong with it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use starling_domain::rollouts::RolloutPhase;
+use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent, State, WallTime};
+use starling_proto::admin::{Change, Finding};
+use starling_raft::log::history::HistoryRecord;
+use tonic::Status;
+
+use super::event_text::about;
+use super::events::to_wire_reversed;
+use super::pages::{EventFilter, index_after, page, page_back};
+use crate::servers::node::RunningNode;
+
+/// A change may be the cause if it came at most so long before.
+const BEFORE_MAX: Duration = Duration::from_mins(10);
+/// Beginnings are known to the second.
+const ROUNDED: Duration = Duration::from_secs(1);
+/// Number of files that are searched for one change.
+const FILES_MAX: usize = 2;
+/// Most of the time of one overview that is spent on changes. The next one finds those that are left.
+const SEARCH_MAX: Duration = Duration::from_secs(1);
+const KNOWN_MAX: usize = 1_000;
+
+/// Answers by thing and beginning. They never change, as the past does not.
+#[derive(Default)]
+pub(in crate::servers) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Change>>>);
+
+impl ChangeCache {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(String, u64), Option<Change>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Adds to findings what changed before, and to rollouts since when they wait.
+pub(super) async fn add(
+    known: &ChangeCache,
+    running: &RunningNode,
+    state: &Arc<State>,
+    findings: &mut [Finding],
+) {
+    let began = Instant::now();
+    for finding in findings {
+        if began.elapsed() > SEARCH_MAX {
+            return;
+        }
+        if finding.signal == "rolloutHeld" {
+            finding.since_unix_us = held_since(running, state, &finding.name).await;
+        }
+        let Some(since) = finding.since_unix_us else { continue };
+        let key = (thing(&finding.kind, &finding.name), since);
+        let found = known.lock().get(&key).cloned();
+        finding.change = match found {
+            Some(change) => change,
+            None => match change_before(running, state, &key.0, since).await {
+                Ok(change) => {
+                    let mut known = known.lock();
+                    if known.len() >= KNOWN_MAX {
+                        known.clear();
+                    }
+                    known.insert(key, change.clone());
+                    change
+                }
+                Err(status) => {
+                    tracing::warn!(%status, "the history does not say what changed before a problem");
+                    return;
+                }
+            },
+        };
+    }
+}
+
+/// Returns the time of the entry that last changed a rollout.
+async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Option<u64> {
+    // No log entry says when a running rollout began to wait for a person.
+    let revision =
+        state.rollouts.get(rollout).filter(|rollout| rollout.phase != RolloutPhase::Running)?.revision;
+    let records = page(running, EventFilter::Audit, revision.get(), 1).await.ok()?;
+    let record = records.first().filter(|record| record.log_index == revision)?;
+    Some(record.wall_time.as_unix_micros())
+}
+
+/// Names the thing whose changes matter. Changes of a version are those of its model.
+fn thing(kind: &str, name: &str) -> String {
+    match kind {
+        "version" => format!("model/{}", name.split(' ').next().unwrap_or_default()),
+        _ => format!("{kind}/{name}"),
+    }
+}
+
+async fn change_before(
+    running: &RunningNode,
+    state: &Arc<State>,
+    thing: &str,
+    since: u64,
+) -> Result<Option<Change>, Status> {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let times = since.saturating_sub(micros(BEFORE_MAX))..since.saturating_add(micros(ROUNDED));
+    let mut next = Some(index_after(running, WallTime::from_unix_micros(times.end)).await?);
+    for _ in 0..FILES_MAX {
+        let Some(before) = next else { break };
+        let (past, thing, times) = (Arc::clone(state), thing.to_owned(), times.clone());
+        let is_wanted = move |record: &HistoryRecord| {
+            times.contains(&record.wall_time.as_unix_micros())
+                && is_change(&record.event)
+                && about(&record.event, &past).contains(&thing)
+        };
+        let older = page_back(running, LogIndex::default()..before, 1, is_wanted).await?;
+        let newest = older.records.get(..1).unwrap_or_default();
+        if let Some(event) = to_wire_reversed(running, state, newest).await?.pop() {
+            let (log_index, unix_us, words) = (event.log_index, event.wall_time_us, event.words);
+            return Ok(Some(Change { log_index, unix_us, words }));
+        }
+        next = older.before;
+    }
+    Ok(None)
+}
+
+/// Whether the event may be a cause. What controllers note is an effect.
+fn is_change(event: &Event) -> bool {
+    !matches!(
+        event,
+        Event::Resource(ResourceEvent::ResourceStatusesSet { .. } | ResourceEvent::ResourceDetailsSet { .. })
+            | Event::Rollout(RolloutEvent::RolloutHeld { .. } | RolloutEvent::RolloutPaused { .. })
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_version_changes_with_its_model_and_what_is_held_is_no_cause() {
+        assert_eq!(thing("version", "eta v5"), "model/eta");
+        assert_eq!(thing("node", "1003"), "node/1003");
+        let name = || "eta-v5".parse().unwrap();
+        let held = RolloutEvent::RolloutHeld { name: name(), why: String::new(), evidence: Vec::new() };
+        assert!(!is_change(&Event::Rollout(held)));
+        assert!(is_change(&Event::Rollout(RolloutEvent::RolloutResumed { name: name() })));
+    }
+}

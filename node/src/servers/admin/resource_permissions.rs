@@ -1,0 +1,184 @@
+//! Decides who may write which resource. People on call write silences, and steer jobs and automations; all else
+//! takes the role admin. A token for some models silences and steers only what is about them. Only callers who may
+//! push code make tokens and automations that do.
+
+use serde_json::Value;
+use starling_control::alerts::{Silence, matches_pattern};
+use starling_control::automations::Automation;
+use starling_control::jobs::Job;
+use starling_control::resources::Kind;
+use starling_control::resources::document::spec_of;
+use starling_control::tokens::{Role, Token};
+use starling_domain::{Resource, ResourceKey, State};
+use tonic::Status;
+
+use super::Caller;
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::security;
+
+/// Refuses a caller who may not write this resource. `document` is `None` if the resource is deleted.
+pub(super) fn check(
+    caller: &Caller,
+    state: &State,
+    key: &ResourceKey,
+    document: Option<&str>,
+) -> Result<(), Status> {
+    // Contacts, for example, decide which secrets of a node are sent where.
+    let least = if key.kind.as_str() == Silence::NAME { Role::Deployer } else { Role::Admin };
+    security::check(caller.role, least)?;
+    if key.kind.as_str() == Token::NAME && document.is_some_and(allows_code) {
+        caller.code.map_err(|reason| {
+            let what = "this token would allow to push models that are code, which can do whatever the node's user can";
+            Status::permission_denied(format!("{what} (`code: false` prevents it). To make it: {reason}"))
+        })?;
+    }
+    if key.kind.as_str() == Automation::NAME && document.is_some_and(pushes_code) {
+        caller.code.map_err(|reason| {
+            let what =
+                "this automation would push models that are code, which can do whatever the node's user can";
+            Status::permission_denied(format!("{what}. To declare it: {reason}"))
+        })?;
+    }
+    if caller.models.are_all() {
+        return Ok(());
+    }
+    let known = state.resources.get(key).map(|known| &*known.document);
+    match known.into_iter().chain(document).all(|document| is_silence_for(document, &caller.models)) {
+        true => Ok(()),
+        false => Err(Status::permission_denied(
+            "this silence is not only for models that you may ask about; name one of them in `only`",
+        )),
+    }
+}
+
+/// Refuses a caller whose token is not for the model of this job.
+pub(super) fn check_job(caller: &Caller, job: &Resource) -> Result<(), Status> {
+    let model = spec_of::<Job>(job).map(|job| job.model).unwrap_or_default();
+    Ok(caller.models.check(&model)?)
+}
+
+/// Refuses a caller whose token is not for the model of this automation.
+pub(super) fn check_automation(models: &ModelPatterns, automation: &Resource) -> Result<(), Status> {
+    match spec_of::<Automation>(automation).and_then(|automation| automation.action.push) {
+        Some(push) => Ok(models.check(&push.model)?),
+        None if models.are_all() => Ok(()),
+        None => Err(Status::permission_denied("this automation is for no model, and your token is for some")),
+    }
+}
+
+fn pushes_code(document: &str) -> bool {
+    let document: Value = serde_json::from_str(document).unwrap_or_default();
+    document["spec"]["do"]["push"]["code"] == true
+}
+
+fn allows_code(document: &str) -> bool {
+    let document: Value = serde_json::from_str(document).unwrap_or_default();
+    match serde_json::from_value::<Token>(document["spec"].clone()) {
+        Ok(token) => token.brings_code(),
+        Err(_) => true,
+    }
+}
+
+fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
+    let document: Value = serde_json::from_str(document).unwrap_or_default();
+    let Some(only) = document["spec"]["only"].as_str() else { return false };
+    let name = ["model ", "version "].iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only);
+    // `m*` also stands for `model fraud`.
+    let is_for_all = ["model *", "version *"].iter().any(|all| matches_pattern(only, all));
+    // A token's pattern that matches `only` as a text also matches all names that `only` stands for.
+    models.have(name.split(' ').next().unwrap_or_default()) && (!is_for_all || models.have("*"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::time::Duration;
+
+    use serde_json::json;
+    use starling_domain::Principal;
+    use tonic::Code;
+
+    use super::*;
+    use crate::servers::code_permission::CodeForbidden;
+
+    fn caller(role: Role, models: &[&str]) -> Caller {
+        let models = ModelPatterns::of(models.iter().map(|model| (*model).to_owned()).collect());
+        Caller { principal: Principal::local(), models, role, code: Ok(()), timeout: Duration::ZERO }
+    }
+
+    #[test]
+    fn a_deployer_writes_silences_and_nothing_else() {
+        let written = |role, kind: &str| {
+            let key = ResourceKey { kind: kind.parse().unwrap(), name: "a".parse().unwrap() };
+            check(&caller(role, &[]), &State::default(), &key, Some("{}"))
+        };
+        for kind in ["Contact", "Alert", "Job", "Token", "Capture", "Automation", "Template"] {
+            let refused = written(Role::Deployer, kind).unwrap_err();
+            assert_eq!(refused.code(), Code::PermissionDenied);
+            assert_eq!(
+                refused.message(),
+                "this requires the role admin, and you have the role deployer",
+                "{kind}"
+            );
+            assert!(written(Role::Admin, kind).is_ok(), "{kind}");
+        }
+        assert!(written(Role::Deployer, "Silence").is_ok());
+        assert!(written(Role::Predictor, "Silence").is_err());
+    }
+
+    #[test]
+    fn an_automation_that_pushes_code_is_declared_only_by_callers_who_may() {
+        let key = ResourceKey { kind: "Automation".parse().unwrap(), name: "a".parse().unwrap() };
+        let without = Caller { code: Err(CodeForbidden::NoToken), ..caller(Role::Admin, &[]) };
+        for (code, is_refused) in [(false, false), (true, true)] {
+            let document =
+                json!({ "spec": { "do": { "push": { "model": "m", "code": code } } } }).to_string();
+            let declared = |caller: &Caller| check(caller, &State::default(), &key, Some(&document));
+            assert_eq!(declared(&without).is_err(), is_refused);
+            assert!(declared(&caller(Role::Admin, &[])).is_ok());
+        }
+    }
+
+    #[test]
+    fn a_token_that_allows_code_is_made_only_by_callers_who_may_push_it() {
+        let key = ResourceKey { kind: "Token".parse().unwrap(), name: "a".parse().unwrap() };
+        let without = Caller { code: Err(CodeForbidden::NoToken), ..caller(Role::Admin, &[]) };
+        for (spec, takes_code) in [
+            (json!({ "role": "deployer" }), false),
+            (json!({ "role": "deployer", "code": true }), true),
+            (json!({ "role": "admin" }), true),
+            (json!({ "role": "admin", "code": false }), false),
+        ] {
+            let mut document = json!({ "spec": spec });
+            document["spec"]["sha256"] = json!("0".repeat(64));
+            let document = Some(document.to_string());
+            let written = |caller: &Caller| check(caller, &State::default(), &key, document.as_deref());
+            assert!(written(&caller(Role::Admin, &[])).is_ok(), "{document:?}");
+            let refused = written(&without).err().map(|status| status.code());
+            assert_eq!(refused, takes_code.then_some(Code::PermissionDenied), "{document:?}");
+        }
+        assert!(check(&without, &State::default(), &key, None).is_ok(), "everybody may delete it");
+    }
+
+    #[test]
+    fn a_token_for_some_models_silences_only_what_is_about_them() {
+        let models = ModelPatterns::of(vec!["digits-*".to_owned(), "m*".to_owned()]);
+        for (only, expected) in [
+            (Some("digits-new"), true),
+            (Some("digits-*"), true),
+            (Some("model digits-new"), true),
+            (Some("version digits-new v1"), true),
+            (Some("digits-new v1"), true),
+            (Some("digits*"), false),
+            (Some("fraud"), false),
+            (Some("node 1000"), false),
+            (Some("m*"), false),
+            (Some("model m*"), true),
+            (Some("*"), false),
+            (None, false),
+        ] {
+            let document = json!({ "spec": { "alert": "errors", "only": only } }).to_string();
+            assert_eq!(is_silence_for(&document, &models), expected, "{only:?}");
+        }
+    }
+}

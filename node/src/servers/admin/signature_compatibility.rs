@@ -1,0 +1,194 @@
+//! Checks whether versions of a model accept the same requests. This is required wherever weights or shadows
+//! choose the version, since the caller cannot.
+
+use starling_domain::rollouts::first_difference;
+use starling_domain::rollouts::spec::Strategy;
+use starling_domain::routes::shadows::Comparison;
+use starling_domain::{Command, Model, RolloutCommand, Route, RouteCommand, State, Version, VersionRef};
+use tonic::Status;
+
+use crate::embedding_mix;
+use crate::signature_diff::{differences, incompatibility};
+
+/// Refuses a change of a route if a version would get requests that it does not accept, by weight or as a
+/// shadow. Rules may name any version, and `force` permits any weights. Returns a notice about changes that
+/// callers will see; empty if there are none.
+pub(super) fn check(state: &State, command: &Command, force: bool) -> Result<String, Status> {
+    let Command::Route(command) = command else { return Ok(String::new()) };
+    match command {
+        RouteCommand::Set { model, weights, .. } => {
+            let Some(known) = state.models.get(model.as_str()) else { return Ok(String::new()) };
+            let weights = weights.iter().map(|(version, weight)| (version, weight.get()));
+            let to = weighted(known, weights);
+            if !force {
+                require_alike(&to)?;
+            }
+            let live = state.routes.get(model.as_str()).and_then(|route| live(known, route));
+            let change = live.map(|live| notice(live, &to)).unwrap_or_default();
+            Ok(joined(change, embedding_mix::warning(to)))
+        }
+        RouteCommand::Configure { model, shadows: Some(shadows), .. } => {
+            let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
+            let Some((model, route)) = known else { return Ok(String::new()) };
+            let Some(live) = live(model, route) else { return Ok(String::new()) };
+            let checked = shadows.iter().enumerate().try_for_each(|(index, shadow)| {
+                let Some(version) = model.version(&shadow.version) else { return Ok(()) };
+                let path = format!("shadows[{index}]");
+                require_stand_in(live, version).map_err(|status| at(&format!("{path}.version"), &status))?;
+                require_outputs(live, &shadow.comparison)
+                    .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))
+            });
+            checked.map(|()| String::new())
+        }
+        _ => Ok(String::new()),
+    }
+}
+
+/// Adds a warning to the notice of a rollout that would split the traffic between embedding models.
+pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Command) -> String {
+    let Command::Rollout(RolloutCommand::Start { spec, .. }) = command else { return notice };
+    let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
+    let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
+    let arms = spec.arms().iter().map(|arm| &arm.version);
+    let named = spec.candidate().into_iter().flat_map(|candidate| [&spec.from, candidate]).chain(arms);
+    joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))
+}
+
+fn joined(notice: String, warning: Option<String>) -> String {
+    match warning {
+        Some(warning) if notice.is_empty() => warning,
+        Some(warning) => format!("{notice}; {warning}"),
+        None => notice,
+    }
+}
+
+/// Returns the version with the largest weight.
+fn live<'a>(model: &'a Model, route: &Route) -> Option<&'a Version> {
+    let (heaviest, _) = route.weights.iter().max_by_key(|(_, weight)| *weight)?;
+    model.versions.get(heaviest).map(|version| &**version)
+}
+
+/// Versions with a weight above zero, the heaviest first.
+fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef, u32)>) -> Vec<&'a Version> {
+    let weights = weights.filter(|(_, weight)| *weight > 0);
+    let mut known: Vec<_> =
+        weights.filter_map(|(named, weight)| Some((weight, &**model.version(named)?))).collect();
+    known.sort_by_key(|(weight, version)| (std::cmp::Reverse(*weight), version.ordinal));
+    known.into_iter().map(|(_, version)| version).collect()
+}
+
+/// Refuses weights between versions that do not accept the same requests. A single version with the whole
+/// weight may differ from the previous one.
+fn require_alike(versions: &[&Version]) -> Result<(), Status> {
+    let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
+    let refused = |one: &Version, others: &[&Version]| {
+        others.iter().find_map(|other| require_stand_in(one, other).err())
+    };
+    // The heaviest version may accept the requests of two others that do not accept each other's.
+    let is_accepted_by_all = |one: &&Version| {
+        versions.iter().all(|other| first_difference(&one.signature, &other.signature).is_none())
+    };
+    let refused = match refused(heaviest, others) {
+        None if !versions.iter().any(is_accepted_by_all) => {
+            (1..).zip(others).find_map(|(next, one)| refused(one, &others[next..]))
+        }
+        found => found,
+    };
+    refused.map_or(Ok(()), |status| {
+        let way_out = "give all requests to one of them, or set the weights with --force if callers are prepared for both";
+        Err(Status::new(status.code(), format!("{}; {way_out}", status.message())))
+    })
+}
+
+/// Describes how the first incompatible version differs from the live one.
+fn notice(live: &Version, versions: &[&Version]) -> String {
+    let breaks = |other: &&&Version| first_difference(&live.signature, &other.signature).is_some();
+    let Some(other) = versions.iter().find(breaks) else { return String::new() };
+    let differences = differences(&live.signature, &other.signature);
+    format!("'{}' takes or gives something else than '{}': {differences}", other.label, live.label)
+}
+
+/// Refuses a comparison of an output that the version does not have.
+pub(super) fn require_outputs(version: &Version, comparison: &Comparison) -> Result<(), Status> {
+    let outputs: Vec<&str> = version.signature.outputs.iter().map(|output| output.name.as_str()).collect();
+    match comparison.outputs.iter().find(|(name, _)| !outputs.contains(&name.as_str())) {
+        None => Ok(()),
+        Some((name, _)) => Err(Status::invalid_argument(format!(
+            "version '{}' has no output '{name}'; it has {}",
+            version.label,
+            outputs.join(", ")
+        ))),
+    }
+}
+
+/// Adds the path of the field to a refusal.
+pub(super) fn at(path: &str, status: &Status) -> Status {
+    Status::new(status.code(), format!("{path}: {}", status.message()))
+}
+
+/// Refuses a rollout between versions with different signatures. The log refuses it too, but cannot describe
+/// the difference.
+pub(super) fn require_successor(stable: &Version, candidate: &Version) -> Result<(), Status> {
+    let Some(differences) = incompatibility(&stable.signature, &candidate.signature) else { return Ok(()) };
+    Err(Status::invalid_argument(format!(
+        "version '{}' cannot answer the requests of '{}': {differences}; push a version with the same signature, or go from step to step with `starling route set --force`",
+        candidate.label, stable.label
+    )))
+}
+
+fn require_stand_in(one: &Version, other: &Version) -> Result<(), Status> {
+    // One version may accept more than the other. Then requests for the other are accepted by both.
+    let is_other = |old: &Version, new: &Version| first_difference(&old.signature, &new.signature).is_some();
+    if !is_other(one, other) || !is_other(other, one) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "version '{}' cannot answer the requests of '{}': {}",
+        other.label,
+        one.label,
+        differences(&one.signature, &other.signature)
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use starling_domain::models::{DataType, TensorSpec, VersionSettings};
+    use starling_domain::{ArtefactDigest, Ordinal, Phase, Signature};
+
+    use super::*;
+
+    fn version(label: &str, shape: [i64; 2]) -> Version {
+        let input =
+            TensorSpec { name: "x".into(), data_type: DataType::Fp32, shape: shape.into(), optional: false };
+        Version {
+            ordinal: Ordinal::new(1),
+            label: label.parse().unwrap(),
+            digest: ArtefactDigest::new([7; 32]),
+            size_bytes: 3,
+            signature: Signature { inputs: vec![input], outputs: Vec::new(), batchable: false },
+            settings: VersionSettings::default(),
+            phase: Phase::Ready,
+            origin: None,
+        }
+    }
+
+    #[test]
+    fn versions_share_weights_if_all_accept_the_requests_of_one() {
+        for (shapes, expected) in [
+            ([[-1, 4], [-1, -1], [-1, 4]], ""),
+            ([[2, 4], [-1, 4], [2, -1]], ""),
+            ([[-1, 4], [-1, 8], [-1, 4]], "version 'b' cannot answer the requests of 'a'"),
+            ([[-1, -1], [-1, 4], [-1, 8]], "version 'c' cannot answer the requests of 'b'"),
+        ] {
+            let [a, b, c] = shapes;
+            let versions = [version("a", a), version("b", b), version("c", c)];
+            let checked = require_alike(&versions.iter().collect::<Vec<_>>());
+            let said = checked.err().map(|status| status.message().to_owned()).unwrap_or_default();
+            assert!(
+                said.starts_with(expected) && said.is_empty() == expected.is_empty(),
+                "{shapes:?}: {said}"
+            );
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Decides who may push models that are code. They run as the node's user and can read whatever it reads, the
+//! cluster's secret included. Pure.
+
+pub(crate) type CodePermission = Result<(), CodeForbidden>;
+
+/// Reason why a caller may not push code. The text says what allows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CodeForbidden {
+    /// The caller has shown no token, and is not the node's own user.
+    #[error(
+        "without a token only the node's own user may, from the node's machine by the address localhost: run the command as that user, or show a token of an administrator, or of `starling token create NAME --role deployer --code`"
+    )]
+    NoToken,
+    /// The caller's token does not include it.
+    #[error(
+        "your token does not allow it: that of an administrator does, or of `starling token create NAME --role deployer --code`"
+    )]
+    OtherToken,
+    /// The automation that pushes the model was not given the right.
+    #[error("the automation needs `push: {{ code: true }}`")]
+    OfAutomation,
+    /// Tokens for a node with `insecure` can be read on their way.
+    #[error("a node with `insecure` takes it only from its own machine, by the address localhost")]
+    OtherMachine,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestOrigin {
+    /// A process of the node's own user, on its machine.
+    OwnUser,
+    /// Another process on the node's machine.
+    ThisMachine,
+    /// Another machine, perhaps through a proxy on this one.
+    OtherMachine,
+}
+
+/// Right of a caller who has shown a token.
+pub(super) fn by_token(allows_code: bool) -> CodePermission {
+    if allows_code { Ok(()) } else { Err(CodeForbidden::OtherToken) }
+}
+
+/// `shown` is the right by the caller's token, or [`CodeForbidden::NoToken`].
+pub(super) fn decide(shown: CodePermission, origin: RequestOrigin, is_insecure: bool) -> CodePermission {
+    match (shown, origin) {
+        (_, RequestOrigin::OtherMachine) if is_insecure => Err(CodeForbidden::OtherMachine),
+        (Err(CodeForbidden::NoToken), RequestOrigin::OwnUser) => Ok(()),
+        _ => shown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn code_comes_from_the_nodes_own_user_and_from_tokens_that_allow_it() {
+        use RequestOrigin::{OtherMachine, OwnUser, ThisMachine};
+        let (nothing, plain, with_code) = (Err(CodeForbidden::NoToken), by_token(false), by_token(true));
+        for (shown, origin, is_insecure, expected) in [
+            (nothing, OwnUser, false, Ok(())),
+            (nothing, OwnUser, true, Ok(())),
+            (nothing, ThisMachine, false, Err(CodeForbidden::NoToken)),
+            (nothing, ThisMachine, true, Err(CodeForbidden::NoToken)),
+            (nothing, OtherMachine, false, Err(CodeForbidden::NoToken)),
+            (nothing, OtherMachine, true, Err(CodeForbidden::OtherMachine)),
+            (plain, OwnUser, false, Err(CodeForbidden::OtherToken)),
+            (plain, OtherMachine, false, Err(CodeForbidden::OtherToken)),
+            (with_code, ThisMachine, false, Ok(())),
+            (with_code, ThisMachine, true, Ok(())),
+            (with_code, OtherMachine, false, Ok(())),
+            (with_code, OtherMachine, true, Err(CodeForbidden::OtherMachine)),
+        ] {
+            assert_eq!(decide(shown, origin, is_insecure), expected, "{shown:?} {origin:?} {is_insecure}");
+        }
+    }
+}

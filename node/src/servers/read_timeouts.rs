@@ -1,0 +1,216 @@
+//! Waits for clients that are still sending a request. Data that has already arrived costs nothing. Once the
+//! node has to wait, the received part of the request counts towards the memory limit, and each further piece
+//! must arrive within `header_read_timeout`. The more a client has sent, the larger the piece must be, so
+//! that single bytes do not keep megabytes of memory in use.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body as HttpBody, Frame};
+use starling_serving::scheduling::admission::{Admission, ReceivePermit};
+use starling_serving::{InferError, Inference};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::Node;
+
+/// Smallest piece that extends the time limit: 1 KiB, or a sixteenth of the received data if that is more.
+const PIECE_BYTES_MIN: usize = 1024;
+const PIECE_PART: usize = 16;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReadLimits<'a> {
+    /// Time limit for each piece.
+    pub(super) patience: Duration,
+    /// Counts the memory of the received data; `None` if the data is too small to count.
+    pub(super) admission: Option<&'a Arc<Admission>>,
+}
+
+impl<'a> ReadLimits<'a> {
+    /// Conditions for requests that may be large.
+    pub(super) fn of(node: &Node, inference: &'a Inference) -> Self {
+        Self { patience: node.settings.header_read_timeout, admission: Some(inference.admission()) }
+    }
+}
+
+impl From<Duration> for ReadLimits<'_> {
+    fn from(patience: Duration) -> Self {
+        Self { patience, admission: None }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadAbort {
+    /// The client has stopped sending.
+    #[error("next to nothing more of the request body came for {waited:?}")]
+    Stalled {
+        /// Time that the node has waited.
+        waited: Duration,
+    },
+    /// There is no memory for more of the request.
+    #[error(transparent)]
+    NoRoom(InferError),
+}
+
+impl From<ReadAbort> for InferError {
+    fn from(given_up: ReadAbort) -> Self {
+        match given_up {
+            ReadAbort::Stalled { .. } => Self::DeadlineExceeded(given_up.to_string()),
+            ReadAbort::NoRoom(error) => error,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReadTimer {
+    has_asked_again: bool,
+    /// Time at which the wait for the next piece began, and the number of bytes received by then.
+    since: Option<(Instant, usize)>,
+    /// The timer is not reset for each piece. When it fires, the current time limit is checked.
+    timer: Option<Pin<Box<Sleep>>>,
+    room: Option<ReceivePermit>,
+}
+
+impl ReadTimer {
+    /// Returns the next frame of a body. `kept_bytes` of the body are in memory.
+    pub(super) async fn next_frame<B>(
+        &mut self,
+        body: &mut B,
+        kept_bytes: usize,
+        terms: ReadLimits<'_>,
+    ) -> Result<Option<Result<Frame<Bytes>, B::Error>>, ReadAbort>
+    where
+        B: HttpBody<Data = Bytes> + Unpin,
+    {
+        poll_fn(|context| {
+            if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) {
+                return Poll::Ready(Ok(frame));
+            }
+            self.poll(kept_bytes, terms, context).map(Err)
+        })
+        .await
+    }
+
+    /// Call this when no more data than `kept_bytes` has arrived. Returns `Ready` if the node stops waiting.
+    pub(super) fn poll(
+        &mut self,
+        kept_bytes: usize,
+        terms: ReadLimits<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<ReadAbort> {
+        // hyper delivers data that came with the head only at the second poll, so the wait begins after that.
+        if !self.has_asked_again {
+            self.has_asked_again = true;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if let Err(error) = self.keep(kept_bytes, terms) {
+            return Poll::Ready(ReadAbort::NoRoom(error));
+        }
+        let give_up_at = self.waits_since(kept_bytes, Instant::now()) + terms.patience;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(give_up_at)));
+        loop {
+            ready!(timer.as_mut().poll(context));
+            if timer.deadline() >= give_up_at {
+                return Poll::Ready(ReadAbort::Stalled { waited: terms.patience });
+            }
+            timer.as_mut().reset(give_up_at);
+        }
+    }
+
+    fn waits_since(&mut self, kept_bytes: usize, now: Instant) -> Instant {
+        match self.since {
+            Some((since, bytes)) if kept_bytes < bytes + (bytes / PIECE_PART).max(PIECE_BYTES_MIN) => since,
+            _ => self.since.insert((now, kept_bytes)).0,
+        }
+    }
+
+    fn keep(&mut self, bytes: usize, terms: ReadLimits<'_>) -> Result<(), InferError> {
+        let Some(admission) = terms.admission.filter(|_| bytes > 0) else { return Ok(()) };
+        self.room.get_or_insert_with(|| admission.begin()).keep(bytes as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+    use std::convert::Infallible;
+
+    use futures::{FutureExt, StreamExt};
+    use http_body_util::StreamBody;
+    use prometheus::{IntCounter, IntGauge};
+    use starling_proto::inference::ModelInferRequest;
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(20);
+
+    fn admission(max_bytes: u64) -> Arc<Admission> {
+        let inside = IntGauge::new("inside", "for a test").unwrap();
+        let refused = IntCounter::new("refused", "for a test").unwrap();
+        Arc::new(Admission::new(inside, max_bytes, refused))
+    }
+
+    /// A body of this number of one-byte pieces that never ends.
+    fn unfinished(pieces: usize) -> impl HttpBody<Data = Bytes, Error = Infallible> + Unpin {
+        let pieces = (0..pieces).map(|_| Ok(Frame::data(Bytes::from_static(b"x"))));
+        StreamBody::new(futures::stream::iter(pieces).chain(futures::stream::pending()))
+    }
+
+    fn has_room(admission: &Arc<Admission>, bytes: usize) -> bool {
+        let request =
+            ModelInferRequest { raw_input_contents: vec![vec![0; bytes].into()], ..Default::default() };
+        admission.enter(&request).is_ok()
+    }
+
+    #[tokio::test]
+    async fn what_has_come_counts_while_its_client_is_waited_for_and_no_longer() {
+        let admission = admission(100);
+        let terms = ReadLimits { patience: LONG, admission: Some(&admission) };
+        let (mut waiting, mut body) = (ReadTimer::default(), unfinished(1));
+        waiting.next_frame(&mut body, 0, terms).await.unwrap();
+        assert!(has_room(&admission, 100), "what is there when it is read is not counted");
+        assert!(waiting.next_frame(&mut body, 60, terms).now_or_never().is_none());
+        assert!(waiting.next_frame(&mut body, 60, terms).now_or_never().is_none());
+        assert!(has_room(&admission, 40) && !has_room(&admission, 41));
+        drop(waiting);
+        assert!(has_room(&admission, 100));
+    }
+
+    #[tokio::test]
+    async fn a_client_for_whose_request_there_is_no_more_room_is_given_up() {
+        let admission = admission(100);
+        let mut other = admission.begin();
+        other.keep(50).unwrap();
+        let terms = ReadLimits { patience: LONG, admission: Some(&admission) };
+        let outcome = ReadTimer::default().next_frame(&mut unfinished(0), 60, terms).await;
+        let error = InferError::from(outcome.unwrap_err());
+        assert!(matches!(error, InferError::Overloaded { .. }), "{error}");
+    }
+
+    #[test]
+    fn a_byte_now_and_then_is_no_piece_and_who_has_sent_much_has_to_send_more() {
+        let began = Instant::now();
+        let later = |seconds| began + Duration::from_secs(seconds);
+        let mut waiting = ReadTimer::default();
+        let sent = [(0, 0), (1, 10), (1_023, 20), (1_024, 30), (160_000, 40), (165_000, 50), (170_000, 60)];
+        let since = sent.map(|(bytes, seconds)| waiting.waits_since(bytes, later(seconds)));
+        assert_eq!(since, [0, 0, 0, 30, 40, 40, 60].map(later));
+    }
+
+    #[tokio::test]
+    async fn each_next_piece_has_its_time() {
+        let terms = ReadLimits::from(Duration::from_millis(20));
+        let (mut waiting, mut body) = (ReadTimer::default(), unfinished(3));
+        for _ in 0..3 {
+            waiting.next_frame(&mut body, 0, terms).await.expect("it is there");
+        }
+        let began = Instant::now();
+        let outcome = waiting.next_frame(&mut body, 3, terms).await;
+        assert!(matches!(outcome, Err(ReadAbort::Stalled { .. })));
+        assert!(began.elapsed() >= terms.patience);
+    }
+}

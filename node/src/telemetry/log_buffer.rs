@@ -1,0 +1,134 @@
+//! Keeps the newest lines of the log in memory, so that a client can read them through another node. Bounded
+//! in lines and bytes.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use tokio::sync::watch;
+use tracing::Level;
+
+const LINES_MAX: usize = 10_000;
+const BYTES_MAX: usize = 4 << 20;
+/// Longer lines are cut here.
+const LINE_BYTES_MAX: usize = 16 << 10;
+
+/// Number of bytes at the beginning of a line that hold its level, after the time and the codes of colours.
+const HEAD_BYTES: usize = 80;
+const LEVELS: [(&str, Level); 5] = [
+    ("ERROR", Level::ERROR),
+    ("WARN", Level::WARN),
+    ("INFO", Level::INFO),
+    ("DEBUG", Level::DEBUG),
+    ("TRACE", Level::TRACE),
+];
+
+static NEWEST: LazyLock<LogBuffer> = LazyLock::new(LogBuffer::default);
+
+pub(crate) fn newest_lines() -> &'static LogBuffer {
+    &NEWEST
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct BufferedLine {
+    /// Counts from 0 since the start of the process.
+    pub(crate) number: u64,
+    /// Time at which the line was logged.
+    pub(crate) unix_us: u64,
+    /// Text without the line break.
+    pub(crate) line: Arc<str>,
+}
+
+#[derive(Debug, Default)]
+struct Ring {
+    lines: VecDeque<BufferedLine>,
+    bytes: usize,
+    next: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct LogBuffer {
+    ring: Mutex<Ring>,
+    added: watch::Sender<u64>,
+}
+
+impl Default for LogBuffer {
+    fn default() -> Self {
+        Self { ring: Mutex::default(), added: watch::Sender::new(0) }
+    }
+}
+
+impl LogBuffer {
+    /// Keeps one line, and drops the oldest ones if there is no room.
+    pub(crate) fn add(&self, line: &[u8]) {
+        let text = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
+        let line: Arc<str> = text.trim_end_matches('\n').into();
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let number = ring.next;
+        ring.next += 1;
+        ring.bytes += line.len();
+        ring.lines.push_back(BufferedLine { number, unix_us, line });
+        while ring.lines.len() > LINES_MAX || ring.bytes > BYTES_MAX {
+            ring.bytes -= ring.lines.pop_front().map_or(0, |oldest| oldest.line.len());
+        }
+        drop(ring);
+        self.added.send_replace(number + 1);
+    }
+
+    /// Returns the lines from this number on, as far as they are still kept.
+    pub(crate) fn from(&self, number: u64) -> Vec<BufferedLine> {
+        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        ring.lines.iter().filter(|line| line.number >= number).cloned().collect()
+    }
+
+    /// The watched value changes with each new line.
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
+        self.added.subscribe()
+    }
+}
+
+/// Level of a line in either format of the log, and the position after it. `None` for lines that were not
+/// logged, such as the reason why the process ends.
+pub(crate) fn level_of(line: &str) -> Option<(Level, usize)> {
+    let head = &line[..line.floor_char_boundary(HEAD_BYTES)];
+    let found = LEVELS.iter().filter_map(|(word, level)| Some((head.find(*word)?, *word, *level)));
+    found.min_by_key(|(at, ..)| *at).map(|(at, word, level)| (level, at + word.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_level_stands_at_the_beginning_in_both_formats() {
+        for (line, level) in [
+            (r#"{"timestamp":"2026-12-22T14:32:07.123456Z","level":"WARN","message":"no ERROR"}"#, "WARN"),
+            ("2026-12-22T14:32:07.123456Z  INFO starling_raft: TRACE", "INFO"),
+            ("\u{1b}[2m2026-12-22T14:32:07.123456Z\u{1b}[0m \u{1b}[31mERROR\u{1b}[0m x", "ERROR"),
+        ] {
+            let (found, after) = level_of(line).map(|(level, at)| (level.as_str(), &line[..at])).unwrap();
+            assert_eq!(found, level);
+            assert!(after.ends_with(level), "{after}");
+        }
+        assert_eq!(level_of("starling: the port is taken"), None);
+        assert_eq!(level_of(&"é".repeat(100)), None);
+    }
+
+    #[test]
+    fn the_newest_are_kept_and_no_more_than_there_is_room_for() {
+        let kept = LogBuffer::default();
+        for number in 0..LINES_MAX + 5 {
+            kept.add(format!("line {number}\n").as_bytes());
+        }
+        let lines = kept.from(0);
+        assert_eq!((lines.len(), &*lines[0].line), (LINES_MAX, "line 5"));
+        assert_eq!(kept.from(LINES_MAX as u64 + 4).len(), 1);
+        for _ in 0..1_000 {
+            kept.add(&[b'x'; 2 * LINE_BYTES_MAX]);
+        }
+        assert_eq!(kept.from(0).len(), BYTES_MAX / LINE_BYTES_MAX);
+    }
+}

@@ -1,0 +1,103 @@
+//! Numbers and times as people read them.
+
+use jiff::{SignedDuration, Timestamp};
+
+/// Separates thousands, and never breaks a line.
+const THIN_SPACE: char = '\u{202f}';
+/// Smaller numbers have no separator.
+const SEPARATED_MIN: u64 = 10_000;
+
+/// A count such as `1284` or `28 950`.
+pub(crate) fn count(number: u64) -> String {
+    let digits = number.to_string();
+    if number < SEPARATED_MIN {
+        return digits;
+    }
+    let mut separated = String::with_capacity(digits.len() * 2);
+    for (place, digit) in digits.chars().enumerate() {
+        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+            separated.push(THIN_SPACE);
+        }
+        separated.push(digit);
+    }
+    separated
+}
+
+/// A measured number such as `1284`, `96.5` or `0.02`, which is 0 or more.
+pub(crate) fn number(number: f64) -> String {
+    match number {
+        100.0.. => count(number.round() as u64),
+        1.0.. => format!("{number:.1}"),
+        1e-6.. => format!("{number:.*}", (-number.log10()).ceil() as usize),
+        _ => "0".to_owned(),
+    }
+}
+
+/// A measured share such as `41%` or `2.3%`.
+pub(crate) fn percent(share: f64) -> String {
+    let percent = share * 100.0;
+    if percent >= 10.0 { format!("{percent:.0}%") } else { format!("{}%", number(percent)) }
+}
+
+/// A weight such as `12.5%`, in full.
+pub(crate) fn weight(ppm: u32) -> String {
+    format!("{}%", f64::from(ppm) / 10_000.0)
+}
+
+/// A latency such as `6.2 ms`.
+pub(crate) fn latency(micros: f64) -> String {
+    if micros < 1_000.0 { format!("{micros:.0} µs") } else { format!("{} ms", number(micros / 1_000.0)) }
+}
+
+/// A time such as `14 min`.
+pub(crate) fn duration(time: SignedDuration) -> String {
+    const MINUTE: i64 = 60;
+    const HOUR: i64 = 60 * MINUTE;
+    const DAY: i64 = 24 * HOUR;
+    match time.as_secs().max(0) {
+        seconds @ ..MINUTE => format!("{seconds} s"),
+        seconds @ ..HOUR => format!("{} min", seconds / MINUTE),
+        seconds @ ..DAY => format!("{} h", seconds / HOUR),
+        seconds @ ..172_800 => format!("{} day", seconds / DAY),
+        seconds => format!("{} days", seconds / DAY),
+    }
+}
+
+/// The moment so many microseconds after the Unix epoch. 0 stands for none.
+pub(crate) fn moment(unix_us: u64) -> Option<Timestamp> {
+    let micros = i64::try_from(unix_us).ok().filter(|micros| *micros > 0)?;
+    Timestamp::from_microsecond(micros).ok()
+}
+
+/// A count with its noun, such as `1 node` or `3 nodes`.
+pub(crate) fn several(number: usize, noun: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", count(number as u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_are_separated_from_ten_thousand_on() {
+        let shown = [0, 9_999, 10_000, 28_950, 1_812_400].map(count);
+        assert_eq!(shown, ["0", "9999", "10\u{202f}000", "28\u{202f}950", "1\u{202f}812\u{202f}400"]);
+    }
+
+    #[test]
+    fn numbers_have_the_digits_that_matter() {
+        let shown = [0.0, 0.018, 0.4, 6.24, 96.54, 511.4, 12_345.6].map(number);
+        assert_eq!(shown, ["0", "0.02", "0.4", "6.2", "96.5", "511", "12\u{202f}346"]);
+        assert_eq!([0.0, 0.0002, 0.023, 0.412, 1.0].map(percent), ["0%", "0.02%", "2.3%", "41%", "100%"]);
+        assert_eq!([1_000_000, 125_000, 0].map(weight), ["100%", "12.5%", "0%"]);
+        assert_eq!([850.0, 6_240.0, 24_000.0].map(latency), ["850 µs", "6.2 ms", "24.0 ms"]);
+    }
+
+    #[test]
+    fn times_are_as_exact_as_people_need_them() {
+        let shown = [-5, 59, 840, 10_800, 86_400, 300_000].map(SignedDuration::from_secs).map(duration);
+        assert_eq!(shown, ["0 s", "59 s", "14 min", "3 h", "1 day", "3 days"]);
+        assert_eq!([1, 3].map(|number| several(number, "node")), ["1 node", "3 nodes"]);
+    }
+}

@@ -1,0 +1,152 @@
+//! `/ui/go?q=…` leads to whatever is called so, or lists what has the text in its name.
+
+use axum::Extension;
+use axum::response::{IntoResponse, Redirect, Response};
+use futures::future::join_all;
+use maud::{Markup, html};
+use starling_control::catalog::{KINDS, find_kind};
+use starling_domain::decision::Decision;
+use starling_proto::admin::ListRequest;
+
+use super::admin_client::AdminApi;
+use super::frame::PageRequest;
+use super::view::PageContext;
+use super::{documents, layout, nodes, rollouts, subject};
+
+/// Most names that are listed.
+const SHOWN_MAX: usize = 50;
+
+/// Section of the pages that are about no single thing.
+const PAGE: &str = "page";
+/// Pages besides the list of each kind of resources.
+const PAGES: [&str; 6] = ["models", "rollouts", "nodes", "events", "logs", "query"];
+
+/// Section and name of a page.
+type Destination = (&'static str, String);
+
+/// All places, without those whose list is missing now.
+async fn gather(api: &AdminApi) -> Vec<Destination> {
+    let known = ListRequest { stale: true, ..ListRequest::default() };
+    let resources = join_all(KINDS.iter().map(|kind| api.all_resources(kind.name)));
+    let (models, nodes, rollouts, resources) =
+        tokio::join!(api.list_models(known), nodes::gather(api), rollouts::gather(api), resources,);
+    let models = models.unwrap_or_default().models.into_iter().map(|model| ("models", model.name));
+    let rollouts = rollouts.into_iter().flatten().map(|rollout| ("rollouts", rollout.name));
+    let resources = KINDS
+        .iter()
+        .zip(resources)
+        .flat_map(|(kind, all)| all.into_iter().flatten().map(move |resource| (kind.plural, resource.name)));
+    let nodes = nodes.into_iter().flatten().map(|node| ("nodes", node.id));
+    let pages =
+        PAGES.into_iter().chain(KINDS.iter().map(|kind| kind.plural)).map(|page| (PAGE, page.to_owned()));
+    models.chain(rollouts).chain(resources).chain(nodes).chain(pages).collect()
+}
+
+fn address(place: &Destination, view: &PageContext) -> String {
+    match place {
+        (PAGE, page) if find_kind(page).is_some() => documents::list_address(page, view),
+        (PAGE, page) => view.link(&[page]),
+        (section, name) if find_kind(section).is_some() && !documents::has_pages(section) => {
+            documents::address(section, name, view)
+        }
+        (section, name) => view.link(&[section, name]),
+    }
+}
+
+/// Places with the text in their names. A single one is where the text leads, and so is the only one that is
+/// called exactly so, or with its kind, such as `model/eta`.
+fn found(mut places: Vec<Destination>, text: &str) -> Vec<Destination> {
+    let of_kind =
+        || text.split_once(['/', ' ']).and_then(|(kind, name)| Some((find_kind(kind)?.plural, name)));
+    let named = subject::place(text).or_else(of_kind).map(|(section, name)| (section, name.to_owned()));
+    if let Some(place) = named.filter(|place| places.contains(place)) {
+        return vec![place];
+    }
+    let text = text.to_lowercase();
+    // These are named after their model or alert, which is the better destination.
+    let is_attached = |section: &str| ["captures", "factors", "silences"].contains(&section);
+    let is_called_so = |place: &&Destination| !is_attached(place.0) && place.1.to_lowercase() == text;
+    if places.iter().filter(is_called_so).count() == 1 {
+        places.retain(|place| is_called_so(&place));
+    } else {
+        places.retain(|(_, name)| name.to_lowercase().contains(&text));
+    }
+    places
+}
+
+fn show(text: &str, places: &[Destination], view: &PageContext) -> Markup {
+    html! {
+        div.lead { div {
+            h1 {
+                @if places.is_empty() { "No results" } @else { (places.len()) " results" }
+                " for “" (text) "”"
+            }
+        } }
+        ul.plain {
+            @for place in places.iter().take(SHOWN_MAX) {
+                li { a href=(address(place, view)) { (place.1) } " " span.soft { (place.0) } }
+            }
+        }
+    }
+}
+
+pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Response {
+    let PageRequest { view, api } = &visit;
+    let text = view.parameter("q").trim();
+    if text.parse::<Decision>().is_ok() {
+        return Redirect::to(&view.link(&["decisions", text])).into_response();
+    }
+    let places = found(gather(api).await, text);
+    if let [place] = places.as_slice() {
+        return Redirect::to(&address(place, view)).into_response();
+    }
+    layout::page(view, "Go to", false, &show(text, &places, view)).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_control::tokens::Role;
+
+    use super::*;
+
+    #[test]
+    fn an_exact_name_wins_over_its_parts() {
+        let places = || {
+            let places = [("models", "eta"), ("models", "eta-2"), ("jobs", "Zeta"), ("alerts", "eta-2")];
+            places.map(|(section, name)| (section, name.to_owned())).to_vec()
+        };
+        for (text, count) in [("eta", 1), ("ETA", 1), ("eta-2", 2), ("zet", 1), ("", 4), ("none", 0)] {
+            assert_eq!(found(places(), text).len(), count, "{text}");
+        }
+        for text in ["alert eta-2", "alert/eta-2"] {
+            assert_eq!(found(places(), text), [("alerts", "eta-2".to_owned())]);
+        }
+    }
+
+    #[test]
+    fn every_kind_is_found_and_a_model_wins_over_its_capture() {
+        let places = [("models", "eta"), ("captures", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
+        let places = places.map(|(section, name)| (section, name.to_owned())).to_vec();
+        let view = PageContext::of_test("/ui/go?q=x", Role::Viewer);
+        for (text, expected) in [
+            ("eta", "./models/eta"),
+            ("capture/eta", "./resources/captures?filter=eta"),
+            ("oncall", "./resources/contacts?filter=oncall"),
+            ("tokens", "./resources/tokens"),
+        ] {
+            let found = found(places.clone(), text);
+            assert_eq!(found.iter().map(|place| address(place, &view)).collect::<Vec<_>>(), [expected]);
+        }
+    }
+
+    #[test]
+    fn names_are_text_and_every_place_has_its_address() {
+        let places = [("models", "<b>&\"".to_owned()), (PAGE, "logs".to_owned())];
+        let shown = show("<i>", &places, &PageContext::of_test("/ui/go?q=x", Role::Viewer)).into_string();
+        for part in
+            ["“&lt;i&gt;”", "./models/%3Cb%3E%26%22\">&lt;b&gt;&amp;&quot;</a>", "\"./logs\">logs</a>"]
+        {
+            assert!(shown.contains(part), "{part}: {shown}");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Makes room on a full disk, on which a node could not open its log. Deletes artefacts to which no version
+//! refers, according to the newest snapshot and the events after it.
+
+use std::io;
+use std::path::Path;
+
+use crate::artefacts::ArtefactStore;
+use crate::log::history::{History, HistoryOptions, HistoryRecord};
+use crate::log::snapshots::SnapshotDir;
+use starling_domain::{EntryContext, Event, EventClass, LogIndex, State};
+
+/// Number of events that are read at once.
+const PAGE_EVENTS: usize = 1_000;
+
+/// Does nothing if there is enough room. Logs a failure; the part that needs the room then reports its own
+/// error.
+pub(super) fn free_space_for_log(dir: &Path, artefacts: &ArtefactStore, snapshots: &SnapshotDir) {
+    let make_room = || {
+        if artefacts.is_too_full_to_start()? {
+            tracing::warn!(dir = %dir.display(), "the disk is full; what no version refers to is removed");
+            follow_history(dir, artefacts, snapshots)?;
+            artefacts.free_space_to_start()?;
+        }
+        artefacts.is_too_full_to_start()
+    };
+    match make_room() {
+        Ok(false) => {}
+        Ok(true) => tracing::error!(
+            dir = %dir.display(),
+            "the disk is full, and every model on it is needed; free some space, or give the node a larger disk"
+        ),
+        Err(error) => tracing::error!(dir = %dir.display(), %error, "no room could be made on a full disk"),
+    }
+}
+
+/// Tells the store which versions were added and removed. Entries that are only in the log are not known
+/// here, so an artefact that never had a version may be about to get one.
+fn follow_history(dir: &Path, artefacts: &ArtefactStore, snapshots: &SnapshotDir) -> io::Result<()> {
+    let (mut state, mut next) = match snapshots.load_newest()? {
+        Some(snapshot) => (snapshot.state, snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index) + 1),
+        None => (State::default(), 0),
+    };
+    artefacts.follow(&state.models);
+    let events = History::open(dir.join("history"), HistoryOptions::default())?.view_of(EventClass::Audit);
+    loop {
+        let page = events.read(LogIndex::new(next), PAGE_EVENTS)?;
+        let Some(last) = page.last() else { return Ok(()) };
+        next = last.log_index.get() + 1;
+        for HistoryRecord { log_index, log_time, wall_time, principal, request_id, event, .. } in page {
+            if matches!(event, Event::Model(_)) {
+                let context = EntryContext { log_index, log_time, wall_time, principal, request_id };
+                state.evolve(&context, &event);
+                artefacts.follow(&state.models);
+            }
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Deletes old telemetry, and artefacts to which no version refers, at intervals.
+
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::task::spawn_blocking;
+
+use crate::artefacts::ArtefactStore;
+use crate::consensus::state_machine::{Applied, SharedHistory, lock};
+use starling_domain::{LogIndex, WallTime};
+
+const INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// Runs until it is aborted. Begins once all entries up to `own_log_end` are applied, since an earlier state
+/// may lack versions that are needed. Logs a failure and tries again at the next interval.
+pub(super) async fn run(
+    applied: Applied,
+    own_log_end: LogIndex,
+    history: SharedHistory,
+    artefacts: ArtefactStore,
+) {
+    let mut newest = applied.watch();
+    if newest.wait_for(|applied| applied.index >= own_log_end).await.is_err() {
+        return;
+    }
+    let mut clock = tokio::time::interval(INTERVAL);
+    loop {
+        let state = newest.borrow_and_update().state.clone();
+        artefacts.follow(&state.models);
+        tokio::select! {
+            changed = newest.changed() => if changed.is_err() { return },
+            _ = clock.tick() => {
+                // The panic is logged, and the next round begins afresh.
+                let cleaning = clean(state.cluster.wall_time, &history, &artefacts);
+                let _ = AssertUnwindSafe(cleaning).catch_unwind().await;
+            }
+        }
+    }
+}
+
+async fn clean(now: WallTime, history: &SharedHistory, artefacts: &ArtefactStore) {
+    let history = history.clone();
+    match spawn_blocking(move || lock(&history).expire(now)).await {
+        Ok(Ok(removed)) if removed.is_empty() => {}
+        Ok(Ok(removed)) => tracing::info!(?removed, "removed history segments past their retention"),
+        Ok(Err(error)) => tracing::warn!(%error, "old history segments could not be removed"),
+        Err(error) => tracing::error!(%error, "removing old history segments panicked"),
+    }
+    match artefacts.collect_garbage().await {
+        Ok(0) => {}
+        Ok(removed) => tracing::info!(removed, "removed artefacts that no version refers to"),
+        Err(error) => tracing::warn!(%error, "unused artefacts could not be removed"),
+    }
+}

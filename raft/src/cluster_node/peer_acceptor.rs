@@ -1,0 +1,154 @@
+//! Sorts the connections to the peer port by their first byte: HTTP/2 goes to the server of the peer
+//! services, and connections of forwarded predictions go to the data plane. Both use one port, so that a
+//! broken link between two nodes cuts both.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::peers::peer_stream::PeerStream;
+use crate::peers::tls::PeerTls;
+
+/// First bytes of a connection of forwarded predictions. The first of them differs from those of HTTP/2's
+/// preface and of TLS. A node that does not know the mark closes the connection.
+pub const FORWARDING_MARK: [u8; 19] = *b"starling-forward/1\n";
+
+/// Receives the connections of forwarded predictions, with the mark still unread. If nobody receives them,
+/// they are closed, and the caller forwards by an ordinary call.
+pub type ForwardingAcceptor = mpsc::Sender<TcpStream>;
+
+/// Connections of the peer services.
+type Http2 = mpsc::Sender<std::io::Result<PeerStream>>;
+
+/// First byte of a TLS connection.
+const TLS_MARK: u8 = 0x16;
+/// Most connections that may wait for their first byte. Further ones are closed at once.
+const SILENT_MAX: usize = 1024;
+/// A connection that sends nothing for this long is closed.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Pause after an accept that failed, most likely because too many files are open.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The destinations of accepted connections, and the keys to check them.
+#[derive(Clone)]
+pub(super) struct PeerAcceptor {
+    pub(super) forwarding: Option<ForwardingAcceptor>,
+    pub(super) tls: PeerTls,
+}
+
+/// Accepts connections until the HTTP/2 server has stopped.
+pub(super) async fn sort(listener: TcpListener, http2: Http2, door: PeerAcceptor) {
+    let silent = Arc::new(Semaphore::new(SILENT_MAX));
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted.and_then(|(stream, _)| {
+                stream.set_nodelay(true)?;
+                Ok(stream)
+            }),
+            () = http2.closed() => return,
+        };
+        let stream = match accepted {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::warn!(%error, "a connection on the peer port was not accepted");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        let Ok(seat) = Arc::clone(&silent).try_acquire_owned() else {
+            tracing::warn!(limit = SILENT_MAX, "too many silent connections on the peer port; one is closed");
+            continue;
+        };
+        let (http2, door) = (http2.clone(), door.clone());
+        tokio::spawn(async move {
+            let _seat = seat;
+            if tokio::time::timeout(SILENCE_MAX, door.take(stream, &http2)).await.is_err() {
+                tracing::debug!("a connection on the peer port is closed: it says nothing");
+            }
+        });
+    }
+}
+
+impl PeerAcceptor {
+    async fn take(&self, stream: tokio::net::TcpStream, http2: &Http2) {
+        let mut first = [0];
+        if !matches!(stream.peek(&mut first).await, Ok(1)) {
+            return;
+        }
+        let is_tls = first[0] == TLS_MARK && !self.tls.is_off();
+        if !is_tls && !self.tls.accepts_plain() {
+            return tracing::debug!("a connection on the peer port is closed: it does not know the secret");
+        }
+        if is_tls {
+            match self.tls.accept(stream).await {
+                Ok(stream) => drop(http2.send(Ok(stream)).await),
+                Err(error) => tracing::debug!(%error, "a connection on the peer port is refused"),
+            }
+            return;
+        }
+        if first[0] != FORWARDING_MARK[0] {
+            // An error means that the server is stopping.
+            let _ = http2.send(Ok(PeerStream::Open(stream))).await;
+            return;
+        }
+        let taken =
+            self.forwarding.as_ref().zip(stream.into_std().ok()).map(|(door, stream)| door.try_send(stream));
+        if !matches!(taken, Some(Ok(()))) {
+            tracing::debug!("a connection of forwarded predictions is closed: no data plane takes it");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    async fn dial(first: &[u8], forwarding: Option<ForwardingAcceptor>) -> (tokio::net::TcpStream, Accepted) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(sort(listener, sender, PeerAcceptor { forwarding, tls: PeerTls::default() }));
+        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        stream.write_all(first).await.unwrap();
+        (stream, receiver)
+    }
+
+    type Accepted = mpsc::Receiver<std::io::Result<PeerStream>>;
+
+    #[tokio::test]
+    async fn http2_goes_to_the_server_with_every_byte() {
+        let (_stream, mut http2) = dial(b"PRI * HTTP/2.0", None).await;
+        let mut taken = tokio::time::timeout(PATIENCE, http2.recv()).await.unwrap().unwrap().unwrap();
+        let mut read = [0; 14];
+        taken.read_exact(&mut read).await.unwrap();
+        assert_eq!(&read, b"PRI * HTTP/2.0");
+    }
+
+    #[tokio::test]
+    async fn a_connection_of_forwarded_predictions_goes_to_the_data_plane_with_its_mark() {
+        let (door, mut taken) = mpsc::channel(1);
+        let (_stream, _http2) = dial(&FORWARDING_MARK, Some(door)).await;
+        let taken = tokio::time::timeout(PATIENCE, taken.recv()).await.unwrap().unwrap();
+        let mut read = [0; FORWARDING_MARK.len()];
+        tokio::net::TcpStream::from_std(taken).unwrap().read_exact(&mut read).await.unwrap();
+        assert_eq!(read, FORWARDING_MARK);
+    }
+
+    #[tokio::test]
+    async fn where_no_data_plane_takes_it_it_is_closed() {
+        let (mut stream, _http2) = dial(&FORWARDING_MARK, None).await;
+        let mut nothing = Vec::new();
+        // The connection is closed or reset. In both cases nothing was sent.
+        let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut nothing)).await.unwrap();
+        assert!(nothing.is_empty());
+    }
+}

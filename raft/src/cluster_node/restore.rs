@@ -1,0 +1,285 @@
+//! Creates a new cluster of one node from a backup. The members in the backup's state are gone, so they are
+//! removed and this node joins in their place. This is done by entries that no quorum has voted for, but that
+//! are in the history like all others.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use openraft::{BasicNode, Membership};
+use starling_proto::peer;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+use uuid::Uuid;
+
+use super::backup::{END_NAME, SNAPSHOT_NAME};
+use super::{ClusterNodeConfig, StartError, data_dir};
+use crate::artefacts::ArtefactStore;
+use crate::atomic_file;
+use crate::consensus::wire::{SnapshotMeta, StoredMembership, log_id_from_wire};
+use crate::log::history::{History, HistoryOptions, HistoryRecord};
+use crate::log::log_store::{self, LogStoreOptions};
+use crate::log::snapshots::{Snapshot, SnapshotDir};
+use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
+use starling_domain::{
+    ArtefactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
+    Principal, Rejection, RequestId, State, WallTime,
+};
+
+/// File in the data directory with the index of the last entry that webhooks were told about.
+pub const NOTIFIED_FILE: &str = "webhooks-told";
+/// Folder in the data directory that exists while a restore is unfinished.
+const UNFINISHED: &str = "restoring";
+/// Folders that are created anew after an interrupted restore. Model files are checked and may stay.
+const MADE_ANEW: [&str; 3] = ["log", "history", "snapshots"];
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Refuses to start a node on a data directory whose restore was interrupted.
+pub(super) fn check_finished(data_dir: &Path) -> Result<(), StartError> {
+    if !data_dir.join(UNFINISHED).exists() {
+        return Ok(());
+    }
+    let reason =
+        "a restore was interrupted here; start again with the same --restore, or with an empty directory";
+    Err(StartError::Refused(format!("data directory {}: {reason}", data_dir.display())))
+}
+
+/// Fills an empty data directory like that of a returning member. A directory that already belongs to a
+/// member is left as it is, because a restarted node gets the same flags again.
+pub(super) async fn restore(
+    backup: &Path,
+    config: &ClusterNodeConfig,
+    log: LogStoreOptions,
+) -> Result<(), StartError> {
+    let dir = &config.data_dir;
+    let _lock = data_dir::lock(dir)?;
+    let refused = |reason: String| StartError::Refused(format!("--restore {}: {reason}", backup.display()));
+    let unusable = |error: io::Error| refused(error.to_string());
+    let unfinished = dir.join(UNFINISHED);
+    if unfinished.exists() {
+        clear(dir).map_err(unusable)?;
+    } else if dir.join(IDENTITY_FILE).exists() && IdentityStore::open(dir)?.current().cluster_id.is_some() {
+        tracing::info!("this node is a member already; --restore is passed over");
+        return Ok(());
+    } else if dir.join(MADE_ANEW[0]).exists() {
+        return Err(refused(format!("{} is not empty", dir.display())));
+    }
+    fs::create_dir_all(&unfinished).map_err(unusable)?;
+    let artefacts =
+        ArtefactStore::open(dir, config.max_artefact_bytes).map_err(|error| refused(error.to_string()))?;
+    let (file, runtime) = (backup.to_owned(), Handle::current());
+    let unpacked = spawn_blocking(move || unpack(&file, &unfinished, &artefacts, &runtime)).await;
+    unpacked.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
+
+    let identity = IdentityStore::open(dir)?;
+    let cluster_id = ClusterId::new(Uuid::new_v4());
+    let joining = MemberCommand::Join {
+        node_uuid: identity.current().node_uuid,
+        addresses: config.addresses.clone(),
+        labels: config.labels.clone(),
+        max_feature_level: config.max_feature_level,
+        starling_version: config.starling_version.clone(),
+    };
+    let (folder, address) = (dir.clone(), config.addresses.peer.clone());
+    let founded = spawn_blocking(move || found_anew(&folder, cluster_id, joining, address)).await;
+    let founded = founded.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
+
+    let log = log_store::open(&dir.join("log"), log).map_err(|error| refused(error.to_string()))?;
+    log.store.set_marker(cluster_id).await.map_err(unusable)?;
+    log.store.close().await.map_err(unusable)?;
+    // The old cluster has already told webhooks about its events.
+    let told = |mut file: &File| write!(file, "{}", founded.log_index.get());
+    atomic_file::replace(&dir.join(NOTIFIED_FILE), told).map_err(unusable)?;
+    identity.enter(cluster_id, founded.node_id)?;
+    fs::remove_dir_all(dir.join(UNFINISHED)).map_err(unusable)?;
+    tracing::warn!(
+        cluster = %cluster_id,
+        node = %founded.node_id,
+        log_index = %founded.log_index,
+        "founded a new cluster from a backup; whatever is left of the old one is no part of it"
+    );
+    Ok(())
+}
+
+fn clear(dir: &Path) -> io::Result<()> {
+    for folder in MADE_ANEW.map(|name| dir.join(name)).into_iter().filter(|folder| folder.exists()) {
+        fs::remove_dir_all(folder)?;
+    }
+    match fs::remove_file(dir.join(IDENTITY_FILE)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Moves model files to the artefact store and all other files to `folder`. Blocks.
+fn unpack(backup: &Path, folder: &Path, artefacts: &ArtefactStore, runtime: &Handle) -> io::Result<()> {
+    let mut archive = tar::Archive::new(File::open(backup)?);
+    let mut is_complete = false;
+    for entry in archive.entries()? {
+        let mut entry = entry.map_err(|error| {
+            io::Error::other(format!("it is cut off, or no backup: take another backup ({error})"))
+        })?;
+        let name = entry.path()?.to_string_lossy().into_owned();
+        // All names in a backup have this form. Another path could lead out of the folder.
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+        if !is_plain || name.starts_with('.') {
+            return Err(io::Error::other(format!("'{name}' is in no backup of Starling")));
+        }
+        match name.parse::<ArtefactDigest>() {
+            Ok(digest) => {
+                let kept = keep(&mut entry, digest, artefacts, runtime);
+                kept.map_err(|error| {
+                    io::Error::other(format!(
+                        "model file {digest} is not whole: take another backup ({error})"
+                    ))
+                })?;
+            }
+            Err(_) => drop(io::copy(&mut entry, &mut File::create(folder.join(&name))?)?),
+        }
+        is_complete |= name == END_NAME;
+    }
+    if is_complete { Ok(()) } else { Err(io::Error::other("it is cut off: take another backup")) }
+}
+
+fn keep(
+    file: &mut impl Read,
+    digest: ArtefactDigest,
+    artefacts: &ArtefactStore,
+    runtime: &Handle,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let mut upload = runtime.block_on(artefacts.upload(0))?;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    loop {
+        let length = file.read(&mut chunk)?;
+        if length == 0 {
+            break;
+        }
+        runtime.block_on(upload.write(Bytes::copy_from_slice(&chunk[..length])))?;
+    }
+    runtime.block_on(upload.keep(Some(digest)))?;
+    Ok(())
+}
+
+/// The state of the new cluster, with the events that led to it.
+struct Founded {
+    state: State,
+    events: Vec<HistoryRecord>,
+    node_id: NodeId,
+    log_index: LogIndex,
+}
+
+/// Writes the history and the snapshot. Blocks.
+fn found_anew(
+    dir: &Path,
+    cluster_id: ClusterId,
+    joining: MemberCommand,
+    address: String,
+) -> io::Result<Founded> {
+    let unfinished = dir.join(UNFINISHED);
+    let Snapshot { meta, state, segments } = Snapshot::read(&unfinished.join(SNAPSHOT_NAME))?;
+    let mut history = History::open(dir.join("history"), HistoryOptions::default())?;
+    for segment in &segments {
+        history.import_segment(segment, &unfinished.join(&segment.name))?;
+    }
+    let last = LogIndex::new(meta.last_log_id.map_or(0, |log_id| log_id.index));
+    let founded = refound(state, last, cluster_id, joining, now()).map_err(io::Error::other)?;
+    history.append(&founded.events)?;
+    history.seal()?;
+    // The entry has term 0, so that all entries of a later leader come after it.
+    let log_id = log_id_from_wire(&peer::LogId { term: 0, node_id: 0, index: founded.log_index.get() });
+    let alone = BTreeMap::from([(founded.node_id.get(), BasicNode { addr: address })]);
+    let membership =
+        Membership::new(vec![alone.keys().copied().collect()], alone).map_err(io::Error::other)?;
+    let last_membership = StoredMembership::new(Some(log_id), membership);
+    let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership };
+    let snapshots = SnapshotDir::open(&dir.join("snapshots"))?;
+    snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments: history.segments() })?;
+    Ok(founded)
+}
+
+fn now() -> WallTime {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    WallTime::from_unix_micros(since.as_micros() as u64)
+}
+
+/// Applies the entries that turn a state into that of a new cluster with one node.
+fn refound(
+    mut state: State,
+    last: LogIndex,
+    cluster_id: ClusterId,
+    joining: MemberCommand,
+    wall_time: WallTime,
+) -> Result<Founded, Rejection> {
+    let gone: Vec<NodeId> = state.members.iter().map(|member| member.node_id).collect();
+    let mut context = EntryContext {
+        log_index: LogIndex::new(last.get() + 1),
+        log_time: state.cluster.log_time,
+        wall_time,
+        principal: Principal::named("restore"),
+        request_id: RequestId::new(Uuid::now_v7()),
+    };
+    // This event is applied directly. The command would be refused, because the state already has a cluster.
+    let founding = Event::Cluster(ClusterEvent::ClusterFounded { cluster_id });
+    state.evolve(&context, &founding);
+    let mut events = vec![HistoryRecord::new(&context, founding)];
+    let removals = gone.into_iter().map(|node_id| MemberCommand::Remove { node_id });
+    let mut node_id = None;
+    for command in [joining].into_iter().chain(removals).map(Command::Member) {
+        context.log_index = LogIndex::new(context.log_index.get() + 1);
+        context.request_id = RequestId::new(Uuid::now_v7());
+        let (happened, outcome) = state.apply(&context, &command);
+        node_id = node_id.or(outcome?.created);
+        events.extend(happened.into_iter().map(|event| HistoryRecord::new(&context, event)));
+    }
+    let node_id = NodeId::new(node_id.unwrap_or_default());
+    Ok(Founded { state, events, node_id, log_index: context.log_index })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+    use super::*;
+    use starling_domain::{Addresses, ClusterCommand, FeatureLevel, NodeUuid};
+
+    fn join(number: u128) -> MemberCommand {
+        MemberCommand::Join {
+            node_uuid: NodeUuid::new(Uuid::from_u128(number)),
+            addresses: Addresses::default(),
+            labels: BTreeMap::new(),
+            max_feature_level: FeatureLevel::new(8),
+            starling_version: String::new(),
+        }
+    }
+
+    #[test]
+    fn one_new_member_takes_the_place_of_all_and_the_history_says_so() {
+        let (old, new) = (ClusterId::new(Uuid::from_u128(1)), ClusterId::new(Uuid::from_u128(2)));
+        let mut state = State::default();
+        let found = Command::Cluster(ClusterCommand::Found { cluster_id: old });
+        let commands = [found, Command::Member(join(1)), Command::Member(join(2))];
+        for (index, command) in commands.iter().enumerate() {
+            let context = EntryContext {
+                log_index: LogIndex::new(index as u64 + 1),
+                log_time: state.cluster.log_time,
+                wall_time: WallTime::from_unix_micros(1),
+                principal: Principal::local(),
+                request_id: RequestId::new(Uuid::from_u128(index as u128)),
+            };
+            state.apply(&context, command).1.unwrap();
+        }
+        let before = state.clone();
+        let founded = refound(state, LogIndex::new(40), new, join(3), WallTime::from_unix_micros(2)).unwrap();
+        assert_eq!((founded.node_id, founded.log_index), (NodeId::new(1_042), LogIndex::new(44)));
+        assert_eq!(founded.state.cluster.id, Some(new));
+        let members: Vec<NodeId> = founded.state.members.iter().map(|member| member.node_id).collect();
+        assert_eq!(members, [founded.node_id]);
+        assert!(founded.state.members.was_removed(NodeId::new(1_000)), "its id is never used again");
+        let kinds: Vec<&str> = founded.events.iter().map(|record| record.event.kind()).collect();
+        assert_eq!(kinds, ["ClusterFounded", "NodeJoined", "NodeRemoved", "NodeRemoved"]);
+        assert_eq!(before.cluster.feature_level, founded.state.cluster.feature_level);
+    }
+}

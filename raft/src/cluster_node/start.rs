@@ -1,0 +1,471 @@
+//! Starts a member from its data directory, step by step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::{BasicNode, Raft};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tonic::service::Routes;
+use uuid::Uuid;
+
+use super::peer_acceptor::PeerAcceptor;
+use super::peer_server::PeerServer;
+use super::watchdog::{self, Watchdog};
+use super::{ClusterNode, ClusterNodeConfig, Condition, Fatal, FatalKind, StartError, model_files, restore};
+use crate::artefacts::ArtefactPeers;
+use crate::cluster_node::housekeeping::run;
+use crate::cluster_node::storage::Storage;
+use crate::consensus::network::RaftNetwork;
+use crate::consensus::proposals::PROPOSALS_IN_FLIGHT_MAX;
+use crate::consensus::raft_config::{RaftTiming, openraft_config};
+use crate::consensus::raft_service::{RaftService, ServiceDeps};
+use crate::consensus::raft_status;
+use crate::consensus::raft_status::{LeaderContact, LostQuorum};
+use crate::consensus::raft_types::TypeConfig;
+use crate::consensus::stale_disk::{Acknowledgements, StaleDiskState};
+use crate::consensus::state_machine::{Applied, StateMachine};
+use crate::consensus::{Consensus, Core, heartbeats};
+use crate::gossip::{Gossip, GossipConfig, GossipEnd};
+use crate::health::monitor::HealthMonitor;
+use crate::log::log_store::LogStoreOptions;
+use crate::membership::admission::{LogAdmission, REMOVED};
+use crate::membership::bootstrap;
+use crate::membership::bootstrap::BootstrapOutcome;
+use crate::membership::bootstrap::decision::BootstrapConfig;
+use crate::membership::identity::{ClusterRole, IdentityStore};
+use crate::membership::join;
+use crate::membership::join::{Introduction, JoinError};
+use crate::membership::membership_service::MembershipService;
+use crate::membership::{self, AutopilotConfig};
+use crate::peers::peer_gate::OwnIdentity;
+use crate::peers::{PeerChannel, PeerIdentity, PeerUnavailable, Peers};
+use starling_domain::members::FOUNDER_NODE_ID;
+use starling_domain::{ClusterCommand, ClusterId, Command, MemberCommand, NodeId, Principal, RequestId};
+
+/// The founder is alone, so its first commands wait only for its own disk.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause between two checks of which nodes should vote.
+const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause between two reports of this node's condition to the other nodes.
+const CONDITION_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time without a quorum after which a node asks whether it is still a member.
+const CUT_OFF_ANNOUNCE_PAUSE: Duration = Duration::from_secs(15);
+
+type RaftCore = Raft<TypeConfig, StateMachine>;
+
+pub(super) async fn start(
+    config: ClusterNodeConfig,
+    log_options: LogStoreOptions,
+    peer_services: Routes,
+    on_listening: Box<dyn FnOnce() + Send + '_>,
+) -> Result<ClusterNode, StartError> {
+    let timing = timing_of(&config);
+    let raft_config = openraft_config(&timing).map_err(|error| StartError::Refused(error.to_string()))?;
+    if let Some(backup) = &config.restore {
+        restore::restore(backup, &config, log_options.clone()).await?;
+    }
+    restore::check_finished(&config.data_dir)?;
+    let storage = Storage::open(&config, log_options).await?;
+    let role = storage.identity.role(storage.log.store.marker())?;
+
+    let watchdog = Watchdog::new();
+    let own = OwnIdentity::default();
+    let raft_service = RaftService::default();
+    let membership_service = MembershipService::new(
+        storage.identity.clone(),
+        storage.log.store.marker(),
+        config.bootstrap_expect,
+        config.addresses.peer.clone(),
+    );
+    let services = peer_services
+        .add_service(raft_service.server())
+        .add_service(membership_service.server())
+        .add_service(storage.artefacts.server());
+    let listener = config.peer_listener.try_clone().map_err(other)?;
+    let door = PeerAcceptor { forwarding: config.forwarding.clone(), tls: config.tls.clone() };
+    let server = PeerServer::start(listener, services, door, own.clone(), &watchdog).map_err(other)?;
+    on_listening();
+
+    let seat = take_seat(&config, &storage, role).await?;
+    let identity = PeerIdentity { cluster_id: seat.cluster_id, node_id: seat.node_id };
+    tracing::info!(cluster = %seat.cluster_id, node = %seat.node_id, entry = ?seat.entry, "takes its seat");
+    let gossip = Arc::new(start_gossip(&config, &storage, &seat));
+    let peers = Peers::new(identity, config.tls.clone(), gossip.live(), storage.applied.watch());
+    for (member, address) in &seat.members {
+        peers.learn_address(*member, address);
+    }
+    let _ = own.set(identity);
+
+    let Storage {
+        data_dir,
+        identity: identity_store,
+        log,
+        history,
+        snapshots,
+        state_machine,
+        applied,
+        artefacts,
+    } = storage;
+    let own_log_end = log.store.last_index();
+    let acknowledged = Acknowledgements::default();
+    let lost_quorum = LostQuorum::default();
+    let network = RaftNetwork {
+        peers: peers.clone(),
+        acknowledged: acknowledged.clone(),
+        lost_quorum: lost_quorum.clone(),
+        log: log.store.clone(),
+    };
+    let raft =
+        Raft::new(seat.node_id.get(), raft_config, network, log.store.clone(), state_machine).await.map_err(
+            |fatal| StartError::Other(format!("the Raft core cannot start from what is on disk: {fatal}")),
+        )?;
+    let (contact, stale_disk) = (LeaderContact::default(), StaleDiskState::default());
+    let consensus = Consensus::new(Core {
+        raft: raft.clone(),
+        identity,
+        boot: identity_store.current().boot,
+        applied: applied.clone(),
+        status: raft_status::follow(
+            &raft,
+            contact.clone(),
+            lost_quorum,
+            applied.clone(),
+            timing.lease(),
+            &watchdog,
+        ),
+        peers: peers.clone(),
+        timing,
+        in_flight: Semaphore::new(PROPOSALS_IN_FLIGHT_MAX),
+    });
+    let health = HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other)?;
+    raft_service.begin(ServiceDeps {
+        consensus: consensus.clone(),
+        contact,
+        stale_disk: stale_disk.clone(),
+        health: health.clone(),
+        snapshots: snapshots.clone(),
+        history: history.clone(),
+    });
+    let admission = Arc::new(LogAdmission::new(consensus.clone()));
+    membership_service.enter(seat.cluster_id, seat.node_id, admission, gossip.inlet());
+    artefacts.connect(Arc::new(PeerSource { consensus: consensus.clone(), peers: peers.clone() }));
+    if seat.entry == Entry::Founder {
+        found(&raft, &consensus, &identity_store, &config).await?;
+    }
+
+    let autopilot_config = AutopilotConfig {
+        voters_max: config.voters_max,
+        dead_after: config.dead_after,
+        forget_after: config.forget_after,
+        interval: AUTOPILOT_INTERVAL,
+    };
+    let autopilot = membership::start(
+        &config.data_dir,
+        raft.clone(),
+        consensus.clone(),
+        health.clone(),
+        acknowledged,
+        autopilot_config,
+    );
+    let condition = Arc::new(Condition::default());
+    let tasks = vec![
+        watchdog.watch(watchdog::raft_has_died(raft)),
+        watchdog.watch(watchdog::log_has_failed(log.fatal)),
+        watchdog.watch(gossip_has_ended(gossip.clone())),
+        watchdog.watch(was_removed(consensus.clone(), condition.clone())),
+        watchdog.spawn("the leader's heartbeats", heartbeats::send(consensus.clone())),
+        tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artefacts.clone())),
+        watchdog.spawn("the health checks", health.clone().run()),
+        announce(&config, &identity_store, &consensus, seat.entry, &watchdog),
+        watchdog.watch(async move { stale_disk.unrecoverable().await.map(Fatal::transient) }),
+        watchdog.spawn(
+            "what tells the others how this node is",
+            report_condition(gossip.clone(), applied.clone(), condition.clone()),
+        ),
+        tokio::spawn(run(applied, own_log_end, history.clone(), artefacts.clone())),
+    ];
+    Ok(ClusterNode {
+        consensus,
+        artefacts,
+        peers,
+        history,
+        snapshots,
+        condition,
+        health,
+        watchdog,
+        gossip,
+        server,
+        log: log.store,
+        autopilot,
+        tasks,
+        data_dir,
+    })
+}
+
+/// The place of this node in its cluster, and the way it got there.
+struct Membership {
+    cluster_id: ClusterId,
+    node_id: NodeId,
+    entry: Entry,
+    /// Members with their addresses, as known to the node that admitted this one.
+    members: BTreeMap<NodeId, String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    Founder,
+    Newcomer,
+    Returning,
+}
+
+/// Founds or joins a cluster if this node belongs to none. The log's marker is durable before the identity
+/// names the cluster.
+async fn take_seat(
+    config: &ClusterNodeConfig,
+    storage: &Storage,
+    role: ClusterRole,
+) -> Result<Membership, StartError> {
+    let founder = |cluster_id| Membership {
+        cluster_id,
+        node_id: FOUNDER_NODE_ID,
+        entry: Entry::Founder,
+        members: BTreeMap::new(),
+    };
+    let seat = match role {
+        ClusterRole::Member { cluster_id, node_id } => {
+            return Ok(Membership { cluster_id, node_id, entry: Entry::Returning, members: BTreeMap::new() });
+        }
+        ClusterRole::Founder { cluster_id } => founder(cluster_id),
+        ClusterRole::Stranger { bound_for } => {
+            let settings = BootstrapConfig {
+                seeds: config.join.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect(),
+                expect: config.bootstrap_expect,
+                own_address: config.addresses.peer.clone(),
+            };
+            let introduction = introduction_of(config);
+            match bootstrap::begin(&storage.identity, bound_for, &settings, &introduction, &config.tls)
+                .await?
+            {
+                BootstrapOutcome::Found { cluster_id } => founder(cluster_id),
+                BootstrapOutcome::Join(admitted) => Membership {
+                    cluster_id: admitted.cluster_id,
+                    node_id: admitted.node_id,
+                    entry: Entry::Newcomer,
+                    members: admitted.members,
+                },
+            }
+        }
+    };
+    storage.log.store.set_marker(seat.cluster_id).await.map_err(other)?;
+    let (identity, cluster_id, node_id) = (storage.identity.clone(), seat.cluster_id, seat.node_id);
+    spawn_blocking(move || identity.enter(cluster_id, node_id)).await.map_err(other)??;
+    Ok(seat)
+}
+
+fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, seat: &Membership) -> Gossip {
+    let identity = storage.identity.current();
+    let applied = storage.applied.state();
+    let members = applied.state.members.iter().map(|member| member.addresses.peer.clone());
+    let known: BTreeSet<String> =
+        config.join.iter().cloned().chain(seat.members.values().cloned()).chain(members).collect();
+    let (applied, own) = (storage.applied.clone(), config.addresses.peer.clone());
+    let by_the_log = move || {
+        let members = applied.state();
+        let members = members.state.members.iter().map(|member| member.addresses.peer.clone());
+        members.filter(|address| *address != own).collect()
+    };
+    let gossip = GossipConfig {
+        cluster_id: seat.cluster_id,
+        node_id: seat.node_id,
+        node_uuid: identity.node_uuid,
+        generation: identity.gossip_generation,
+        addresses: config.addresses.clone(),
+        seeds: known.into_iter().filter(|address| *address != config.addresses.peer).collect(),
+        members: Arc::new(by_the_log),
+        interval: config.gossip_interval,
+        tls: config.tls.clone(),
+    };
+    Gossip::start(gossip)
+}
+
+/// Founds a cluster of one. Every step may be repeated, because a start that was interrupted here runs it
+/// again.
+async fn found(
+    raft: &RaftCore,
+    consensus: &Consensus,
+    identity: &IdentityStore,
+    config: &ClusterNodeConfig,
+) -> Result<(), StartError> {
+    let is_initialised = raft.is_initialized().await.map_err(other)?;
+    if !is_initialised {
+        let addr = config.addresses.peer.clone();
+        let alone = BTreeMap::from([(FOUNDER_NODE_ID.get(), BasicNode { addr })]);
+        raft.initialize(alone).await.map_err(other)?;
+    }
+    let Introduction { addresses, labels, max_feature_level, starling_version } = introduction_of(config);
+    let node_uuid = identity.current().node_uuid;
+    let commands = [
+        Command::Cluster(ClusterCommand::Found { cluster_id: consensus.cluster_id() }),
+        Command::Member(MemberCommand::Join {
+            node_uuid,
+            addresses,
+            labels,
+            max_feature_level,
+            starling_version,
+        }),
+    ];
+    for command in commands {
+        let request_id = RequestId::new(Uuid::now_v7());
+        let principal = Principal::node(FOUNDER_NODE_ID);
+        consensus.propose(&principal, request_id, command, FOUNDING_TIMEOUT).await.map_err(other)?;
+    }
+    let identity = identity.clone();
+    spawn_blocking(move || identity.founded()).await.map_err(other)??;
+    tracing::info!(cluster = %consensus.cluster_id(), "founded the cluster");
+    Ok(())
+}
+
+/// Tells the cluster the current addresses of a returning member, until a member has accepted them. Does so again
+/// whenever the node is cut off, because a node that was removed meanwhile gets no log that would tell it.
+fn announce(
+    config: &ClusterNodeConfig,
+    identity: &IdentityStore,
+    consensus: &Consensus,
+    entry: Entry,
+    watchdog: &Watchdog,
+) -> JoinHandle<()> {
+    let (peers, mut status) = (&consensus.core().peers, consensus.watch_status());
+    let request = introduction_of(config).returning(
+        identity.current().node_uuid,
+        consensus.cluster_id(),
+        consensus.node_id(),
+    );
+    let (own, seeds) = (config.addresses.peer.clone(), config.join.clone());
+    let (consensus, live, tls) = (consensus.clone(), peers.live(), config.tls.clone());
+    // Addresses may be given to other machines, so a node at an address from the log may belong to another
+    // cluster. This node is lost only if it was told to join at that address and hears no other node.
+    let (told, heard) = (seeds.clone(), peers.live());
+    let is_lost =
+        move |address: &str| told.iter().any(|seed| seed.as_str() == address) && heard.borrow().len() <= 1;
+    let addresses = move || {
+        let live: Vec<String> = live.borrow().values().map(|peer| peer.addresses.peer.clone()).collect();
+        let applied = consensus.applied();
+        let members = applied.state.members.iter().map(|member| member.addresses.peer.clone());
+        // A node that has the log asks itself first, since it is the nearest member.
+        let mut addresses = vec![own.clone()];
+        addresses.extend(live.into_iter().chain(seeds.iter().cloned()).chain(members));
+        let mut seen = BTreeSet::new();
+        addresses.retain(|address| seen.insert(address.clone()));
+        addresses
+    };
+    watchdog.watch(async move {
+        let refusal = |answer: Result<_, JoinError>| match answer {
+            Err(JoinError::Refused(reason)) => {
+                // The peer protocol has no code for this refusal, and older nodes could not send one.
+                let kind = if reason.contains(REMOVED) { FatalKind::Removed } else { FatalKind::Permanent };
+                Some(Fatal { reason: format!("the cluster refuses this node: {reason}"), kind })
+            }
+            Ok(_) | Err(JoinError::Unavailable(_)) => None,
+        };
+        if entry == Entry::Returning
+            && let Some(fatal) = refusal(join::announce(request.clone(), &tls, &addresses, is_lost).await)
+        {
+            return Some(fatal);
+        }
+        while status.wait_for(|status| !status.has_quorum).await.is_ok() {
+            let asked = async {
+                tokio::time::sleep(CUT_OFF_ANNOUNCE_PAUSE).await;
+                refusal(join::announce(request.clone(), &tls, &addresses, |_| false).await)
+            };
+            let has_quorum = async { status.wait_for(|status| status.has_quorum).await.is_ok() };
+            tokio::select! {
+                fatal = asked => if fatal.is_some() { return fatal },
+                _ = has_quorum => {}
+            }
+        }
+        None
+    })
+}
+
+async fn gossip_has_ended(gossip: Arc<Gossip>) -> Option<Fatal> {
+    Some(match gossip.fatal().await {
+        GossipEnd::Failed(reason) => Fatal::transient(reason),
+        GossipEnd::Usurped(reason) => Fatal::permanent(reason),
+    })
+}
+
+async fn was_removed(consensus: Consensus, condition: Arc<Condition>) -> Option<Fatal> {
+    membership::removed(&consensus).await;
+    if condition.is_leaving.load(Ordering::Relaxed) {
+        return None;
+    }
+    let reason = format!(
+        "node {} was removed from cluster {}; to let this machine in again, start it with an empty data directory and --join",
+        consensus.node_id(),
+        consensus.cluster_id(),
+    );
+    Some(Fatal { reason, kind: FatalKind::Removed })
+}
+
+async fn report_condition(gossip: Arc<Gossip>, applied: Applied, condition: Arc<Condition>) {
+    let mut clock = tokio::time::interval(CONDITION_INTERVAL);
+    loop {
+        clock.tick().await;
+        let load = condition.load.load(Ordering::Relaxed);
+        let ready = condition.ready.load(Ordering::Relaxed);
+        gossip.publish(applied.state().index.get(), load, ready);
+    }
+}
+
+struct PeerSource {
+    consensus: Consensus,
+    peers: Peers,
+}
+
+impl ArtefactPeers for PeerSource {
+    fn this_node(&self) -> NodeId {
+        self.consensus.node_id()
+    }
+
+    fn voters(&self) -> Vec<NodeId> {
+        self.consensus.status().voters
+    }
+
+    fn live(&self) -> Vec<NodeId> {
+        // Gossip knows a new node first, and the leader knows the nodes whose gossip does not arrive here.
+        let mut live = self.peers.health().borrow().healthy.clone();
+        live.extend(self.peers.live().borrow().keys());
+        live.into_iter().collect()
+    }
+
+    fn channel(&self, node_id: NodeId) -> Result<PeerChannel, PeerUnavailable> {
+        self.peers.channel(node_id)
+    }
+}
+
+fn introduction_of(config: &ClusterNodeConfig) -> Introduction {
+    Introduction {
+        addresses: config.addresses.clone(),
+        labels: config.labels.clone(),
+        max_feature_level: config.max_feature_level,
+        starling_version: config.starling_version.clone(),
+    }
+}
+
+fn timing_of(config: &ClusterNodeConfig) -> RaftTiming {
+    RaftTiming {
+        heartbeat_interval: config.heartbeat_interval,
+        election_timeout_min: config.election_timeout_min,
+        election_timeout_max: config.election_timeout_max,
+        snapshot_every_entries: config.snapshot_every_entries,
+        log_entries_kept: config.log_entries_kept,
+    }
+}
+
+fn other(error: impl std::fmt::Display) -> StartError {
+    StartError::Other(error.to_string())
+}

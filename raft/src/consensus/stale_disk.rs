@@ -1,0 +1,230 @@
+//! Handles nodes whose disk is an older copy of itself, because a machine was restored from a snapshot or a
+//! volume from a backup. Such a node has forgotten entries that it acknowledged and votes that it gave.
+//!
+//! The leader notices this by what the node acknowledged before ([`Acknowledgements`]). It tells the node,
+//! which then keeps out of elections ([`StaleDiskState`]). `membership` takes its vote away. Only then may its log
+//! begin anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+use super::wire::{LogId, Vote};
+use starling_domain::NodeId;
+
+/// A node that is still a voter after this time ends, because the other voters are too few to go on without
+/// it.
+const VOTE_LOST_WITHIN: Duration = Duration::from_secs(20);
+
+/// The last entry that each node has acknowledged to this node as leader. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Acknowledgements(Arc<Mutex<BTreeMap<NodeId, Acknowledged>>>);
+
+#[derive(Debug, Clone, Copy)]
+struct Acknowledged {
+    /// Identifies the leadership under which the entry was acknowledged. Under another leadership, entries
+    /// may rightly be gone.
+    vote: Vote,
+    last: LogId,
+    is_lost: bool,
+}
+
+impl Acknowledgements {
+    /// The last entry that `node` has acknowledged under this leadership so far.
+    pub(super) fn before(&self, node: NodeId, vote: &Vote) -> Option<LogId> {
+        self.lock().get(&node).filter(|known| known.vote == *vote).map(|known| known.last)
+    }
+
+    /// Records that `node` has all entries up to `last`.
+    pub(super) fn record(&self, node: NodeId, vote: &Vote, last: LogId) {
+        let mut all = self.lock();
+        let known = all.get(&node).filter(|known| known.vote == *vote);
+        if known.is_none_or(|known| known.last < last && !known.is_lost) {
+            all.insert(node, Acknowledged { vote: *vote, last, is_lost: false });
+        }
+    }
+
+    /// Records that `node` lacks an entry that it had acknowledged.
+    pub(super) fn mark_lost(&self, node: NodeId) {
+        if let Some(known) = self.lock().get_mut(&node)
+            && !std::mem::replace(&mut known.is_lost, true)
+        {
+            tracing::error!(
+                %node, acknowledged = known.last.index,
+                "this node's disk is an older copy of itself: it lacks entries that it had acknowledged, and loses its vote until it has them again"
+            );
+        }
+    }
+
+    /// The last entry that `node` had acknowledged, if it has lost entries.
+    pub(super) fn lost_by(&self, node: NodeId, vote: &Vote) -> Option<LogId> {
+        self.lock().get(&node).filter(|known| known.is_lost && known.vote == *vote).map(|known| known.last)
+    }
+
+    /// Nodes that have lost entries and do not receive them again yet.
+    pub(crate) fn stale_nodes(&self) -> BTreeSet<NodeId> {
+        self.lock().iter().filter(|(_, known)| known.is_lost).map(|(node, _)| *node).collect()
+    }
+
+    /// Forgets what `node` has lost. It no longer votes, and may begin anew.
+    pub(crate) fn reset(&self, node: NodeId) {
+        self.lock().remove(&node);
+    }
+
+    /// Forgets everything, because another node leads now.
+    pub(crate) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Acknowledged>> {
+        // Each change is a single insert or removal.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether this node's own disk is an older copy, as its leader has reported. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct StaleDiskState(watch::Sender<CopyState>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CopyState {
+    /// No entry is known to be missing.
+    Whole,
+    /// Entries up to `acknowledged` are missing, and this node still has its vote.
+    Voter { acknowledged: LogId, since: Instant },
+    /// The missing entries are being sent to this node.
+    CatchingUp { acknowledged: LogId },
+}
+
+impl Default for StaleDiskState {
+    fn default() -> Self {
+        Self(watch::Sender::new(CopyState::Whole))
+    }
+}
+
+impl StaleDiskState {
+    /// Takes a call from a leader: `missing` is the last entry that this node has lost according to the
+    /// leader, `followed_to` the last entry that this node now has. If the call changes whether this node may
+    /// stand for election, returns the new value.
+    pub(super) fn on_leader_call(&self, missing: Option<LogId>, followed_to: Option<LogId>) -> Option<bool> {
+        let mut may_stand = None;
+        self.0.send_if_modified(|state| {
+            let next = next_state(*state, missing, followed_to);
+            if (next == CopyState::Whole) != (*state == CopyState::Whole) {
+                may_stand = Some(next == CopyState::Whole);
+            }
+            std::mem::replace(state, next) != next
+        });
+        may_stand
+    }
+
+    /// Whether this node may vote for a candidate whose log ends with `last`. An older copy votes only for
+    /// candidates that have all entries it had acknowledged.
+    pub(super) fn may_vote_for(&self, last: Option<LogId>) -> bool {
+        match *self.0.borrow() {
+            CopyState::Whole => true,
+            CopyState::Voter { acknowledged, .. } | CopyState::CatchingUp { acknowledged } => {
+                last >= Some(acknowledged)
+            }
+        }
+    }
+
+    /// Resolves with the reason if this node cannot get back what it has lost.
+    pub(crate) async fn unrecoverable(self) -> Option<String> {
+        let mut state = self.0.subscribe();
+        loop {
+            let now = *state.borrow_and_update();
+            let CopyState::Voter { acknowledged, since } = now else {
+                state.changed().await.ok()?;
+                continue;
+            };
+            let left = VOTE_LOST_WITHIN.saturating_sub(since.elapsed());
+            if left.is_zero() {
+                return Some(format!(
+                    "the disk of this node is an older copy of itself: it lacks entries up to {} that it had acknowledged, and too few other voters can be reached to go on without its vote; start one of them first, then this node again",
+                    acknowledged.index
+                ));
+            }
+            // A change is handled at once.
+            let _ = tokio::time::timeout(left, state.changed()).await;
+        }
+    }
+}
+
+fn next_state(now: CopyState, missing: Option<LogId>, followed_to: Option<LogId>) -> CopyState {
+    match (now, missing) {
+        (CopyState::Voter { since, .. }, Some(acknowledged)) => CopyState::Voter { acknowledged, since },
+        (_, Some(acknowledged)) => CopyState::Voter { acknowledged, since: Instant::now() },
+        (CopyState::Whole, None) => CopyState::Whole,
+        (CopyState::Voter { acknowledged, .. } | CopyState::CatchingUp { acknowledged }, None) => {
+            match followed_to >= Some(acknowledged) {
+                true => CopyState::Whole,
+                false => CopyState::CatchingUp { acknowledged },
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::peer;
+
+    use super::*;
+    use crate::consensus::wire::log_id_from_wire;
+
+    fn entry(index: u64) -> LogId {
+        log_id_from_wire(&peer::LogId { term: 1, node_id: 1, index })
+    }
+
+    #[test]
+    fn what_was_acknowledged_counts_under_the_same_leadership_only() {
+        let all = Acknowledgements::default();
+        let (node, first, second) = (NodeId::new(2), Vote::new_committed(1, 1), Vote::new_committed(2, 1));
+        all.record(node, &first, entry(5));
+        all.record(node, &first, entry(3));
+        assert_eq!(all.before(node, &first), Some(entry(5)));
+        assert_eq!(all.before(node, &second), None);
+        all.record(node, &second, entry(4));
+        assert_eq!((all.before(node, &first), all.before(node, &second)), (None, Some(entry(4))));
+    }
+
+    #[test]
+    fn a_node_that_has_lost_entries_is_told_until_it_is_forgiven() {
+        let all = Acknowledgements::default();
+        let (node, vote) = (NodeId::new(2), Vote::new_committed(1, 1));
+        all.mark_lost(node);
+        assert!(all.stale_nodes().is_empty(), "nothing was ever acknowledged");
+        all.record(node, &vote, entry(5));
+        assert_eq!(all.lost_by(node, &vote), None);
+        all.mark_lost(node);
+        assert_eq!((all.stale_nodes(), all.lost_by(node, &vote)), (BTreeSet::from([node]), Some(entry(5))));
+        all.reset(node);
+        assert_eq!((all.stale_nodes(), all.before(node, &vote)), (BTreeSet::new(), None));
+    }
+
+    #[test]
+    fn an_older_copy_votes_only_for_those_who_have_what_it_had() {
+        let own = StaleDiskState::default();
+        assert!(own.may_vote_for(None));
+        assert_eq!(own.on_leader_call(None, Some(entry(1))), None);
+        assert_eq!(own.on_leader_call(Some(entry(5)), None), Some(false));
+        assert!(!own.may_vote_for(Some(entry(4))) && own.may_vote_for(Some(entry(5))));
+        // The node receives its missing entries now.
+        assert_eq!(own.on_leader_call(None, Some(entry(4))), None);
+        assert!(!own.may_vote_for(Some(entry(4))));
+        assert_eq!(own.on_leader_call(None, Some(entry(5))), Some(true));
+        assert!(own.may_vote_for(Some(entry(1))));
+    }
+
+    #[tokio::test]
+    async fn a_vote_that_nobody_takes_over_ends_the_node_with_what_to_do() {
+        let own = StaleDiskState(watch::Sender::new(CopyState::Voter {
+            acknowledged: entry(5),
+            since: Instant::now().checked_sub(VOTE_LOST_WITHIN).unwrap_or_else(Instant::now),
+        }));
+        let reason = own.unrecoverable().await.unwrap_or_default();
+        assert!(reason.contains("up to 5") && reason.contains("start one of them first"), "{reason}");
+    }
+}

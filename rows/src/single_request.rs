@@ -1,0 +1,89 @@
+//! Reads a few rows as the inputs of a single request.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::compute::concat_batches;
+
+use crate::RowsError;
+use crate::mapping::{self, MapOptions, plan, to_tensors};
+use crate::model::{ColumnSpec, Tensor};
+use crate::quarantine::Quarantine;
+use crate::source::{Selection, Source};
+
+/// Whether a file is Parquet, Arrow, Avro or CSV, which only this crate reads.
+pub fn is_table(path: &Path) -> bool {
+    crate::source::is_table(path)
+}
+
+/// Converts the first rows of a file to the inputs of a request each. Rows that do not fit the model are left out.
+pub async fn each_alone(
+    path: &Path,
+    inputs: &[ColumnSpec],
+    options: &MapOptions,
+    rows_max: usize,
+) -> Result<Vec<Vec<Tensor>>, RowsError> {
+    let (from, texts) = (vec![path.display().to_string()], plan::texts(inputs, options));
+    let selection = Selection { from, limit: Some(rows_max), texts, ..Selection::default() };
+    let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
+    let mapping = plan::plan(&source.columns(), inputs, options, mapping::RowSource::OfTable)?;
+    let mut rows = source.read(&mapping.fed(inputs), &[]).await?;
+    let mut requests = Vec::new();
+    while let Some(batch) = rows.next().await {
+        let batch = batch?.fed()?;
+        for row in 0..batch.num_rows() {
+            if let Ok(values) = to_tensors::convert(&batch.slice(row, 1), inputs, &mapping.feeds, &mut 0)? {
+                requests.push(values.iter().map(|values| values.tensor(0..1)).collect());
+            }
+        }
+    }
+    Ok(requests)
+}
+
+/// Converts all rows of a file to the inputs of one request. Fails if there are more than `rows_max`, or if a
+/// row is bad.
+pub async fn tensors(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result<Vec<Tensor>, RowsError> {
+    let name = path.display().to_string();
+    let texts = plan::texts(inputs, &MapOptions::default());
+    let selection =
+        Selection { from: vec![name.clone()], limit: Some(rows_max + 1), texts, ..Selection::default() };
+    let source = Source::open(&selection, Arc::new(Quarantine::new(None, 0))).await?;
+    let options = MapOptions::default();
+    let mapping =
+        plan::plan(&source.columns(), inputs, &options, mapping::RowSource::OfTable).map_err(|error| {
+            RowsError::Refused(format!("{error}. `starling run` has these options, and scores the table"))
+        })?;
+    let mut rows = source.read(&mapping.fed(inputs), &[]).await?;
+    let mut batches: Vec<RecordBatch> = Vec::new();
+    let mut first = None;
+    while let Some(batch) = rows.next().await {
+        let batch = batch?;
+        batches.push(batch.fed()?);
+        first.get_or_insert(batch);
+    }
+    let Some(first) = first else { return Err(RowsError::file(name, "there are no rows in it")) };
+    let batch = concat_batches(&batches[0].schema(), &batches)?;
+    if batch.num_rows() > rows_max {
+        let reason = format!("it has more than {rows_max} rows; `starling run` scores them");
+        return Err(RowsError::file(name, reason));
+    }
+    let rows = i64::try_from(batch.num_rows()).unwrap_or(i64::MAX);
+    let takes_others = |input: &ColumnSpec| {
+        !input.optional && input.shape.first().is_some_and(|axis| ![-1, rows].contains(axis))
+    };
+    if rows > 1 && inputs.iter().any(takes_others) {
+        let reason =
+            format!("the model does not take {rows} rows at once; `starling run` scores them one by one");
+        return Err(RowsError::file(name, reason));
+    }
+    let values = to_tensors::convert(&batch, inputs, &mapping.feeds, &mut 0)?.map_err(|wrong| {
+        let (row, (column, reason)) = wrong.into_iter().next().unwrap_or_default();
+        RowsError::Refused(format!("{}, column '{column}': {reason}", first.origin(row)))
+    })?;
+    if values.iter().any(|values| values.alike_from(0, batch.num_rows()) < batch.num_rows()) {
+        let reason = "its rows have lists of different lengths; `starling run` scores them one by one";
+        return Err(RowsError::file(name, reason));
+    }
+    Ok(values.iter().map(|values| values.tensor(0..batch.num_rows())).collect())
+}

@@ -1,0 +1,107 @@
+//! Refuses outputs that would overwrite their own input files.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::{Destination, IfExists, SinkTarget};
+use crate::RowsError;
+use crate::database;
+use crate::source::files_behind;
+use crate::storage::{ObjectBucket, is_in_bucket};
+
+impl SinkTarget {
+    /// Refuses a target that would replace a file behind these addresses, also through another path or a
+    /// link.
+    pub async fn require_apart(&self, from: &[String]) -> Result<(), RowsError> {
+        let (to, is_folder) = match &self.destination {
+            Destination::File(name) => (name, false),
+            Destination::Folder(name) if self.existing == Some(IfExists::Replace) => (name, true),
+            // These targets delete no files.
+            Destination::Folder(_) | Destination::Stdout | Destination::Table(_) => return Ok(()),
+        };
+        let may_be = |address: &&String| {
+            *address != "-"
+                && database::DatabaseAddress::parse(address).is_none()
+                && is_in_bucket(address) == is_in_bucket(to)
+        };
+        let from: Vec<String> = from.iter().filter(may_be).cloned().collect();
+        // Missing files are reported when they are read.
+        let read = files_behind(&from).await.unwrap_or_default();
+        let is_taken = |file: &&String| match is_in_bucket(to) {
+            true => is_same_address(to, file, is_folder),
+            false => is_same_file(Path::new(to), Path::new(file), is_folder),
+        };
+        match read.iter().find(is_taken) {
+            None => Ok(()),
+            Some(file) => Err(RowsError::file(
+                to,
+                format!("the answers would take the place of {file}, which is read; write them elsewhere"),
+            )),
+        }
+    }
+}
+
+fn is_same_address(to: &str, read: &str, is_folder: bool) -> bool {
+    let whole = |address: &str| {
+        let (bucket, path) = ObjectBucket::of(address).ok()?;
+        Some(format!("{}{}", bucket.url, path.trim_matches('/')))
+    };
+    match (whole(to), whole(read)) {
+        (Some(to), Some(read)) if is_folder => read.starts_with(&format!("{}/", to.trim_end_matches('/'))),
+        (Some(to), Some(read)) => to == read,
+        _ => false,
+    }
+}
+
+fn is_same_file(to: &Path, read: &Path, is_folder: bool) -> bool {
+    let (Ok(real_to), Ok(real_read)) = (fs::canonicalize(to), fs::canonicalize(read)) else { return false };
+    if is_folder {
+        return real_read.starts_with(real_to);
+    }
+    // Hard links give one file several names.
+    let id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
+    real_to == real_read || (id(to).is_some() && id(to) == id(read))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_read_is_not_replaced_by_any_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name).display().to_string();
+        fs::create_dir(at("lake")).unwrap();
+        fs::write(at("lake/a.csv"), "x\n1\n").unwrap();
+        std::os::unix::fs::symlink(at("lake/a.csv"), at("link.csv")).unwrap();
+        fs::hard_link(at("lake/a.csv"), at("twin.csv")).unwrap();
+        let replace = Some(IfExists::Replace);
+        for (from, to, existing, is_refused) in [
+            ("lake/a.csv", "lake/a.csv", None, true),
+            ("lake/a.csv", "lake/../lake/a.csv", None, true),
+            ("link.csv", "lake/a.csv", None, true),
+            ("lake/a.csv", "link.csv", None, true),
+            ("lake/a.csv", "twin.csv", None, true),
+            ("lake/", "lake/a.csv", None, true),
+            ("lake/", "lake/", replace, true),
+            ("lake/a.csv", "./", replace, true),
+            ("lake/", "lake/", Some(IfExists::Append), false),
+            ("lake/a.csv", "lake/b.csv", None, false),
+            ("lake/a.csv", "new/", replace, false),
+            ("nowhere.csv", "nowhere.csv", None, false),
+        ] {
+            let target = SinkTarget::parse(&at(to), None, existing).unwrap();
+            let checked = target.require_apart(&[at(from)]).await;
+            assert_eq!(checked.is_err(), is_refused, "{from} to {to}: {checked:?}");
+        }
+    }
+
+    #[test]
+    fn addresses_of_buckets_are_compared_whole() {
+        let (to, read) = ("s3://lake/scores/", "s3://lake/scores/day=1/a.parquet");
+        assert!(is_same_address(to, read, true) && !is_same_address("s3://lake/score/", read, true));
+        assert!(is_same_address(read, read, false) && !is_same_address(read, "s3://sea/a.parquet", false));
+    }
+}
