@@ -1,19 +1,19 @@
 //! Runs of a job with their parts, as the admin API reports them. Pure.
 
 use jiff::Timestamp;
-use starling_control::jobs::run::{Part, Run, Stage};
+use starling_control::jobs::run::{Partition, Run, RunStage};
 use starling_proto::admin::Resource;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct RunView {
     /// A time such as `20261221T030000Z`.
     pub id: String,
     pub run: Run,
     /// Parts with their numbers, until the run is over. Parts of a stream have the ids of their nodes.
-    pub parts: Vec<(String, Part)>,
+    pub parts: Vec<(String, Partition)>,
 }
 
-impl Seen {
+impl RunView {
     /// Returns all runs, the oldest first.
     pub fn all(job: &Resource) -> Vec<Self> {
         let named = |begin: &'static str| {
@@ -31,7 +31,7 @@ impl Seen {
         named("run ").filter_map(seen).collect()
     }
 
-    fn sum(&self, of: impl Fn(&Part) -> u64, in_the_end: u64) -> u64 {
+    fn sum(&self, of: impl Fn(&Partition) -> u64, in_the_end: u64) -> u64 {
         if self.run.state.is_over() { in_the_end } else { self.parts.iter().map(|(_, part)| of(part)).sum() }
     }
 
@@ -65,6 +65,6 @@ impl Seen {
     pub fn left(&self, now: Timestamp) -> Option<u64> {
         let left = self.run.expected_rows?.saturating_sub(self.rows() + self.bad_rows());
         let rate = self.rate(now);
-        (self.run.state == Stage::Scoring && rate > 0.0).then(|| (left as f64 / rate) as u64)
+        (self.run.state == RunStage::Scoring && rate > 0.0).then(|| (left as f64 / rate) as u64)
     }
 }

@@ -4,7 +4,7 @@
 
 /// Lets this thread, and all that it starts, run only when nothing else does. Has no effect if that is not
 /// permitted.
-pub fn give_way() {
+pub fn enter() {
     let priority = libc::sched_param { sched_priority: 0 };
     // SAFETY: the pointer refers to a whole structure that outlives the call, and the call does not keep it;
     // 0 stands for the calling thread.

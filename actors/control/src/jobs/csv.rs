@@ -27,6 +27,9 @@ pub struct Csv {
     /// Further words for a missing value.
     #[serde(default)]
     pub missing: Option<OneOrMany>,
+    /// The name of the sheet to read from a workbook.
+    #[serde(default)]
+    pub sheet: Option<String>,
 }
 
 impl Csv {
@@ -39,6 +42,7 @@ impl Csv {
             ("names", self.names.map(flag)),
             ("quotes", self.quotes.map(flag)),
             ("encoding", self.encoding.clone()),
+            ("sheet", self.sheet.clone()),
         ];
         let missing = self.missing.iter().flat_map(OneOrMany::all).map(|word| ("missing", word));
         said.into_iter().filter_map(|(key, value)| Some((key, value?))).chain(missing).collect()

@@ -1,23 +1,28 @@
-//! `kind: Job`: sends the rows of files through a model and writes the answers to a folder or table. Nodes
-//! share the parts of a run.
+//! `kind: Job`: batch inference over files and tables, and stream inference over Kafka topics.
 //!
-//! ```text
-//! schedule, person ──► run ──► plan ──► parts, each on some node ──► commit
-//! ```
-//!
-//! The leader writes to the log which node does what ([`run`], [`next`]). Each node does its work in separate
-//! processes ([`runner`]) and reports the result.
+//! On the leader, `scheduler` decides which node does what, and `controller` writes that to the Raft log. On every
+//! node, `runner` reads the assignments and passes them to the `supervisor`, whose actors do the work in worker
+//! processes. ARCHITECTURE.md draws the tree.
 
-mod actor;
-mod allowed_places;
-pub mod controller;
+mod assignment;
+mod attempt;
+mod controller;
+mod cron;
 mod csv;
-mod next;
-pub mod order;
-mod pieces;
+mod locations;
+mod partition_actor;
+mod plan;
+pub mod protocol;
+mod row_ranges;
 pub mod run;
-pub mod runner;
-mod schedule;
+mod run_actor;
+mod runner;
+mod scheduler;
+mod signals;
+mod stream_consumer_actor;
+mod supervisor;
+#[cfg(test)]
+mod supervisor_tests;
 #[cfg(test)]
 mod tests;
 mod topic;
@@ -30,10 +35,14 @@ use serde::{Deserialize, Serialize};
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, ModelName, VersionRef};
 
-pub use self::allowed_places::covers;
+pub(crate) use self::controller::JobController;
 pub use self::csv::Csv;
-pub(crate) use self::next::again_after;
-pub use self::next::{begun, ended_by};
+pub use self::locations::covers;
+pub use self::protocol::JobsConfig;
+pub(crate) use self::runner::JobRunner;
+pub use self::runner::progress;
+pub(crate) use self::scheduler::retry_delay;
+pub use self::scheduler::{cancel_run, new_run};
 pub use self::topic::{check_source, check_target};
 use crate::duration::Lasting;
 use crate::resources::{FieldError, Kind};
@@ -216,9 +225,16 @@ impl Job {
         self.max_errors.unwrap_or(BAD_ROWS_MAX)
     }
 
+    /// Addresses of a stream's input and output topic in this run.
+    pub fn topics(&self, run: &run::Run) -> (String, String) {
+        let at = run.at.parse::<jiff::Timestamp>().unwrap_or_default().to_zoned(self.zone());
+        let from = self.from.all().into_iter().next().unwrap_or_default();
+        (cron::expand_placeholders(&from, &at), cron::expand_placeholders(&self.to, &at))
+    }
+
     /// Whether the job reads a topic, and so runs until it is stopped.
     pub fn is_stream(&self) -> bool {
-        self.from.all().iter().any(|address| address.starts_with(allowed_places::TOPIC))
+        self.from.all().iter().any(|address| address.starts_with(locations::TOPIC))
     }
 
     /// Addresses that a node must be able to use for this job.
@@ -245,13 +261,13 @@ pub fn dead_letters(to: &str, given: Option<&str>) -> String {
 }
 
 /// Whether a stream would read its own answers or dead letters.
-pub fn goes_round(from: &str, to: &str, given: Option<&str>) -> bool {
+pub fn reads_own_output(from: &str, to: &str, given: Option<&str>) -> bool {
     let brokers = to.rsplit_once('/').map_or(to, |(brokers, _)| brokers);
     from == to || from == format!("{brokers}/{}", dead_letters(to, given))
 }
 
-/// Error for an address for which [`goes_round`] is true.
-pub const GOES_ROUND: &str =
+/// Error for an address for which [`reads_own_output`] is true.
+pub const READS_OWN_OUTPUT: &str =
     "must be another topic than those for answers and dead letters, or they are answered again without end";
 
 impl Job {
@@ -281,16 +297,17 @@ impl Job {
         }
         // Topic names may contain the time of the run.
         let at = jiff::Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
-        let to = schedule::fill_in(&self.to, &at);
+        let to = cron::expand_placeholders(&self.to, &at);
         for from in self.from.all() {
-            check_source(&schedule::fill_in(&from, &at)).map_err(|problem| wrong("from", &problem))?;
+            check_source(&cron::expand_placeholders(&from, &at))
+                .map_err(|problem| wrong("from", &problem))?;
         }
         check_target(&to).map_err(|problem| wrong("to", &problem))?;
         if let Some(given) = &self.dead_letters {
             topic::check_dead_letters(given, &to).map_err(|problem| wrong("deadLetters", &problem))?;
         }
-        if self.from.all().iter().any(|from| goes_round(from, &self.to, self.dead_letters.as_deref())) {
-            return Err(wrong("from", GOES_ROUND));
+        if self.from.all().iter().any(|from| reads_own_output(from, &self.to, self.dead_letters.as_deref())) {
+            return Err(wrong("from", READS_OWN_OUTPUT));
         }
         // `schedule` and `write: append` are accepted, so that a scheduled job becomes a stream if only its
         // addresses change.
@@ -312,7 +329,7 @@ impl Kind for Job {
     const NAME: &'static str = "Job";
     const PLURAL: &'static str = "jobs";
     const SINCE: FeatureLevel = RESOURCES_SINCE;
-    const HAS_WORK: bool = true;
+    const HAS_FINALIZER: bool = true;
 
     fn check(&self) -> Result<(), FieldError> {
         let wrong = |field: &str, problem: String| FieldError::new(format!("spec.{field}"), problem);
@@ -327,14 +344,14 @@ impl Kind for Job {
             return Err(wrong("from", "names no file".to_owned()));
         }
         for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
-            allowed_places::check(address).map_err(|problem| wrong(field, problem))?;
-            schedule::check_words(address).map_err(|problem| wrong(field, problem))?;
+            locations::check(address).map_err(|problem| wrong(field, problem))?;
+            cron::check_placeholders(address).map_err(|problem| wrong(field, problem))?;
         }
-        let to_topic = self.to.starts_with(allowed_places::TOPIC);
+        let to_topic = self.to.starts_with(locations::TOPIC);
         if self.is_stream() || to_topic {
             return self.check_stream(to_topic);
         }
-        let is_of_database = from.iter().any(|address| address.starts_with(allowed_places::DATABASE));
+        let is_of_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
         if is_of_database && from.len() > 1 {
             return Err(wrong("from", "must be one table, with nothing beside it".to_owned()));
         }
@@ -345,14 +362,14 @@ impl Kind for Job {
             ));
         }
         self.csv.check().map_err(|(key, problem)| wrong(&format!("csv.{key}"), problem.to_owned()))?;
-        if self.only_new && (is_of_database || self.to.starts_with(allowed_places::DATABASE)) {
+        if self.only_new && (is_of_database || self.to.starts_with(locations::DATABASE)) {
             return Err(wrong("onlyNew", "is for files, into folders and Delta tables".to_owned()));
         }
         if self.only_new && self.write == Some(Write::Replace) {
             let problem = "with write: replace would lose the answers to all files that were read before";
             return Err(wrong("onlyNew", problem.to_owned()));
         }
-        if !self.to.ends_with('/') && !self.to.starts_with(allowed_places::DATABASE) {
+        if !self.to.ends_with('/') && !self.to.starts_with(locations::DATABASE) {
             let problem = format!(
                 "is '{}' and must be a folder, which ends with /: several nodes write to it",
                 self.to
@@ -379,7 +396,7 @@ impl Kind for Job {
             })?;
         }
         if let Some(schedule) = &self.schedule {
-            schedule::check(schedule).map_err(|problem| wrong("schedule", problem))?;
+            cron::check(schedule).map_err(|problem| wrong("schedule", problem))?;
             if self.write.is_none() {
                 let problem = "has to be said of a job with a schedule: append, replace or fail";
                 return Err(wrong("write", problem.to_owned()));

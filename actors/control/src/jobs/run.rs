@@ -9,16 +9,17 @@ use serde::{Deserialize, Serialize};
 use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogIndex, Resource};
 
-use super::order::StreamReport;
+pub use super::plan::PlanRef;
+use super::protocol::StreamReport;
 
 /// Most parts of one run. Each of them takes up room in the log.
-pub const PARTS_MAX: u64 = 1_000;
+pub const PARTITIONS_MAX: u64 = 1_000;
 
 /// One run of a job, kept as the detail `run ID`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Run {
-    pub state: Stage,
+    pub state: RunStage,
     /// Time for which the run was started, in RFC 3339. Placeholders such as `{date}` refer to it.
     pub at: String,
     /// Time at which a node began to work on the run; empty before.
@@ -31,7 +32,7 @@ pub struct Run {
     pub revision: u64,
     /// The node that plans or commits the run; `None` in all other stages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub on: Option<Holder>,
+    pub on: Option<Assignee>,
     /// Number of failed tries to plan or commit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub tries: u32,
@@ -49,7 +50,7 @@ pub struct Run {
     pub nodes: u32,
     /// Position of the plan in the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub plan: Option<PlanPlace>,
+    pub plan: Option<PlanRef>,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub parts: u32,
     /// Number of rows to read; `None` if the files do not tell.
@@ -72,22 +73,13 @@ pub struct Run {
     pub why: String,
 }
 
-/// Position of a plan in the log. A plan is too long for one detail, so it is split into several.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlanPlace {
-    /// Index of the log entry that asked for the plan.
-    pub asked: u64,
-    /// Number of details.
-    pub pieces: u32,
-}
-
 fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Stage {
+pub enum RunStage {
     /// No node has begun the run.
     #[default]
     Waiting,
@@ -105,7 +97,7 @@ pub enum Stage {
     Cancelled,
 }
 
-impl Stage {
+impl RunStage {
     /// Whether the run has ended. The newest run of a job can still be resumed by hand.
     pub fn is_over(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Cancelled)
@@ -124,13 +116,13 @@ impl Stage {
     }
 }
 
-/// One part of a run, kept as the detail `part ID/NUMBER`.
+/// One partition of a run, kept as the detail `part ID/NUMBER`. Users see it as a "part".
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Part {
+pub struct Partition {
     /// The node that scores the part; `None` if the part waits or is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub on: Option<Holder>,
+    pub on: Option<Assignee>,
     /// Names of the written pieces; empty until the part is done.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pieces: Vec<String>,
@@ -138,8 +130,8 @@ pub struct Part {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub tries: u32,
     /// Whether every further try would fail in the same way.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_hopeless: bool,
+    #[serde(default, rename = "isHopeless", skip_serializing_if = "std::ops::Not::not")]
+    pub is_permanent: bool,
     #[serde(default)]
     pub rows: u64,
     /// Rows that could not be scored.
@@ -156,7 +148,7 @@ pub struct Part {
     pub stream: Option<StreamReport>,
 }
 
-impl Part {
+impl Partition {
     /// Whether the answers are written.
     pub fn is_done(&self) -> bool {
         !self.pieces.is_empty()
@@ -165,7 +157,7 @@ impl Part {
 
 /// A node from one start to the next. A restart loses its work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Holder {
+pub struct Assignee {
     pub node: u64,
     /// Number of times that the node has started.
     pub boot: u64,
@@ -173,30 +165,30 @@ pub struct Holder {
 
 /// A run with its parts, as read from the log.
 #[derive(Debug, Clone)]
-pub struct KnownRun {
+pub struct StoredRun {
     /// Id of the run, such as `20261221T030000Z`.
     pub id: String,
     pub run: Run,
     /// Index of the log entry that last changed the run.
     pub index: LogIndex,
     /// Time of that entry, in microseconds of the log's time.
-    pub said_at: u64,
+    pub changed_at_micros: u64,
     /// Parts by number. Parts that no node has had yet are missing.
-    pub parts: BTreeMap<u32, KnownPart>,
+    pub parts: BTreeMap<u32, StoredPartition>,
 }
 
 /// A part as read from the log.
 #[derive(Debug, Clone, Default)]
-pub struct KnownPart {
-    pub part: Part,
+pub struct StoredPartition {
+    pub part: Partition,
     /// Index of the log entry that last changed the part; 0 if there is none.
     pub index: LogIndex,
     /// Time of that entry, in microseconds of the log's time.
-    pub said_at: u64,
+    pub changed_at_micros: u64,
 }
 
 /// Returns all runs of a job, the oldest first.
-pub fn runs_of(job: &Resource) -> Vec<KnownRun> {
+pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
     let mut runs = Vec::new();
     for (about, detail) in &job.details {
         let Some(id) = about.strip_prefix("run ") else { continue };
@@ -207,23 +199,31 @@ pub fn runs_of(job: &Resource) -> Vec<KnownRun> {
         let part = |(about, detail): (&Arc<str>, &Detail)| {
             let number = about.strip_prefix(&begin)?.parse().ok()?;
             let part = serde_json::from_str(&detail.text).ok()?;
-            Some((number, KnownPart { part, index: detail.index, said_at: detail.at.as_micros() }))
+            Some((
+                number,
+                StoredPartition { part, index: detail.index, changed_at_micros: detail.at.as_micros() },
+            ))
         };
         let parts = of_run.filter_map(part).collect();
-        let (id, index, said_at) = (id.to_owned(), detail.index, detail.at.as_micros());
-        runs.push(KnownRun { id, run, index, said_at, parts });
+        let (id, index, changed_at_micros) = (id.to_owned(), detail.index, detail.at.as_micros());
+        runs.push(StoredRun { id, run, index, changed_at_micros, parts });
     }
     runs
 }
 
+/// Returns the oldest run that has not ended.
+pub fn active_run(runs: &[StoredRun]) -> Option<&StoredRun> {
+    runs.iter().find(|run| !run.run.state.is_over())
+}
+
 /// Returns an id such as `20261221T030000Z`. Ids are in order of time and unique within a job.
-pub fn id_of(at: Timestamp) -> String {
+fn id_of(at: Timestamp) -> String {
     at.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 /// Returns the id of a run for this time. It is larger than all earlier ids, because sinks rely on their
 /// order.
-pub fn next_id(runs: &[KnownRun], at: Timestamp) -> String {
+pub fn next_id(runs: &[StoredRun], at: Timestamp) -> String {
     id_after(runs.last().map(|last| last.id.as_str()), at)
 }
 
@@ -244,12 +244,12 @@ fn time_of(id: &str) -> Option<Timestamp> {
 }
 
 /// Returns an id as a number. A sink remembers the number up to which it has all runs.
-pub fn number_of(id: &str) -> i64 {
+pub fn run_number(id: &str) -> i64 {
     id.chars().filter(char::is_ascii_digit).collect::<String>().parse().unwrap_or_default()
 }
 
 /// Formats a time for the log, in whole seconds.
-pub fn in_words(at: Timestamp) -> String {
+pub fn format_time(at: Timestamp) -> String {
     at.round(jiff::Unit::Second).unwrap_or(at).to_string()
 }
 
@@ -259,29 +259,18 @@ pub fn run_name(id: &str) -> String {
 }
 
 /// Name of the detail that holds a part.
-pub fn part_name(id: &str, number: u32) -> String {
+pub fn partition_name(id: &str, number: u32) -> String {
     format!("part {id}/{number:04}")
 }
 
-/// Name of the detail that holds a piece of the plan. Details whose names begin with a dot are not shown.
-pub fn plan_name(id: &str, asked: u64, piece: u32) -> String {
-    format!(".plan {id}/{asked}/{piece:04}")
-}
-
 /// Replaces one detail of a job. `after` is the index of the log entry on which the change is based.
-pub fn update(job: &Resource, about: String, after: LogIndex, said: &impl Serialize) -> DetailUpdate {
-    let text = serde_json::to_string(said).unwrap_or_default().into();
+pub fn set_detail(job: &Resource, about: String, after: LogIndex, value: &impl Serialize) -> DetailUpdate {
+    let text = serde_json::to_string(value).unwrap_or_default().into();
     DetailUpdate { key: job.key.clone(), uid: job.uid, about: about.into(), after, text, is_last: false }
 }
 
 /// Deletes one detail of a job.
-pub(crate) fn forget(job: &Resource, about: &Arc<str>, detail: &Detail) -> DetailUpdate {
-    DetailUpdate {
-        key: job.key.clone(),
-        uid: job.uid,
-        about: Arc::clone(about),
-        after: detail.index,
-        text: Arc::clone(&detail.text),
-        is_last: true,
-    }
+pub(crate) fn delete_detail(job: &Resource, about: &Arc<str>, detail: &Detail) -> DetailUpdate {
+    let (about, text) = (Arc::clone(about), Arc::clone(&detail.text));
+    DetailUpdate { key: job.key.clone(), uid: job.uid, about, after: detail.index, text, is_last: true }
 }

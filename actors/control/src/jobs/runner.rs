@@ -1,218 +1,207 @@
-//! Does the work that the log assigns to this node, with one actor for each piece of work. Ends work that is
-//! no longer assigned to the node.
+//! Connects the actors of jobs to the node: it follows the Raft log for their assignments, starts their worker
+//! processes, and passes on their results and progress.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use ractor::{Actor, ActorRef, ActorStatus};
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use ractor::{Actor, ActorCell, ActorRef};
+use serde_json::{Value, json};
 use starling_domain::resources::DetailUpdate;
-use starling_domain::{
-    Command, LogIndex, Principal, RequestId, Resource, ResourceCommand, ResourceKey, State,
-};
+use starling_domain::{Command, Principal, Rejection, RequestId, ResourceCommand, Version};
 use starling_proto::peer::NodeReport;
-use starling_proto::peer::node_report::Work as WireWork;
+use starling_proto::peer::node_report::Work;
 use starling_proto::peer::node_report::work::Progress;
 use starling_raft::artefacts::ArtefactStore;
-use starling_raft::consensus::{Consensus, ProposeError};
-use starling_raft::flock::Flock;
+use starling_raft::cluster_node::ClusterNode;
+use starling_raft::consensus::{AppliedState, Consensus, ProposeError};
+use starling_serving::node_reports::NodeReports;
 use uuid::Uuid;
 
-use super::Job;
-use super::actor::{Message, WorkActor};
-use super::run::{Holder, KnownPart, KnownRun, Stage, part_name, run_name, runs_of};
-use crate::resources::all_of;
-use crate::test_speedup::shortened;
-use starling_serving::PythonSettings;
-use starling_serving::node_reports::NodeReports;
+use super::assignment::{Assignment, AssignmentCache, AssignmentId};
+use super::attempt::JobHost;
+use super::cron::expand_placeholders;
+use super::protocol::{
+    JobsConfig, StreamReport, TaskOutput, WorkError, WorkerEvent, WorkerRequest, WorkerTask,
+};
+use super::run::{Assignee, run_number};
+use super::supervisor::{JobSupervisor, JobSupervisorMessage};
+use crate::worker_process::{self, ProcessError};
 
-/// Pause before an actor is replaced that has ended without reporting a result.
-const RESTART_AFTER: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+/// A process that is silent for this long is ended. A single run of a large model may take a while.
+const SILENT_MAX: Duration = Duration::from_hours(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
 
-/// The node's settings for jobs.
-#[derive(Debug, Clone, Default)]
-pub struct RunnerConfig {
-    /// Folders, buckets and other places that jobs may use on this node. If there are none, the node takes no
-    /// work.
-    pub places: Vec<String>,
-    /// Files with the connection settings of databases, by the name of the database.
-    pub databases: BTreeMap<String, PathBuf>,
-    /// File with settings for Kafka's client, if it needs more than the addresses of the brokers.
-    pub kafka_properties: Option<PathBuf>,
-    /// This node's own address for requests.
-    pub server: String,
-    /// File with the secret for requests to `server`, if the server requires one.
-    pub secret_file: Option<PathBuf>,
-    /// Devices on which models may run, the best first.
-    pub devices: Vec<String>,
-    pub cuda_tf32: bool,
-    /// Shared libraries that are loaded before all others, which may need them.
-    pub preload_libraries: Vec<String>,
-    pub custom_op_libraries: Vec<String>,
-    /// For models of Python; `None` if this node runs none.
-    pub python: Option<PythonSettings>,
-    /// Longest time for fetching a version.
-    pub load_timeout: Duration,
+/// Implements [`JobHost`] for a real node.
+pub(crate) struct JobRunner {
+    consensus: Consensus,
+    artefacts: ArtefactStore,
+    config: JobsConfig,
+    /// Has a key for each current assignment, so that an actor cannot report on work that it has lost.
+    progress: Mutex<HashMap<AssignmentId, Option<Progress>>>,
 }
 
-/// Does the jobs' work of one node.
-pub struct JobRunner {
-    pub(super) consensus: Consensus,
-    pub(super) artefacts: ArtefactStore,
-    pub(super) config: RunnerConfig,
-    pub(super) progress: Mutex<BTreeMap<(u64, String), Progress>>,
-}
+/// Kills the supervisor and with it all its actors, so that no worker process outlives the runner.
+struct KillOnDrop(ActorCell);
 
-/// One piece of work that the log assigns to this node.
-#[derive(Debug, Clone)]
-pub(super) struct Assigned {
-    pub job: Arc<Resource>,
-    pub run: KnownRun,
-    /// The part to score; `None` for work on the whole run, such as planning it.
-    pub part: Option<(u32, KnownPart)>,
-}
-
-/// Identifies an assignment. If the same work is assigned again, that is another assignment.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Identity {
-    key: ResourceKey,
-    about: String,
-    asked: LogIndex,
-}
-
-impl Assigned {
-    /// Name of the detail that describes the work.
-    pub(super) fn about(&self) -> String {
-        match &self.part {
-            Some((number, _)) => part_name(&self.run.id, *number),
-            None => run_name(&self.run.id),
-        }
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        self.0.kill();
     }
-
-    /// Index of the log entry that assigned the work.
-    pub(super) fn asked(&self) -> LogIndex {
-        self.part.as_ref().map_or(self.run.index, |(_, part)| part.index)
-    }
-}
-
-/// Returns all work that is assigned to this node since its last start.
-pub(super) fn assigned(state: &State, me: Holder) -> Vec<Assigned> {
-    let mut assigned = Vec::new();
-    // Parsing the details of all jobs would take a while, so their texts are searched first.
-    let mine = serde_json::to_string(&me).unwrap_or_default();
-    let is_mine = |job: &Resource| job.details.values().any(|detail| detail.text.contains(&mine));
-    for job in all_of::<Job>(state).filter(|job| !job.is_going && is_mine(job)) {
-        for run in runs_of(job) {
-            let one = |part| Assigned { job: Arc::clone(job), run: run.clone(), part };
-            match run.run.state {
-                Stage::Planning | Stage::Committing if run.run.on == Some(me) => assigned.push(one(None)),
-                Stage::Scoring => {
-                    let mine = run.parts.iter().filter(|(_, known)| known.part.on == Some(me));
-                    assigned.extend(mine.map(|(number, known)| one(Some((*number, known.clone())))));
-                }
-                _ => {}
-            }
-        }
-    }
-    assigned
 }
 
 impl JobRunner {
-    pub fn new(flock: &Flock, reports: &NodeReports, config: RunnerConfig) -> Arc<Self> {
-        let (consensus, artefacts) = (flock.consensus.clone(), flock.artefacts.clone());
-        let mut config = config;
+    pub(crate) fn new(cluster: &ClusterNode, reports: &NodeReports, mut config: JobsConfig) -> Arc<Self> {
+        let (consensus, artefacts) = (cluster.consensus.clone(), cluster.artefacts.clone());
         config.places.extend(config.databases.keys().map(|name| format!("db://{name}")));
         let runner = Arc::new(Self { consensus, artefacts, config, progress: Mutex::default() });
         let reported = Arc::clone(&runner);
-        reports.add_section(move |report| report.work = Some(reported.work()));
+        reports.add_section(move |report| {
+            let progress = reported.progress().values().flatten().cloned().collect();
+            report.work = Some(Work { places: reported.config.places.clone(), progress });
+        });
         runner
     }
 
-    /// This node, as the log names the holders of work.
-    pub(super) fn me(&self) -> Holder {
-        Holder { node: self.consensus.node_id().get(), boot: self.consensus.boot().into() }
-    }
-
-    /// Returns the section of the node's report that is about jobs.
-    fn work(&self) -> WireWork {
-        let progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
-        WireWork { places: self.config.places.clone(), progress: progress.values().cloned().collect() }
-    }
-
-    /// Follows the log without end, and starts and ends actors as it says.
-    pub async fn run(self: Arc<Self>) {
+    /// Starts the supervisor and sends it the assignments after each change. Returns if the supervisor dies.
+    pub(crate) async fn run(self: Arc<Self>) {
         if self.config.places.is_empty() {
             return std::future::pending().await;
         }
-        let mut applied = self.consensus.watch_applied();
-        let mut at_work = AtWork::default();
+        let Ok((supervisor, mut ended)) = Actor::spawn(None, JobSupervisor(self.clone()), ()).await else {
+            return;
+        };
+        let _kill = KillOnDrop(supervisor.get_cell());
+        let (mut applied, mut cache) = (self.consensus.watch_applied(), AssignmentCache::default());
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let wanted = assigned(&state, self.me()).into_iter();
-            let wanted: HashMap<Identity, Assigned> = wanted.map(|one| (identity(&one), one)).collect();
-            at_work.0.retain(|identity, (actor, ended)| {
-                let is_stopped = actor.get_status() == ActorStatus::Stopped;
-                let since = is_stopped.then(|| *ended.get_or_insert_with(Instant::now));
-                let is_lost = since.is_some_and(|since| since.elapsed() > shortened(RESTART_AFTER));
-                let goes_on = wanted.contains_key(identity) && !is_lost;
-                if !goes_on {
-                    actor.kill();
-                }
-                goes_on
-            });
-            for (identity, one) in wanted {
-                if at_work.0.contains_key(&identity) {
-                    continue;
-                }
-                tracing::info!(job = %one.job.key.name, work = identity.about, "working for a job");
-                match Actor::spawn(None, WorkActor, (Arc::clone(&self), one)).await {
-                    Ok((actor, _)) => drop(at_work.0.insert(identity, (actor, None))),
-                    Err(error) => tracing::error!(%error, "an actor could not be started; trying again"),
-                }
-            }
-            self.forget_progress(&at_work);
-            let another = |applied: &starling_raft::consensus::AppliedState| {
-                !applied.state.resources.is_same(&state.resources)
-            };
+            let me = Assignee { node: self.consensus.node_id().get(), boot: self.consensus.boot().into() };
+            let assignments = cache.refresh(&state, me);
+            self.keep_progress_of(&assignments);
+            let _ = supervisor.cast(JobSupervisorMessage::Assign(assignments));
+            let has_changed = |applied: &AppliedState| !applied.state.resources.is_same(&state.resources);
             tokio::select! {
-                changed = applied.wait_for(another) => if changed.is_err() { return },
-                () = tokio::time::sleep(shortened(LOOK_AGAIN)) => {}
+                changed = applied.wait_for(has_changed) => if changed.is_err() { return },
+                _ = &mut ended => return,
             }
         }
     }
 
-    /// `stream` is the progress of a stream, as JSON; empty for other jobs.
-    pub(super) fn note_progress(&self, one: &Assigned, rows: u64, bad_rows: u64, stream: String) {
-        let (uid, about) = (one.job.uid.get(), one.about());
-        let known = Progress { uid, about: about.clone(), rows, bad_rows, stream };
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).insert((uid, about), known);
+    fn progress(&self) -> MutexGuard<'_, HashMap<AssignmentId, Option<Progress>>> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn forget_progress(&self, at_work: &AtWork) {
-        let abouts: Vec<&str> = at_work.0.keys().map(|identity| identity.about.as_str()).collect();
-        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.retain(|(_, about), _| abouts.contains(&about.as_str()));
+    fn keep_progress_of(&self, assignments: &[Arc<Assignment>]) {
+        let mut progress = self.progress();
+        let ids = assignments.iter().map(|assignment| assignment.id());
+        *progress = ids.map(|id| progress.remove_entry(&id).unwrap_or((id, None))).collect();
     }
 
-    /// Proposes the details until the log has them. Returns an error if the log refuses them.
-    pub(super) async fn say(&self, details: Vec<DetailUpdate>) -> Result<(), String> {
-        let principal = Principal::node(self.consensus.node_id());
-        let request_id = RequestId::new(Uuid::now_v7());
-        let command = Command::Resource(ResourceCommand::SetDetails { details });
-        loop {
-            let said = self.consensus.propose(&principal, request_id, command.clone(), PROPOSE_TIMEOUT).await;
-            match said {
-                Ok(_) => return Ok(()),
-                Err(ProposeError::Rejected(rejection)) => return Err(rejection.to_string()),
-                Err(error) => {
-                    tracing::warn!(%error, "what came of a job's work is not recorded yet; trying again")
-                }
+    /// Builds the request for a worker process, and fetches the model that it needs.
+    async fn request(&self, assignment: &Assignment, task: WorkerTask) -> Result<WorkerRequest, WorkError> {
+        let Assignment { job: resource, run, .. } = assignment;
+        let unreadable = || WorkError::Permanent("this node cannot read the job".to_owned());
+        let (job, config) = (assignment.spec.as_ref().ok_or_else(unreadable)?, &self.config);
+        let version = self.version(assignment, &job.model);
+        let model = match (&task, &version) {
+            // The node's server runs the model for a stream, whichever version a request gets.
+            (WorkerTask::Consume { .. }, _) => PathBuf::new(),
+            (_, Some(version)) => {
+                let fetched =
+                    self.artefacts.ensure_local(version.digest, version.size_bytes, config.load_timeout);
+                fetched.await.map_err(|error| WorkError::Transient(error.to_string()))?
             }
-            tokio::time::sleep(PROPOSE_AGAIN).await;
+            (_, None) => {
+                let why = format!("version {} of model '{}' was deleted", run.run.version, job.model);
+                return Err(WorkError::Permanent(why));
+            }
+        };
+        let settings = version.as_ref().map(|version| version.settings).unwrap_or_default();
+        let python = config.python.clone().map(|python| python.for_version(&settings));
+        let mut spec = serde_json::from_str::<Value>(&resource.document).unwrap_or_default()["spec"].take();
+        let at = run.run.at.parse::<Timestamp>().unwrap_or_default().to_zoned(job.zone());
+        let from: Vec<String> =
+            job.from.all().iter().map(|address| expand_placeholders(address, &at)).collect();
+        (spec["from"], spec["to"]) = (json!(from), json!(expand_placeholders(&job.to, &at)));
+        let cluster = self.consensus.cluster_id().uuid().simple().to_string();
+        Ok(WorkerRequest {
+            spec,
+            job: format!("{}-{}", &cluster[..8], resource.uid),
+            run: run_number(&run.id),
+            model,
+            signature: version.map(|version| version.signature.clone()),
+            config: JobsConfig { python, ..config.clone() },
+            task,
+        })
+    }
+
+    fn version(&self, assignment: &Assignment, model: &str) -> Option<Arc<Version>> {
+        let (state, run) = (self.consensus.applied().state, &assignment.run.run);
+        let versions = state.models.get(model)?.versions.values();
+        // Versions with the same file may have different settings, so the one with the run's label comes first.
+        let same_file = versions.filter(|version| version.digest.to_string() == run.digest);
+        same_file.min_by_key(|version| version.label.to_string() != run.version).cloned()
+    }
+}
+
+impl JobHost for JobRunner {
+    fn run_worker<'a>(
+        &'a self,
+        assignment: &'a Assignment,
+        task: WorkerTask,
+        actor: &'a ActorRef<WorkerEvent>,
+    ) -> BoxFuture<'a, Result<TaskOutput, WorkError>> {
+        Box::pin(async move {
+            let (request, mut result) = (self.request(assignment, task).await?, None);
+            let on_line = |line: &str| match serde_json::from_str(line) {
+                // The actor gets the result only once the process has exited.
+                Ok(WorkerEvent::Finished(finished)) => result = Some(finished),
+                Ok(event) => drop(actor.cast(event)),
+                Err(error) => tracing::warn!(%error, line, "a worker process printed an invalid event"),
+            };
+            let secret_file = self.config.secret_file.as_deref();
+            let exit = worker_process::run("work", &request, secret_file, SILENT_MAX, on_line).await;
+            let why = match (result, exit) {
+                (Some(result), _) => return result,
+                (None, Err(error @ ProcessError::Spawn(_))) => {
+                    return Err(WorkError::Transient(error.to_string()));
+                }
+                (None, Err(error)) => error.to_string(),
+                (None, Ok(())) => "it ended without a result".to_owned(),
+            };
+            let (job, work) = (&assignment.job.key.name, assignment.id().detail);
+            tracing::warn!(%job, work, why, "a process died over a job's work");
+            Err(WorkError::Crashed(why))
+        })
+    }
+
+    fn propose(&self, details: Vec<DetailUpdate>) -> BoxFuture<'_, Result<(), Rejection>> {
+        let (principal, request_id) =
+            (Principal::node(self.consensus.node_id()), RequestId::new(Uuid::now_v7()));
+        let command = Command::Resource(ResourceCommand::SetDetails { details });
+        Box::pin(async move {
+            loop {
+                match self.consensus.propose(&principal, request_id, command.clone(), PROPOSE_TIMEOUT).await {
+                    Ok(_) => return Ok(()),
+                    Err(ProposeError::Rejected(rejection)) => return Err(rejection),
+                    Err(error) => {
+                        tracing::warn!(%error, "the result of a job's work is not recorded yet; retrying")
+                    }
+                }
+                tokio::time::sleep(PROPOSE_AGAIN).await;
+            }
+        })
+    }
+
+    fn report(&self, assignment: &Assignment, rows: u64, bad_rows: u64, stream: Option<&StreamReport>) {
+        let id = assignment.id();
+        let stream = stream.and_then(|report| serde_json::to_string(report).ok()).unwrap_or_default();
+        if let Some(progress) = self.progress().get_mut(&id) {
+            *progress = Some(Progress { uid: id.job_uid.get(), about: id.detail, rows, bad_rows, stream });
         }
     }
 }
@@ -220,21 +209,4 @@ impl JobRunner {
 /// Progress of all work that the nodes have reported.
 pub fn progress<'a>(reports: impl IntoIterator<Item = &'a NodeReport>) -> impl Iterator<Item = &'a Progress> {
     reports.into_iter().filter_map(|report| report.work.as_ref()).flat_map(|work| &work.progress)
-}
-
-fn identity(one: &Assigned) -> Identity {
-    Identity { key: one.job.key.clone(), about: one.about(), asked: one.asked() }
-}
-
-/// The actor of each assignment, and the time since which it has been stopped, if it has.
-#[derive(Default)]
-struct AtWork(HashMap<Identity, (ActorRef<Message>, Option<Instant>)>);
-
-/// Kills all actors, so that no process outlives the runner.
-impl Drop for AtWork {
-    fn drop(&mut self) {
-        for (actor, _) in self.0.values() {
-            actor.kill();
-        }
-    }
 }

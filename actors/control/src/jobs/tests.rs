@@ -10,9 +10,11 @@ use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogIndex, LogTime, Resource, ResourceKey};
 
 use super::Job;
-use super::controller::what_blocks;
-use super::next::{Declared, Now, Worker, begun, ended_by, next, removed_consumers};
-use super::run::{Holder, Part, PlanPlace, Run, Stage, next_id, runs_of, update};
+use super::run::{Assignee, Partition, PlanRef, Run, RunStage, next_id, runs_of, set_detail};
+use super::scheduler::{
+    ParsedJob, SchedulerTime, WorkerNode, cancel_run, new_run, next_steps, removed_consumers,
+};
+use super::signals::blocker;
 
 pub(super) fn job(spec: &str) -> Job {
     serde_json::from_str(spec).unwrap()
@@ -26,7 +28,7 @@ struct Log {
     job: Arc<Resource>,
     spec: String,
     version: Result<(String, String), String>,
-    workers: BTreeMap<u64, Worker>,
+    workers: BTreeMap<u64, WorkerNode>,
     index: u64,
     seconds: u64,
 }
@@ -36,7 +38,8 @@ impl Log {
         let key = ResourceKey { kind: "Job".parse().unwrap(), name: "nightly".parse().unwrap() };
         let document = format!(r#"{{"spec": {spec}}}"#).into();
         let (uid, details) = (LogIndex::new(7), Default::default());
-        let job = Resource { key, uid, revision: uid, document, status: None, is_going: false, details };
+        let job =
+            Resource { key, uid, revision: uid, document, status: None, is_terminating: false, details };
         let mut log = Self {
             job: Arc::new(job),
             spec: spec.to_owned(),
@@ -50,15 +53,17 @@ impl Log {
     }
 
     fn boot(&mut self, node: u64, boot: u64) {
-        let (holder, places) = (Holder { node, boot }, vec!["/data".to_owned()]);
-        self.workers
-            .insert(node, Worker { holder, places, is_full: false, is_draining: false, is_stopping: false });
+        let (assignee, places) = (Assignee { node, boot }, vec!["/data".to_owned()]);
+        self.workers.insert(
+            node,
+            WorkerNode { assignee, places, is_full: false, is_draining: false, is_stopping: false },
+        );
     }
 
-    fn now(&self) -> Now {
+    fn now(&self) -> SchedulerTime {
         let wall = "2026-12-21T02:00:00Z".parse::<Timestamp>().unwrap();
         let passed = jiff::SignedDuration::from_secs(self.seconds as i64);
-        Now { wall: wall + passed, log_micros: self.seconds * 1_000_000 }
+        SchedulerTime { wall: wall + passed, log_micros: self.seconds * 1_000_000 }
     }
 
     fn take(&mut self, updates: Vec<DetailUpdate>) -> usize {
@@ -83,20 +88,19 @@ impl Log {
 
     /// Runs one round of the leader.
     fn look(&mut self) -> usize {
-        let resource = Arc::clone(&self.job);
-        let declared = Declared { resource, job: Some(job(&self.spec)), version: self.version.clone() };
-        let workers: Vec<Worker> = self.workers.values().cloned().collect();
-        let updates = next(&[declared], &workers, self.now());
+        let declared = ParsedJob::new(&self.job, Some(job(&self.spec)), self.version.clone());
+        let workers: Vec<WorkerNode> = self.workers.values().cloned().collect();
+        let updates = next_steps(&[declared], &workers, self.now());
         self.take(updates)
     }
 
-    fn what_blocks(&self) -> Option<String> {
-        let workers: Vec<Worker> = self.workers.values().cloned().collect();
-        what_blocks(&self.job, &job(&self.spec), &workers)
+    fn blocker(&self) -> Option<String> {
+        let workers: Vec<WorkerNode> = self.workers.values().cloned().collect();
+        blocker(&self.job, &job(&self.spec), &workers)
     }
 
     fn start(&mut self, id: &str) {
-        let begun = begun(&self.job, id, self.now().wall);
+        let begun = new_run(&self.job, id, self.now().wall);
         self.take(vec![begun]);
     }
 
@@ -107,9 +111,9 @@ impl Log {
     /// Reports a finished plan for a run.
     fn planned(&mut self, id: &str, parts: u32) {
         let known = runs_of(&self.job).into_iter().find(|run| run.id == id).unwrap();
-        let plan = Some(PlanPlace { asked: known.index.get(), pieces: 0 });
-        let run = Run { state: Stage::Scoring, on: None, plan, parts, ..known.run };
-        let said = update(&self.job, format!("run {id}"), known.index, &run);
+        let plan = Some(PlanRef { fencing_token: known.index.get(), chunks: 0 });
+        let run = Run { state: RunStage::Scoring, on: None, plan, parts, ..known.run };
+        let said = set_detail(&self.job, format!("run {id}"), known.index, &run);
         self.take(vec![said]);
     }
 
@@ -119,14 +123,14 @@ impl Log {
         known.parts.iter().filter_map(|(number, known)| Some((*number, known.part.on?.node))).collect()
     }
 
-    /// Returns the update of a part that its holder would propose.
-    fn say(&mut self, id: &str, number: u32, change: impl FnOnce(Part) -> Part) -> DetailUpdate {
+    /// Returns the update of a part that its assignee would propose.
+    fn say(&mut self, id: &str, number: u32, change: impl FnOnce(Partition) -> Partition) -> DetailUpdate {
         let known = runs_of(&self.job).into_iter().find(|run| run.id == id).unwrap().parts[&number].clone();
-        update(&self.job, format!("part {id}/{number:04}"), known.index, &change(known.part))
+        set_detail(&self.job, format!("part {id}/{number:04}"), known.index, &change(known.part))
     }
 
     fn scored(&mut self, id: &str, number: u32) {
-        let said = self.say(id, number, |part| Part {
+        let said = self.say(id, number, |part| Partition {
             on: None,
             pieces: vec![format!("{number}")],
             rows: 10,
@@ -144,7 +148,7 @@ fn a_run_is_planned_by_one_scored_by_all_and_shown_by_one() {
     log.start("A");
     log.look();
     let run = log.run("A");
-    assert_eq!((run.state, run.on.map(|on| on.node), run.nodes), (Stage::Planning, Some(1), 2));
+    assert_eq!((run.state, run.on.map(|on| on.node), run.nodes), (RunStage::Planning, Some(1), 2));
     assert_eq!((run.version.as_str(), run.digest.as_str()), ("v3", "abc"));
     assert_eq!(log.look(), 0, "everybody knows what to do");
     // Another version is favoured from now on. This run keeps its own.
@@ -159,7 +163,7 @@ fn a_run_is_planned_by_one_scored_by_all_and_shown_by_one() {
     log.scored("A", 2);
     log.look();
     let run = log.run("A");
-    assert_eq!((run.state, run.version.as_str()), (Stage::Committing, "v3"));
+    assert_eq!((run.state, run.version.as_str()), (RunStage::Committing, "v3"));
     assert!(run.on.is_some());
 }
 
@@ -171,7 +175,7 @@ fn what_a_dead_node_had_goes_to_another_and_its_late_words_are_void() {
     log.planned("A", 2);
     log.look();
     assert_eq!(log.held("A"), [(0, 1), (1, 2)]);
-    let late = log.say("A", 1, |part| Part { on: None, pieces: vec!["late".to_owned()], ..part });
+    let late = log.say("A", 1, |part| Partition { on: None, pieces: vec!["late".to_owned()], ..part });
     log.workers.remove(&2);
     log.look();
     assert_eq!(log.held("A"), [(0, 1), (1, 2)], "node 1 is busy");
@@ -183,7 +187,7 @@ fn what_a_dead_node_had_goes_to_another_and_its_late_words_are_void() {
     log.boot(1, 2);
     log.look();
     let part = runs_of(&log.job)[0].parts[&1].part.clone();
-    assert_eq!(part.on, Some(Holder { node: 1, boot: 2 }));
+    assert_eq!(part.on, Some(Assignee { node: 1, boot: 2 }));
 }
 
 #[test]
@@ -208,8 +212,7 @@ fn a_stream_keeps_nothing_of_a_removed_node() {
     while log.look() > 0 {}
     let id = runs_of(&log.job).remove(0).id;
     assert_eq!(log.held(&id), [(1, 1), (2, 2)]);
-    let declared =
-        Declared { resource: Arc::clone(&log.job), job: Some(job(spec)), version: log.version.clone() };
+    let declared = ParsedJob::new(&log.job, Some(job(spec)), log.version.clone());
     log.take(removed_consumers(&declared, |node| node == 1));
     assert_eq!(log.held(&id), [(1, 1)]);
 }
@@ -229,13 +232,13 @@ fn what_fails_is_tried_again_later_and_later_and_then_given_up() {
         }
         pauses.push(log.seconds - begun - 1);
         let why = "the bucket says: slow down".to_owned();
-        let said = log.say("A", 0, |part| Part { on: None, tries, why, ..part });
+        let said = log.say("A", 0, |part| Partition { on: None, tries, why, ..part });
         log.take(vec![said]);
     }
     assert_eq!(pauses, [0, 5, 20, 80, 320]);
     log.look();
     let run = log.run("A");
-    assert_eq!((run.state, run.why.as_str()), (Stage::Failed, "the bucket says: slow down"));
+    assert_eq!((run.state, run.why.as_str()), (RunStage::Failed, "the bucket says: slow down"));
 }
 
 #[test]
@@ -250,7 +253,7 @@ fn a_stream_begins_by_itself_on_every_node_and_is_never_given_up() {
     assert_eq!(log.held(&id), [(1, 1), (2, 2)], "node 3 may not use these brokers");
     let mut pauses = Vec::new();
     for tries in 1..=6 {
-        let said = log.say(&id, 1, |part| Part { on: None, tries, ..part });
+        let said = log.say(&id, 1, |part| Partition { on: None, tries, ..part });
         log.take(vec![said]);
         let ended = log.seconds;
         while log.held(&id).len() < 2 {
@@ -261,7 +264,7 @@ fn a_stream_begins_by_itself_on_every_node_and_is_never_given_up() {
     }
     assert_eq!(pauses, [0, 5, 20, 80, 80, 80]);
     // A stream that a person has ended does not begin again.
-    let cancelled = ended_by(&log.job, &runs_of(&log.job)[0], "ops cancelled it");
+    let cancelled = cancel_run(&log.job, &runs_of(&log.job)[0], "ops cancelled it");
     log.take(vec![cancelled]);
     assert_eq!(log.look(), 0);
 }
@@ -272,26 +275,26 @@ fn a_stream_that_cannot_begin_says_why() {
     let mut log = Log::new(spec, &[1]);
     while log.look() > 0 {}
     assert_eq!(
-        log.what_blocks().unwrap(),
+        log.blocker().unwrap(),
         "no node that is there may use kafka://b:9092/in; the keys `job_places` and `databases` of nodes say what they may"
     );
     log.workers.get_mut(&1).unwrap().places = vec!["kafka://b:9092".to_owned()];
     log.look();
-    assert_eq!(log.what_blocks(), None);
+    assert_eq!(log.blocker(), None);
     let id = runs_of(&log.job)[0].id.clone();
     let why = "there is no model 'froud'";
     for (tries, expected) in [(1, None), (2, Some(why))] {
-        let said = log.say(&id, 1, |part| Part { on: None, tries, why: why.to_owned(), ..part });
+        let said = log.say(&id, 1, |part| Partition { on: None, tries, why: why.to_owned(), ..part });
         log.take(vec![said]);
-        assert_eq!(log.what_blocks().as_deref(), expected);
+        assert_eq!(log.blocker().as_deref(), expected);
         log.seconds += 5;
         log.look();
         assert_eq!(log.held(&id), [(1, 1)]);
-        assert_eq!(log.what_blocks().as_deref(), expected, "it tries again");
+        assert_eq!(log.blocker().as_deref(), expected, "it tries again");
     }
-    let cancelled = ended_by(&log.job, &runs_of(&log.job)[0], "ops cancelled it");
+    let cancelled = cancel_run(&log.job, &runs_of(&log.job)[0], "ops cancelled it");
     log.take(vec![cancelled]);
-    assert_eq!(log.what_blocks(), None);
+    assert_eq!(log.blocker(), None);
 }
 
 #[test]
@@ -300,15 +303,15 @@ fn runs_of_one_job_go_one_after_the_other_and_a_deleted_job_ends_its_own() {
     log.start("A");
     log.start("B");
     log.look();
-    assert_eq!((log.run("A").state, log.run("B").state), (Stage::Planning, Stage::Waiting));
+    assert_eq!((log.run("A").state, log.run("B").state), (RunStage::Planning, RunStage::Waiting));
     let known = runs_of(&log.job).remove(0);
-    let cancelled = ended_by(&log.job, &known, "ops cancelled it");
+    let cancelled = cancel_run(&log.job, &known, "ops cancelled it");
     log.take(vec![cancelled]);
     log.look();
-    assert_eq!(log.run("B").state, Stage::Planning);
-    Arc::make_mut(&mut log.job).is_going = true;
+    assert_eq!(log.run("B").state, RunStage::Planning);
+    Arc::make_mut(&mut log.job).is_terminating = true;
     log.look();
-    assert_eq!(log.run("B").state, Stage::Cancelled);
+    assert_eq!(log.run("B").state, RunStage::Cancelled);
 }
 
 #[test]
@@ -322,12 +325,12 @@ fn nodes_without_access_or_memory_are_not_asked_and_too_many_bad_rows_end_a_run(
     log.planned("A", 2);
     log.look();
     let said =
-        log.say("A", 0, |part| Part { on: None, pieces: vec!["0".to_owned()], bad_rows: 1_001, ..part });
+        log.say("A", 0, |part| Partition { on: None, pieces: vec!["0".to_owned()], bad_rows: 1_001, ..part });
     log.take(vec![said]);
     log.look();
     let run = log.run("A");
     assert_eq!(run.why, "1001 rows could not be scored; maxErrors allows 1000");
-    assert_eq!((run.state, run.bad_rows), (Stage::Failed, 1_001));
+    assert_eq!((run.state, run.bad_rows), (RunStage::Failed, 1_001));
 }
 
 #[test]
@@ -341,8 +344,8 @@ fn a_schedule_starts_each_run_once_and_old_ones_are_forgotten() {
         log.look();
         log.look();
         let known = runs_of(&log.job).pop().unwrap();
-        let done = Run { state: Stage::Done, on: None, ..known.run };
-        let said = update(&log.job, format!("run {}", known.id), known.index, &done);
+        let done = Run { state: RunStage::Done, on: None, ..known.run };
+        let said = set_detail(&log.job, format!("run {}", known.id), known.index, &done);
         log.take(vec![said]);
         log.look();
     }
@@ -389,7 +392,7 @@ fn a_clock_that_was_a_year_ahead_holds_no_schedule_up() {
         log.look();
         for known in runs_of(&log.job).into_iter().filter(|known| !known.run.state.is_over()) {
             starts.push((known.id.clone(), known.run.at.clone()));
-            log.take(vec![ended_by(&log.job, &known, "it is not what this is about")]);
+            log.take(vec![cancel_run(&log.job, &known, "it is not what this is about")]);
         }
     }
     // Sinks rely on the order of ids, so the ids go on from the largest one.

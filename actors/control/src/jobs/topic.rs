@@ -1,6 +1,6 @@
 //! Checks names of topics by Kafka's rules. Pure.
 
-use super::{allowed_places, dead_letters};
+use super::{dead_letters, locations};
 
 const NAME_BYTES_MAX: usize = 249;
 const RULE: &str = "a topic's name has 1 to 249 characters from A-Z a-z 0-9 . _ -";
@@ -15,7 +15,7 @@ fn is_name(text: &str) -> bool {
 
 /// Checks the address of a topic for answers. The text of an error follows the name of the field.
 pub fn check_target(address: &str) -> Result<(), String> {
-    allowed_places::check(address)?;
+    locations::check(address)?;
     let name = address.rsplit('/').next().unwrap_or_default();
     if is_name(name) {
         Ok(())
@@ -27,7 +27,7 @@ pub fn check_target(address: &str) -> Result<(), String> {
 /// Checks the address of a topic that is read.
 pub fn check_source(address: &str) -> Result<(), String> {
     // Kafka's client takes a name such as `^payments-.*` as a pattern for all topics that match.
-    if address.contains("/^") { allowed_places::check(address) } else { check_target(address) }
+    if address.contains("/^") { locations::check(address) } else { check_target(address) }
 }
 
 /// Checks `deadLetters`. `to` is the address of the topic for answers.
@@ -35,7 +35,7 @@ pub(super) fn check_dead_letters(given: &str, to: &str) -> Result<(), String> {
     if is_name(given) {
         return Ok(());
     }
-    let (name, rule) = match given.strip_prefix(allowed_places::TOPIC) {
+    let (name, rule) = match given.strip_prefix(locations::TOPIC) {
         Some(rest) => (
             rest.split_once('/').map_or("", |(_, name)| name),
             "must be the topic's name alone, because its brokers are those of `to`",

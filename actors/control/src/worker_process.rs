@@ -1,4 +1,4 @@
-//! Runs a process of this same binary that works for a node. The process gets one order and reports its
+//! Runs a worker process of this same binary. The process gets one request and reports its
 //! progress. If it dies, the node goes on.
 
 use std::path::Path;
@@ -15,14 +15,14 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 const PROGRAM: &str = "/proc/self/exe";
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// Bytes that are kept from the end of a dead process's error output.
-const WORDS_BYTES_MAX: usize = 600;
+const STDERR_BYTES_MAX: usize = 600;
 
 /// Reason why a process gave no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Lost {
+pub enum ProcessError {
     /// The process could not be started.
     #[error("no process can be started: {0}")]
-    NotBegun(String),
+    Spawn(String),
     /// The process was killed, or has crashed.
     #[error("{0}")]
     Died(String),
@@ -31,19 +31,19 @@ pub enum Lost {
     Silent(Duration),
 }
 
-/// Runs a process until it ends. `command` is the subcommand of the binary, and `hear` gets each line of
+/// Runs a process until it ends. `command` is the subcommand of the binary, and `on_line` gets each line of
 /// output. The process is ended if it is silent for longer than `silent_max`, or if the future is dropped.
 pub async fn run(
     command: &str,
-    order: &impl Serialize,
+    request: &impl Serialize,
     secret_file: Option<&Path>,
     silent_max: Duration,
-    mut hear: impl FnMut(&str),
-) -> Result<(), Lost> {
-    let died = |error: &dyn std::fmt::Display| Lost::Died(error.to_string());
+    mut on_line: impl FnMut(&str),
+) -> Result<(), ProcessError> {
+    let died = |error: &dyn std::fmt::Display| ProcessError::Died(error.to_string());
     let secret_file = secret_file.map(|file| ("STARLING_SECRET_FILE", file));
     // The process may be killed at any time. Its temporary files are deleted with this future.
-    let folder = tempfile::tempdir().map_err(|error| Lost::NotBegun(error.to_string()))?;
+    let folder = tempfile::tempdir().map_err(|error| ProcessError::Spawn(error.to_string()))?;
     let mut child = Command::new(PROGRAM)
         .arg(command)
         .envs(secret_file)
@@ -53,22 +53,22 @@ pub async fn run(
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| Lost::NotBegun(error.to_string()))?;
-    let words = last_words(&mut child);
+        .map_err(|error| ProcessError::Spawn(error.to_string()))?;
+    let stderr = stderr_tail(&mut child);
     let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
         return Err(died(&"it has no input or output"));
     };
-    let mut line = serde_json::to_vec(order).map_err(|error| died(&error))?;
+    let mut line = serde_json::to_vec(request).map_err(|error| died(&error))?;
     line.push(b'\n');
     // If the process has died, its own error is returned below.
     let _ = stdin.write_all(&line).await;
     let mut lines = FramedRead::new(stdout, LinesCodec::new_with_max_length(LINE_BYTES_MAX));
     loop {
         match tokio::time::timeout(silent_max, lines.next()).await {
-            Ok(Some(Ok(line))) => hear(&line),
+            Ok(Some(Ok(line))) => on_line(&line),
             Ok(Some(Err(error))) => return Err(died(&error)),
             Ok(None) => break,
-            Err(_) => return Err(Lost::Silent(silent_max)),
+            Err(_) => return Err(ProcessError::Silent(silent_max)),
         }
     }
     let status = child.wait().await.map_err(|error| died(&error))?;
@@ -77,21 +77,21 @@ pub async fn run(
     match status.success() {
         true => Ok(()),
         false => {
-            let words = words.await.unwrap_or_default();
-            let words = words.trim();
-            Err(died(&if words.is_empty() { status.to_string() } else { format!("{status}: {words}") }))
+            let stderr = stderr.await.unwrap_or_default();
+            let stderr = stderr.trim();
+            Err(died(&if stderr.is_empty() { status.to_string() } else { format!("{status}: {stderr}") }))
         }
     }
 }
 
-fn last_words(child: &mut Child) -> tokio::task::JoinHandle<String> {
+fn stderr_tail(child: &mut Child) -> tokio::task::JoinHandle<String> {
     let stderr = child.stderr.take();
     tokio::spawn(async move {
         let (mut last, mut read) = (Vec::new(), [0; 4096]);
         if let Some(mut stderr) = stderr {
             while let Ok(count @ 1..) = stderr.read(&mut read).await {
                 last.extend_from_slice(&read[..count]);
-                last.drain(..last.len().saturating_sub(WORDS_BYTES_MAX));
+                last.drain(..last.len().saturating_sub(STDERR_BYTES_MAX));
             }
         }
         String::from_utf8_lossy(&last).into_owned()

@@ -87,7 +87,7 @@ const WORDS: [(&str, &str); 6] = [
 ];
 
 /// Fills the time of the run into the placeholders of an address.
-pub(super) fn fill_in(address: &str, at: &Zoned) -> String {
+pub(super) fn expand_placeholders(address: &str, at: &Zoned) -> String {
     let yesterday = at.checked_sub(1.day()).unwrap_or_else(|_| at.clone());
     WORDS.iter().filter(|(word, _)| address.contains(word)).fold(
         address.to_owned(),
@@ -100,7 +100,7 @@ pub(super) fn fill_in(address: &str, at: &Zoned) -> String {
 
 /// Refuses unknown placeholders. The text of an error follows the name of the field. Braces around anything
 /// but letters belong to the name of a file.
-pub(super) fn check_words(address: &str) -> Result<(), String> {
+pub(super) fn check_placeholders(address: &str) -> Result<(), String> {
     let mut words = address.match_indices('{').filter_map(|(begin, _)| {
         let word = &address[begin..=begin + address[begin..].find('}')?];
         word[1..word.len() - 1].chars().all(char::is_alphabetic).then_some(word)
@@ -202,20 +202,26 @@ mod tests {
     #[test]
     fn the_time_of_a_run_stands_in_its_addresses() {
         let night = at("2026-03-01T02:00:00Z").to_zoned(jiff::tz::TimeZone::get("Europe/Berlin").unwrap());
-        assert_eq!(fill_in("s3://lake/{date}/{hour}/*.parquet", &night), "s3://lake/2026-03-01/03/*.parquet");
-        assert_eq!(fill_in("/in/{year}/{month}/{day}/{yesterday}", &night), "/in/2026/03/01/2026-02-28");
-        assert_eq!(fill_in("/in/{other}", &night), "/in/{other}");
+        assert_eq!(
+            expand_placeholders("s3://lake/{date}/{hour}/*.parquet", &night),
+            "s3://lake/2026-03-01/03/*.parquet"
+        );
+        assert_eq!(
+            expand_placeholders("/in/{year}/{month}/{day}/{yesterday}", &night),
+            "/in/2026/03/01/2026-02-28"
+        );
+        assert_eq!(expand_placeholders("/in/{other}", &night), "/in/{other}");
     }
 
     #[test]
     fn a_word_that_names_no_time_is_refused() {
-        let refused = check_words("s3://lake/{date}/{dat}/").unwrap_err();
+        let refused = check_placeholders("s3://lake/{date}/{dat}/").unwrap_err();
         assert_eq!(
             refused,
             "has {dat} in it, which is no time of a run; those are {date}, {yesterday}, {year}, {month}, {day}, {hour}"
         );
         for address in ["/in/{date}/{hour}", "/in/{a1b2-c3}.csv", "/in/{", "/in/}{"] {
-            assert_eq!(check_words(address), Ok(()), "{address}");
+            assert_eq!(check_placeholders(address), Ok(()), "{address}");
         }
     }
 

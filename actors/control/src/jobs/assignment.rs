@@ -1,0 +1,99 @@
+//! Finds the work that the Raft log assigns to this node. The stored JSON is parsed here, once for each change
+//! of a job, and the actors get typed values.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use starling_domain::{LogIndex, Resource, State};
+
+use super::Job;
+use super::run::{Assignee, RunStage, StoredPartition, StoredRun, partition_name, run_name, runs_of};
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+
+/// One unit of work for this node.
+#[derive(Debug)]
+pub(super) struct Assignment {
+    pub job: Arc<Resource>,
+    /// `None` if a newer binary has written the job.
+    pub spec: Option<Job>,
+    pub run: StoredRun,
+    pub kind: AssignmentKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AssignmentKind {
+    Plan,
+    /// Score the partition with this number.
+    Score(u32),
+    Commit,
+    /// Join the consumer group of a stream. The log stores a consumer as a partition with the id of its node.
+    Consume(u32),
+}
+
+/// If the same work is assigned again, it gets another fencing token, and so another id.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct AssignmentId {
+    pub job_uid: LogIndex,
+    pub detail: String,
+    pub fencing_token: LogIndex,
+}
+
+impl Assignment {
+    pub(super) fn id(&self) -> AssignmentId {
+        let detail = match self.kind {
+            AssignmentKind::Score(number) | AssignmentKind::Consume(number) => {
+                partition_name(&self.run.id, number)
+            }
+            AssignmentKind::Plan | AssignmentKind::Commit => run_name(&self.run.id),
+        };
+        let fencing_token = self.partition().map_or(self.run.index, |partition| partition.index);
+        AssignmentId { job_uid: self.job.uid, detail, fencing_token }
+    }
+
+    /// Returns `None` for work on the whole run.
+    pub(super) fn partition(&self) -> Option<&StoredPartition> {
+        match self.kind {
+            AssignmentKind::Score(number) | AssignmentKind::Consume(number) => self.run.parts.get(&number),
+            AssignmentKind::Plan | AssignmentKind::Commit => None,
+        }
+    }
+}
+
+/// The assignments of this node by job, with the version of the job that they were read from.
+#[derive(Default)]
+pub(super) struct AssignmentCache(HashMap<LogIndex, (Arc<Resource>, Vec<Arc<Assignment>>)>);
+
+impl AssignmentCache {
+    /// Returns all work that was assigned to this node since its last start.
+    pub(super) fn refresh(&mut self, state: &State, me: Assignee) -> Vec<Arc<Assignment>> {
+        let mut before = std::mem::take(&mut self.0);
+        for job in all_of::<Job>(state).filter(|job| !job.is_terminating) {
+            let cached = before.remove(&job.uid).filter(|(parsed, _)| Arc::ptr_eq(parsed, job));
+            self.0.insert(job.uid, cached.unwrap_or_else(|| (Arc::clone(job), assignments(job, me))));
+        }
+        self.0.values().flat_map(|(_, assignments)| assignments.iter().cloned()).collect()
+    }
+}
+
+pub(super) fn assignments(job: &Arc<Resource>, me: Assignee) -> Vec<Arc<Assignment>> {
+    let spec = spec_of::<Job>(job);
+    let is_stream = spec.as_ref().is_some_and(Job::is_stream);
+    let mut assignments = Vec::new();
+    for run in runs_of(job) {
+        let kinds = match run.run.state {
+            RunStage::Planning if run.run.on == Some(me) => vec![AssignmentKind::Plan],
+            RunStage::Committing if run.run.on == Some(me) => vec![AssignmentKind::Commit],
+            RunStage::Scoring => {
+                let kind = if is_stream { AssignmentKind::Consume } else { AssignmentKind::Score };
+                let mine = run.parts.iter().filter(|(_, stored)| stored.part.on == Some(me));
+                mine.map(|(number, _)| kind(*number)).collect()
+            }
+            _ => Vec::new(),
+        };
+        let assignment =
+            |kind| Assignment { job: Arc::clone(job), spec: spec.clone(), run: run.clone(), kind };
+        assignments.extend(kinds.into_iter().map(assignment).map(Arc::new));
+    }
+    assignments
+}

@@ -1,0 +1,126 @@
+//! One attempt at an assignment: the state that all actors of jobs have in common.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use ractor::{ActorProcessingErr, ActorRef};
+use starling_domain::Rejection;
+use starling_domain::resources::DetailUpdate;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::assignment::{Assignment, AssignmentKind};
+use super::protocol::{StreamReport, TaskOutput, WorkError, WorkerEvent, WorkerTask};
+use super::run::{Partition, Run, RunStage, StoredRun, set_detail};
+use super::scheduler::end_run;
+
+const REASON_BYTES_MAX: usize = 1_500;
+/// A consumer that has run for this long starts its count of failures again.
+const CONSUMER_STABLE_AFTER: Duration = Duration::from_mins(1);
+
+/// The services of the node that the actors use.
+pub(super) trait JobHost: Send + Sync {
+    /// Runs a worker process, and sends its progress to `actor`. Dropping the future kills the process.
+    fn run_worker<'a>(
+        &'a self,
+        assignment: &'a Assignment,
+        task: WorkerTask,
+        actor: &'a ActorRef<WorkerEvent>,
+    ) -> BoxFuture<'a, Result<TaskOutput, WorkError>>;
+
+    /// Retries until the Raft log has accepted or rejected the updates.
+    fn propose(&self, updates: Vec<DetailUpdate>) -> BoxFuture<'_, Result<(), Rejection>>;
+
+    /// Puts the progress into the node's next report to the leader.
+    fn report(&self, assignment: &Assignment, rows: u64, bad_rows: u64, stream: Option<&StreamReport>);
+}
+
+pub(super) struct Attempt {
+    pub host: Arc<dyn JobHost>,
+    pub assignment: Arc<Assignment>,
+    started: Instant,
+    /// Dropping this kills the worker process.
+    worker: Option<AbortOnDropHandle<()>>,
+}
+
+impl Attempt {
+    pub(super) fn new(host: Arc<dyn JobHost>, assignment: Arc<Assignment>) -> Self {
+        Self { host, assignment, started: Instant::now(), worker: None }
+    }
+
+    /// Starts a worker process. The actor gets its events, of which [`WorkerEvent::Finished`] is the last.
+    pub(super) fn start_worker(&mut self, task: WorkerTask, actor: ActorRef<WorkerEvent>) {
+        let (host, assignment) = (Arc::clone(&self.host), Arc::clone(&self.assignment));
+        self.worker = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            let worker = async { host.run_worker(&assignment, task, &actor).await };
+            match AssertUnwindSafe(worker).catch_unwind().await {
+                Ok(result) => drop(actor.cast(WorkerEvent::Finished(result))),
+                Err(_) => actor.stop(Some("the task that runs its worker process panicked".to_owned())),
+            }
+        })));
+    }
+
+    /// Records the result in the Raft log, and stops the actor.
+    pub(super) async fn finish(
+        &self,
+        result: Result<Vec<DetailUpdate>, WorkError>,
+        actor: &ActorRef<WorkerEvent>,
+    ) -> Result<(), ActorProcessingErr> {
+        let updates = result.unwrap_or_else(|error| vec![self.failure(&error)]);
+        if let Err(rejection) = self.host.propose(updates).await {
+            let error = WorkError::Permanent(format!("the log does not take it: {rejection}"));
+            self.host.propose(vec![self.failure(&error)]).await?;
+        }
+        actor.stop(None);
+        Ok(())
+    }
+
+    /// The assigned run, with the time of this attempt added.
+    pub(super) fn run(&self) -> Run {
+        let run = self.assignment.run.run.clone();
+        Run { on: None, node_seconds: run.node_seconds + self.started.elapsed().as_secs(), ..run }
+    }
+
+    /// The assigned partition, with the time of this attempt added.
+    pub(super) fn partition(&self) -> Partition {
+        let part = self.assignment.partition().map(|stored| stored.part.clone()).unwrap_or_default();
+        Partition { on: None, node_seconds: part.node_seconds + self.started.elapsed().as_secs(), ..part }
+    }
+
+    /// Replaces the assigned run or partition. The log ignores this if the work was assigned again meanwhile.
+    pub(super) fn update(&self, value: &impl serde::Serialize) -> DetailUpdate {
+        let id = self.assignment.id();
+        set_detail(&self.assignment.job, id.detail, id.fencing_token, value)
+    }
+
+    /// Ends the run successfully.
+    pub(super) fn run_done(&self, note: &str) -> Vec<DetailUpdate> {
+        let stored = StoredRun { run: self.run(), ..self.assignment.run.clone() };
+        vec![end_run(&self.assignment.job, &stored, RunStage::Done, note, Timestamp::now())]
+    }
+
+    fn failure(&self, error: &WorkError) -> DetailUpdate {
+        // Errors of databases and buckets have several lines, but are shown in tables.
+        let mut why = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+        why.truncate(why.floor_char_boundary(REASON_BYTES_MAX));
+        let is_permanent = matches!(error, WorkError::Permanent(_));
+        let Assignment { job, run, kind, .. } = &*self.assignment;
+        match kind {
+            AssignmentKind::Consume(_) if self.started.elapsed() >= CONSUMER_STABLE_AFTER => {
+                self.update(&Partition { tries: 1, is_permanent, why, ..self.partition() })
+            }
+            AssignmentKind::Score(_) | AssignmentKind::Consume(_) => {
+                let part = self.partition();
+                self.update(&Partition { tries: part.tries + 1, is_permanent, why, ..part })
+            }
+            _ if is_permanent => end_run(job, run, RunStage::Failed, &why, Timestamp::now()),
+            _ => {
+                let has_died = run.run.has_died || matches!(error, WorkError::Crashed(_));
+                self.update(&Run { tries: run.run.tries + 1, has_died, why, ..self.run() })
+            }
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Messages between a node and the worker process of a job: JSON, one message a line. The process is always the
+//! same binary as the node.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use starling_domain::Signature;
+use starling_serving::PythonSettings;
+
+pub use super::plan::EncodedPlan;
+pub use super::row_ranges::RowRange;
+
+/// The node's settings for jobs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct JobsConfig {
+    /// Folders, buckets and other places that jobs may use on this node. If there are none, the node takes no
+    /// work.
+    pub places: Vec<String>,
+    /// Files with the connection settings of databases, by the name of the database.
+    pub databases: BTreeMap<String, PathBuf>,
+    /// File with settings for Kafka's client, if it needs more than the addresses of the brokers.
+    pub kafka_properties: Option<PathBuf>,
+    /// This node's own address for requests.
+    pub server: String,
+    /// File with the secret for requests to `server`, if the server requires one.
+    #[serde(skip)]
+    pub secret_file: Option<PathBuf>,
+    /// Devices on which models may run, the best first.
+    pub devices: Vec<String>,
+    pub cuda_tf32: bool,
+    /// Shared libraries that are loaded before all others, which may need them.
+    pub preload_libraries: Vec<String>,
+    pub custom_op_libraries: Vec<String>,
+    /// For models of Python; `None` if this node runs none.
+    pub python: Option<PythonSettings>,
+    /// Longest time for fetching a version.
+    pub load_timeout: Duration,
+}
+
+/// The input of a worker process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WorkerRequest {
+    /// The job's `spec`. Its addresses contain the time of the run.
+    pub spec: Value,
+    /// Id of the job. It is unique among all jobs that write to the same target.
+    pub job: String,
+    /// Number of the run. Later runs have larger numbers.
+    pub run: i64,
+    /// File of the version to run; empty for streams, which send requests to the node.
+    pub model: PathBuf,
+    /// The signature that the version was registered with; `None` if it was deleted.
+    pub signature: Option<Signature>,
+    pub config: JobsConfig,
+    pub task: WorkerTask,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum WorkerTask {
+    /// Inspects the files and splits their rows into partitions.
+    Plan(PlanTask),
+    /// Scores some rows of one partition.
+    Score(ScoreTask),
+    /// Makes the output of the run visible. `pieces` are the names under which it was written.
+    Commit { pieces: Vec<String> },
+    /// Scores the messages of a topic until the process is ended.
+    Consume { node: u32 },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanTask {
+    /// Number of nodes that can take a partition.
+    pub nodes: u32,
+    /// Scores no rows to measure the model's speed, because the process of an earlier attempt crashed.
+    pub skips_calibration: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScoreTask {
+    pub plan: EncodedPlan,
+    pub partition: u32,
+    /// Name under which the output is written.
+    pub piece: String,
+    pub range: RowRange,
+}
+
+/// Progress of a stream on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StreamReport {
+    /// Messages answered since the process began, dead letters included.
+    pub messages: u64,
+    /// Dead letters among them.
+    pub dead: u64,
+    /// Messages answered per second, measured since the last report.
+    pub per_second: u64,
+    /// Messages that wait in the partitions that this node reads.
+    pub lag: u64,
+    /// Time from a message's own timestamp to its committed answer, for the last messages.
+    pub latency_ms: u64,
+    /// Partitions that this node reads.
+    pub partitions: Vec<i32>,
+    /// The reason why the stream waits; empty if it does not.
+    pub why: String,
+}
+
+/// A message from a worker process to its actor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum WorkerEvent {
+    /// The rows that were scored so far, and those that could not be scored.
+    Progress {
+        rows: u64,
+        bad_rows: u64,
+    },
+    StreamProgress(StreamReport),
+    /// The model is about to get the rows `from..to` of the partition.
+    BatchStarted {
+        from: u64,
+        to: u64,
+    },
+    Finished(Result<TaskOutput, WorkError>),
+}
+
+/// The result of a [`WorkerTask`] that has succeeded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum TaskOutput {
+    Planned {
+        plan: EncodedPlan,
+        parts: u32,
+        /// Number of rows; `None` if the files do not tell.
+        rows: Option<u64>,
+        /// Describes for people which columns feed which inputs.
+        fed: String,
+    },
+    /// Planning has found nothing to score.
+    NothingNew,
+    Scored {
+        rows: u64,
+        bad_rows: u64,
+    },
+    Committed,
+}
+
+/// The reason why a [`WorkerTask`] has failed. The variant decides what happens next.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "camelCase")]
+pub enum WorkError {
+    /// The leader assigns the work again after a backoff.
+    #[error("{0}")]
+    Transient(String),
+    /// Every retry would fail in the same way, so the run fails.
+    #[error("{0}")]
+    Permanent(String),
+    /// The worker process died. A poison row may be the cause.
+    #[error("{0}")]
+    Crashed(String),
+}

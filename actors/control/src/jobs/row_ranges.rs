@@ -1,0 +1,166 @@
+//! Decides which rows of a partition a process scores next. If a process dies, the next ones search for the row
+//! that has killed it.
+
+use serde::{Deserialize, Serialize};
+
+/// Number of processes that may die over one partition. The log has room for the pieces that they leave.
+const DEATHS_MAX: u32 = 50;
+/// Number of processes in a row that may die before the model gets a row.
+const DEATHS_AT_ONCE_MAX: u32 = 3;
+
+/// Rows of a partition, by their index in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowRange {
+    pub from: u64,
+    /// Index after the last row; `None` for the end of the partition.
+    pub to: Option<u64>,
+    /// Whether the process reports each run of the model before it begins.
+    pub reports_each_batch: bool,
+    /// Whether the row is known to kill processes. It goes to quarantine, and the model never gets it.
+    pub is_poison_row: bool,
+}
+
+/// The rows of a partition that are left, and the pieces that are written.
+#[derive(Debug, Default)]
+pub(super) struct RowRanges {
+    part: u32,
+    left: Vec<RowRange>,
+    pub written: Vec<String>,
+    pub rows: u64,
+    pub bad_rows: u64,
+    deaths: u32,
+    deaths_at_once: u32,
+}
+
+impl RowRanges {
+    pub(super) fn new(part: u32) -> Self {
+        let all = RowRange { from: 0, to: None, reports_each_batch: false, is_poison_row: false };
+        Self { part, left: vec![all], ..Self::default() }
+    }
+
+    /// Returns `None` if all rows are written.
+    pub(super) fn next(&self) -> Option<RowRange> {
+        self.left.last().copied()
+    }
+
+    /// Name of a piece. The same rows get the same name from every process.
+    pub(super) fn name(&self, range: RowRange) -> String {
+        let to = range.to.map_or_else(|| "end".to_owned(), |to| to.to_string());
+        format!("{:04}-{}-{to}", self.part, range.from)
+    }
+
+    /// Marks the next range as written.
+    pub(super) fn scored(&mut self, rows: u64, bad_rows: u64) {
+        let Some(range) = self.left.pop() else { return };
+        self.written.push(self.name(range));
+        self.rows += rows;
+        self.bad_rows += bad_rows;
+        self.deaths_at_once = 0;
+    }
+
+    /// Narrows the search after a process has died. `during` holds the rows that the model had then. Returns
+    /// an error if further tries are of no use.
+    pub(super) fn crashed(&mut self, during: Option<(u64, u64)>) -> Result<(), &'static str> {
+        self.deaths += 1;
+        let Some(range) = self.left.pop() else { return Ok(()) };
+        let Some((first, end)) = during.filter(|(first, end)| range.reports_each_batch && first < end) else {
+            // The process may have died for another reason than its rows.
+            self.deaths_at_once += 1;
+            self.left.push(RowRange { reports_each_batch: true, ..range });
+            return match self.deaths_at_once >= DEATHS_AT_ONCE_MAX {
+                true => Err("before it has scored a row"),
+                false => Ok(()),
+            };
+        };
+        self.deaths_at_once = 0;
+        let half = first + (end - first) / 2;
+        let mut cut = Vec::new();
+        let mut add = |from: u64, to: Option<u64>, reports_each_batch: bool, is_poison_row: bool| {
+            if to.is_none_or(|to| from < to) {
+                cut.push(RowRange { from, to, reports_each_batch, is_poison_row });
+            }
+        };
+        add(range.from, Some(first), false, false);
+        if end - first == 1 {
+            add(first, Some(end), false, true);
+        } else {
+            add(first, Some(half), true, false);
+            add(half, Some(end), true, false);
+        }
+        if range.to != Some(end) {
+            add(end, range.to, false, false);
+        }
+        self.left.extend(cut.into_iter().rev());
+        match self.deaths >= DEATHS_MAX {
+            true => Err("again and again"),
+            false => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const RUN_ROWS: u64 = 64;
+
+    /// Scores a part of `rows` rows. The `poison` ones kill every process that gets them.
+    fn score(rows: u64, poison: &[u64]) -> Result<(RowRanges, Vec<u64>, Vec<u64>), &'static str> {
+        let (mut ranges, mut scored, mut quarantined) = (RowRanges::new(7), Vec::new(), Vec::new());
+        'ranges: while let Some(range) = ranges.next() {
+            let end = range.to.unwrap_or(rows).min(rows);
+            if range.is_poison_row {
+                quarantined.push(range.from);
+                ranges.scored(0, 1);
+                continue;
+            }
+            let mut at = range.from;
+            while at < end {
+                let run = (at, (at + RUN_ROWS).min(end));
+                if poison.iter().any(|row| (run.0..run.1).contains(row)) {
+                    ranges.crashed(range.reports_each_batch.then_some(run))?;
+                    continue 'ranges;
+                }
+                at = run.1;
+            }
+            scored.extend(range.from..end);
+            ranges.scored(end.saturating_sub(range.from), 0);
+        }
+        Ok((ranges, scored, quarantined))
+    }
+
+    #[test]
+    fn a_row_that_kills_is_found_and_all_others_are_scored() {
+        let (ranges, scored, quarantined) = score(1_000, &[130]).unwrap();
+        assert_eq!(quarantined, [130]);
+        assert_eq!((scored.len(), ranges.rows, ranges.bad_rows), (999, 999, 1));
+        assert!(ranges.deaths <= 9, "{} processes died", ranges.deaths);
+        assert_eq!(ranges.written.first().unwrap(), "0007-0-128");
+        assert_eq!(score(10, &[]).unwrap().0.written, ["0007-0-end"]);
+    }
+
+    #[test]
+    fn a_process_that_dies_before_the_first_row_is_not_retried_for_ever() {
+        let mut ranges = RowRanges::new(0);
+        assert_eq!((ranges.crashed(None), ranges.crashed(None)), (Ok(()), Ok(())));
+        assert_eq!(ranges.crashed(None), Err("before it has scored a row"));
+        assert_eq!(score(100_000, &(0..100_000).collect::<Vec<_>>()).unwrap_err(), "again and again");
+    }
+
+    proptest! {
+        #[test]
+        fn every_row_is_scored_or_quarantined(rows in 0..500_u64, poison in prop::collection::btree_set(0..500_u64, 0..4)) {
+            let poison: Vec<u64> = poison.into_iter().filter(|row| *row < rows).collect();
+            let (_, scored, quarantined) = score(rows, &poison).unwrap();
+            let mut quarantined = quarantined;
+            quarantined.sort_unstable();
+            prop_assert_eq!(&quarantined, &poison);
+            let mut all: Vec<u64> = scored.into_iter().chain(quarantined).collect();
+            all.sort_unstable();
+            prop_assert_eq!(all, (0..rows).collect::<Vec<_>>());
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Does the two steps of a batch run that need a single node: it plans the partitions, or commits their output.
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_domain::resources::DetailUpdate;
+
+use super::assignment::{Assignment, AssignmentKind};
+use super::attempt::Attempt;
+use super::protocol::{PlanTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
+use super::run::{Run, RunStage};
+
+pub(super) struct RunActor;
+
+impl Actor for RunActor {
+    type Msg = WorkerEvent;
+    type State = Attempt;
+    type Arguments = Attempt;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<WorkerEvent>,
+        mut attempt: Attempt,
+    ) -> Result<Attempt, ActorProcessingErr> {
+        let Assignment { run, kind, .. } = &*attempt.assignment;
+        let task = if *kind == AssignmentKind::Commit {
+            WorkerTask::Commit {
+                pieces: run.parts.values().flat_map(|stored| stored.part.pieces.clone()).collect(),
+            }
+        } else {
+            WorkerTask::Plan(PlanTask { nodes: run.run.nodes, skips_calibration: run.run.has_died })
+        };
+        attempt.start_worker(task, myself);
+        Ok(attempt)
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<WorkerEvent>,
+        event: WorkerEvent,
+        attempt: &mut Attempt,
+    ) -> Result<(), ActorProcessingErr> {
+        let WorkerEvent::Finished(result) = event else { return Ok(()) };
+        attempt.finish(result.and_then(|output| updates(attempt, output)), &myself).await
+    }
+}
+
+fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, WorkError> {
+    let Assignment { job, run, .. } = &*attempt.assignment;
+    match output {
+        TaskOutput::NothingNew => Ok(attempt.run_done("there was nothing new")),
+        TaskOutput::Planned { plan, parts, rows: expected_rows, fed } => {
+            tracing::info!(job = %job.key.name, run = run.id, parts, inputs = fed, "a job's run is planned");
+            let (plan, mut updates) = plan.store(job, run)?;
+            let (state, plan) = (RunStage::Scoring, Some(plan));
+            updates.push(attempt.update(&Run {
+                state,
+                tries: 0,
+                plan,
+                parts,
+                expected_rows,
+                fed,
+                ..attempt.run()
+            }));
+            Ok(updates)
+        }
+        TaskOutput::Committed | TaskOutput::Scored { .. } => Ok(attempt.run_done("")),
+    }
+}

@@ -1,0 +1,435 @@
+//! Decides the next steps of all jobs: which runs begin, which node does what, and which runs are over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+use starling_domain::resources::DetailUpdate;
+use starling_domain::{LogIndex, Resource};
+
+use super::cron::{self, Due};
+use super::run::{
+    Assignee, Partition, Run, RunStage, StoredPartition, StoredRun, active_run, delete_detail, format_time,
+    next_id, partition_name, run_name, runs_of, set_detail,
+};
+use super::{IfRunning, Job, covers};
+
+/// Number of tries for one piece of work.
+const TRIES_MAX: u32 = 5;
+/// Pause after the first failure. Each further pause is four times as long, which makes seven minutes in all.
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// Number of failures after which the pause of a stream stops growing. A stream is never given up.
+const STREAM_TRIES_MAX: u32 = 3;
+/// Number of ended runs that the log keeps for each job.
+const RUNS_KEPT: usize = 10;
+/// Most runs of one job that have not ended.
+const RUNS_WAITING_MAX: usize = 2;
+/// The same limit for jobs whose runs read different files, because their addresses contain the time.
+const RUNS_OF_TIMES_MAX: usize = 100;
+/// If the last scheduled time lies further ahead than this, a wrong clock has noted it.
+const CLOCK_AHEAD_MAX: SignedDuration = SignedDuration::from_mins(10);
+
+/// A job as the leader parses it once in each round.
+pub(super) struct ParsedJob {
+    pub resource: Arc<Resource>,
+    /// `None` if a newer binary has written the job.
+    pub job: Option<Job>,
+    /// Label and digest of the version that a new run would use, or the reason why there is none.
+    pub version: Result<(String, String), String>,
+    pub runs: Vec<StoredRun>,
+}
+
+impl ParsedJob {
+    pub(super) fn new(
+        resource: &Arc<Resource>,
+        job: Option<Job>,
+        version: Result<(String, String), String>,
+    ) -> Self {
+        Self { resource: Arc::clone(resource), job, version, runs: runs_of(resource) }
+    }
+}
+
+/// A node that works for jobs.
+#[derive(Debug, Clone)]
+pub(super) struct WorkerNode {
+    pub assignee: Assignee,
+    /// Folders, buckets and other places that jobs may use on this node.
+    pub places: Vec<String>,
+    /// Whether the node takes no new work, because its memory is full or because it is being drained.
+    pub is_full: bool,
+    /// Whether the node is being drained, and gives up its streams too.
+    pub is_draining: bool,
+    /// Whether the node is shutting down. Other nodes take over its parts at once.
+    pub is_stopping: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SchedulerTime {
+    pub wall: Timestamp,
+    pub log_micros: u64,
+}
+
+/// State of a job's schedule, kept as the detail `.schedule`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Scheduled {
+    /// The last scheduled time that was considered.
+    last: String,
+    /// Revision of the document with the schedule. A new revision starts the schedule anew.
+    revision: u64,
+}
+
+const SCHEDULE: &str = ".schedule";
+const DELETED: &str = "the job was deleted";
+const CHANGED: &str = "the job was changed";
+
+/// Returns the changes in the order in which they have to be written.
+pub(super) fn next_steps(
+    jobs: &[ParsedJob],
+    workers: &[WorkerNode],
+    now: SchedulerTime,
+) -> Vec<DetailUpdate> {
+    let mut updates = Vec::new();
+    let mut free: BTreeMap<Assignee, &WorkerNode> =
+        workers.iter().filter(|worker| !worker.is_full).map(|worker| (worker.assignee, worker)).collect();
+    let staying = workers.iter().filter(|worker| !worker.is_stopping);
+    let there: BTreeSet<Assignee> = staying.map(|worker| worker.assignee).collect();
+    let mut open = Vec::new();
+    for parsed in jobs {
+        updates.extend(scheduled_runs(parsed, now));
+        updates.extend(expired_details(parsed));
+        if parsed.job.as_ref().is_some_and(Job::is_stream) {
+            updates.extend(stream_steps(parsed, workers, now));
+            continue;
+        }
+        let mut is_first = true;
+        for run in parsed.runs.iter().filter(|run| !run.run.state.is_over()) {
+            for assignee in assignees(run) {
+                free.remove(&assignee);
+            }
+            match termination(parsed, run, now) {
+                Some(termination) => updates.push(termination),
+                // Runs of a job go one after the other, so that each finds what the one before it has
+                // written.
+                None if is_first => open.push((parsed, run)),
+                None => {}
+            }
+            is_first = false;
+        }
+    }
+    // The next free node goes to the job that has the fewest.
+    let mut had: Vec<usize> = open.iter().map(|(_, run)| assignees(run).count()).collect();
+    let mut work: Vec<_> =
+        open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &there, now)).collect();
+    while !free.is_empty() {
+        let reaches = |place: usize| {
+            let job = open[place].0.job.as_ref()?;
+            free.values().find(|worker| reaches_all(worker, job)).map(|worker| worker.assignee)
+        };
+        let order = (0..open.len()).filter(|place| !work[*place].is_empty());
+        let next =
+            order.filter_map(|place| Some((place, reaches(place)?))).min_by_key(|(place, _)| had[*place]);
+        let Some((place, assignee)) = next else { break };
+        free.remove(&assignee);
+        had[place] += 1;
+        let (parsed, run) = open[place];
+        let nodes = parsed
+            .job
+            .as_ref()
+            .map_or(0, |job| workers.iter().filter(|worker| reaches_all(worker, job)).count());
+        updates.push(assign(parsed, run, work[place].remove(0), assignee, nodes, now));
+    }
+    updates
+}
+
+/// Returns a reason if no node may use all addresses of the job.
+pub(super) fn access_problem(workers: &[WorkerNode], job: &Job) -> Option<String> {
+    if workers.iter().any(|worker| reaches_all(worker, job)) {
+        return None;
+    }
+    let allowed = || workers.iter().flat_map(|worker| &worker.places);
+    let denied = job.places().find(|address| !allowed().any(|place| covers(place, address)));
+    let which = denied.unwrap_or_else(|| format!("all of {}", Vec::from_iter(job.places()).join(", ")));
+    Some(format!(
+        "no node that is there may use {which}; the keys `job_places` and `databases` of nodes say what they may"
+    ))
+}
+
+fn reaches_all(worker: &WorkerNode, job: &Job) -> bool {
+    job.places().all(|address| worker.places.iter().any(|place| covers(place, &address)))
+}
+
+fn assignees(run: &StoredRun) -> impl Iterator<Item = Assignee> {
+    run.run.on.into_iter().chain(run.parts.values().filter_map(|stored| stored.part.on))
+}
+
+/// Returns new runs whose scheduled time has come.
+fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
+    let ParsedJob { resource, runs, .. } = parsed;
+    let Some(job) = parsed.job.as_ref().filter(|job| job.schedule.is_some() && !resource.is_terminating)
+    else {
+        return Vec::new();
+    };
+    let stored = resource.details.get(SCHEDULE);
+    let after = stored.map(|stored| stored.index).unwrap_or_default();
+    let revision = resource.revision.get();
+    let note = |last: Timestamp| {
+        set_detail(resource, SCHEDULE.to_owned(), after, &Scheduled { last: last.to_string(), revision })
+    };
+    let noted = stored.and_then(|stored| serde_json::from_str::<Scheduled>(&stored.text).ok());
+    let last = noted.filter(|noted| noted.revision == revision);
+    let last = last.and_then(|noted| noted.last.parse::<Timestamp>().ok());
+    // A leader with a wrong clock may have noted the time.
+    let last = last.filter(|last| last.duration_since(now.wall) <= CLOCK_AHEAD_MAX);
+    let Some(last) = last else { return vec![note(now.wall)] };
+    let Due { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
+    let mut updates = vec![note(latest)];
+    let Some(at) = run else { return updates };
+    let going: Vec<&StoredRun> = runs.iter().filter(|run| !run.run.state.is_over()).collect();
+    match job.if_running {
+        IfRunning::Skip if !going.is_empty() => return updates,
+        IfRunning::Cancel => {
+            let why = "the next run was due";
+            updates
+                .extend(going.iter().map(|run| end_run(resource, run, RunStage::Cancelled, why, now.wall)));
+        }
+        // A waiting run will find all files, unless each run reads the files of its own time.
+        _ if going.len() >= if job.names_its_time() { RUNS_OF_TIMES_MAX } else { RUNS_WAITING_MAX } => {
+            return updates;
+        }
+        _ => {}
+    }
+    updates.push(new_run(resource, &next_id(runs, at), at));
+    updates
+}
+
+/// Creates a run, which waits for a node.
+pub fn new_run(job: &Resource, id: &str, at: Timestamp) -> DetailUpdate {
+    let run = Run { at: format_time(at), ..Run::default() };
+    set_detail(job, run_name(id), LogIndex::default(), &run)
+}
+
+/// Cancels a run because a person asked for it.
+pub fn cancel_run(job: &Resource, stored: &StoredRun, why: &str) -> DetailUpdate {
+    end_run(job, stored, RunStage::Cancelled, why, Timestamp::now())
+}
+
+pub(super) fn end_run(
+    job: &Resource,
+    stored: &StoredRun,
+    state: RunStage,
+    why: &str,
+    at: Timestamp,
+) -> DetailUpdate {
+    let sum = |of: fn(&Partition) -> u64| stored.parts.values().map(|stored| of(&stored.part)).sum::<u64>();
+    let run = Run {
+        state,
+        on: None,
+        ended: format_time(at),
+        rows: sum(|part| part.rows),
+        bad_rows: sum(|part| part.bad_rows),
+        node_seconds: stored.run.node_seconds + sum(|part| part.node_seconds),
+        why: why.to_owned(),
+        ..stored.run.clone()
+    };
+    set_detail(job, run_name(&stored.id), stored.index, &run)
+}
+
+/// Ends a run that has failed, or whose job was changed or deleted.
+fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Option<DetailUpdate> {
+    let (resource, run) = (&parsed.resource, &stored.run);
+    let end = |state: RunStage, why: &str| Some(end_run(resource, stored, state, why, now.wall));
+    // A job that this binary cannot read can still be deleted.
+    if let Some(why) = cancellation(resource, run).filter(|_| parsed.job.is_some() || resource.is_terminating)
+    {
+        return end(RunStage::Cancelled, why);
+    }
+    let job = parsed.job.as_ref()?;
+    if run.tries >= TRIES_MAX {
+        return end(RunStage::Failed, &run.why);
+    }
+    let parts = || stored.parts.values().map(|stored| &stored.part);
+    if let Some(part) = parts().find(|part| part.is_permanent || part.tries >= TRIES_MAX) {
+        return end(RunStage::Failed, &part.why);
+    }
+    let bad_rows: u64 = parts().map(|part| part.bad_rows).sum();
+    if bad_rows > job.errors_max() {
+        return end(
+            RunStage::Failed,
+            &format!("{bad_rows} rows could not be scored; maxErrors allows {}", job.errors_max()),
+        );
+    }
+    match (&parsed.version, run.state) {
+        (Err(why), RunStage::Waiting) => end(RunStage::Failed, why),
+        _ => None,
+    }
+}
+
+/// Gives each node that may use the addresses one member of the stream's consumer group. Kafka assigns the
+/// partitions to the members.
+fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) -> Vec<DetailUpdate> {
+    let ParsedJob { resource, job: Some(job), runs, .. } = parsed else { return Vec::new() };
+    let Some(stored) = active_run(runs) else {
+        // A stream that was ended by hand stays ended. A stream that has failed goes on after its document
+        // was changed.
+        let goes_on = runs.last().is_none_or(|last| {
+            let is_mended =
+                last.run.state == RunStage::Failed && last.run.revision != resource.revision.get();
+            last.run.why == CHANGED || is_mended
+        });
+        let begins = goes_on && !resource.is_terminating;
+        return begins.then(|| new_run(resource, &next_id(runs, now.wall), now.wall)).into_iter().collect();
+    };
+    let end = |state: RunStage, why: &str| vec![end_run(resource, stored, state, why, now.wall)];
+    if let Some(why) = cancellation(resource, &stored.run) {
+        return end(RunStage::Cancelled, why);
+    }
+    if let Some(failed) = stored.parts.values().find(|stored| stored.part.is_permanent) {
+        return end(RunStage::Failed, &failed.part.why);
+    }
+    if stored.run.state == RunStage::Waiting {
+        let (state, began, revision) = (RunStage::Scoring, format_time(now.wall), resource.revision.get());
+        let run = Run { state, began, revision, ..stored.run.clone() };
+        return vec![set_detail(resource, run_name(&stored.id), stored.index, &run)];
+    }
+    let mut updates = Vec::new();
+    for worker in workers.iter().filter(|worker| reaches_all(worker, job)) {
+        let Ok(number) = u32::try_from(worker.assignee.node) else { continue };
+        let member = stored.parts.get(&number).cloned().unwrap_or_default();
+        // The pause begins with the second failure. After the first one, the process was most likely killed.
+        let pause = retry_delay(member.part.tries.saturating_sub(1).min(STREAM_TRIES_MAX));
+        let waits = member.part.on.is_none() && !has_passed(pause, member.changed_at_micros, now);
+        let on = if worker.is_draining || waits { None } else { Some(worker.assignee) };
+        if on != member.part.on {
+            let part = Partition { on, ..member.part };
+            updates.push(set_detail(resource, partition_name(&stored.id, number), member.index, &part));
+        }
+    }
+    updates
+}
+
+/// Deletes the consumers of a stream whose nodes were removed from the cluster.
+pub(super) fn removed_consumers(parsed: &ParsedJob, is_member: impl Fn(u64) -> bool) -> Vec<DetailUpdate> {
+    if !parsed.job.as_ref().is_some_and(Job::is_stream) {
+        return Vec::new();
+    }
+    let resource = &parsed.resource;
+    let mut updates = Vec::new();
+    // The parts of a stream are numbered by their nodes.
+    for run in parsed.runs.iter().filter(|run| run.run.state == RunStage::Scoring && run.run.plan.is_none()) {
+        for number in run.parts.keys().filter(|number| !is_member(u64::from(**number))) {
+            let about = partition_name(&run.id, *number);
+            let detail = resource.details.get_key_value(about.as_str());
+            updates.extend(detail.map(|(about, detail)| delete_detail(resource, about, detail)));
+        }
+    }
+    updates
+}
+
+/// Returns the reason to cancel a run whose job was deleted or changed.
+fn cancellation(job: &Resource, run: &Run) -> Option<&'static str> {
+    let is_outdated = run.state != RunStage::Waiting && run.revision != job.revision.get();
+    if job.is_terminating { Some(DELETED) } else { is_outdated.then_some(CHANGED) }
+}
+
+pub(crate) fn retry_delay(tries: u32) -> Duration {
+    if tries == 0 { Duration::ZERO } else { TRY_AGAIN_AFTER * 4_u32.pow(tries - 1) }
+}
+
+fn has_passed(pause: Duration, since: u64, now: SchedulerTime) -> bool {
+    now.log_micros.saturating_sub(since) >= pause.as_micros() as u64
+}
+
+enum Work {
+    Plan,
+    Part(u32, Box<StoredPartition>),
+    Commit,
+}
+
+fn unassigned_work(
+    parsed: &ParsedJob,
+    stored: &StoredRun,
+    there: &BTreeSet<Assignee>,
+    now: SchedulerTime,
+) -> Vec<Work> {
+    let run = &stored.run;
+    let is_free = |on: Option<Assignee>, tries: u32, changed_at_micros: u64| match on {
+        Some(assignee) => !there.contains(&assignee),
+        None => has_passed(retry_delay(tries), changed_at_micros, now),
+    };
+    let is_mine = parsed.job.is_some() && is_free(run.on, run.tries, stored.changed_at_micros);
+    match run.state {
+        RunStage::Waiting | RunStage::Planning if is_mine => vec![Work::Plan],
+        RunStage::Committing if is_mine => vec![Work::Commit],
+        RunStage::Scoring => {
+            let part = |number: u32| stored.parts.get(&number).cloned().unwrap_or_default();
+            let parts: Vec<(u32, StoredPartition)> =
+                (0..run.parts).map(|number| (number, part(number))).collect();
+            if parts.iter().all(|(_, stored)| stored.part.is_done()) {
+                return vec![Work::Commit];
+            }
+            let open = parts.into_iter().filter(|(_, stored)| {
+                !stored.part.is_done() && is_free(stored.part.on, stored.part.tries, stored.changed_at_micros)
+            });
+            open.map(|(number, stored)| Work::Part(number, Box::new(stored))).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn assign(
+    parsed: &ParsedJob,
+    stored: &StoredRun,
+    work: Work,
+    assignee: Assignee,
+    nodes: usize,
+    now: SchedulerTime,
+) -> DetailUpdate {
+    let (job, on, run) = (&parsed.resource, Some(assignee), stored.run.clone());
+    match work {
+        Work::Part(number, stored_part) => {
+            let part = Partition { on, ..stored_part.part };
+            set_detail(job, partition_name(&stored.id, number), stored_part.index, &part)
+        }
+        Work::Plan => {
+            let (version, digest) = match (&parsed.version, run.version.is_empty()) {
+                (Ok((label, digest)), true) => (label.clone(), digest.clone()),
+                _ => (run.version.clone(), run.digest.clone()),
+            };
+            let began = if run.began.is_empty() { format_time(now.wall) } else { run.began.clone() };
+            let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
+            let revision = job.revision.get();
+            let run = Run { state: RunStage::Planning, on, version, digest, began, nodes, revision, ..run };
+            set_detail(job, run_name(&stored.id), stored.index, &run)
+        }
+        Work::Commit => {
+            let tries = if run.state == RunStage::Committing { run.tries } else { 0 };
+            let run = Run { state: RunStage::Committing, on, tries, ..run };
+            set_detail(job, run_name(&stored.id), stored.index, &run)
+        }
+    }
+}
+
+/// Deletes the parts and plans of runs that cannot be resumed, and old runs.
+fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
+    let ParsedJob { resource, runs, .. } = parsed;
+    let ended = runs.iter().filter(|run| run.run.state.is_over()).count();
+    let old = ended.saturating_sub(RUNS_KEPT);
+    let gone: BTreeSet<&str> =
+        runs.iter().filter(|run| run.run.state.is_over()).take(old).map(|run| run.id.as_str()).collect();
+    let newest = runs.last().map(|run| run.id.as_str());
+    let can_be_resumed = |id: &str| {
+        let run = runs.iter().find(|run| run.id == id);
+        run.is_some_and(|run| {
+            !run.run.state.is_over() || (run.run.state != RunStage::Done && newest == Some(id))
+        })
+    };
+    let is_left = |about: &str| match about.split_once(' ') {
+        Some(("run", id)) => gone.contains(id),
+        Some(("part" | ".plan", rest)) => !can_be_resumed(rest.split('/').next().unwrap_or_default()),
+        _ => false,
+    };
+    let left = resource.details.iter().filter(|(about, _)| is_left(about));
+    left.map(|(about, detail)| delete_detail(resource, about, detail)).collect()
+}

@@ -1,0 +1,113 @@
+//! The signals of jobs and streams, for alerts and `starling status`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use starling_domain::{NodeId, Resource};
+use starling_raft::health::ClusterHealth;
+
+use super::controller::worker_nodes;
+use super::protocol::StreamReport;
+use super::run::{Partition, RunStage, active_run, runs_of};
+use super::scheduler::{WorkerNode, access_problem};
+use super::{Job, cron, progress};
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+
+/// A stream is blocked after this many failures. After the first one it restarts at once.
+const FAILURES_MIN: u32 = 2;
+
+impl Monitored for Job {
+    const SIGNALS: &'static [(Signal, Probe)] = &[
+        (Signal::JobFailed, failed_jobs),
+        (Signal::JobLate, late_jobs),
+        (Signal::StreamLag, stream_lags),
+        (Signal::StreamErrors, stream_errors),
+    ];
+}
+
+fn subject(job: &Resource) -> String {
+    format!("job {}", job.key.name)
+}
+
+fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let failed = |job: &Arc<Resource>| {
+        let last = runs_of(job).into_iter().rfind(|run| run.run.state.is_over())?.run;
+        let since = last.ended.parse().ok();
+        (last.state == RunStage::Failed).then(|| Reading { since, ..Reading::fact(subject(job), last.why) })
+    };
+    all_of::<Job>(cluster.state).filter_map(failed).collect()
+}
+
+/// A run is late if it takes longer than `finishWithin` or, without that, if the next one is due.
+fn late_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let late = |resource: &Arc<Resource>| {
+        let (job, run) = (spec_of::<Job>(resource)?, active_run(&runs_of(resource))?.run.clone());
+        let (at, stage): (Timestamp, _) = (run.at.parse().ok()?, run.state.name());
+        let (since, why) = match job.finish_within {
+            Some(within) if cluster.now.duration_since(at).unsigned_abs() <= within.0 => return None,
+            Some(within) => (at.checked_add(within.0).ok(), format!("; it may take {within}")),
+            None => {
+                let next = cron::due(&job, at, at).next.filter(|next| cluster.now > *next)?;
+                (Some(next), ", and the next one is due".to_owned())
+            }
+        };
+        let why = format!("the run of {at} is still {stage}{why}");
+        Some(Reading { since, ..Reading::fact(subject(resource), why) })
+    };
+    all_of::<Job>(cluster.state).filter_map(late).collect()
+}
+
+/// For each stream by its uid, the lag of all consumers together, and the first reason why one of them waits.
+fn consumer_reports(cluster: &ClusterView<'_>) -> BTreeMap<u64, (u64, String)> {
+    let mut streams: BTreeMap<u64, (u64, String)> = BTreeMap::new();
+    for progress in progress(cluster.live_reports()) {
+        let Ok(report) = serde_json::from_str::<StreamReport>(&progress.stream) else { continue };
+        let (lag, why) = streams.entry(progress.uid).or_default();
+        *lag += report.lag;
+        if why.is_empty() {
+            *why = report.why;
+        }
+    }
+    streams
+}
+
+fn stream_lags(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let reported = consumer_reports(cluster);
+    let lag = |job: &Arc<Resource>| {
+        Some(Reading::amount(subject(job), Some(reported.get(&job.uid.get())?.0 as f64)))
+    };
+    all_of::<Job>(cluster.state).filter_map(lag).collect()
+}
+
+fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let has_reported = |node: &NodeId| cluster.reports.iter().any(|report| report.node_id == node.get());
+    // A new leader does not know yet which addresses the nodes may use.
+    let knows_all_nodes = cluster.live.iter().all(has_reported);
+    // An unhealthy node has a signal of its own, so it counts as a worker here.
+    let workers = worker_nodes(cluster.state, cluster.reports, &ClusterHealth::default());
+    let reported = consumer_reports(cluster);
+    let error = |job: &Arc<Resource>| {
+        // The report of a running process replaces the reason that an earlier process has left in the log.
+        let why = match reported.get(&job.uid.get()) {
+            Some((_, why)) => why.clone(),
+            None if knows_all_nodes => blocker(job, &spec_of(job).filter(Job::is_stream)?, &workers)?,
+            None => return None,
+        };
+        (!why.is_empty()).then(|| Reading::fact(subject(job), why))
+    };
+    all_of::<Job>(cluster.state).filter_map(error).collect()
+}
+
+/// Returns a reason if no node may work for a stream, or if a consumer has failed more than once.
+pub(super) fn blocker(stream: &Resource, job: &Job, workers: &[WorkerNode]) -> Option<String> {
+    let runs = runs_of(stream);
+    let consumers = active_run(&runs)?.parts.values().map(|stored| &stored.part);
+    // A node that has not reported may be working well.
+    let is_known =
+        |part: &&Partition| part.on.is_none_or(|on| workers.iter().any(|worker| worker.assignee == on));
+    let mut failed = consumers.filter(|part| part.tries >= FAILURES_MIN && !part.why.is_empty());
+    access_problem(workers, job).or_else(|| failed.find(is_known).map(|part| part.why.clone()))
+}

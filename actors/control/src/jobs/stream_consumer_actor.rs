@@ -1,0 +1,43 @@
+//! This node's member of the consumer group of a stream. Kafka assigns the topic's partitions to the members,
+//! and stores their offsets.
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+
+use super::attempt::Attempt;
+use super::protocol::{WorkerEvent, WorkerTask};
+
+pub(super) struct StreamConsumerActor;
+
+impl Actor for StreamConsumerActor {
+    type Msg = WorkerEvent;
+    type State = Attempt;
+    type Arguments = (Attempt, u32);
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<WorkerEvent>,
+        (mut attempt, node): Self::Arguments,
+    ) -> Result<Attempt, ActorProcessingErr> {
+        attempt.start_worker(WorkerTask::Consume { node }, myself);
+        Ok(attempt)
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<WorkerEvent>,
+        event: WorkerEvent,
+        attempt: &mut Attempt,
+    ) -> Result<(), ActorProcessingErr> {
+        match event {
+            WorkerEvent::StreamProgress(report) => {
+                attempt.host.report(&attempt.assignment, report.messages, report.dead, Some(&report));
+            }
+            // After a failure the leader assigns the consumer again, with a backoff.
+            WorkerEvent::Finished(result) => {
+                attempt.finish(result.map(|_| attempt.run_done("")), &myself).await?
+            }
+            WorkerEvent::Progress { .. } | WorkerEvent::BatchStarted { .. } => {}
+        }
+        Ok(())
+    }
+}
