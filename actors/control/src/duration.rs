@@ -94,9 +94,32 @@ pub fn from_micros(micros: u64) -> String {
     }
 }
 
+/// Formats a time such as `2d 5h` or `40m`, without its sign.
+pub fn rounded(seconds: i64) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+    let seconds = seconds.unsigned_abs();
+    let finest = match seconds {
+        ..MINUTE => 1,
+        MINUTE..DAY => MINUTE,
+        _ => HOUR,
+    };
+    from_millis((seconds - seconds % finest).saturating_mul(1_000))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn times_are_as_fine_as_people_need_them() {
+        for (seconds, words) in
+            [(0, "0s"), (-59, "59s"), (61, "1m"), (7_199, "1h 59m"), (-86_400, "1d"), (172_780, "1d 23h")]
+        {
+            assert_eq!(rounded(seconds), words);
+        }
+    }
 
     #[test]
     fn what_is_written_is_read_again() {

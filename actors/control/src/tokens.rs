@@ -1,5 +1,7 @@
 //! `kind: Token`: the permissions of a caller who shows the token. The log has only the hash of the token.
 
+mod expiry;
+
 use std::fmt::{self, Display, Formatter};
 
 use jiff::Timestamp;
@@ -10,8 +12,9 @@ use sha2::{Digest, Sha256};
 use starling_domain::FeatureLevel;
 use starling_domain::models::OTHER_ENGINES_SINCE;
 use starling_domain::resources::RESOURCES_SINCE;
-use starling_raft::peers::secret::FlockSecret;
+use starling_raft::peers::secret::ClusterSecret;
 
+pub use self::expiry::token_status;
 use crate::resources::{FieldError, Kind};
 
 /// Begins every token.
@@ -141,14 +144,13 @@ pub fn hash(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-/// Whether the checksum is right. If not, the token was cut or mistyped.
-pub fn is_whole(token: &str) -> bool {
+pub fn has_valid_checksum(token: &str) -> bool {
     let body = token.strip_prefix(PREFIX).and_then(|rest| rest.split_at_checked(RANDOM_CHARACTERS));
     body.is_some_and(|(body, given)| given == check(body))
 }
 
 /// Derives the token of callers who have the cluster's secret. They may do everything.
-pub fn of_secret(secret: &FlockSecret) -> String {
+pub fn of_secret(secret: &ClusterSecret) -> String {
     let mut body = String::with_capacity(RANDOM_CHARACTERS);
     for byte in secret.derive("token").into_iter().take(RANDOM_CHARACTERS) {
         body.push(char::from(BASE62[usize::from(byte) % BASE62.len()]));
@@ -178,20 +180,20 @@ mod tests {
     #[test]
     fn a_token_is_whole_or_not_and_each_is_another() {
         let token = generate();
-        assert_eq!((token.len(), is_whole(&token)), (40, true));
+        assert_eq!((token.len(), has_valid_checksum(&token)), (40, true));
         assert_ne!(token, generate());
         let mistyped = token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" });
         for wrong in [&token[..39], &mistyped, "", PREFIX, "stl_ÄÖÜ"] {
-            assert!(!is_whole(wrong), "{wrong}");
+            assert!(!has_valid_checksum(wrong), "{wrong}");
         }
     }
 
     #[test]
     fn all_who_have_the_secret_have_the_same_token() {
-        let secret = FlockSecret::generate();
-        assert!(is_whole(&of_secret(&secret)));
+        let secret = ClusterSecret::generate();
+        assert!(has_valid_checksum(&of_secret(&secret)));
         assert_eq!(of_secret(&secret), of_secret(&secret));
-        assert_ne!(of_secret(&secret), of_secret(&FlockSecret::generate()));
+        assert_ne!(of_secret(&secret), of_secret(&ClusterSecret::generate()));
     }
 
     #[test]

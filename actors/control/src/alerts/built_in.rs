@@ -3,27 +3,27 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde_json::{Value, json};
 use starling_domain::State;
 use starling_domain::rollouts::RolloutPhase;
 use starling_proto::admin::Finding;
 
-use super::began::{began, unix_micros};
-use super::condition::{Condition, When};
-use super::current::Current;
-use super::episode::{Episode, Stage};
-use super::judge::{Seen, listed};
-use super::readings::{Sight, name_of};
-use super::signal::Unit;
-use super::status::Status;
+use super::condition::{AlertCondition, When};
+use super::current::CurrentValues;
+use super::episode::{AlertState, Episode};
+use super::evaluator::{ConditionReadings, short_list};
+use super::readings::EvaluationContext;
+use super::status::AlertStatus;
 use super::{Alert, Signal, unreachable};
 use crate::contacts::message::Severity;
 use crate::resources::all_of;
 use crate::scaling::advice::Advisor;
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Unit, name_of};
 
 /// Returns the conditions in the order in which they are shown.
-fn built_in() -> Vec<Condition> {
-    let whens: [Value; 15] = [
+fn built_in() -> Vec<AlertCondition> {
+    let whens = [
         json!({ "signal": "nodeDown" }),
         json!({ "signal": "diskFree", "below": "5%" }),
         json!({ "signal": "memory", "above": "97%" }),
@@ -31,33 +31,28 @@ fn built_in() -> Vec<Condition> {
         json!({ "signal": "unrecorded", "atLeast": "1" }),
         json!({ "signal": "errorRatio", "atLeast": "0.1%" }),
         json!({ "signal": "turnedAwayRatio", "atLeast": "0.1%" }),
-        json!({ "signal": "versionNotServed" }),
-        json!({ "signal": "rolloutHeld" }),
-        json!({ "signal": "contactFailing" }),
-        json!({ "signal": "jobFailed" }),
-        json!({ "signal": "jobLate" }),
-        json!({ "signal": "streamErrors" }),
-        json!({ "signal": "certificateFailing" }),
-        json!({ "signal": "tokenExpiring" }),
     ];
+    // Every fact is a problem while it is true.
+    let is_fact = |signal: &Signal| signal.unit() == Unit::Fact && *signal != Signal::NodeDown;
+    let facts = Signal::ALL.into_iter().filter(is_fact).map(|signal| json!({ "signal": signal.name() }));
     let read = |when: Value| serde_json::from_value::<When>(when).ok()?.read().ok();
-    whens.into_iter().filter_map(read).collect()
+    whens.into_iter().chain(facts).filter_map(read).collect()
 }
 
 /// Returns the declared alerts that are pending or firing, then the built-in conditions that hold.
-pub fn findings(sight: &mut Sight<'_>) -> Vec<Finding> {
-    let mut findings = declared(sight);
+pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
+    let mut findings = declared(context);
     for condition in built_in() {
-        let (seen, first) = (Seen::through(&condition, sight), findings.len());
-        for place in seen.places(&condition) {
+        let (seen, first) = (ConditionReadings::through(&condition, context), findings.len());
+        for place in seen.indexes(&condition) {
             if seen.verdict(&condition, place).0 == Some(true) {
                 let (signal, reading) = (condition.signal, &seen.first.all[place]);
                 // Scripts read this field, so it keeps the former name. People are shown the present one.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
-                let (why, command) = (seen.in_words(&condition, place), command_for(signal, &reading.about));
+                let (why, command) = (seen.describe(&condition, place), command_for(signal, &reading.about));
                 findings.push(Finding {
-                    since_unix_us: began(sight, signal, reading.name()),
-                    severity: severity(sight.state, signal, reading.name()).name().to_owned(),
+                    since_unix_us: reading.since.and_then(unix_micros),
+                    severity: severity(context.state, signal, reading.name()).name().to_owned(),
                     ..with_numbers(
                         found(name, reading.about.to_string(), why, command),
                         &condition,
@@ -67,24 +62,30 @@ pub fn findings(sight: &mut Sight<'_>) -> Vec<Finding> {
             }
         }
         if condition.signal == Signal::TurnedAwayRatio {
-            add_scaling_advice(&mut findings[first..], sight);
+            add_scaling_advice(&mut findings[first..], context);
         }
         if condition.signal == Signal::ContactFailing {
-            findings.extend(unreachable::findings(sight.state));
+            findings.extend(unreachable::findings(context.state));
         }
     }
-    findings.extend(blind_alerts(sight.state));
+    for (name, probe) in context.kinds.iter().flat_map(|kind| kind.findings) {
+        for Reading { about, why, since, .. } in probe(&context.cluster()) {
+            let finding = found(name, about.to_string(), why, format!("starling describe {about}"));
+            findings.push(Finding { since_unix_us: since.and_then(unix_micros), ..finding });
+        }
+    }
     findings
 }
 
 /// Adds to the findings about rejected requests how many more nodes or replicas their models need.
-fn add_scaling_advice(rejections: &mut [Finding], sight: &Sight<'_>) {
+fn add_scaling_advice(rejections: &mut [Finding], context: &EvaluationContext<'_>) {
     if rejections.is_empty() {
         return;
     }
-    let Some(advisor) = Advisor::new(sight.state, &Vec::from_iter(sight.heard())) else { return };
+    let Some(advisor) = Advisor::new(context.state, &Vec::from_iter(context.live_reports())) else { return };
     for finding in rejections {
-        if let Some(advice) = sight.state.models.get(&finding.name).and_then(|model| advisor.advice(model)) {
+        if let Some(advice) = context.state.models.get(&finding.name).and_then(|model| advisor.advice(model))
+        {
             finding.why = format!("{}; {advice}", finding.why);
         }
     }
@@ -97,16 +98,21 @@ fn severity(state: &State, signal: Signal, name: &str) -> Severity {
     if signal == Signal::RolloutHeld && is_running() { Severity::Info } else { Severity::default() }
 }
 
-/// Returns a finding for each alert that cannot fire as it is configured.
-fn blind_alerts(state: &State) -> impl Iterator<Item = Finding> {
-    all_of::<Alert>(state).filter_map(|alert| {
-        let Status { problem, .. } = Status::of(alert);
-        (!problem.is_empty()).then(|| {
-            let about = format!("alert {}", alert.key.name);
-            let command = format!("starling describe {about}");
-            found("alertCannotFire", about, problem, command)
-        })
-    })
+impl Monitored for Alert {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+    const FINDINGS: &'static [(&'static str, Probe)] = &[("alertCannotFire", misconfigured_alerts)];
+}
+
+fn misconfigured_alerts(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let reading = |alert: &std::sync::Arc<starling_domain::Resource>| {
+        let AlertStatus { problem, .. } = AlertStatus::of(alert);
+        (!problem.is_empty()).then(|| Reading::fact(format!("alert {}", alert.key.name), problem))
+    };
+    all_of::<Alert>(cluster.state).filter_map(reading).collect()
+}
+
+fn unix_micros(time: Timestamp) -> Option<u64> {
+    u64::try_from(time.as_microsecond()).ok()
 }
 
 /// Builds a finding that is no alert. `about` is such as `model digits`.
@@ -124,7 +130,7 @@ pub fn found(signal: &str, about: String, why: String, command: String) -> Findi
     }
 }
 
-fn with_numbers(finding: Finding, condition: &Condition, value: Option<f64>) -> Finding {
+fn with_numbers(finding: Finding, condition: &AlertCondition, value: Option<f64>) -> Finding {
     let unit = condition.signal.unit();
     let value = value.filter(|_| unit != Unit::Fact);
     Finding { value, limit: condition.limit(), unit: unit.name().to_owned(), ..finding }
@@ -141,29 +147,32 @@ fn command_for(signal: Signal, about: &str) -> String {
 }
 
 /// Returns one finding for each alert, however many subjects it fires for.
-fn declared(sight: &mut Sight<'_>) -> Vec<Finding> {
-    let (state, is_wanted) = (sight.state, sight.is_wanted);
+fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
+    let (state, is_wanted) = (context.state, context.is_wanted);
     let finding = |alert: &std::sync::Arc<starling_domain::Resource>| {
         let of_detail =
             |(about, detail): (&std::sync::Arc<str>, _)| Some((about.to_string(), Episode::read(detail)?));
         let details = alert.details.iter().filter(|(about, _)| is_wanted(about));
         let episodes: Vec<(String, Episode)> = details.filter_map(of_detail).collect();
-        let is_pending = |episode: &Episode| episode.state == Stage::Pending;
+        let is_pending = |episode: &Episode| episode.state == AlertState::Pending;
         let fires = episodes.iter().any(|(_, episode)| !is_pending(episode));
         let shown: Vec<&(String, Episode)> =
             episodes.iter().filter(|(_, episode)| is_pending(episode) != fires).collect();
         let (thing, first) = shown.first()?;
         let about: Vec<&str> = shown.iter().map(|(about, _)| about.as_str()).collect();
         let word = if fires { "firing" } else { "pending" };
-        let current = Current::of(alert, sight);
-        let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.in_words(thing, &first.why));
+        let current = CurrentValues::of(alert, context);
+        let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.describe(thing, &first.why));
         let now = if about.len() > 1 { format!("{thing}: {now}") } else { now };
-        let resolving = if first.state == Stage::Clearing { "; resolving" } else { "" };
-        let why = format!("{word} since {} for {}: {now}{resolving}", first.since, listed(&about));
+        let resolving = if first.state == AlertState::Clearing { "; resolving" } else { "" };
+        let why = format!("{word} since {} for {}: {now}{resolving}", first.since, short_list(&about));
         let command = format!("starling describe alert {}", alert.key.name);
         let finding = Finding {
             about: format!("alert {}", alert.key.name),
-            since_unix_us: shown.iter().filter_map(|(_, episode)| unix_micros(&episode.since)).min(),
+            since_unix_us: shown
+                .iter()
+                .filter_map(|(_, episode)| unix_micros(episode.since.parse().ok()?))
+                .min(),
             severity: first.severity.name().to_owned(),
             runbook: first.runbook.clone().unwrap_or_default(),
             ..found("alert", thing.clone(), why, command)
@@ -175,11 +184,11 @@ fn declared(sight: &mut Sight<'_>) -> Vec<Finding> {
 }
 
 /// Returns the values for `/metrics`: each signal for its default kind of subject, over the last minute.
-pub(super) fn measured(sight: &mut Sight<'_>) -> Vec<(Signal, String, f64)> {
+pub(super) fn measured(context: &mut EvaluationContext<'_>) -> Vec<(Signal, String, f64)> {
     const WINDOW: Duration = Duration::from_mins(1);
     let mut measured = Vec::new();
     for signal in Signal::ALL {
-        let readings = sight.readings(signal, signal.per()[0], WINDOW);
+        let readings = context.readings(signal, signal.per()[0], WINDOW);
         let known = readings
             .all
             .iter()
@@ -198,14 +207,14 @@ mod tests {
 
     #[test]
     fn each_has_its_line_and_the_command_that_shows_more() {
-        assert_eq!(built_in().len(), 15);
+        assert_eq!(built_in().len(), 16);
         let mut cluster = TestState::default();
         cluster.register("digits");
         let (here, gone) = (cluster.join().get(), cluster.join().get());
         let id = cluster.state.models.get("digits").unwrap().id;
         let (live, reports) = (live(&[here]), [report(here, &[(id, 98, 2)])]);
-        let mut sight = Sight::new(&cluster.state, &live, &reports, &no_absences);
-        let found = findings(&mut sight);
+        let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
+        let found = findings(&mut context);
         let lines: Vec<_> = found
             .iter()
             .map(|found| [&found.signal, &found.about, &found.command].map(String::as_str))

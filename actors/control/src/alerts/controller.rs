@@ -7,23 +7,22 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use jiff::Timestamp;
-use starling_domain::resources::{DetailUpdate, STATUSES_MAX, StatusUpdate};
-use starling_domain::{LogIndex, Model, NodeId, ResourceCommand, ResourceKey, State, WallTime};
+use starling_domain::resources::DetailUpdate;
+use starling_domain::{LogIndex, Model, NodeId, ResourceCommand, State, WallTime};
+use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
-use starling_raft::flock::Flock;
 use starling_raft::peers::Peers;
-use tokio::sync::Notify;
 
 use super::built_in::measured;
-use super::episode::{Episode, Stage};
-use super::judge::{Now, Policy, Watched, judge, silences};
-use super::metrics::{AlertMetrics, Shown};
-use super::readings::Sight;
-use super::{Alert, status, told, unreachable};
-use crate::contacts::{Message, Teller};
-use crate::resources::all_of;
-use crate::resources::controller::{Controller, set_statuses};
+use super::episode::{AlertState, Episode};
+use super::evaluator::{AlertPolicy, EvaluationTime, ParsedAlert, evaluate, silences};
+use super::metrics::{AlertMetrics, RoundResult};
+use super::readings::EvaluationContext;
+use super::{Alert, notifications, status, unreachable};
+use crate::contacts::{Message, NotificationDispatcher};
+use crate::resources::controller::{Controller, finalize, set_details, set_statuses};
 use crate::resources::document::spec_of;
+use crate::resources::{KindInfo, all_of};
 use starling_serving::Inference;
 use starling_serving::node_reports::NodeReports;
 use starling_serving::placement::absence::{self, absences};
@@ -42,42 +41,35 @@ const REPEATED_AT_ONCE: usize = 8;
 /// Runs on every node, and evaluates alerts only while the node leads.
 pub struct AlertController {
     parts: Arc<Parts>,
-    teller: Arc<Teller>,
-    news: Notify,
+    dispatcher: Arc<NotificationDispatcher>,
 }
 
 struct Parts {
+    kinds: &'static [KindInfo],
     consensus: Consensus,
     peers: Peers,
     board: Arc<ReadinessBoard>,
     reports: Arc<NodeReports>,
     heard_within: Duration,
     /// The parsed alerts by revision; `None` if a newer binary has written the alert.
-    policies: Mutex<HashMap<LogIndex, Option<Arc<Policy>>>>,
+    policies: Mutex<HashMap<LogIndex, Option<Arc<AlertPolicy>>>>,
     /// The term in which this node leads, and the time at which it began to lead.
     leads: Mutex<Option<(u64, Instant)>>,
     metrics: AlertMetrics,
 }
 
-/// The changes that one round has found.
-#[derive(Debug, Default)]
-pub struct News {
-    details: Vec<DetailUpdate>,
-    statuses: Vec<StatusUpdate>,
-    /// Alerts that are being deleted and have no episodes left.
-    ended: Vec<(ResourceKey, LogIndex)>,
-}
-
 impl AlertController {
     pub fn new(
-        flock: &Flock,
+        kinds: &'static [KindInfo],
+        cluster: &ClusterNode,
         inference: &Inference,
-        teller: Arc<Teller>,
+        dispatcher: Arc<NotificationDispatcher>,
         registry: &prometheus::Registry,
     ) -> Result<Self, prometheus::Error> {
         let parts = Parts {
-            consensus: flock.consensus.clone(),
-            peers: flock.peers.clone(),
+            kinds,
+            consensus: cluster.consensus.clone(),
+            peers: cluster.peers.clone(),
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
             heard_within: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(HEARD_WITHIN),
@@ -85,7 +77,7 @@ impl AlertController {
             leads: Mutex::default(),
             metrics: AlertMetrics::register(registry)?,
         };
-        Ok(Self { parts: Arc::new(parts), teller, news: Notify::new() })
+        Ok(Self { parts: Arc::new(parts), dispatcher })
     }
 
     /// While this node leads, repeats what still fires to contacts that would otherwise take it for over.
@@ -98,9 +90,9 @@ impl AlertController {
             }
             let now = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
             let standing = self.parts.standing(&consensus.applied().state, WallTime::from_unix_micros(now));
-            let teller = &self.teller;
+            let dispatcher = &self.dispatcher;
             let reminded = standing.into_iter().map(|(name, message)| async move {
-                if let Err(error) = teller.remind(&name, &message).await {
+                if let Err(error) = dispatcher.remind(&name, &message).await {
                     tracing::warn!(contact = name, %error, "the reminder of firing alerts was not delivered");
                 }
             });
@@ -110,37 +102,27 @@ impl AlertController {
 }
 
 impl Controller for AlertController {
-    type Facts = News;
     const INTERVAL: Duration = Duration::from_secs(2);
 
-    async fn find_out(&self, state: &Arc<State>) -> News {
+    async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
         let (parts, state) = (Arc::clone(&self.parts), Arc::clone(state));
         // Evaluating ten thousand alerts takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || parts.look(&state)).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "alerts could not be evaluated; trying again");
-            News::default()
+            Vec::new()
         })
-    }
-
-    fn commands(_state: &State, news: News) -> Vec<ResourceCommand> {
-        // New episodes get commands of their own. If the log has no room for them, the end of others is still
-        // written.
-        let (new, known): (Vec<_>, Vec<_>) =
-            news.details.into_iter().partition(|update| update.after == LogIndex::default());
-        let details = known.chunks(STATUSES_MAX).chain(new.chunks(STATUSES_MAX));
-        let details = details.map(|details| ResourceCommand::SetDetails { details: details.to_vec() });
-        let ended = news.ended.into_iter();
-        let ended = ended.map(|(key, uid)| ResourceCommand::Delete { key, uid: Some(uid), at_once: true });
-        details.chain(set_statuses(&news.statuses)).chain(ended).collect()
-    }
-
-    fn news(&self) -> &Notify {
-        &self.news
     }
 }
 
+/// New episodes get commands of their own. If the log has no room for them, the end of others is still written.
+fn set_episodes(details: Vec<DetailUpdate>) -> Vec<ResourceCommand> {
+    let (new, known): (Vec<_>, Vec<_>) =
+        details.into_iter().partition(|update| update.after == LogIndex::default());
+    set_details(&known).chain(set_details(&new)).collect()
+}
+
 impl Parts {
-    fn look(&self, state: &Arc<State>) -> News {
+    fn look(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
         let watched = self.watched(state);
@@ -149,32 +131,35 @@ impl Parts {
         let is_heard = |node_id: &NodeId| reports.iter().any(|report| report.node_id == node_id.get());
         let is_new = self.leads_for() < SETTLES_WITHIN;
         if is_new && !live.iter().all(is_heard) {
-            return News::default();
+            return Vec::new();
         }
         let view = self.board.view();
         let absences = |model: &Model| absences(state, &health.healthy, &view, model);
-        let mut sight = Sight::new(state, &live, &reports, &absences).with_health(&health);
-        let now = Now { log_time: self.consensus.log_time_now(), wall: Timestamp::now() };
-        let details = judge(&watched, &silences(state), &mut sight, now);
+        let mut context =
+            EvaluationContext::new(self.kinds, state, &live, &reports, &absences).with_health(&health);
+        let now = EvaluationTime { log_time: self.consensus.log_time_now(), wall: Timestamp::now() };
+        let details = evaluate(&watched, &silences(state), &mut context, now);
         let contacts = unreachable::contacts(state);
         // An alert whose first episode is about to be written must not become `ok` for one round.
         let changing: BTreeSet<LogIndex> = details.iter().map(|update| update.uid).collect();
         let is_settled =
-            |one: &&Watched| !one.resource.details.is_empty() || !changing.contains(&one.resource.uid);
+            |one: &&ParsedAlert| !one.resource.details.is_empty() || !changing.contains(&one.resource.uid);
         let statuses = watched
             .iter()
             .filter(is_settled)
-            .filter_map(|one| status::update(one, &mut sight, &contacts, (now.wall, is_new)));
-        let ended = all_of::<Alert>(state).filter(|alert| alert.is_going && alert.details.is_empty());
-        let ended = ended.map(|alert| (alert.key.clone(), alert.uid)).collect();
-        let news = News { details, statuses: statuses.collect(), ended };
-        let state = Arc::clone(state);
+            .filter_map(|one| status::update(one, &mut context, &contacts, (now.wall, is_new)));
+        let ended = all_of::<Alert>(state).filter(|alert| alert.is_terminating && alert.details.is_empty());
+        let mut commands = set_episodes(details);
+        commands.extend(set_statuses(&Vec::from_iter(statuses)).chain(ended.map(|alert| finalize(alert))));
+        let (state, kinds) = (Arc::clone(state), self.kinds);
         let signals = move || {
             let absences = |model: &Model| absence::absences(&state, &health.healthy, &view, model);
-            measured(&mut Sight::new(&state, &live, &reports, &absences).with_health(&health))
+            measured(
+                &mut EvaluationContext::new(kinds, &state, &live, &reports, &absences).with_health(&health),
+            )
         };
-        self.metrics.show(Shown { signals: LazyLock::new(Box::new(signals)), alerts: shown(&watched) });
-        news
+        self.metrics.show(RoundResult { signals: LazyLock::new(Box::new(signals)), alerts: shown(&watched) });
+        commands
     }
 
     /// The reminders of everything that still fires, by contact.
@@ -183,11 +168,14 @@ impl Parts {
         let live = health.in_contact();
         let (reports, view) = (self.reports.latest(self.heard_within), self.board.view());
         let absences = |model: &Model| absences(state, &health.healthy, &view, model);
-        told::standing(&mut Sight::new(state, &live, &reports, &absences).with_health(&health), at)
+        notifications::reminders(
+            &mut EvaluationContext::new(self.kinds, state, &live, &reports, &absences).with_health(&health),
+            at,
+        )
     }
 
     /// Parses each revision of an alert only once.
-    fn watched(&self, state: &State) -> Vec<Watched> {
+    fn watched(&self, state: &State) -> Vec<ParsedAlert> {
         let mut policies = self.policies.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known = HashMap::new();
         let mut watched = Vec::new();
@@ -195,10 +183,10 @@ impl Parts {
             let policy = policies.remove(&resource.revision).unwrap_or_else(|| {
                 let alert: Alert = spec_of(resource)?;
                 let condition = alert.when.read().ok()?;
-                Some(Arc::new(Policy { alert, condition }))
+                Some(Arc::new(AlertPolicy { alert, condition }))
             });
             if let Some(policy) = &policy {
-                watched.push(Watched { resource: Arc::clone(resource), policy: Arc::clone(policy) });
+                watched.push(ParsedAlert { resource: Arc::clone(resource), policy: Arc::clone(policy) });
             }
             known.insert(resource.revision, policy);
         }
@@ -217,12 +205,12 @@ impl Parts {
     }
 }
 
-fn shown(watched: &[Watched]) -> Vec<[String; 4]> {
-    let of_alert = |one: &Watched| {
+fn shown(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
+    let of_alert = |one: &ParsedAlert| {
         let name = one.resource.key.name.to_string();
         let of_detail = move |(about, detail): (&Arc<str>, _)| {
             let episode = Episode::read(detail)?;
-            let state = if episode.state == Stage::Pending { "pending" } else { "firing" };
+            let state = if episode.state == AlertState::Pending { "pending" } else { "firing" };
             Some([name.clone(), about.to_string(), episode.severity.name().to_owned(), state.to_owned()])
         };
         one.resource.details.iter().filter_map(of_detail).collect::<Vec<_>>()
@@ -233,6 +221,8 @@ fn shown(watched: &[Watched]) -> Vec<[String; 4]> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use starling_domain::ResourceKey;
+
     use super::*;
 
     #[test]
@@ -246,7 +236,7 @@ mod tests {
             is_last: after > 0,
         };
         let details = vec![update("model new", 0), update("model old", 7)];
-        let commands = AlertController::commands(&State::default(), News { details, ..News::default() });
+        let commands = set_episodes(details);
         let old = ResourceCommand::SetDetails { details: vec![update("model old", 7)] };
         let new = ResourceCommand::SetDetails { details: vec![update("model new", 0)] };
         assert_eq!(commands, [old, new]);

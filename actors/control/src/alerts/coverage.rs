@@ -4,60 +4,55 @@ use std::borrow::Cow;
 
 use starling_domain::State;
 
-use super::signal::Per;
-use super::{Alert, Condition, Signal, Silence, is_meant};
-use crate::contacts::Contact;
-use crate::jobs::Job;
-use crate::record::Capture;
+use super::{Alert, AlertCondition, Signal, Silence, matches_pattern};
 use crate::resources::document::spec_of;
-use crate::resources::{Kind, all_of};
-use crate::tokens::Token;
+use crate::resources::{all_named, all_of};
+use crate::signals::Per;
 
 type Names<'a> = Box<dyn Iterator<Item = Cow<'a, str>> + 'a>;
 
 /// The reason why an alert cannot fire until somebody changes it or the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Gap {
+pub(super) struct CoverageGap {
     /// The state of the alert: `noMatch` or `noData`.
     pub state: &'static str,
     pub why: String,
 }
 
-pub(super) fn gap(condition: &Condition, state: &State) -> Option<Gap> {
+pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageGap> {
     // Rollouts come and go, so an alert usually names them before they exist.
     if let Some(only) = condition.only.as_ref().filter(|_| condition.per != Per::Rollout) {
         // There may be ten thousand alerts that each name one of a thousand models.
         let is_model = matches!(condition.per, Per::Model | Per::Version) && state.models.get(only).is_some();
-        if !is_model && !names(state, condition.per).any(|name| condition.means(&name)) {
+        if !is_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
             let why = format!("`only: {only}` matches no {}", condition.per.name());
-            return Some(Gap { state: "noMatch", why });
+            return Some(CoverageGap { state: "noMatch", why });
         }
     }
-    let is_logged = |model: Cow<'_, str>| condition.means(&model) && state.models.get(&model).is_some();
-    (condition.signal == Signal::Drift && !names_of::<Capture>(state).any(is_logged)).then(|| Gap {
+    let is_logged = |model: Cow<'_, str>| condition.applies_to(&model) && state.models.get(&model).is_some();
+    (condition.signal == Signal::Drift && !names_of(state, "Capture").any(is_logged)).then(|| CoverageGap {
         state: "noData",
         why: "drift needs inference logging, and no model that the alert covers has `capture`".to_owned(),
     })
 }
 
-/// Returns the reason why an alert with this condition cannot fire, if there is one.
-pub fn why_blind(condition: &Condition, state: &State) -> Option<String> {
+pub fn cannot_fire(condition: &AlertCondition, state: &State) -> Option<String> {
     gap(condition, state).map(|gap| gap.why)
 }
 
 /// Returns the reason why a silence applies to nothing, if that is so.
-pub(crate) fn why_useless(silence: &Silence, state: &State) -> Option<String> {
-    let is_silenced = |name: &str| is_meant(&silence.alert, name);
+pub(crate) fn matches_nothing(silence: &Silence, state: &State) -> Option<String> {
+    let is_silenced = |name: &str| matches_pattern(&silence.alert, name);
     let mut alerts = all_of::<Alert>(state).filter(|alert| is_silenced(alert.key.name.as_str())).peekable();
     if alerts.peek().is_none() {
         return Some(format!("there is no alert '{}' yet; `starling get alerts` lists them", silence.alert));
     }
     let only = silence.only.as_ref()?;
     let mut conditions = alerts.filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
-    let has_subject = |condition: Condition| {
+    let has_subject = |condition: AlertCondition| {
         let kind = condition.per.name();
         names(state, condition.per)
-            .any(|name| condition.means(&name) && silence.is_for(&format!("{kind} {name}")))
+            .any(|name| condition.applies_to(&name) && silence.is_for(&format!("{kind} {name}")))
     };
     (!conditions.any(has_subject))
         .then(|| format!("'{only}' matches nothing that alert {} covers", silence.alert))
@@ -73,12 +68,11 @@ fn names(state: &State, per: Per) -> Names<'_> {
             model.versions.values().map(move |version| format!("{} {}", model.name, version.label).into())
         })),
         Per::Rollout => Box::new(state.rollouts.iter().map(|rollout| rollout.name.as_str().into())),
-        Per::Contact => names_of::<Contact>(state),
-        Per::Job => names_of::<Job>(state),
-        Per::Token => names_of::<Token>(state),
+        // Every other subject is a kind of resource, and has the name of that kind.
+        resource => names_of(state, &format!("{resource:?}")),
     }
 }
 
-fn names_of<K: Kind + 'static>(state: &State) -> Names<'_> {
-    Box::new(all_of::<K>(state).map(|resource| resource.key.name.as_str().into()))
+fn names_of<'a>(state: &'a State, kind: &str) -> Names<'a> {
+    Box::new(all_named(state, kind).map(|resource| resource.key.name.as_str().into()))
 }

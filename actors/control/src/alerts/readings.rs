@@ -2,48 +2,43 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_domain::rollouts::RolloutPhase;
-use starling_domain::{Model, NodeId, Ordinal, Resource, State};
+use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::peer::NodeReport;
+use starling_proto::peer::node_report::Machine;
 
-use super::ends;
-use super::signal::{Per, Signal, Unit, window_in_words};
-use crate::contacts::{Contact, contact_status};
-use crate::jobs::controller::{blocked_streams, failed_jobs, late_jobs};
-use crate::jobs::order::StreamReport;
-use crate::jobs::{Job, runner};
-use crate::record::drift;
-use crate::resources::all_of;
-use crate::rollout::waiting;
-use starling_raft::health::{ClusterHealth, Problem};
+use super::certificates;
+use crate::resources::KindInfo;
+use crate::rollout::approvals;
+use crate::signals::{ClusterView, Per, Reading, Signal, window_in_words};
+use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_serving::placement::absence::Absence;
-use starling_serving::traffic::windows::{Recent, from_wire};
+use starling_serving::traffic::windows::{WindowCounts, from_wire};
 
 /// The nodes that should have a version and do not, by version.
-pub type Absences = BTreeMap<Ordinal, Vec<Absence>>;
+pub type VersionAbsences = BTreeMap<Ordinal, Vec<Absence>>;
 
 /// The data for one round of readings, with a cache of the readings made so far.
-pub struct Sight<'a> {
+pub struct EvaluationContext<'a> {
+    /// The kinds of resources, which measure their own signals.
+    pub(super) kinds: &'a [KindInfo],
     pub state: &'a State,
     /// The members that are heard from.
     pub live: &'a BTreeSet<NodeId>,
     /// The unhealthy members, whether or not they are heard from.
-    pub(super) problems: BTreeMap<NodeId, Problem>,
+    pub(super) problems: BTreeMap<NodeId, NodeProblem>,
     /// The latest report of each node.
     pub reports: &'a [NodeReport],
-    /// Returns the absences of one model.
-    pub absences: &'a dyn Fn(&Model) -> Absences,
+    pub absences: &'a dyn Fn(&Model) -> VersionAbsences,
     /// Chooses the subjects, such as `model digits`, that there are readings of.
     pub(super) is_wanted: &'a dyn Fn(&str) -> bool,
     seen: HashMap<(Signal, Per, Duration), Rc<Readings>>,
     counted: HashMap<(Per, Duration), Rc<Counted>>,
 }
 
-/// All readings of one signal.
 #[derive(Debug, Default)]
 pub struct Readings {
     /// The readings, sorted by `about`. For facts, only those that are true.
@@ -52,68 +47,24 @@ pub struct Readings {
     pub is_complete: bool,
 }
 
-/// The value of a signal for one subject.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Reading {
-    /// The subject with its kind, such as `model digits`.
-    pub about: Rc<str>,
-    /// `None` if there is no data.
-    pub value: Option<f64>,
-    /// Number of requests behind the value, or of rows for drift.
-    pub requests: u64,
-    /// The reason for a fact, and details for drift and for what has expired.
-    pub why: String,
-}
-
-impl Reading {
-    /// Name of the subject, without its kind.
-    pub fn name(&self) -> &str {
-        name_of(&self.about)
-    }
-
-    /// Describes the value, such as `errorRatio is 2%, of 340 requests`.
-    pub fn in_words(&self, signal: Signal) -> String {
-        let name = signal.name();
-        match (self.value, signal.unit()) {
-            (_, Unit::Fact) => self.why.clone(),
-            (Some(value), unit) if signal == Signal::Drift => {
-                format!("{name} is {}, of {} rows: {}", unit.show(value), self.requests, self.why)
-            }
-            (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
-                format!("{name} is 0s: {}", self.why)
-            }
-            (None, _) if self.why.is_empty() => format!("{name} has no data"),
-            (None, _) => format!("{name} has no data: {}", self.why),
-            (Some(value), unit) if signal.is_of_requests() && signal != Signal::RequestRate => {
-                let plural = if self.requests == 1 { "" } else { "s" };
-                format!("{name} is {}, of {} request{plural}", unit.show(value), self.requests)
-            }
-            (Some(value), unit) => format!("{name} is {}", unit.show(value)),
-        }
-    }
-}
-
-/// Returns `digits` for `model digits`.
-pub(super) fn name_of(about: &str) -> &str {
-    about.split_once(' ').map_or("", |(_, name)| name)
-}
-
 struct Counted {
-    by_subject: Vec<(Rc<str>, Recent, f64)>,
+    by_subject: Vec<(Rc<str>, WindowCounts, f64)>,
     /// At least one node has counted this window.
     is_known: bool,
     is_complete: bool,
 }
 
-impl<'a> Sight<'a> {
+impl<'a> EvaluationContext<'a> {
     pub fn new(
+        kinds: &'a [KindInfo],
         state: &'a State,
         live: &'a BTreeSet<NodeId>,
         reports: &'a [NodeReport],
-        absences: &'a dyn Fn(&Model) -> Absences,
+        absences: &'a dyn Fn(&Model) -> VersionAbsences,
     ) -> Self {
         let (seen, counted) = (HashMap::new(), HashMap::new());
         Self {
+            kinds,
             state,
             live,
             problems: BTreeMap::new(),
@@ -132,8 +83,11 @@ impl<'a> Sight<'a> {
     }
 
     /// A member that is not heard from counts as down, unless a more exact reason is known.
-    pub(super) fn problem_of(&self, node: NodeId) -> Option<Problem> {
-        self.problems.get(&node).copied().or_else(|| (!self.live.contains(&node)).then_some(Problem::Down))
+    pub(super) fn problem_of(&self, node: NodeId) -> Option<NodeProblem> {
+        self.problems
+            .get(&node)
+            .copied()
+            .or_else(|| (!self.live.contains(&node)).then_some(NodeProblem::Down))
     }
 
     /// Leaves out all other subjects.
@@ -149,22 +103,8 @@ impl<'a> Sight<'a> {
         }
         let mut readings = if signal.is_of_requests() {
             self.of_requests(signal, per, over)
-        } else if signal == Signal::StreamLag {
-            let lag =
-                |(about, lag, _)| Reading { about, value: Some(lag as f64), requests: 0, why: String::new() };
-            Readings { all: self.streams().into_iter().map(lag).collect(), is_complete: true }
-        } else if signal == Signal::NodesWanted {
-            Readings { all: vec![nodes_wanted(self.heard())], is_complete: true }
-        } else if signal == Signal::Drift {
-            Readings { all: drift::readings(self.state, self.heard()), is_complete: true }
-        } else if signal == Signal::CertificateTimeLeft {
-            Readings { all: ends::certificates_left(self.state, self.heard()), is_complete: true }
-        } else if signal == Signal::TokenTimeLeft {
-            Readings { all: ends::tokens_left(self.state, Timestamp::now()), is_complete: true }
-        } else if signal.unit() == Unit::Fact {
-            Readings { all: self.facts(signal), is_complete: true }
         } else {
-            Readings { all: self.of_machines(signal), is_complete: true }
+            Readings { all: self.measure(signal), is_complete: true }
         };
         readings.all.retain(|reading| (self.is_wanted)(&reading.about));
         readings.all.sort_by(|one, other| one.about.cmp(&other.about));
@@ -182,7 +122,7 @@ impl<'a> Sight<'a> {
                 counted
             }
         };
-        let reading = |(about, recent, rate): &(Rc<str>, Recent, f64)| {
+        let reading = |(about, recent, rate): &(Rc<str>, WindowCounts, f64)| {
             let judged = recent.answered.saturating_add(recent.errors);
             let part = |part: u64, of: u64| (of > 0).then(|| part as f64 / of as f64);
             let quantile = |quantile| recent.latency.quantile_micros(quantile).map(|micros| micros / 1e6);
@@ -199,7 +139,7 @@ impl<'a> Sight<'a> {
                 }
                 _ => (counted.is_known.then_some(*rate), recent.requests),
             };
-            Reading { about: Rc::clone(about), value, requests, why: String::new() }
+            Reading { requests, ..Reading::amount(Rc::clone(about), value) }
         };
         let all = counted.by_subject.iter().map(reading).collect();
         Readings { all, is_complete: counted.is_complete }
@@ -207,9 +147,9 @@ impl<'a> Sight<'a> {
 
     /// Counts the requests for each subject, including subjects without any.
     fn count(&self, per: Per, over: Duration) -> Counted {
-        let mut subjects: Vec<(Rc<str>, Recent, f64)> = Vec::new();
+        let mut subjects: Vec<(Rc<str>, WindowCounts, f64)> = Vec::new();
         let mut add = |about: String| {
-            subjects.push((about.into(), Recent::default(), 0.0));
+            subjects.push((about.into(), WindowCounts::default(), 0.0));
             subjects.len() - 1
         };
         let mut places: HashMap<(u64, u64), usize> = HashMap::new();
@@ -234,7 +174,7 @@ impl<'a> Sight<'a> {
             }
         }
         let mut heard = 0;
-        for report in self.heard() {
+        for report in self.live_reports() {
             let over_ms = over.as_secs() * 1_000;
             let Some(window) = report.windows.iter().find(|window| window.over_ms == over_ms) else {
                 continue;
@@ -258,13 +198,17 @@ impl<'a> Sight<'a> {
         Counted { by_subject: subjects, is_known: heard > 0, is_complete }
     }
 
-    pub(super) fn heard(&self) -> impl Iterator<Item = &NodeReport> {
-        self.reports.iter().filter(|report| self.live.contains(&NodeId::new(report.node_id)))
+    pub(super) fn live_reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.cluster().live_reports()
+    }
+
+    pub(super) fn cluster(&self) -> ClusterView<'_> {
+        ClusterView { state: self.state, live: self.live, reports: self.reports, now: Timestamp::now() }
     }
 
     fn of_machines(&self, signal: Signal) -> Vec<Reading> {
         let machines: BTreeMap<u64, _> =
-            self.heard().filter_map(|report| Some((report.node_id, report.machine?))).collect();
+            self.live_reports().filter_map(|report| Some((report.node_id, report.machine?))).collect();
         let mut clocks: Vec<i64> = machines.values().map(|machine| machine.clock_ahead_us).collect();
         clocks.sort_unstable();
         // The median is right even if one of many clocks is wrong.
@@ -274,83 +218,58 @@ impl<'a> Sight<'a> {
                 Signal::ClockSkew => Some(machine.clock_ahead_us.abs_diff(clock) as f64 / 1e6),
                 _ => signal.of_machine(machine),
             });
-            Reading { about: format!("node {node_id}").into(), value, requests: 0, why: String::new() }
+            Reading::amount(format!("node {node_id}"), value)
         };
         self.state.members.iter().map(|member| reading(member.node_id)).collect()
     }
 
-    /// Returns each stream with its lag in messages and the reason why it waits, if it does.
-    fn streams(&self) -> Vec<(Rc<str>, u64, String)> {
-        let mut streams: BTreeMap<u64, (u64, String)> = BTreeMap::new();
-        for progress in runner::progress(self.heard()) {
-            let Ok(report) = serde_json::from_str::<StreamReport>(&progress.stream) else { continue };
-            let (lag, why) = streams.entry(progress.uid).or_default();
-            *lag += report.lag;
-            if why.is_empty() {
-                *why = report.why;
-            }
+    /// Measures a signal that is not counted from requests.
+    fn measure(&self, signal: Signal) -> Vec<Reading> {
+        let mut probes = self.kinds.iter().flat_map(|kind| kind.signals);
+        if let Some((_, probe)) = probes.find(|(measured, _)| *measured == signal) {
+            return probe(&self.cluster());
         }
-        let named = |job: &Arc<Resource>| {
-            let (lag, why) = streams.get(&job.uid.get())?.clone();
-            Some((format!("job {}", job.key.name).into(), lag, why))
-        };
-        all_of::<Job>(self.state).filter_map(named).collect()
-    }
-
-    /// Returns the streams that cannot begin or that wait for something, with the reason.
-    fn stuck_streams(&self) -> Vec<(String, String)> {
-        let is_heard = |node_id: &NodeId| self.reports.iter().any(|report| report.node_id == node_id.get());
-        // A new leader does not know yet which addresses the nodes may use.
-        let blocked = match self.live.iter().all(is_heard) {
-            true => blocked_streams(self.state, self.reports),
-            false => Vec::new(),
-        };
-        let mut streams: BTreeMap<String, String> = blocked.into_iter().collect();
-        // The report of a running process replaces the reason that an earlier process has left in the log.
-        streams.extend(self.streams().into_iter().map(|(about, _, why)| (about.to_string(), why)));
-        streams.into_iter().filter(|(_, why)| !why.is_empty()).collect()
-    }
-
-    fn facts(&self, signal: Signal) -> Vec<Reading> {
-        let said = match signal {
+        match signal {
             Signal::NodeDown => unhealthy_nodes(self),
             Signal::VersionNotServed => {
                 let of_model = |model: &Model| missing_versions(model, self.live, (self.absences)(model));
                 self.state.models.iter().flat_map(|model| of_model(model)).collect()
             }
             Signal::RolloutHeld => waiting_rollouts(self.state, self.reports),
-            Signal::JobFailed => failed_jobs(self.state),
-            Signal::StreamErrors => self.stuck_streams(),
-            Signal::JobLate => late_jobs(self.state, Timestamp::now()),
-            Signal::CertificateFailing => ends::failing_certificates(self.heard()),
-            Signal::TokenExpiring => ends::expiring_tokens(self.state, Timestamp::now()),
-            _ => failing_contacts(self.state),
-        };
-        let reading = |(about, why): (String, String)| Reading {
-            about: about.into(),
-            value: Some(1.0),
-            requests: 0,
-            why,
-        };
-        said.into_iter().map(reading).collect()
+            Signal::NodesWanted => vec![nodes_wanted(self.live_reports())],
+            Signal::CertificateTimeLeft => certificates::certificates_left(self.state, self.live_reports()),
+            Signal::CertificateFailing => certificates::failing_certificates(self.live_reports()),
+            _ if signal.per() == [Per::Node] => self.of_machines(signal),
+            _ => Vec::new(),
+        }
     }
 }
 
-fn unhealthy_nodes(sight: &Sight<'_>) -> Vec<(String, String)> {
-    let unhealthy = sight.state.members.iter().filter_map(|member| {
-        let why = match sight.problem_of(member.node_id)? {
-            problem @ (Problem::Down | Problem::NotReachedBy(_)) => {
+fn unhealthy_nodes(context: &EvaluationContext<'_>) -> Vec<Reading> {
+    let unhealthy = context.state.members.iter().filter_map(|member| {
+        let why = match context.problem_of(member.node_id)? {
+            problem @ (NodeProblem::Down | NodeProblem::NotReachedBy(_)) => {
                 format!("{problem}; its last address was {}", member.addresses.peer)
             }
             problem => problem.to_string(),
         };
-        Some((format!("node {}", member.node_id), why))
+        let since = unreachable_since(context, member.node_id);
+        Some(Reading { since, ..Reading::fact(format!("node {}", member.node_id), why) })
     });
     unhealthy.collect()
 }
 
+/// Returns the time of an unreachable node's last report, by the leader's clock.
+fn unreachable_since(context: &EvaluationContext<'_>, node: NodeId) -> Option<Timestamp> {
+    context.problem_of(node).filter(|problem| problem.is_of_network())?;
+    let last = context.reports.iter().find(|report| report.node_id == node.get())?;
+    let Machine { unix_us, clock_ahead_us, .. } = last.machine?;
+    let micros = i64::try_from(unix_us).ok()?.checked_sub(clock_ahead_us).filter(|at| *at > 0)?;
+    Timestamp::from_microsecond(micros).ok()
+}
+
 /// Ignores versions that are on their way, and silent nodes, which have a signal of their own.
-fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: Absences) -> Vec<(String, String)> {
+fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbsences) -> Vec<Reading> {
     let mut said = Vec::new();
     for (ordinal, absences) in absences {
         let Some(version) = model.versions.get(&ordinal) else { continue };
@@ -363,7 +282,7 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: Absences) 
             by_reason.iter().map(|(reason, nodes)| format!("not on node {}: {reason}", nodes.join(", ")));
         let reasons: Vec<String> = reasons.collect();
         if !reasons.is_empty() {
-            said.push((format!("version {} {}", model.name, version.label), reasons.join("; ")));
+            said.push(Reading::fact(format!("version {} {}", model.name, version.label), reasons.join("; ")));
         }
     }
     said
@@ -373,39 +292,32 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: Absences) 
 fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
     let scale = reports.filter_map(|report| report.scale).max_by_key(|scale| scale.term);
     let value = scale.map(|scale| f64::from(scale.nodes_wanted));
-    Reading { about: "cluster all".into(), value, requests: 0, why: String::new() }
+    Reading::amount("cluster all", value)
 }
 
-fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<(String, String)> {
-    let running = waiting::reported(state, reports);
+fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
+    let running = approvals::reported(state, reports);
     let said = state.rollouts.active().filter_map(|rollout| {
         let why = match &rollout.phase {
             RolloutPhase::Held { why } => format!("held until a person decides: {why}"),
             RolloutPhase::Paused { by, .. } => format!("paused by {}", by.as_str()),
             _ => running.get(rollout.name.as_str())?.why.clone(),
         };
-        Some((format!("rollout {}", rollout.name), why))
+        Some(Reading::fact(format!("rollout {}", rollout.name), why))
     });
     said.collect()
 }
 
-fn failing_contacts(state: &State) -> Vec<(String, String)> {
-    let problem = |contact: &Arc<Resource>| {
-        Some((format!("contact {}", contact.key.name), contact_status::problem(contact)?))
-    };
-    all_of::<Contact>(state).filter_map(problem).collect()
-}
-
 /// Returns text such as ` over 5m`, or nothing if the signal is not counted from requests.
-pub(super) fn over_in_words(signal: Signal, over: Duration) -> String {
+pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
     if signal.is_of_requests() { format!(" over {}", window_in_words(over)) } else { String::new() }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     #![allow(clippy::unwrap_used)]
+    use starling_proto::peer::node_report::Window;
     use starling_proto::peer::node_report::window::Counts;
-    use starling_proto::peer::node_report::{Machine, Window};
 
     use super::*;
     use crate::test_states::TestState;
@@ -433,20 +345,20 @@ pub(super) mod tests {
         NodeReport { node_id, windows, ..NodeReport::default() }
     }
 
-    pub fn no_absences(_: &Model) -> Absences {
-        Absences::new()
+    pub fn no_absences(_: &Model) -> VersionAbsences {
+        VersionAbsences::new()
     }
 
     pub fn live(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().map(|id| NodeId::new(*id)).collect()
     }
 
-    fn said(sight: &mut Sight<'_>, signal: Signal, per: Per) -> Vec<String> {
-        let readings = sight.readings(signal, per, MINUTE);
+    fn said(context: &mut EvaluationContext<'_>, signal: Signal, per: Per) -> Vec<String> {
+        let readings = context.readings(signal, per, MINUTE);
         readings
             .all
             .iter()
-            .map(|reading| format!("{}: {}", reading.about, reading.in_words(signal)))
+            .map(|reading| format!("{}: {}", reading.about, reading.describe(signal)))
             .collect()
     }
 
@@ -461,21 +373,36 @@ pub(super) mod tests {
         let reports: Vec<NodeReport> =
             nodes.iter().zip(counts).map(|(node_id, counts)| report(*node_id, &[counts])).collect();
         let live = live(&nodes[..2]);
-        let mut sight = Sight::new(&cluster.state, &live, &reports, &no_absences);
+        let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
         assert_eq!(
-            said(&mut sight, Signal::ErrorRatio, Per::Model),
+            said(&mut context, Signal::ErrorRatio, Per::Model),
             ["model digits: errorRatio is 2.5%, of 120 requests", "model silent: errorRatio has no data"]
         );
         assert_eq!(
-            said(&mut sight, Signal::RequestRate, Per::Model),
+            said(&mut context, Signal::RequestRate, Per::Model),
             ["model digits: requestRate is 2/s", "model silent: requestRate is 0/s"]
         );
-        assert_eq!(said(&mut sight, Signal::RequestRate, Per::Cluster), ["cluster all: requestRate is 2/s"]);
+        assert_eq!(
+            said(&mut context, Signal::RequestRate, Per::Cluster),
+            ["cluster all: requestRate is 2/s"]
+        );
         assert!(
-            !sight.readings(Signal::RequestRate, Per::Model, MINUTE).is_complete,
+            !context.readings(Signal::RequestRate, Per::Model, MINUTE).is_complete,
             "the third node is a member"
         );
-        assert_eq!(said(&mut sight, Signal::NodeDown, Per::Node).len(), 1);
+        assert_eq!(said(&mut context, Signal::NodeDown, Per::Node).len(), 1);
+    }
+
+    #[test]
+    fn a_node_is_down_since_its_last_report_by_the_clock_of_the_leader() {
+        let mut cluster = TestState::default();
+        let (reported, _never_reported) = (cluster.join().get(), cluster.join());
+        let machine = Machine { unix_us: 3_607_000_000, clock_ahead_us: 3_600_000_000, ..Machine::default() };
+        let reports = [NodeReport { node_id: reported, machine: Some(machine), ..NodeReport::default() }];
+        let down =
+            unhealthy_nodes(&EvaluationContext::new(&[], &cluster.state, &live(&[]), &reports, &no_absences));
+        let since: Vec<_> = down.iter().map(|node| node.since.map(Timestamp::as_second)).collect();
+        assert_eq!(since, [Some(7), None]);
     }
 
     #[test]
@@ -489,11 +416,11 @@ pub(super) mod tests {
             reports.push(NodeReport { node_id, machine, ..NodeReport::default() });
         }
         let live = reports.iter().map(|report| NodeId::new(report.node_id)).collect();
-        let mut sight = Sight::new(&cluster.state, &live, &reports, &no_absences);
-        let skews = said(&mut sight, Signal::ClockSkew, Per::Node);
+        let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
+        let skews = said(&mut context, Signal::ClockSkew, Per::Node);
         let skews: Vec<&str> = skews.iter().filter_map(|said| said.split(' ').next_back()).collect();
         assert_eq!(skews, ["60s", "0ms", "100ms"]);
-        assert!(said(&mut sight, Signal::DiskFree, Per::Node)[0].ends_with(": diskFree is 4%"));
-        assert!(said(&mut sight, Signal::Cpu, Per::Node)[0].ends_with(": cpu has no data"));
+        assert!(said(&mut context, Signal::DiskFree, Per::Node)[0].ends_with(": diskFree is 4%"));
+        assert!(said(&mut context, Signal::Cpu, Per::Node)[0].ends_with(": cpu has no data"));
     }
 }

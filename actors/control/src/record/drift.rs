@@ -5,19 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use starling_domain::{Model, State};
-use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
 use super::Capture;
-use super::keeper::{Record, captures};
-use super::order::Drifted;
-use crate::alerts::readings::Reading;
-use crate::alerts::{Alert, Signal};
+use super::inference_log::{InferenceLogInner, captures};
+use super::worker_protocol::DriftResult;
+use crate::alerts::Alert;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 use starling_serving::node_reports::NodeReports;
-use starling_serving::task_keeper::TaskKeeper;
+use starling_serving::task_supervisor::TaskSupervisor;
 
 /// Each check reads a month of the record, so it runs only once in this many intervals of the journal.
 const INTERVALS_BETWEEN: u32 = 60;
@@ -25,16 +24,16 @@ const NAMED_MAX: usize = 3;
 
 /// The last result for each model, by its id; empty unless this node leads.
 #[derive(Debug, Default)]
-struct Looks(Mutex<BTreeMap<u64, (Instant, Drifted)>>);
+struct DriftResults(Mutex<BTreeMap<u64, (Instant, DriftResult)>>);
 
-impl Looks {
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, (Instant, Drifted)>) -> T) -> T {
+impl DriftResults {
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, (Instant, DriftResult)>) -> T) -> T {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The results for the leader's report.
     fn to_wire(&self) -> Vec<Drift> {
-        let to_wire = |(model_id, (_, found)): (&u64, &(Instant, Drifted))| Drift {
+        let to_wire = |(model_id, (_, found)): (&u64, &(Instant, DriftResult))| Drift {
             model_id: *model_id,
             rows: found.rows,
             columns: found.columns,
@@ -46,26 +45,31 @@ impl Looks {
 }
 
 /// Keeps looking, and adds the results to the node's reports.
-pub(super) fn start(record: &Arc<Record>, reports: &NodeReports, tasks: &TaskKeeper) {
-    let (record, looks) = (Arc::clone(record), Arc::new(Looks::default()));
+pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
+    let (record, looks) = (Arc::clone(record), Arc::new(DriftResults::default()));
     let reported = Arc::clone(&looks);
     reports.add_section(move |report| report.drifts = reported.to_wire());
-    tasks.keep("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&looks)));
+    tasks.supervise("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&looks)));
+}
+
+impl Monitored for Capture {
+    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::Drift, readings)];
 }
 
 /// Returns the drift of each model, from the reports of the nodes. It has no value if the drift is unknown.
-pub(crate) fn readings<'a>(state: &State, reports: impl Iterator<Item = &'a NodeReport>) -> Vec<Reading> {
+fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let (state, reports) = (cluster.state, cluster.live_reports());
     let known: BTreeMap<u64, &Drift> =
         reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
     let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
     let reading = |model: &Model| {
-        let about = format!("model {}", model.name).into();
+        let about = format!("model {}", model.name);
         let Some(drift) = known.get(&model.id).filter(|drift| drift.rows > 0 && drift.columns > 0) else {
             let why = match logged.contains(model.name.as_str()) {
                 true => "too few predictions have been logged and compared so far",
                 false => "inference logging (`capture`) is off for this model",
             };
-            return Reading { about, value: None, requests: 0, why: why.to_owned() };
+            return Reading { why: why.to_owned(), ..Reading::amount(about, None) };
         };
         let more = (drift.drifted as usize).saturating_sub(drift.named.len());
         let why = match drift.named.join(", ") {
@@ -74,13 +78,13 @@ pub(crate) fn readings<'a>(state: &State, reports: impl Iterator<Item = &'a Node
             named => named,
         };
         let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
-        Reading { about, value, requests: drift.rows, why }
+        Reading { requests: drift.rows, why, ..Reading::amount(about, value) }
     };
     state.models.iter().map(|model| reading(model)).collect()
 }
 
 /// Runs forever.
-async fn keep_looking(record: Arc<Record>, looks: Arc<Looks>) {
+async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) {
     loop {
         tokio::time::sleep(record.config.interval).await;
         let state = Arc::clone(&record.consensus.applied().state);
@@ -93,7 +97,7 @@ async fn keep_looking(record: Arc<Record>, looks: Arc<Looks>) {
             }
             let found = record.drift(model.clone()).await.unwrap_or_else(|error| {
                 tracing::warn!(model, %error, "whether it has drifted is not known");
-                Drifted::default()
+                DriftResult::default()
             });
             looks.change(|looks| looks.insert(model_id, (Instant::now(), found)));
         }
@@ -104,7 +108,7 @@ async fn keep_looking(record: Arc<Record>, looks: Arc<Looks>) {
 fn watched(state: &State) -> BTreeMap<u64, String> {
     let conditions = all_of::<Alert>(state).filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
     let conditions: Vec<_> = conditions.filter(|condition| condition.signal == Signal::Drift).collect();
-    let is_watched = |model: &str| conditions.iter().any(|condition| condition.means(model));
+    let is_watched = |model: &str| conditions.iter().any(|condition| condition.applies_to(model));
     let recorded = captures(state).filter(|(model, _)| is_watched(model));
     recorded.filter_map(|(model, _)| Some((state.models.get(&model)?.id, model))).collect()
 }

@@ -1,21 +1,18 @@
-//! The loop that looks after the resources of one kind on the leader. Each round finds out the facts, decides
-//! by a pure function and proposes the result. A change of the log, news of a controller or the time starts a
-//! round.
+//! The reconcile loop for the resources of one kind, on the leader. A round starts after a change of the resources,
+//! on a controller's own request, or after an interval.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_domain::resources::{STATUSES_MAX, StatusUpdate};
-use starling_domain::{Command, Principal, RequestId, ResourceCommand, State};
+use starling_domain::resources::{DetailUpdate, STATUSES_MAX, StatusUpdate};
+use starling_domain::{Command, Principal, RequestId, Resource, ResourceCommand, State};
 use starling_raft::consensus::{AppliedState, Consensus};
-use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::test_speedup::shortened;
 
-/// Time limit for finding out the facts. If it is exceeded, the next round tries again.
-const FIND_OUT_TIMEOUT: Duration = Duration::from_secs(10);
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest and longest pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -23,17 +20,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The part of the loop that differs between kinds.
 pub trait Controller: Send + Sync + 'static {
-    /// Facts that the log does not contain.
-    type Facts: Send;
+    /// Returns the changes for the log. If this takes too long, the round is skipped.
+    fn reconcile(&self, state: &Arc<State>) -> impl Future<Output = Vec<ResourceCommand>> + Send;
 
-    /// Finds out the facts. If it takes too long, the round is skipped.
-    fn find_out(&self, state: &Arc<State>) -> impl Future<Output = Self::Facts> + Send;
-
-    /// Returns the changes for the log. Pure.
-    fn commands(state: &State, facts: Self::Facts) -> Vec<ResourceCommand>;
-
-    /// Starts a round when it is notified.
-    fn news(&self) -> &Notify;
+    /// Completes when the controller wants another round.
+    fn wakeup(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 
     /// Longest time between two rounds.
     const INTERVAL: Duration;
@@ -57,10 +50,21 @@ pub async fn run<C: Controller>(consensus: Consensus, controller: Arc<C>) {
         tokio::select! {
             changed = status.wait_for(|status| status.is_leader != leads) => if changed.is_err() { return },
             changed = applied.wait_for(another), if leads => if changed.is_err() { return },
-            () = controller.news().notified(), if leads => {}
+            () = controller.wakeup(), if leads => {}
             () = tokio::time::sleep(shortened(C::INTERVAL)) => {}
         }
     }
+}
+
+/// Returns `None` if the resource has this status already.
+pub fn status_update(resource: &Resource, status: String) -> Option<StatusUpdate> {
+    let (key, uid, revision) = (resource.key.clone(), resource.uid, resource.revision);
+    (resource.status.as_deref() != Some(&*status)).then(|| StatusUpdate {
+        key,
+        uid,
+        revision,
+        status: status.into(),
+    })
 }
 
 /// Splits the updates into as many commands as they need.
@@ -68,12 +72,22 @@ pub fn set_statuses(statuses: &[StatusUpdate]) -> impl Iterator<Item = ResourceC
     statuses.chunks(STATUSES_MAX).map(|statuses| ResourceCommand::SetStatuses { statuses: statuses.to_vec() })
 }
 
+/// Splits the updates into as many commands as they need, and keeps their order.
+pub fn set_details(details: &[DetailUpdate]) -> impl Iterator<Item = ResourceCommand> {
+    details.chunks(STATUSES_MAX).map(|details| ResourceCommand::SetDetails { details: details.to_vec() })
+}
+
+/// Deletes a terminating resource whose work has ended.
+pub fn finalize(resource: &Resource) -> ResourceCommand {
+    ResourceCommand::Delete { key: resource.key.clone(), uid: Some(resource.uid), at_once: true }
+}
+
 async fn round<C: Controller>(consensus: &Consensus, controller: &C, state: &Arc<State>) {
-    let Ok(facts) = tokio::time::timeout(FIND_OUT_TIMEOUT, controller.find_out(state)).await else {
+    let Ok(commands) = tokio::time::timeout(RECONCILE_TIMEOUT, controller.reconcile(state)).await else {
         tracing::warn!("the state of some resources cannot be found out in time; trying again");
         return;
     };
-    for command in C::commands(state, facts) {
+    for command in commands {
         propose(consensus, command).await;
     }
 }

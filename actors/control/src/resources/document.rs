@@ -10,11 +10,10 @@ use serde_json::Value;
 use starling_domain::resources::Resource;
 use starling_domain::{FeatureLevel, KindName, ResourceKey};
 
-use super::kinds::{KINDS, KnownKind};
-use super::{FieldError, field_error};
-use crate::manifest::aliases::use_released_name;
-use crate::manifest::values::shown;
-use crate::nearest::did_you_mean;
+use super::aliases::use_released_name;
+use super::field_error::{self, shown};
+use super::{FieldError, KindInfo};
+use crate::suggestions::did_you_mean;
 
 /// The only version so far.
 pub const API_VERSION: &str = "starling/v1";
@@ -57,9 +56,10 @@ pub struct Document {
 }
 
 impl Document {
-    /// Checks a document of any kind. Ignores a `status`, because people edit the output of `get`.
-    pub fn read(mut document: Value) -> Result<Self, FieldError> {
-        let kind = kind_of(&document)?;
+    /// Checks a document of one of the kinds. Ignores a `status`, because people edit the output of `get`.
+    pub fn read(mut document: Value, kinds: &[KindInfo]) -> Result<Self, FieldError> {
+        let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
+        let kind = &kinds[check_kind(&document, &names)?];
         if let Value::Object(fields) = &mut document {
             fields.remove("status");
             fields.retain(|_, value| !value.is_null());
@@ -78,16 +78,11 @@ impl Document {
     }
 }
 
-impl KnownKind {
+impl KindInfo {
     /// Returns the kind as the keys of resources contain it.
     pub fn key(&self) -> Result<KindName, starling_domain::identifiers::InvalidName> {
         self.name.parse()
     }
-}
-
-fn kind_of(document: &Value) -> Result<&'static KnownKind, FieldError> {
-    let known: Vec<&str> = KINDS.iter().map(|kind| kind.name).collect();
-    Ok(&KINDS[check_kind(document, &known)?])
 }
 
 /// Checks `apiVersion` and `kind` of a document. Returns the index of its kind among the known ones.
@@ -118,101 +113,4 @@ pub fn spec_of<Spec: DeserializeOwned>(resource: &Resource) -> Option<Spec> {
     let document = serde_json::from_str(&resource.document).ok()?;
     let manifest: Manifest<Spec> = field_error::read(document).ok()?;
     Some(manifest.spec)
-}
-
-/// Describes a resource in the log in a few words. Empty if a newer binary has written it.
-pub fn summary_of(resource: &Resource) -> String {
-    let read = || {
-        let kind = KINDS.iter().find(|kind| kind.name == resource.key.kind.as_str())?;
-        (kind.summary)(serde_json::from_str(&resource.document).ok()?).ok()
-    };
-    read().unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-
-    use super::*;
-
-    fn contact() -> Value {
-        json!({
-            "kind": "Contact", "apiVersion": "starling/v1",
-            "metadata": { "name": "ops", "labels": { "team": "search" } },
-            "spec": { "slack": { "url": { "env": "SLACK_URL" } } },
-        })
-    }
-
-    fn refusal(change: impl Fn(&mut Value)) -> String {
-        let mut document = contact();
-        change(&mut document);
-        Document::read(document).unwrap_err().to_string()
-    }
-
-    #[test]
-    fn a_document_has_one_form_whoever_wrote_it() {
-        let mut edited = contact();
-        edited["status"] = json!({ "state": "ready" });
-        edited["metadata"] = json!({ "labels": { "team": "search" }, "name": "ops" });
-        let read = Document::read(edited).unwrap();
-        assert_eq!(read, Document::read(contact()).unwrap());
-        assert_eq!(
-            &*read.text,
-            r#"{"apiVersion":"starling/v1","kind":"Contact","metadata":{"labels":{"team":"search"},"name":"ops"},"spec":{"slack":{"url":{"env":"SLACK_URL"}}}}"#
-        );
-        assert_eq!((read.key.to_string(), read.summary), ("contact 'ops'".to_owned(), "slack".to_owned()));
-    }
-
-    #[test]
-    fn an_alias_is_stored_under_the_name_that_older_nodes_know() {
-        let capture = |spec: Value| {
-            let metadata = json!({ "name": "churn" });
-            Document::read(
-                json!({ "apiVersion": API_VERSION, "kind": "Capture", "metadata": metadata, "spec": spec }),
-            )
-        };
-        let stored = capture(json!({ "retention": "90d", "sample": "5%" })).unwrap();
-        assert!(stored.text.ends_with(r#""spec":{"keep":"90d","sample":"5%"}}"#), "{}", stored.text);
-        assert_eq!(stored, capture(json!({ "keep": "90d", "sample": "5%" })).unwrap());
-        assert_eq!(capture(json!({ "retention": "soon" })).unwrap_err().path, "spec.retention");
-        assert_eq!(
-            capture(json!({ "keep": "1d", "retention": "90d" })).unwrap_err().to_string(),
-            "spec: has both `retention` and `keep`, two names of one field; remove one"
-        );
-    }
-
-    #[test]
-    fn mistakes_are_named_with_their_path_and_the_nearest_known_word() {
-        for (refused, expected) in [
-            (
-                refusal(|document| document["kind"] = json!("Contract")),
-                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Automation, Template; did you mean 'Contact'?",
-            ),
-            (
-                refusal(|document| document["apiVersion"] = json!("v1")),
-                "apiVersion: is 'v1'; this binary knows 'starling/v1'",
-            ),
-            (refusal(|document| document["spec"] = Value::Null), "spec: is missing"),
-            (
-                refusal(|document| document["metadata"]["nmae"] = json!("x")),
-                "metadata.nmae: is not known here; known are name, labels; did you mean 'name'?",
-            ),
-            (
-                refusal(|document| document["spec"] = json!({ "slak": {} })),
-                "spec.slak: is not known here; known are slack, webhook, pagerduty, email, alertmanager, github; did you mean 'slack'?",
-            ),
-            (refusal(|document| document["spec"] = json!({ "slack": {} })), "spec.slack.url: is missing"),
-            (
-                refusal(|document| document["spec"]["webhook"] = json!({})),
-                "spec: must name one thing, and names none or several",
-            ),
-            (
-                refusal(|document| document["metadata"]["name"] = json!("the ops")),
-                "metadata.name: name 'the ops' must have 1 to 128 characters from A-Z a-z 0-9 . _ - and begin with a letter or digit",
-            ),
-        ] {
-            assert_eq!(refused, expected);
-        }
-    }
 }

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::manifest::aliases::alias_of;
-use crate::nearest::did_you_mean;
+use super::aliases::alias_of;
+use crate::suggestions::did_you_mean;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {problem}")]
@@ -15,11 +15,25 @@ pub struct FieldError {
     pub path: String,
     /// The mistake, in words that follow the path.
     pub problem: String,
+    pub kind: FieldErrorKind,
+}
+
+/// The mistakes that a reader of documents treats specially.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FieldErrorKind {
+    Missing,
+    /// The field needs a string, and has a value of another type.
+    ExpectedString,
+    Other,
 }
 
 impl FieldError {
     pub fn new(path: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self { path: path.into(), problem: problem.into() }
+        Self { path: path.into(), problem: problem.into(), kind: FieldErrorKind::Other }
+    }
+
+    fn missing(path: impl Into<String>) -> Self {
+        Self { kind: FieldErrorKind::Missing, ..Self::new(path, "is missing") }
     }
 
     /// Says that `name`, which stands at `path`, is not among the known names.
@@ -52,7 +66,7 @@ impl serde::de::Error for FieldError {
     }
 
     fn missing_field(name: &'static str) -> Self {
-        Self::new(alias_of(name).unwrap_or(name), "is missing")
+        Self::missing(alias_of(name).unwrap_or(name))
     }
 
     fn duplicate_field(name: &'static str) -> Self {
@@ -64,18 +78,33 @@ impl serde::de::Error for FieldError {
     }
 }
 
+/// Describes a value in an error message.
+pub fn shown(value: &Value) -> String {
+    match value {
+        Value::Null => "empty".to_owned(),
+        Value::String(text) => format!("'{text}'"),
+        Value::Array(_) => "a list".to_owned(),
+        Value::Object(_) => "an object".to_owned(),
+        other => other.to_string(),
+    }
+}
+
 /// Reads a document as `T`, which must refuse unknown fields.
 pub(super) fn read<T: DeserializeOwned>(document: Value) -> Result<T, FieldError> {
     serde_path_to_error::deserialize(document).map_err(|error| {
         let path = error.path().to_string();
-        in_words(&path, &error.into_inner().to_string())
+        from_serde(&path, &error.into_inner().to_string())
     })
 }
 
 /// Rewrites an error of serde. The names that serde expects stand only in its text, in backticks.
-fn in_words(path: &str, text: &str) -> FieldError {
+fn from_serde(path: &str, text: &str) -> FieldError {
     if text.ends_with("expected map with a single key") {
         return FieldError::new(path, "must name one thing, and names none or several");
+    }
+    // The only untagged type is a string or a list of strings.
+    if text.ends_with("expected a string") || text.contains("untagged enum") {
+        return FieldError { kind: FieldErrorKind::ExpectedString, ..FieldError::new(path, text) };
     }
     let mut words = text.split('`').skip(1).step_by(2);
     let below = |word: &str| match path {
@@ -85,7 +114,7 @@ fn in_words(path: &str, text: &str) -> FieldError {
     };
     let Some(word) = words.next() else { return FieldError::new(path, text) };
     if text.starts_with("missing field") {
-        return FieldError::new(below(word), "is missing");
+        return FieldError::missing(below(word));
     }
     if text.starts_with("duplicate field") {
         return FieldError::twice(path, word);

@@ -1,4 +1,4 @@
-//! The list of kinds that this binary knows, and the trait that every kind implements.
+//! The trait that every kind of resource implements. The list of kinds is in `catalog/`.
 
 use std::sync::Arc;
 
@@ -9,29 +9,10 @@ use starling_domain::{FeatureLevel, KindName, Resource, State};
 
 use super::document::{API_VERSION, Manifest, Metadata};
 use super::{FieldError, field_error};
-use crate::alerts::{Alert, Silence};
-use crate::automations::{Automation, Template};
-use crate::contacts::Contact;
-use crate::factors::Factors;
-use crate::jobs::Job;
-use crate::record::Capture;
-use crate::tokens::Token;
-
-/// Every kind, in the order in which they are listed.
-pub const KINDS: &[KnownKind] = &[
-    KnownKind::of::<Contact>(),
-    KnownKind::of::<Alert>(),
-    KnownKind::of::<Silence>(),
-    KnownKind::of::<Job>(),
-    KnownKind::of::<Token>(),
-    KnownKind::of::<Capture>(),
-    KnownKind::of::<Factors>(),
-    KnownKind::of::<Automation>(),
-    KnownKind::of::<Template>(),
-];
+use crate::signals::{Monitored, Probe, Signal};
 
 /// The `spec` of a kind. Editors show the doc comments of the type that implements it.
-pub trait Kind: DeserializeOwned + JsonSchema {
+pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     /// Name in manifests, such as `Contact`.
     const NAME: &'static str;
     /// Plural for `starling get`, such as `contacts`.
@@ -39,7 +20,7 @@ pub trait Kind: DeserializeOwned + JsonSchema {
     /// Feature level that introduced the kind.
     const SINCE: FeatureLevel;
     /// Whether the controller has to end some work before a resource can be deleted.
-    const HAS_WORK: bool = false;
+    const HAS_FINALIZER: bool = false;
     /// Released names of the fields of the `spec` that have an alias.
     const ALIASED: &'static [&'static str] = &[];
 
@@ -60,34 +41,33 @@ type Checked = (Metadata, String, FeatureLevel);
 
 /// A [`Kind`] without its type, for code that treats all kinds alike.
 #[derive(Debug)]
-pub struct KnownKind {
+pub struct KindInfo {
     pub name: &'static str,
     pub plural: &'static str,
-    pub has_work: bool,
+    pub has_finalizer: bool,
+    pub(crate) signals: &'static [(Signal, Probe)],
+    pub(crate) findings: &'static [(&'static str, Probe)],
     pub(super) aliased: &'static [&'static str],
     pub(super) read: fn(Value) -> Result<Checked, FieldError>,
     /// Describes the `spec` in a few words, even if it would be refused today.
-    pub(super) summary: fn(Value) -> Result<String, FieldError>,
+    pub(crate) summary: fn(Value) -> Result<String, FieldError>,
     schema: fn(&mut SchemaGenerator) -> Schema,
 }
 
-impl KnownKind {
-    const fn of<K: Kind>() -> Self {
-        let (name, plural, has_work) = (K::NAME, K::PLURAL, K::HAS_WORK);
+impl KindInfo {
+    pub(crate) const fn of<K: Kind>() -> Self {
+        let (name, plural, has_finalizer) = (K::NAME, K::PLURAL, K::HAS_FINALIZER);
         Self {
             name,
             plural,
-            has_work,
+            has_finalizer,
+            signals: K::SIGNALS,
+            findings: K::FINDINGS,
             aliased: K::ALIASED,
             read: read::<K>,
             summary: summary::<K>,
             schema: schema::<K>,
         }
-    }
-
-    /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
-    pub fn called(name: &str) -> Option<&'static Self> {
-        KINDS.iter().find(|kind| kind.name.eq_ignore_ascii_case(name) || kind.plural == name)
     }
 
     /// Returns the schema of whole manifests of this kind.
@@ -98,7 +78,12 @@ impl KnownKind {
 
 /// Returns all resources of a kind, in order of name.
 pub fn all_of<K: Kind>(state: &State) -> impl Iterator<Item = &Arc<Resource>> {
-    let kind: Option<KindName> = K::NAME.parse().ok();
+    all_named(state, K::NAME)
+}
+
+/// Like [`all_of`], for a module that must not depend on the type of the kind.
+pub fn all_named<'a>(state: &'a State, kind: &str) -> impl Iterator<Item = &'a Arc<Resource>> + use<'a> {
+    let kind: Option<KindName> = kind.parse().ok();
     kind.into_iter().flat_map(|kind| state.resources.of_kind(&kind))
 }
 

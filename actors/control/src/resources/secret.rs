@@ -23,7 +23,7 @@ pub enum Secret {
 
 /// Reason why a node cannot read a secret. Never contains the text that was read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
+pub enum SecretError {
     /// The variable is not set, is empty, or has no valid text.
     #[error("the variable {0} is not set in the environment of this node")]
     Variable(String),
@@ -38,14 +38,14 @@ pub enum Unreadable {
 
 impl Secret {
     /// Reads the secret. This may take as long as the file's disk does.
-    pub fn read(&self) -> Result<String, Unreadable> {
+    pub fn read(&self) -> Result<String, SecretError> {
         match self {
             Self::Env(name) => {
                 let value = std::env::var(name).ok().filter(|value| !value.trim().is_empty());
-                value.ok_or_else(|| Unreadable::Variable(name.clone()))
+                value.ok_or_else(|| SecretError::Variable(name.clone()))
             }
             Self::File(path) => {
-                let wrong = |reason: &dyn fmt::Display| Unreadable::File {
+                let wrong = |reason: &dyn fmt::Display| SecretError::File {
                     path: path.display().to_string(),
                     reason: reason.to_string(),
                 };

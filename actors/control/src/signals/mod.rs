@@ -1,12 +1,16 @@
 //! Signals: the numbers and facts that alerts, `starling status` and `/metrics` use, each under one name.
 
+mod monitored;
+
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_proto::peer::node_report::Machine;
 
-use super::ends::in_words;
+pub(crate) use self::monitored::name_of;
+pub use self::monitored::{ClusterView, Monitored, Probe, Reading};
+use crate::duration::rounded;
 
 const HOUR_SECONDS: f64 = 3_600.0;
 
@@ -57,6 +61,8 @@ pub enum Signal {
     ContactFailing,
     /// The last run of a job has failed.
     JobFailed,
+    /// The last run of an automation has failed, its source cannot be polled, or its template or alert is missing.
+    AutomationFailing,
     /// A run of a job is overdue.
     JobLate,
     /// The consumer lag of a stream, in messages.
@@ -108,6 +114,8 @@ pub enum Per {
     Job,
     /// Each token.
     Token,
+    /// Each automation.
+    Automation,
 }
 
 impl Per {
@@ -122,13 +130,14 @@ impl Per {
             Self::Contact => "contact",
             Self::Job => "job",
             Self::Token => "token",
+            Self::Automation => "automation",
         }
     }
 }
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -153,6 +162,7 @@ impl Signal {
         Self::JobLate,
         Self::StreamLag,
         Self::StreamErrors,
+        Self::AutomationFailing,
         Self::CertificateTimeLeft,
         Self::CertificateFailing,
         Self::TokenTimeLeft,
@@ -184,6 +194,7 @@ impl Signal {
             Self::ContactFailing => "contactFailing",
             Self::JobFailed => "jobFailed",
             Self::JobLate => "jobLate",
+            Self::AutomationFailing => "automationFailing",
             Self::StreamLag => "streamLag",
             Self::StreamErrors => "streamErrors",
             Self::CertificateTimeLeft => "certificateTimeLeft",
@@ -213,7 +224,7 @@ impl Signal {
             Self::RequestRate => Unit::Rate,
             Self::ClockSkew | Self::LatencyP50 | Self::LatencyP99 | Self::QueueTime => Unit::Time,
             Self::NodeDown | Self::VersionNotServed | Self::RolloutHeld | Self::ContactFailing => Unit::Fact,
-            Self::JobFailed | Self::JobLate | Self::StreamErrors => Unit::Fact,
+            Self::JobFailed | Self::JobLate | Self::StreamErrors | Self::AutomationFailing => Unit::Fact,
             Self::CertificateTimeLeft | Self::TokenTimeLeft => Unit::Time,
             Self::CertificateFailing | Self::TokenExpiring => Unit::Fact,
             Self::StreamLag | Self::Unrecorded | Self::NodesWanted => Unit::Count,
@@ -228,6 +239,7 @@ impl Signal {
             Self::VersionNotServed => &[Per::Version],
             Self::RolloutHeld => &[Per::Rollout],
             Self::ContactFailing => &[Per::Contact],
+            Self::AutomationFailing => &[Per::Automation],
             Self::JobFailed | Self::JobLate | Self::StreamLag | Self::StreamErrors => &[Per::Job],
             Self::TokenTimeLeft | Self::TokenExpiring => &[Per::Token],
             _ if self.is_of_requests() => &[Per::Model, Per::Version, Per::Node, Per::Cluster],
@@ -236,7 +248,7 @@ impl Signal {
     }
 
     /// Value in a node's report about its machine. `None` if it is not known there.
-    pub(super) fn of_machine(self, machine: &Machine) -> Option<f64> {
+    pub(crate) fn of_machine(self, machine: &Machine) -> Option<f64> {
         match self {
             Self::Cpu => machine.cpu,
             Self::Memory => machine.memory,
@@ -250,7 +262,7 @@ impl Signal {
     }
 
     /// Whether the signal is the time left until something expires.
-    pub(super) fn is_time_left(self) -> bool {
+    pub(crate) fn is_time_left(self) -> bool {
         matches!(self, Self::CertificateTimeLeft | Self::TokenTimeLeft)
     }
 
@@ -326,7 +338,7 @@ impl Unit {
             Self::Ratio => shown(amount * 100.0, 2, "%"),
             Self::Rate if amount >= 1.0 || amount == 0.0 => shown(amount, 1, "/s"),
             Self::Rate => shown(amount * 60.0, 1, "/min"),
-            Self::Time if amount >= HOUR_SECONDS => in_words(amount as i64),
+            Self::Time if amount >= HOUR_SECONDS => rounded(amount as i64),
             Self::Time if amount >= 1.0 => shown(amount, 1, "s"),
             Self::Time => shown(amount * 1e3, 1, "ms"),
             Self::Count => format!("{amount:.0}"),
@@ -348,7 +360,7 @@ fn shown(number: f64, digits: usize, unit: &str) -> String {
 }
 
 /// Formats a window in whole seconds, such as `5m`.
-pub(super) fn window_in_words(over: Duration) -> String {
+pub(crate) fn window_in_words(over: Duration) -> String {
     crate::duration::from_millis(over.as_secs() * 1_000)
 }
 

@@ -1,26 +1,26 @@
-//! Warnings about changes to resources that are accepted, but probably do not have the intended effect. Pure.
+//! Warnings about changes to resources that are accepted, but probably do not have the intended effect.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use starling_domain::{ResourceKey, State};
 
-use super::Kind;
 use crate::alerts::{self, Alert, Silence};
 use crate::contacts::Contact;
 use crate::contacts::outbox::CONTACT;
 use crate::record::Capture;
 use crate::record::names::BUILT_IN_TABLES;
+use crate::resources::Kind;
 
 /// The warning about a checked document that is applied.
-pub fn of_put(key: &ResourceKey, document: &str, state: &State) -> Option<String> {
+pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<String> {
     let name = key.name.as_str();
     match key.kind.as_str() {
         Alert::NAME => {
-            let why = alerts::why_blind(&spec::<Alert>(document)?.when.read().ok()?, state)?;
+            let why = alerts::cannot_fire(&spec::<Alert>(document)?.when.read().ok()?, state)?;
             Some(format!("alert {name} cannot fire: {why}"))
         }
         Silence::NAME => {
-            let why = alerts::why_useless(&spec::<Silence>(document)?, state)?;
+            let why = alerts::matches_nothing(&spec::<Silence>(document)?, state)?;
             Some(format!("silence {name} has no effect: {why}"))
         }
         Capture::NAME if BUILT_IN_TABLES.contains(&name) => Some(format!(
@@ -31,7 +31,7 @@ pub fn of_put(key: &ResourceKey, document: &str, state: &State) -> Option<String
 }
 
 /// The warning about a resource that is deleted while others still refer to it.
-pub fn of_delete(key: &ResourceKey, state: &State) -> Option<String> {
+pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
     if key.kind.as_str() != Contact::NAME {
         return None;
     }
@@ -51,7 +51,7 @@ pub fn of_delete(key: &ResourceKey, state: &State) -> Option<String> {
     (!users.is_empty()).then(|| {
         format!(
             "contact {contact} is still named by {}; these notifications will not be delivered",
-            alerts::listed(&users)
+            alerts::short_list(&users)
         )
     })
 }

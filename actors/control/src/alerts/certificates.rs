@@ -1,0 +1,50 @@
+//! Measures when the certificates of nodes expire, before requests are refused.
+
+use std::collections::BTreeMap;
+
+use starling_domain::{NodeId, State};
+use starling_proto::peer::NodeReport;
+
+use crate::signals::Reading;
+
+/// Seconds left for the certificate of each node. Nodes that make their certificates themselves have no
+/// value.
+pub(super) fn certificates_left<'a>(
+    state: &State,
+    heard: impl Iterator<Item = &'a NodeReport>,
+) -> Vec<Reading> {
+    let left = |report: &NodeReport| Some((report.node_id, report.certificate.as_ref()?.seconds_left?));
+    let left: BTreeMap<u64, i64> = heard.filter_map(left).collect();
+    let reading =
+        |node_id: NodeId| Reading::time_left(format!("node {node_id}"), left.get(&node_id.get()).copied());
+    state.members.iter().map(|member| reading(member.node_id)).collect()
+}
+
+/// Nodes whose certificate needs attention, with the reason.
+pub(super) fn failing_certificates<'a>(heard: impl Iterator<Item = &'a NodeReport>) -> Vec<Reading> {
+    let problem = |report: &NodeReport| {
+        let problem = &report.certificate.as_ref()?.problem;
+        (!problem.is_empty()).then(|| Reading::fact(format!("node {}", report.node_id), problem.clone()))
+    };
+    heard.filter_map(problem).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::peer::node_report::Certificate;
+
+    use super::*;
+    use crate::test_states::TestState;
+
+    #[test]
+    fn a_node_says_how_long_its_certificate_is_valid_and_what_is_wrong_with_it() {
+        let mut cluster = TestState::default();
+        let ids = [cluster.join(), cluster.join()].map(NodeId::get);
+        let certificate = Some(Certificate { seconds_left: Some(-90_000), problem: "it expired".to_owned() });
+        let reports = [NodeReport { node_id: ids[0], certificate, ..NodeReport::default() }];
+        let left = certificates_left(&cluster.state, reports.iter());
+        assert_eq!(left.iter().map(|reading| reading.value).collect::<Vec<_>>(), [Some(-90_000.0), None]);
+        let failing = failing_certificates(reports.iter());
+        assert_eq!(failing, [Reading::fact(format!("node {}", ids[0]), "it expired".to_owned())]);
+    }
+}

@@ -1,0 +1,147 @@
+//! The list of all kinds of resources, and the code that needs all of them. No other folder imports this one.
+
+mod controllers;
+pub mod notices;
+
+use starling_domain::Resource;
+
+pub use self::controllers::ResourceControllers;
+use crate::alerts::{Alert, Silence};
+use crate::automations::{Automation, Template};
+use crate::contacts::Contact;
+use crate::factors::Factors;
+use crate::jobs::Job;
+use crate::record::Capture;
+use crate::resources::KindInfo;
+use crate::tokens::Token;
+
+/// Every kind, in the order in which they are listed.
+pub const KINDS: &[KindInfo] = &[
+    KindInfo::of::<Contact>(),
+    KindInfo::of::<Alert>(),
+    KindInfo::of::<Silence>(),
+    KindInfo::of::<Job>(),
+    KindInfo::of::<Token>(),
+    KindInfo::of::<Capture>(),
+    KindInfo::of::<Factors>(),
+    KindInfo::of::<Automation>(),
+    KindInfo::of::<Template>(),
+];
+
+/// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
+pub fn find_kind(name: &str) -> Option<&'static KindInfo> {
+    KINDS.iter().find(|kind| kind.name.eq_ignore_ascii_case(name) || kind.plural == name)
+}
+
+/// Describes a resource in the log in a few words. Empty if a newer binary has written it.
+pub fn summary_of(resource: &Resource) -> String {
+    let read = || {
+        let kind = KINDS.iter().find(|kind| kind.name == resource.key.kind.as_str())?;
+        (kind.summary)(serde_json::from_str(&resource.document).ok()?).ok()
+    };
+    read().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::resources::Document;
+    use crate::resources::document::API_VERSION;
+    use crate::signals::{Per, Signal};
+
+    fn contact() -> Value {
+        json!({
+            "kind": "Contact", "apiVersion": "starling/v1",
+            "metadata": { "name": "ops", "labels": { "team": "search" } },
+            "spec": { "slack": { "url": { "env": "SLACK_URL" } } },
+        })
+    }
+
+    fn refusal(change: impl Fn(&mut Value)) -> String {
+        let mut document = contact();
+        change(&mut document);
+        Document::read(document, KINDS).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn every_signal_about_a_resource_is_measured_by_the_kind_of_that_resource() {
+        for signal in Signal::ALL {
+            let per = signal.per()[0];
+            if !matches!(per, Per::Cluster | Per::Node | Per::Model | Per::Version | Per::Rollout) {
+                let kind = find_kind(per.name()).unwrap();
+                assert_eq!(format!("{per:?}"), kind.name);
+                assert!(kind.signals.iter().any(|(measured, _)| *measured == signal), "{signal:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_document_has_one_form_whoever_wrote_it() {
+        let mut edited = contact();
+        edited["status"] = json!({ "state": "ready" });
+        edited["metadata"] = json!({ "labels": { "team": "search" }, "name": "ops" });
+        let read = Document::read(edited, KINDS).unwrap();
+        assert_eq!(read, Document::read(contact(), KINDS).unwrap());
+        assert_eq!(
+            &*read.text,
+            r#"{"apiVersion":"starling/v1","kind":"Contact","metadata":{"labels":{"team":"search"},"name":"ops"},"spec":{"slack":{"url":{"env":"SLACK_URL"}}}}"#
+        );
+        assert_eq!((read.key.to_string(), read.summary), ("contact 'ops'".to_owned(), "slack".to_owned()));
+    }
+
+    #[test]
+    fn an_alias_is_stored_under_the_name_that_older_nodes_know() {
+        let capture = |spec: Value| {
+            let metadata = json!({ "name": "churn" });
+            Document::read(
+                json!({ "apiVersion": API_VERSION, "kind": "Capture", "metadata": metadata, "spec": spec }),
+                KINDS,
+            )
+        };
+        let stored = capture(json!({ "retention": "90d", "sample": "5%" })).unwrap();
+        assert!(stored.text.ends_with(r#""spec":{"keep":"90d","sample":"5%"}}"#), "{}", stored.text);
+        assert_eq!(stored, capture(json!({ "keep": "90d", "sample": "5%" })).unwrap());
+        assert_eq!(capture(json!({ "retention": "soon" })).unwrap_err().path, "spec.retention");
+        assert_eq!(
+            capture(json!({ "keep": "1d", "retention": "90d" })).unwrap_err().to_string(),
+            "spec: has both `retention` and `keep`, two names of one field; remove one"
+        );
+    }
+
+    #[test]
+    fn mistakes_are_named_with_their_path_and_the_nearest_known_word() {
+        for (refused, expected) in [
+            (
+                refusal(|document| document["kind"] = json!("Contract")),
+                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Automation, Template; did you mean 'Contact'?",
+            ),
+            (
+                refusal(|document| document["apiVersion"] = json!("v1")),
+                "apiVersion: is 'v1'; this binary knows 'starling/v1'",
+            ),
+            (refusal(|document| document["spec"] = Value::Null), "spec: is missing"),
+            (
+                refusal(|document| document["metadata"]["nmae"] = json!("x")),
+                "metadata.nmae: is not known here; known are name, labels; did you mean 'name'?",
+            ),
+            (
+                refusal(|document| document["spec"] = json!({ "slak": {} })),
+                "spec.slak: is not known here; known are slack, webhook, pagerduty, email, alertmanager, github; did you mean 'slack'?",
+            ),
+            (refusal(|document| document["spec"] = json!({ "slack": {} })), "spec.slack.url: is missing"),
+            (
+                refusal(|document| document["spec"]["webhook"] = json!({})),
+                "spec: must name one thing, and names none or several",
+            ),
+            (
+                refusal(|document| document["metadata"]["name"] = json!("the ops")),
+                "metadata.name: name 'the ops' must have 1 to 128 characters from A-Z a-z 0-9 . _ - and begin with a letter or digit",
+            ),
+        ] {
+            assert_eq!(refused, expected);
+        }
+    }
+}

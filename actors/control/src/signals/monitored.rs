@@ -1,0 +1,104 @@
+//! The trait through which each kind of resource reports to alerts, `/metrics` and `starling status`.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use jiff::Timestamp;
+use starling_domain::{NodeId, State};
+use starling_proto::peer::NodeReport;
+
+use super::{Signal, Unit};
+use crate::duration::rounded;
+
+/// Every kind of resource must implement this, so none can fail unnoticed by oversight.
+pub trait Monitored {
+    /// The signals that this kind measures. Alerts can watch each of them, and `starling status` shows those
+    /// whose unit is [`Unit::Fact`] while they are true.
+    const SIGNALS: &'static [(Signal, Probe)];
+    /// Further problems for `starling status`, which alerts cannot watch. Each has a name for scripts.
+    const FINDINGS: &'static [(&'static str, Probe)] = &[];
+}
+
+/// Measures all subjects. A probe for a fact or a finding returns only the subjects for which it is true.
+pub type Probe = fn(&ClusterView<'_>) -> Vec<Reading>;
+
+/// The input of a [`Probe`].
+#[derive(Clone, Copy)]
+pub struct ClusterView<'a> {
+    pub state: &'a State,
+    /// The members that are reachable.
+    pub live: &'a BTreeSet<NodeId>,
+    /// The latest report of each node.
+    pub reports: &'a [NodeReport],
+    pub now: Timestamp,
+}
+
+impl<'a> ClusterView<'a> {
+    /// The reports of the reachable members.
+    pub fn live_reports(self) -> impl Iterator<Item = &'a NodeReport> {
+        self.reports.iter().filter(move |report| self.live.contains(&NodeId::new(report.node_id)))
+    }
+}
+
+/// The value of a signal for one subject.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Reading {
+    /// The subject with its kind, such as `model digits`.
+    pub about: Rc<str>,
+    /// `None` if there is no data.
+    pub value: Option<f64>,
+    /// Number of requests behind the value, or of rows for drift.
+    pub requests: u64,
+    /// The reason for a fact, and details for drift and for an expiry.
+    pub why: String,
+    /// The time at which a fact became true, if it is known.
+    pub since: Option<Timestamp>,
+}
+
+impl Reading {
+    pub fn amount(about: impl Into<Rc<str>>, value: Option<f64>) -> Self {
+        Self { about: about.into(), value, ..Self::default() }
+    }
+
+    /// A fact that is true of the subject.
+    pub fn fact(about: String, why: String) -> Self {
+        Self { why, ..Self::amount(about, Some(1.0)) }
+    }
+
+    /// The seconds until the subject expires, which are negative afterwards.
+    pub fn time_left(about: String, seconds: Option<i64>) -> Self {
+        let why = seconds.filter(|left| *left <= 0).map(|left| format!("it expired {} ago", rounded(left)));
+        Self { why: why.unwrap_or_default(), ..Self::amount(about, seconds.map(|left| left as f64)) }
+    }
+
+    /// Name of the subject, without its kind.
+    pub fn name(&self) -> &str {
+        name_of(&self.about)
+    }
+
+    /// Describes the value, such as `errorRatio is 2%, of 340 requests`.
+    pub fn describe(&self, signal: Signal) -> String {
+        let name = signal.name();
+        match (self.value, signal.unit()) {
+            (_, Unit::Fact) => self.why.clone(),
+            (Some(value), unit) if signal == Signal::Drift => {
+                format!("{name} is {}, of {} rows: {}", unit.show(value), self.requests, self.why)
+            }
+            (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
+                format!("{name} is 0s: {}", self.why)
+            }
+            (None, _) if self.why.is_empty() => format!("{name} has no data"),
+            (None, _) => format!("{name} has no data: {}", self.why),
+            (Some(value), unit) if signal.is_of_requests() && signal != Signal::RequestRate => {
+                let plural = if self.requests == 1 { "" } else { "s" };
+                format!("{name} is {}, of {} request{plural}", unit.show(value), self.requests)
+            }
+            (Some(value), unit) => format!("{name} is {}", unit.show(value)),
+        }
+    }
+}
+
+/// Returns `digits` for `model digits`.
+pub(crate) fn name_of(about: &str) -> &str {
+    about.split_once(' ').map_or("", |(_, name)| name)
+}

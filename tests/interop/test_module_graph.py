@@ -1,0 +1,65 @@
+"""Modules do not import each other in a cycle. Test code counts too."""
+
+import re
+import tempfile
+import unittest
+from collections import defaultdict
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+Graph = dict[str, set[str]]
+
+
+def imports(source: Path) -> Graph:
+    """Maps each top-level module of a crate to the other top-level modules that it names."""
+    modules = {path.stem for path in source.iterdir()} - {"lib", "main"}
+    graph: Graph = defaultdict(set)
+    for path in source.rglob("*.rs"):
+        parts = path.relative_to(source).with_suffix("").parts
+        depth = len(parts) - (parts[-1] == "mod")
+        text = re.sub(r"^\s*//.*", "", path.read_text(), flags=re.MULTILINE)
+        code, _, tests = text.partition("\nmod tests {")
+        for part, levels in ((code, depth), (tests, depth + 1)):
+            for paths in re.findall(rf"\b(?:crate::|(?:super::){{{levels}}})(\w+|\{{[^;]*)", part):
+                # Of `{a::{x, y}, b}`, only `a` and `b` are top-level modules.
+                while (flat := re.sub(r"::\{[^{}]*\}", "", paths)) != paths:
+                    paths = flat
+                graph[parts[0]] |= set(re.findall(r"(?:^|[{,])\s*(\w+)", paths)) & modules - {parts[0]}
+    return graph
+
+
+def cycles(graph: Graph) -> list[list[str]]:
+    """Returns each group of modules that all depend on each other."""
+    reach = {module: set(imported) for module, imported in graph.items()}
+    for via, beyond in reach.items():
+        for reached in reach.values():
+            if via in reached:
+                reached |= beyond
+    groups = {tuple(sorted(other for other in reach[one] if one in reach.get(other, ()))) for one in reach}
+    return sorted(list(group) for group in groups if group)
+
+
+class ModuleGraph(unittest.TestCase):
+    def test_the_control_crate_has_no_cycle(self) -> None:
+        graph = imports(ROOT / "actors/control/src")
+        self.assertIn("resources", graph["jobs"])
+        self.assertEqual([{one: graph[one] & set(group) for one in group} for group in cycles(graph)], [])
+
+    def test_the_web_ui_depends_on_the_servers_and_not_the_reverse(self) -> None:
+        graph = imports(ROOT / "node/src")
+        self.assertIn("servers", graph["ui"])
+        self.assertEqual([group for group in cycles(graph) if "ui" in group], [])
+
+    def test_a_cycle_is_found_through_every_form_of_import(self) -> None:
+        files = {
+            "a/mod.rs": "use crate::{b::{d, x}, e};",
+            "b/inner.rs": "use super::d; fn f() { super::super::c::g() }",
+            "c.rs": "// crate::d\nmod tests {\n    use super::d;\n    use crate::a::X;\n}",
+            "d.rs": "use crate::a;",
+            "e.rs": "",
+        }
+        with tempfile.TemporaryDirectory() as folder:
+            for name, text in files.items():
+                Path(folder, name).parent.mkdir(exist_ok=True)
+                Path(folder, name).write_text(text)
+            self.assertEqual(cycles(imports(Path(folder))), [["a", "b", "c"]])
