@@ -7,8 +7,6 @@ use std::sync::OnceLock;
 use prometheus::IntCounter;
 use starling_control::tokens::Role;
 
-use crate::ui;
-
 use Role::{Admin, Anyone, Deployer, Predictor, Viewer};
 
 const INFERENCE: &str = "inference.GRPCInferenceService";
@@ -96,7 +94,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
     ),
     (ADMINISTRATION, Admin, &["DrainNode", "UndrainNode", "RemoveNode", "Backup"]),
     (RESOURCES, Viewer, &["GetResource", "ListResources", "WatchResources", "TestAlert"]),
-    // `admin/resource_rights.rs` asks for the role admin for all kinds but silences.
+    // `admin/resource_permissions.rs` asks for the role admin for all kinds but silences.
     (RESOURCES, Deployer, &["PutResource", "DeleteResource", "SteerJob", "SteerAutomation"]),
     (RESOURCES, Admin, &["TestContact"]),
     (
@@ -138,7 +136,8 @@ pub(super) const PREDICTIONS: [&str; 3] =
 pub(super) const SIGNED: &str = "/v1/automations/{name}";
 
 /// Paths whose clients read only errors in an object.
-const WITH_ERRORS_IN_OBJECTS: [&str; 4] = ["/v1/embeddings", "/v1/models", "/v1/rerank", "/v2/rerank"];
+const WITH_ERRORS_IN_OBJECTS: [&str; 5] =
+    ["/v1/embeddings", "/v1/models", "/v1/models/{model}", "/v1/rerank", "/v2/rerank"];
 
 const METRICS_PATHS: &[(Role, &[&str])] = &[(Viewer, &["/metrics"]), (Anyone, &["/livez", "/readyz"])];
 
@@ -191,6 +190,7 @@ const REST_PATHS: &[(Role, &[&str])] = &[
         &[
             "/v1/cluster/scale",
             "/v1/models",
+            "/v1/models/{model}",
             "/v2",
             "/v2/",
             "/v2/models",
@@ -260,26 +260,25 @@ pub(super) struct Endpoint {
     /// Whether people look at it in a browser, where they may have signed in.
     pub(super) is_page: bool,
     /// Whether a signature over the body does in place of a token.
-    pub(super) takes_signature: bool,
+    pub(super) accepts_signature: bool,
     /// Counts successful answers.
     pub(super) answered: OnceLock<IntCounter>,
 }
 
 impl Endpoint {
     fn new(name: &'static str, least: Role) -> Self {
-        let (answered, is_page, takes_signature) = (OnceLock::new(), ui::is_page(name), name == SIGNED);
+        let (answered, is_page, accepts_signature) = (OnceLock::new(), is_page(name), name == SIGNED);
         Self {
             name,
             least,
             takes_stream: false,
             is_administration: false,
             is_page,
-            takes_signature,
+            accepts_signature,
             answered,
         }
     }
 
-    /// Whether this is an endpoint for predictions.
     pub(super) fn is_prediction(&self) -> bool {
         [GRPC_INFER, REST_INFER, REST_INFER_VERSION].contains(&self.name)
     }
@@ -340,6 +339,11 @@ impl Endpoints {
     }
 }
 
+/// Whether this path, or the pattern of a path, belongs to the web UI.
+pub(super) fn is_page(path: &str) -> bool {
+    path.strip_prefix("/ui").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
 /// Smallest role that may make a call of the admin API. `None` if there is no such call.
 pub(crate) fn least_role(call: &str) -> Option<Role> {
     let mut methods = METHODS.iter().filter(|(service, ..)| OF_OPERATORS.contains(service));
@@ -347,7 +351,7 @@ pub(crate) fn least_role(call: &str) -> Option<Role> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::collections::BTreeSet;
 
@@ -359,7 +363,7 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
-    use crate::config::{Given, resolve};
+    use crate::config::{RawSettings, resolve};
     use crate::servers::grpc::SERVICES;
     use crate::servers::{Node, metrics, rest};
 
@@ -428,12 +432,17 @@ mod tests {
         assert!(Anyone < Viewer && Viewer < Predictor && Predictor < Deployer && Deployer < Admin);
     }
 
-    /// Checks that every path in the table has a handler.
-    #[tokio::test]
-    async fn every_path_in_the_table_is_served() {
-        let node = Node::alone(resolve(&Given::default()).unwrap());
+    #[test]
+    fn only_paths_below_the_web_ui_are_pages() {
+        let paths = ["/ui", "/ui/", "/ui/models/{model}", "/uix", "/", "/v2/ui/", "ModelInfer"];
+        assert_eq!(paths.map(is_page), [true, true, true, false, false, false, false]);
+    }
+
+    /// Checks that every path in the table has a handler. The web UI calls this, because it has some of them.
+    pub(crate) async fn assert_every_path_is_served(web_ui: fn(&std::sync::Arc<Node>) -> axum::Router) {
+        let node = Node::alone(resolve(&RawSettings::default()).unwrap());
         let tables = [
-            (Endpoints::rest(), REST_PATHS, rest::router(&node)),
+            (Endpoints::rest(), REST_PATHS, rest::router(&node).merge(web_ui(&node))),
             (Endpoints::metrics(), METRICS_PATHS, metrics::router(&node)),
         ];
         for (endpoints, table, router) in tables {

@@ -11,33 +11,31 @@ use axum::body::Body;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use prometheus::IntCounter;
-use starling_control::automations::hook;
+use starling_control::automations::webhook;
 use starling_control::tokens::Role;
-use starling_serving::spans::{OpenSpan, Work};
+use starling_serving::spans::{OpenSpan, SpanWork};
 use tonic::{Code, Status};
 use tower::Service;
 use tracing::{Instrument, Level, Span};
 
-use super::answer_body::AnswerBody;
-use super::asker::Asker;
+use super::answer_body::ResponseBody;
+use super::auth_context::AuthContext;
 use super::endpoints::{Endpoint, Endpoints, PREDICTIONS};
 use super::large_messages::LargeMessageThreads;
 use super::request_ids::{REQUEST_ID, RequestIds};
 use super::rest::RestError;
-use super::security::{Refusal, check};
+use super::security::{AuthError, check};
 use super::{Node, Peer, grpc, rest};
 use crate::telemetry::Tracer;
-use crate::ui;
 
-/// Protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(super) enum PortProtocol {
     Grpc,
     Rest,
     Metrics,
 }
 
-impl Protocol {
+impl PortProtocol {
     fn as_str(self) -> &'static str {
         match self {
             Self::Grpc => "grpc",
@@ -51,7 +49,7 @@ impl Protocol {
         if self == Self::Grpc { "Ok" } else { "200" }
     }
 
-    fn code(self, response: &Response<AnswerBody>) -> Cow<'static, str> {
+    fn code(self, response: &Response<ResponseBody>) -> Cow<'static, str> {
         if self != Self::Grpc {
             return match response.status() {
                 StatusCode::OK => self.good().into(),
@@ -65,7 +63,7 @@ impl Protocol {
     }
 
     /// The code as HTTP or gRPC numbers it.
-    fn code_number(self, response: &Response<AnswerBody>) -> i32 {
+    fn code_number(self, response: &Response<ResponseBody>) -> i32 {
         match self {
             Self::Grpc => grpc_code(response).into(),
             Self::Rest | Self::Metrics => response.status().as_u16().into(),
@@ -75,7 +73,7 @@ impl Protocol {
 
 /// Caller of a request, with the id of the request.
 pub(super) struct Caller<'a> {
-    pub(super) asker: Asker,
+    pub(super) auth: AuthContext,
     pub(super) peer: &'a Peer,
     pub(super) request_id: &'a RequestId,
     /// The span of the request; `None` if it is not traced.
@@ -92,28 +90,32 @@ impl RequestId {
     }
 }
 
-/// The entry of one port.
-pub(crate) struct Entry {
-    protocol: Protocol,
+/// Renders the response for a browser whose request was refused.
+pub(super) type RefusalPage = fn(&Request<Incoming>, AuthError) -> Response<Body>;
+
+pub(crate) struct PortEntry {
+    protocol: PortProtocol,
     endpoints: Endpoints,
     /// Answers all requests except plain predictions.
     router: Router,
+    /// `None` on ports without the web UI.
+    pub(super) refusal_page: Option<RefusalPage>,
     node: Arc<Node>,
     ids: RequestIds,
     tracer: Option<Tracer>,
 }
 
-impl Entry {
-    pub(super) fn new(protocol: Protocol, router: Router, node: &Arc<Node>) -> Self {
+impl PortEntry {
+    pub(super) fn new(protocol: PortProtocol, router: Router, node: &Arc<Node>) -> Self {
         let endpoints = match protocol {
-            Protocol::Grpc => Endpoints::grpc(),
-            Protocol::Rest => Endpoints::rest(),
-            Protocol::Metrics => Endpoints::metrics(),
+            PortProtocol::Grpc => Endpoints::grpc(),
+            PortProtocol::Rest => Endpoints::rest(),
+            PortProtocol::Metrics => Endpoints::metrics(),
         };
         // Probes and Prometheus come every few seconds, and belong to no trace.
-        let tracer = node.tracer.clone().filter(|_| protocol != Protocol::Metrics);
+        let tracer = node.tracer.clone().filter(|_| protocol != PortProtocol::Metrics);
         let (node, ids) = (Arc::clone(node), RequestIds::new());
-        let entry = Self { protocol, endpoints, router, node, ids, tracer };
+        let entry = Self { protocol, endpoints, router, refusal_page: None, node, ids, tracer };
         // The counters exist before the first request, so that Prometheus can compute a rate.
         for endpoint in PREDICTIONS.iter().filter_map(|path| entry.endpoints.at(path)) {
             entry.counter(endpoint.name, protocol.good());
@@ -126,12 +128,12 @@ impl Entry {
         &self,
         mut request: Box<Request<Incoming>>,
         peer: &Peer,
-    ) -> Response<AnswerBody> {
+    ) -> Response<ResponseBody> {
         let began = Instant::now();
         let version = request.version();
         let request_id = RequestId(self.ids.of(request.headers()));
         let endpoint = self.endpoints.at(request.uri().path());
-        let traced = self.begin_span(&request, endpoint, began);
+        let traced = self.begin_span(&request, peer, endpoint, began);
         // A span costs more than a small prediction. The errors of predictions contain the id without it.
         let is_in_span = traced.is_some()
             || tracing::enabled!(Level::DEBUG)
@@ -152,24 +154,24 @@ impl Entry {
         // An unknown path needs only the smallest role of an identified caller.
         let least = endpoint.map_or(Role::Viewer, |endpoint| endpoint.least);
         let is_page = endpoint.is_some_and(|endpoint| endpoint.is_page);
-        let is_signed = endpoint.is_some_and(|endpoint| endpoint.takes_signature)
-            && request.headers().contains_key(hook::SIGNATURE);
+        let is_signed = endpoint.is_some_and(|endpoint| endpoint.accepts_signature)
+            && webhook::has_signature(request.headers());
         let admitted = match (is_page, is_signed) {
             (true, _) => self.admit_to_page(peer, &mut request, least),
             (false, true) => self.node.security.admit_signed(peer),
             (false, false) => self.node.security.admit(peer, &*request, least),
         };
         let mut response = match (admitted, endpoint) {
-            (Ok(asker), Some(endpoint)) => {
-                let caller = Caller { asker, peer, request_id: &request_id, traced: traced.as_ref() };
+            (Ok(auth), Some(endpoint)) => {
+                let caller = Caller { auth, peer, request_id: &request_id, traced: traced.as_ref() };
                 self.pass_on(request, endpoint, caller).instrument(span.clone()).await
             }
             (Ok(_), None) => self.nothing_there(request.uri().path()),
             (Err(refusal), _) => {
-                self.node.refusals.note(peer, name(endpoint), refusal).await;
-                match is_page {
-                    true => ui::refused(&*request, refusal).map(AnswerBody::Routed),
-                    false => self.refuse(refusal, endpoint),
+                self.node.refusals.record(peer, name(endpoint), refusal).await;
+                match self.refusal_page.filter(|_| is_page) {
+                    Some(page) => page(&request, refusal).map(ResponseBody::Routed),
+                    None => self.refuse(refusal, endpoint),
                 }
             }
         };
@@ -183,8 +185,8 @@ impl Entry {
         }
         match traced {
             Some(span) => {
-                span.note_code(self.protocol.code_number(&response));
-                response.map(|body| AnswerBody::Traced { body: Box::new(body), _span: span })
+                span.set_code(self.protocol.code_number(&response));
+                response.map(|body| ResponseBody::Traced { body: Box::new(body), _span: span })
             }
             None => response,
         }
@@ -193,18 +195,20 @@ impl Entry {
     fn begin_span(
         &self,
         request: &Request<Incoming>,
+        peer: &Peer,
         endpoint: Option<&Endpoint>,
         began: Instant,
     ) -> Option<Arc<OpenSpan>> {
         let work = || match (self.protocol, endpoint) {
-            (Protocol::Grpc, Some(_)) => {
-                Work::Call { method: request.uri().path().trim_start_matches('/').to_owned() }
+            (PortProtocol::Grpc, Some(_)) => {
+                SpanWork::Call { method: request.uri().path().trim_start_matches('/').to_owned() }
             }
-            (Protocol::Grpc, None) => Work::Call { method: name(endpoint).to_owned() },
-            _ => Work::Http {
+            (PortProtocol::Grpc, None) => SpanWork::Call { method: name(endpoint).to_owned() },
+            _ => SpanWork::Http {
                 method: request.method().clone(),
                 route: name(endpoint),
                 path: request.uri().path().to_owned(),
+                is_tls: peer.is_private(),
             },
         };
         self.tracer.as_ref()?.begin(request.headers(), began, work).map(Arc::from)
@@ -216,24 +220,24 @@ impl Entry {
         peer: &Peer,
         request: &mut Request<Incoming>,
         least: Role,
-    ) -> Result<Asker, Refusal> {
-        let (asker, role) = self.node.security.visitor(peer, request, least)?;
-        let asker = Asker { role, ..asker };
-        request.extensions_mut().insert(asker.clone());
+    ) -> Result<AuthContext, AuthError> {
+        let (auth, role) = self.node.security.visitor(peer, request, least)?;
+        let auth = AuthContext { role, ..auth };
+        request.extensions_mut().insert(auth.clone());
         request.extensions_mut().insert(role);
         check(role, least)?;
-        Ok(asker)
+        Ok(auth)
     }
 
-    fn refuse(&self, refusal: Refusal, endpoint: Option<&Endpoint>) -> Response<AnswerBody> {
+    fn refuse(&self, refusal: AuthError, endpoint: Option<&Endpoint>) -> Response<ResponseBody> {
         let text = refusal.to_string();
         let error = |status| match endpoint.is_some_and(Endpoint::has_errors_in_objects) {
             true => RestError::new(status, text.as_str()).in_object(),
             false => RestError::new(status, text.as_str()),
         };
         match (self.protocol, refusal) {
-            (Protocol::Grpc, _) => Status::from(refusal).into_http(),
-            (_, Refusal::TooFast { retry_after }) => {
+            (PortProtocol::Grpc, _) => Status::from(refusal).into_http(),
+            (_, AuthError::TooFast { retry_after }) => {
                 in_json(error(StatusCode::TOO_MANY_REQUESTS).after(retry_after))
             }
             _ if refusal.is_unknown() => {
@@ -245,20 +249,20 @@ impl Entry {
         }
     }
 
-    fn nothing_there(&self, path: &str) -> Response<AnswerBody> {
+    fn nothing_there(&self, path: &str) -> Response<ResponseBody> {
         let ports = match self.protocol {
-            Protocol::Grpc => {
+            PortProtocol::Grpc => {
                 let text = "there is no such service or method here; reflection lists those that are";
                 return Status::unimplemented(text).into_http();
             }
             // Below /v1/models, clients of KServe's first protocol ask.
-            Protocol::Rest if path.starts_with("/v1/") && !path.starts_with("/v1/models/") => {
+            PortProtocol::Rest if path.starts_with("/v1/") && !path.starts_with("/v1/models/") => {
                 let text =
                     format!("no such path: {path}; of OpenAI's there are /v1/embeddings and /v1/models");
                 return in_json(RestError::new(StatusCode::NOT_FOUND, text).in_object());
             }
-            Protocol::Rest => "the protocol of this port is v2, see GET /v2",
-            Protocol::Metrics => "this port has /metrics, /livez and /readyz",
+            PortProtocol::Rest => "the protocol of this port is v2, see GET /v2",
+            PortProtocol::Metrics => "this port has /metrics, /livez and /readyz",
         };
         in_json(RestError::new(StatusCode::NOT_FOUND, format!("no such path: {path}; {ports}")))
     }
@@ -268,31 +272,31 @@ impl Entry {
         mut request: Box<Request<Incoming>>,
         endpoint: &Endpoint,
         caller: Caller<'_>,
-    ) -> Response<AnswerBody> {
+    ) -> Response<ResponseBody> {
         let routed = match self.protocol {
-            Protocol::Grpc => {
+            PortProtocol::Grpc => {
                 let read = match endpoint.is_prediction() {
                     true => match grpc::infer::answer(&self.node, &mut request, &caller).await {
                         Ok(answer) => return answer,
                         Err(not_taken) => not_taken,
                     },
-                    false => grpc::infer::NotTaken::default(),
+                    false => grpc::infer::Fallback::default(),
                 };
                 grpc::routed(*request, read, endpoint, &self.node)
             }
-            Protocol::Rest => match Box::pin(rest::infer::answer(&self.node, request, &caller)).await {
+            PortProtocol::Rest => match Box::pin(rest::infer::answer(&self.node, request, &caller)).await {
                 Ok(answer) => return answer,
                 Err(request) => *request,
             },
-            Protocol::Metrics => request.map(Body::new),
+            PortProtocol::Metrics => request.map(Body::new),
         };
         Box::pin(self.route(routed, caller)).await
     }
 
-    async fn route(&self, mut request: Request<Body>, caller: Caller<'_>) -> Response<AnswerBody> {
+    async fn route(&self, mut request: Request<Body>, caller: Caller<'_>) -> Response<ResponseBody> {
         let extensions = request.extensions_mut();
         let large_messages = extensions.remove::<LargeMessageThreads>();
-        extensions.insert(caller.asker);
+        extensions.insert(caller.auth);
         extensions.insert(caller.peer.clone());
         extensions.insert(caller.request_id.clone());
         if let Some(span) = caller.traced {
@@ -307,7 +311,7 @@ impl Entry {
                 answer
             }
         };
-        answer.map(AnswerBody::Routed)
+        answer.map(ResponseBody::Routed)
     }
 
     fn count(&self, endpoint: Option<&Endpoint>, code: &str) {
@@ -325,7 +329,7 @@ impl Entry {
 }
 
 /// An error has no body, so its code is in the headers. The code of a success is in the trailers.
-fn grpc_code(response: &Response<AnswerBody>) -> Code {
+fn grpc_code(response: &Response<ResponseBody>) -> Code {
     response.headers().get(Status::GRPC_STATUS).map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()))
 }
 
@@ -334,6 +338,6 @@ fn name(endpoint: Option<&Endpoint>) -> &'static str {
     endpoint.map_or("unknown", |endpoint| endpoint.name)
 }
 
-fn in_json(error: RestError) -> Response<AnswerBody> {
-    error.into_answer().map(AnswerBody::Whole)
+fn in_json(error: RestError) -> Response<ResponseBody> {
+    error.into_answer().map(ResponseBody::Whole)
 }

@@ -3,10 +3,10 @@
 mod admin;
 mod answer_backpressure;
 mod answer_body;
-mod arriving;
-mod asker;
+mod auth_context;
+mod body_buffer;
 mod claims;
-mod code_right;
+mod code_permission;
 mod endpoints;
 mod entry;
 mod errors;
@@ -20,13 +20,15 @@ mod limits;
 mod metrics;
 mod node;
 mod parameters;
-mod pieces;
+mod read_timeouts;
 mod record;
 mod refusals;
 mod repository;
 mod request_ids;
 pub mod rest;
 mod security;
+pub(crate) mod session;
+mod sign_in_codes;
 mod signed;
 mod socket_owner;
 mod starling_headers;
@@ -37,22 +39,24 @@ pub use admin::route_out;
 pub(crate) use admin::{
     AdminService, CONTROLLER_NOTES, Deployer, PeerAdminService, PeerRolloutService, route_in,
 };
-pub(crate) use answer_backpressure::{AnswerRoom, SentBody, UnsentAnswers};
-pub(crate) use answer_body::AnswerBody;
-pub(crate) use asker::{Asker, ModelPatterns};
+pub(crate) use answer_backpressure::{ResponseBudget, SentBody, UnsentResponses};
+pub(crate) use answer_body::ResponseBody;
+pub(crate) use auth_context::{AuthContext, ModelPatterns};
 pub(crate) use endpoints::least_role;
-pub(crate) use entry::Entry;
+#[cfg(test)]
+pub(crate) use endpoints::tests::assert_every_path_is_served;
+pub(crate) use entry::PortEntry;
 pub use errors::PUSHBACK;
 pub(crate) use grpc::try_out;
-pub(crate) use health::{HealthReporter, follow_readiness, health_service, say_not_serving};
+pub(crate) use health::{HealthReporter, follow_readiness, health_service, set_not_serving};
 pub(crate) use large_messages::{LargeMessageThreads, runtime as large_message_runtime};
 pub(crate) use metrics::observe;
 pub(crate) use node::Node;
-pub(crate) use security::{Peer, Refusal, Security};
+pub(crate) use security::{AuthError, Peer, Security};
 
 use std::sync::Arc;
 
-use entry::Protocol;
+use entry::PortProtocol;
 
 /// Parameter with the status code of a request that failed inside a stream.
 pub const STREAM_STATUS_CODE: &str = "starling_status_code";
@@ -62,32 +66,38 @@ pub const CALL_REQUESTS_MAX: usize = 1_000;
 pub const CALL_BYTES_MAX: usize = large_messages::MESSAGE_BYTES_MAX;
 
 /// Entry of the gRPC port, for predictions, administration, health and reflection.
-pub(crate) fn grpc(node: &Arc<Node>, health: health::HealthService) -> Entry {
-    Entry::new(Protocol::Grpc, grpc::router(node, health), node)
+pub(crate) fn grpc(node: &Arc<Node>, health: health::HealthService) -> PortEntry {
+    PortEntry::new(PortProtocol::Grpc, grpc::router(node, health), node)
 }
 
-/// Entry of the REST port.
-pub(crate) fn rest(node: &Arc<Node>) -> Entry {
-    Entry::new(Protocol::Rest, rest::router(node), node)
+/// The web UI, which the REST port serves. It is passed in because it is a client of these servers.
+pub(crate) struct WebUi {
+    pub(crate) router: axum::Router,
+    pub(crate) refusal_page: entry::RefusalPage,
+}
+
+pub(crate) fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
+    let mut entry = PortEntry::new(PortProtocol::Rest, rest::router(node).merge(web_ui.router), node);
+    entry.refusal_page = Some(web_ui.refusal_page);
+    entry
 }
 
 /// Signs in to the pages with a token, and returns the sealed session. Wrong tokens are slowed down like those
 /// of other requests.
-pub(crate) async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, Refusal> {
+pub(crate) async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, AuthError> {
     let signed_in = node.security.sign_in(peer, token);
     if let Err(refusal) = signed_in {
-        node.refusals.note(peer, "/ui/sign-in", refusal).await;
+        node.refusals.record(peer, "/ui/sign-in", refusal).await;
     }
     signed_in
 }
 
 /// Entry to the handlers of a test, which replace those of the metrics port.
 #[cfg(test)]
-pub(crate) fn to_handlers(router: axum::Router, node: &Arc<Node>) -> Entry {
-    Entry::new(Protocol::Metrics, router, node)
+pub(crate) fn to_handlers(router: axum::Router, node: &Arc<Node>) -> PortEntry {
+    PortEntry::new(PortProtocol::Metrics, router, node)
 }
 
-/// Entry of the metrics port.
-pub(crate) fn metrics(node: &Arc<Node>) -> Entry {
-    Entry::new(Protocol::Metrics, metrics::router(node), node)
+pub(crate) fn metrics(node: &Arc<Node>) -> PortEntry {
+    PortEntry::new(PortProtocol::Metrics, metrics::router(node), node)
 }

@@ -3,24 +3,24 @@
 //!
 //! # Add a page
 //!
-//! 1. A file such as `events.rs` with three functions, like `rollouts.rs`: `gather(&Ask)` asks and returns a
-//!    plain struct, `show(&Events, &View) -> Markup` is pure and tested with literal structs, and
+//! 1. A file such as `events.rs` with three functions, like `rollouts.rs`: `gather(&AdminApi)` returns a
+//!    plain struct, `show(&Events, &PageContext) -> Markup` is pure and tested with literal structs, and
 //!    `page(Extension(visit)) -> Page` joins them with `visit.page(title, &content)`.
 //! 2. Its route in [`router`], and its path with the smallest role in `servers/endpoints.rs`.
-//! 3. A line in `calls!` of `ask.rs` for each call that is missing there. Read lists with `stale: true`: the
+//! 3. A line in `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
 //!    page is up to date five seconds later anyway, and the leader is left alone. Answers that only the
-//!    leader has are shared through `LeaderAnswers`.
+//!    leader has are shared through `LeaderCache`.
 //!
 //! `view.link(&["models", name])` makes relative links. All texts are escaped; never use `PreEscaped` for
 //! them. Elements that come and go need an `id`, by which `page.js` finds them. `style=` attributes do not
-//! work. `parts.rs` has states, commands and headings, `words.rs` numbers and times, and `table.rs` lists
-//! with order, filter and pages in the address.
+//! work. `parts.rs` has states, commands and headings, `formatting.rs` numbers and times, and `table.rs`
+//! lists with order, filter and pages in the address.
 //!
 //! # Add an action
 //!
-//! `Action { … }.offer(view)` makes a button with its question, or says who may (see `nodes.rs`), and
+//! `PageAction { … }.offer(view)` makes a button with its question, or says who may (see `nodes.rs`), and
 //! `offer_with` adds fields to the question (see `silences.rs`). Its form goes to a path of its own below the
-//! page, with its role in `servers/endpoints.rs`. The handler takes `Form<Confirmed>`, passes `request` on as
+//! page, with its role in `servers/endpoints.rs`. The handler takes `Form<ActionForm>`, passes `request` on as
 //! the request id, and ends with `visit.done(&["nodes"])`. If the call expects an epoch or revision, set
 //! `seen`, and read it with a form type of your own.
 //!
@@ -30,18 +30,17 @@
 //! values `rates::add` asks for.
 
 mod action;
+mod admin_client;
 mod alert;
 mod alert_history;
-mod ask;
 mod assets;
-pub(crate) mod codes;
 mod decisions;
 mod declared;
 mod documents;
 mod events;
 mod factors;
+pub(crate) mod formatting;
 mod frame;
-mod go;
 mod job;
 mod job_parts;
 mod layout;
@@ -60,8 +59,8 @@ mod recorded;
 mod resources;
 mod rollout;
 mod rollouts;
+mod search;
 mod section;
-pub(crate) mod session;
 mod sign_in;
 mod silences;
 mod span;
@@ -69,7 +68,6 @@ mod stream_plots;
 mod subject;
 mod table;
 mod view;
-pub(crate) mod words;
 
 use std::sync::Arc;
 
@@ -81,18 +79,15 @@ use axum::routing::{any, get, post};
 use http::{StatusCode, Uri};
 use tower_http::compression::CompressionLayer;
 
-pub(crate) use frame::refused;
+use crate::servers::{Node, WebUi};
+use frame::UiState;
 
-use crate::servers::Node;
-use frame::Frame;
-
-/// Whether this path, or the pattern of a path, belongs to the pages.
-pub(crate) fn is_page(path: &str) -> bool {
-    path.strip_prefix("/ui").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+pub(crate) fn web_ui(node: &Arc<Node>) -> WebUi {
+    WebUi { router: router(node), refusal_page: frame::refused }
 }
 
-pub(crate) fn router(node: &Arc<Node>) -> Router {
-    let in_frame = Frame::new(node);
+fn router(node: &Arc<Node>) -> Router {
+    let in_frame = UiState::new(node);
     // Files are passed on in pieces, and not kept in memory as pages are.
     let files: Router<Arc<Node>> = Router::new()
         .route("/ui/query/{file}", get(query::file))
@@ -132,7 +127,7 @@ pub(crate) fn router(node: &Arc<Node>) -> Router {
         .route("/ui/nodes/{node}/undrain", post(nodes::undrain))
         .route("/ui/query", get(query::page))
         .route("/ui/resources/{kind}", get(documents::page))
-        .route("/ui/go", get(go::page))
+        .route("/ui/go", get(search::page))
         .route("/ui/sign-in", get(sign_in::page).post(sign_in::sign_in))
         .route("/ui/sign-out", post(sign_in::sign_out))
         .route("/ui/preferences", post(sign_in::prefer))
@@ -155,9 +150,8 @@ async fn no_such_page(uri: Uri) -> (StatusCode, String) {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_what_lies_below_the_path_is_a_page() {
-        let paths = ["/ui", "/ui/", "/ui/models/{model}", "/uix", "/", "/v2/ui/", "ModelInfer"];
-        assert_eq!(paths.map(is_page), [true, true, true, false, false, false, false]);
+    #[tokio::test]
+    async fn every_path_in_the_table_of_endpoints_has_a_handler() {
+        crate::servers::assert_every_path_is_served(router).await;
     }
 }

@@ -12,7 +12,7 @@ const LASTS: Duration = Duration::from_secs(60);
 const KEPT_MAX: usize = 1_000;
 
 #[derive(Default)]
-pub(crate) struct Codes(Mutex<VecDeque<Code>>);
+pub(crate) struct SignInCodes(Mutex<VecDeque<Code>>);
 
 struct Code {
     text: String,
@@ -21,7 +21,7 @@ struct Code {
     session: String,
 }
 
-impl Codes {
+impl SignInCodes {
     pub(crate) fn make(&self, session: String) -> String {
         let text = Uuid::new_v4().simple().to_string();
         let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -34,7 +34,7 @@ impl Codes {
     }
 
     /// Returns the sealed session, and forgets the code.
-    pub(super) fn take(&self, text: &str) -> Option<String> {
+    pub(crate) fn take(&self, text: &str) -> Option<String> {
         let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let place = codes.iter().position(|code| code.text == text)?;
         codes.remove(place).filter(Code::works).map(|code| code.session)
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_code_works_once_and_for_a_minute() {
-        let codes = Codes::default();
+        let codes = SignInCodes::default();
         let [first, second, old] = ["a", "b", "c"].map(|session| codes.make(session.to_owned()));
         codes.0.lock().unwrap()[2].made_at = Instant::now().checked_sub(LASTS).unwrap();
         assert_eq!(codes.take(&second).as_deref(), Some("b"));
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn more_codes_than_are_kept_replace_the_oldest() {
-        let codes = Codes::default();
+        let codes = SignInCodes::default();
         let first = codes.make("first".to_owned());
         let last = (0..KEPT_MAX).map(|_| codes.make("later".to_owned())).last().unwrap();
         assert_eq!(codes.take(&first), None);

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, header};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 use serde::{Deserialize, Serialize};
-use starling_raft::peers::secret::FlockSecret;
+use starling_raft::peers::secret::ClusterSecret;
 
 /// Time after which a person has to sign in again.
 pub(crate) const LASTS: Duration = Duration::from_hours(12);
@@ -18,11 +18,11 @@ const IN_THE_CLEAR: &str = "starling";
 pub(crate) struct Session {
     /// End, in seconds since the Unix epoch.
     pub(crate) exp: u64,
-    pub(crate) who: Who,
+    pub(crate) who: SessionUser,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Who {
+pub(crate) enum SessionUser {
     /// SHA-256 of a token of the cluster, in hexadecimal digits. Deleting the token ends the session.
     Token(String),
     /// A person whom the identity provider knows.
@@ -38,12 +38,12 @@ pub(crate) struct Sessions {
 impl Default for Sessions {
     /// Without a secret, a session holds on this node until it stops.
     fn default() -> Self {
-        Self { keys: ArcSwap::from_pointee(vec![key(&FlockSecret::generate())]) }
+        Self { keys: ArcSwap::from_pointee(vec![key(&ClusterSecret::generate())]) }
     }
 }
 
 impl Sessions {
-    pub(crate) fn trust(&self, secrets: &[FlockSecret]) {
+    pub(crate) fn trust(&self, secrets: &[ClusterSecret]) {
         if !secrets.is_empty() {
             self.keys.store(secrets.iter().map(key).collect::<Vec<_>>().into());
         }
@@ -68,7 +68,7 @@ impl Sessions {
     }
 }
 
-fn key(secret: &FlockSecret) -> [u8; 32] {
+fn key(secret: &ClusterSecret) -> [u8; 32] {
     secret.derive("page session")
 }
 
@@ -77,23 +77,23 @@ pub(crate) fn sealed(headers: &HeaderMap, is_private: bool) -> Option<&str> {
     cookie(headers, if is_private { UNDER_TLS } else { IN_THE_CLEAR })
 }
 
-pub(super) fn is_there(headers: &HeaderMap) -> bool {
+pub(crate) fn is_there(headers: &HeaderMap) -> bool {
     [true, false].into_iter().any(|is_private| sealed(headers, is_private).is_some())
 }
 
 /// The `Set-Cookie` header of a sealed session. An empty one signs out.
-pub(super) fn set(sealed: &str, is_private: bool) -> String {
+pub(crate) fn set(sealed: &str, is_private: bool) -> String {
     let (name, secure) = if is_private { (UNDER_TLS, "; Secure") } else { (IN_THE_CLEAR, "") };
     let lasts = if sealed.is_empty() { Duration::ZERO } else { LASTS };
     set_cookie(name, sealed, lasts) + secure
 }
 
 /// Links from other sites bring the cookie along, since with `Strict` their readers would seem signed out.
-pub(super) fn set_cookie(name: &str, value: &str, lasts: Duration) -> String {
+pub(crate) fn set_cookie(name: &str, value: &str, lasts: Duration) -> String {
     format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax", lasts.as_secs())
 }
 
-pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(';')).find_map(|pair| {
         let (known, value) = pair.trim().split_once('=')?;
@@ -109,12 +109,12 @@ mod tests {
     use super::*;
 
     fn session(exp: u64) -> Session {
-        Session { exp, who: Who::Person { name: "jwt:eva".to_owned(), role: "deployer".to_owned() } }
+        Session { exp, who: SessionUser::Person { name: "jwt:eva".to_owned(), role: "deployer".to_owned() } }
     }
 
     #[test]
     fn a_session_is_read_by_every_node_with_the_secret_and_by_no_other() {
-        let (new, old) = (FlockSecret::generate(), FlockSecret::generate());
+        let (new, old) = (ClusterSecret::generate(), ClusterSecret::generate());
         let [here, there, elsewhere] = [(); 3].map(|()| Sessions::default());
         here.trust(std::slice::from_ref(&old));
         there.trust(&[new, old]);
