@@ -8,5 +8,7 @@ mod worker;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    #[cfg(feature = "tables")]
+    starling_serving::set_sample_reader(starling_rows::sample::columns);
     cli::Cli::typed().run()
 }

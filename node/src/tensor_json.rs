@@ -7,7 +7,12 @@
 
 use std::fmt::Write as _;
 
+use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
+use starling_proto::inference::InferParameter;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_serving::engine::tensor::bytes_elements;
+use starling_serving::engine::tensor::input_rules::{NULL_PARAMETER, NULL_REFUSED, missing_parameter};
 use starling_serving::python_json;
 
 /// Below this number, every integer has an exact double.
@@ -33,6 +38,8 @@ pub struct TensorJson {
     count: usize,
     /// Length of the lists at each depth. Flat data has one entry.
     nesting: Vec<usize>,
+    /// Positions of the nulls, which `count` includes and `elements` do not.
+    nulls: Vec<usize>,
 }
 
 impl TensorJson {
@@ -46,8 +53,61 @@ impl TensorJson {
         self.count
     }
 
+    /// Replaces each null, and returns their positions. It becomes an empty string in BYTES and NaN otherwise. Integers
+    /// and booleans have no NaN, so then `datatype` becomes FP64.
+    pub fn fill_nulls(&mut self, datatype: &mut String) -> Result<Vec<usize>, String> {
+        let nulls = std::mem::take(&mut self.nulls);
+        if nulls.is_empty() {
+            return Ok(nulls);
+        }
+        let given = Self {
+            count: self.count - nulls.len(),
+            nesting: Vec::new(),
+            nulls: Vec::new(),
+            elements: std::mem::replace(&mut self.elements, Elements::None),
+        };
+        let shape = [given.count as i64];
+        let is_null = (0..self.count).map(|position| nulls.binary_search(&position).is_ok());
+        if datatype == "BYTES" {
+            let raw = Bytes::from(given.into_raw(datatype, &shape)?);
+            let (mut texts, mut filled) = (bytes_elements::split(&raw), Vec::new());
+            for is_null in is_null {
+                let text = if is_null { Bytes::new() } else { texts.next().unwrap_or_default() };
+                filled.extend_from_slice(&(text.len() as u32).to_le_bytes());
+                filled.extend_from_slice(&text);
+            }
+            self.elements = Elements::Strings(filled);
+            return Ok(nulls);
+        }
+        let numbers: Vec<f64> = if datatype == "BOOL" {
+            given.into_raw(datatype, &shape)?.into_iter().map(f64::from).collect()
+        } else {
+            given
+                .into_raw("FP64", &shape)?
+                .as_chunks()
+                .0
+                .iter()
+                .map(|bytes| f64::from_le_bytes(*bytes))
+                .collect()
+        };
+        if datatype == "BOOL" || datatype.contains("INT") {
+            if numbers.iter().any(|number| number.abs() >= EXACT_BELOW) {
+                return Err("data has a null beside integers that are too large for FP64".to_owned());
+            }
+            "FP64".clone_into(datatype);
+        }
+        let mut numbers = numbers.into_iter();
+        let filled =
+            is_null.map(|is_null| if is_null { f64::NAN } else { numbers.next().unwrap_or(f64::NAN) });
+        self.elements = Elements::Floats(filled.collect());
+        Ok(nulls)
+    }
+
     /// Converts to raw bytes of the type. An error names the value that does not fit.
     pub fn into_raw(self, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, String> {
+        if !self.nulls.is_empty() {
+            return Err(NULL_REFUSED.to_owned());
+        }
         self.check_shape(shape)?;
         match datatype {
             "BOOL" => self.bools(),
@@ -165,6 +225,16 @@ impl TensorJson {
     }
 }
 
+/// Parameters of an input that had nulls at these positions. The version that answers decides whether it takes them.
+pub fn null_parameters(datatype: &str, nulls: &[usize]) -> Vec<(String, InferParameter)> {
+    if nulls.is_empty() {
+        return Vec::new();
+    }
+    let flag = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
+    let positions = (datatype == "BYTES").then(|| missing_parameter(nulls));
+    positions.into_iter().chain([(NULL_PARAMETER.to_owned(), flag)]).collect()
+}
+
 fn mismatch(datatype: &str, found: &Elements) -> String {
     let found = match found {
         Elements::None => "nothing",
@@ -191,6 +261,7 @@ struct Gathered {
     elements: Elements,
     count: usize,
     nesting: Vec<usize>,
+    nulls: Vec<usize>,
     /// Depth of the elements; `None` before the first one.
     leaf_depth: Option<usize>,
 }
@@ -326,11 +397,11 @@ impl<'de> Visitor<'de> for AtDepth<'_> {
         self.element(|gathered| gathered.string(value))
     }
 
-    /// Refuses null, which marks a missing value. The client has to write NaN if that is meant.
     fn visit_unit<E: Error>(self) -> Result<(), E> {
-        Err(E::custom(
-            "data has a null; a value that is missing is NaN in floats, and other types have no word for it",
-        ))
+        self.element(|gathered| {
+            gathered.nulls.push(gathered.count - 1);
+            Ok(())
+        })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, object: A) -> Result<(), A::Error> {
@@ -369,11 +440,16 @@ const UNKNOWN_LENGTH: usize = usize::MAX;
 
 impl<'de> Deserialize<'de> for TensorJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut gathered =
-            Gathered { elements: Elements::None, count: 0, nesting: Vec::new(), leaf_depth: None };
+        let mut gathered = Gathered {
+            elements: Elements::None,
+            count: 0,
+            nesting: Vec::new(),
+            nulls: Vec::new(),
+            leaf_depth: None,
+        };
         deserializer.deserialize_any(AtDepth { gathered: &mut gathered, depth: 0 })?;
-        let Gathered { elements, count, nesting, .. } = gathered;
-        Ok(Self { elements, count, nesting })
+        let Gathered { elements, count, nesting, nulls, .. } = gathered;
+        Ok(Self { elements, count, nesting, nulls })
     }
 }
 

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+/// The element that stands for a missing text. It is not UTF-8, so no text equals it.
+pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
+
 /// Type of a tensor's elements, as in the Open Inference Protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[allow(missing_docs)]
 pub enum Element {
     Bool,
     Uint8,
@@ -61,18 +63,20 @@ impl Element {
 
 /// An input or output of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TensorSpec {
+pub struct ColumnSpec {
     /// Name in the model.
     pub name: String,
-    /// Element type.
     pub element: Element,
     /// Lengths of the axes, -1 for any length. A first axis of length -1 or 1 counts the rows.
     pub shape: Vec<i64>,
     /// The model has a default for this input.
     pub optional: bool,
+    /// The input takes missing values whatever its type. A missing text is then [`MISSING_TEXT`], and integers or
+    /// booleans are sent as FP64 if they have gaps or fractions.
+    pub takes_gaps: bool,
 }
 
-impl TensorSpec {
+impl ColumnSpec {
     /// Axes of the value for a single row. A first axis of any other fixed length than 1 belongs to the
     /// value.
     pub fn row_axes(&self) -> &[i64] {
@@ -88,11 +92,9 @@ impl TensorSpec {
 pub struct Tensor {
     /// Name of the input or output.
     pub name: String,
-    /// Element type.
     pub element: Element,
     /// Lengths of the axes.
     pub shape: Vec<i64>,
-    /// The elements as bytes.
     pub raw: Bytes,
     /// For a matrix of probabilities, the class of each column.
     pub classes: Option<Arc<[String]>>,
@@ -109,13 +111,12 @@ pub enum RunFailure {
     Model(String),
 }
 
-/// A model that scores rows.
-pub trait Model: Send + Sync + 'static {
+pub trait RowModel: Send + Sync + 'static {
     /// Inputs, in the order of the model.
-    fn inputs(&self) -> &[TensorSpec];
+    fn inputs(&self) -> &[ColumnSpec];
 
     /// Outputs, in the order of the model.
-    fn outputs(&self) -> &[TensorSpec];
+    fn outputs(&self) -> &[ColumnSpec];
 
     /// Whether one run may take many rows, and answers each as if it were alone.
     fn takes_many_rows(&self) -> bool;
@@ -123,6 +124,11 @@ pub trait Model: Send + Sync + 'static {
     /// Most rows in one run, if it may take many.
     fn rows_max(&self) -> usize {
         usize::MAX
+    }
+
+    /// Whether an output with several values is always written as a list, also beside a column for each class.
+    fn keeps_lists(&self) -> bool {
+        false
     }
 
     /// Size of the inputs with which a run of many rows is fastest.
@@ -134,12 +140,12 @@ pub trait Model: Send + Sync + 'static {
 }
 
 /// A shared model is a model too.
-impl<M: Model + ?Sized> Model for Arc<M> {
-    fn inputs(&self) -> &[TensorSpec] {
+impl<M: RowModel + ?Sized> RowModel for Arc<M> {
+    fn inputs(&self) -> &[ColumnSpec] {
         M::inputs(self)
     }
 
-    fn outputs(&self) -> &[TensorSpec] {
+    fn outputs(&self) -> &[ColumnSpec] {
         M::outputs(self)
     }
 
@@ -149,6 +155,10 @@ impl<M: Model + ?Sized> Model for Arc<M> {
 
     fn rows_max(&self) -> usize {
         M::rows_max(self)
+    }
+
+    fn keeps_lists(&self) -> bool {
+        M::keeps_lists(self)
     }
 
     fn run_bytes(&self) -> usize {

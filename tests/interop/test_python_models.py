@@ -163,7 +163,7 @@ class Answers(unittest.TestCase):
         model = folder / "visits"
         model.mkdir()
         for column, words in [
-            ("pd.to_datetime(['2026-01-31'])", r"'when' is datetime64.*by \.astype\(str\)"),
+            ("[1j]", r"'when' is complex128.*by \.astype\('float64'\)"),
             ("['a', True]", "'when' cannot be sent: bool stands among texts"),
         ]:
             code = f"import pandas as pd\nsample = pd.DataFrame({{'when': {column}}})\npredict = len\n"

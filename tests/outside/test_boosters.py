@@ -25,12 +25,13 @@ class Boosters(unittest.TestCase):
             self.node = Node()
         self.addCleanup(self.node.stop)
 
-    def assert_answers(self, file, expected):
+    def assert_answers(self, file, expected, added=()):
         self.node.serve("fraud", "v1", file)
         inputs = [{"name": name, "datatype": "FP64", "shape": [len(ROWS)], "data": ROWS[name].tolist()} for name in ROWS]
         status, answer = self.node.infer("fraud", {"inputs": inputs})
         self.assertEqual(status, 200, answer)
-        [output] = answer["outputs"]
+        output, *others = answer["outputs"]
+        self.assertEqual([other["name"] for other in others], list(added))
         np.testing.assert_array_equal(np.reshape(output["data"], output["shape"]), expected)
 
     def test_lightgbm(self):
@@ -41,7 +42,7 @@ class Boosters(unittest.TestCase):
     def test_catboost(self):
         model = catboost.CatBoostClassifier(iterations=10, verbose=False, allow_writing_files=False).fit(ROWS, LABELS)
         model.save_model(str(self.folder / "model.cbm"))
-        self.assert_answers(self.folder / "model.cbm", model.predict_proba(ROWS))
+        self.assert_answers(self.folder / "model.cbm", model.predict_proba(ROWS), added=["label"])
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 //! Inputs and outputs of a version, as the runtime read them from the model.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::super::Rejection;
 use crate::codec::{Decode, Encode};
@@ -11,9 +11,8 @@ pub const AXES_MAX: usize = 64;
 pub const TENSOR_NAME_BYTES_MAX: usize = 1_024;
 
 /// Element types of the Open Inference Protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-#[allow(missing_docs)]
 pub enum DataType {
     Bool,
     Uint8,
@@ -71,7 +70,7 @@ impl DataType {
 }
 
 /// An input or output.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct TensorSpec {
     pub name: String,
     pub data_type: DataType,
@@ -81,7 +80,7 @@ pub struct TensorSpec {
     pub optional: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct Signature {
     /// Inputs in the model's order.
     pub inputs: Vec<TensorSpec>,

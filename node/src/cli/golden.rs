@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_node::input_tensors;
+use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
+use starling_serving::engine::tensor::input_rules::MISSING_PARAMETER;
 
 use super::connection::inference;
 use super::request_file::RequestFile;
@@ -54,7 +56,13 @@ fn sample(
 ) -> Result<Value, String> {
     let mut inputs = Vec::with_capacity(request.inputs.len());
     for (input, raw) in request.inputs.iter().zip(&request.raw_input_contents) {
-        inputs.push(tensor(&input.name, &input.datatype, &input.shape, raw)?);
+        let mut written = tensor(&input.name, &input.datatype, &input.shape, raw)?;
+        let missing =
+            input.parameters.get(MISSING_PARAMETER).and_then(|missing| missing.parameter_choice.as_ref());
+        if let Some(ParameterChoice::StringParam(positions)) = missing {
+            written["parameters"] = json!({ MISSING_PARAMETER: positions });
+        }
+        inputs.push(written);
     }
     let mut outputs = Vec::with_capacity(response.outputs.len());
     for (output, raw) in response.outputs.iter().zip(&response.raw_output_contents) {

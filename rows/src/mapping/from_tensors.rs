@@ -18,7 +18,7 @@ use half::bf16;
 use crate::model::{Element, Tensor};
 
 /// The columns for answers to `rows` rows. `taken` holds the names of the columns beside them, which are
-/// avoided. Outputs in `lists` become lists even if each row has one value.
+/// avoided. Outputs in `lists` become lists even if each row has one value, or its classes have columns.
 pub fn columns(
     outputs: &[Tensor],
     rows: usize,
@@ -46,6 +46,9 @@ pub fn columns(
         }
         match (&output.classes, &inner[..]) {
             (Some(classes), [width]) if classes.len() == *width => {
+                if lists.contains(&output.name) {
+                    push(output.name.clone(), listed(Arc::clone(&elements), *width, rows));
+                }
                 for (place, class) in classes.iter().enumerate() {
                     let places: UInt32Array = (0..rows).map(|row| (row * width + place) as u32).collect();
                     let values = take(&elements, &places, None).map_err(|error| error.to_string())?;
@@ -85,6 +88,12 @@ fn inner_shape(output: &Tensor, rows: usize) -> Result<Vec<usize>, String> {
 fn listed(values: ArrayRef, length: usize, count: usize) -> ArrayRef {
     let field = Arc::new(Field::new_list_field(values.data_type().clone(), true));
     Arc::new(ListArray::new(field, OffsetBuffer::from_repeated_length(length, count), values, None))
+}
+
+/// Counts the values of a tensor that are NaN or infinite.
+pub fn non_finite_values(output: &Tensor) -> usize {
+    let values = output.element.is_float().then(|| crate::compare::numbers(&elements(output).ok()?)).flatten();
+    values.into_iter().flatten().filter(|value| !value.is_finite()).count()
 }
 
 /// Elements of a tensor in its own order.

@@ -5,25 +5,23 @@ use std::collections::HashSet;
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 
 use crate::RowsError;
-use crate::column::Traits;
-use crate::model::{Element, TensorSpec};
+use crate::column::{Traits, holds_images};
+use crate::model::{ColumnSpec, Element};
 use crate::source::unclear;
 
 /// Most names that a message lists.
 const NAMES_SHOWN: usize = 40;
 
-/// The user's choices for the mapping.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct MapOptions {
     /// Columns, in their order, and the input they feed.
     pub maps: Vec<(Vec<String>, String)>,
     /// Columns that are copied to the output; `None` for all.
     pub keep: Option<Vec<String>>,
 }
 
-/// The columns that feed one input.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Feed {
+pub enum InputColumns {
     /// One column, with a value or a list in each row.
     Column(String),
     /// Several columns, side by side in each row.
@@ -36,21 +34,21 @@ pub enum Feed {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapping {
     /// The feed of each input, in the order of the inputs.
-    pub feeds: Vec<Feed>,
+    pub feeds: Vec<InputColumns>,
     /// Columns that are copied to the output.
     pub kept: Vec<String>,
 }
 
 impl Mapping {
     /// Describes for people which columns feed each input.
-    pub fn in_words(&self, inputs: &[TensorSpec]) -> String {
-        let words = |(input, feed): (&TensorSpec, &Feed)| match feed {
-            Feed::Default => format!("{} from its default", input.name),
+    pub fn describe(&self, inputs: &[ColumnSpec]) -> String {
+        let words = |(input, feed): (&ColumnSpec, &InputColumns)| match feed {
+            InputColumns::Default => format!("{} from its default", input.name),
             _ => format!("{} from {}", input.name, listed(feed.columns().iter().map(String::as_str))),
         };
-        let has_own_column = |(input, feed): &(&TensorSpec, &Feed)| match feed {
-            Feed::Column(column) => *column == input.name,
-            Feed::Columns(_) | Feed::Default => false,
+        let has_own_column = |(input, feed): &(&ColumnSpec, &InputColumns)| match feed {
+            InputColumns::Column(column) => *column == input.name,
+            InputColumns::Columns(_) | InputColumns::Default => false,
         };
         let (same, others): (Vec<_>, Vec<_>) = inputs.iter().zip(&self.feeds).partition(has_own_column);
         let same = match same.as_slice() {
@@ -64,14 +62,14 @@ impl Mapping {
     }
 
     /// The columns that feed the model, each once.
-    pub fn fed(&self, inputs: &[TensorSpec]) -> Vec<Fed> {
-        let mut fed: Vec<Fed> = Vec::new();
+    pub fn fed(&self, inputs: &[ColumnSpec]) -> Vec<UsedColumn> {
+        let mut fed: Vec<UsedColumn> = Vec::new();
         for (feed, input) in self.feeds.iter().zip(inputs) {
             for name in feed.columns() {
                 let is_text = input.element == Element::Bytes;
                 match fed.iter_mut().find(|fed| fed.name == *name) {
                     Some(fed) => fed.is_text |= is_text,
-                    None => fed.push(Fed { name: name.clone(), is_text }),
+                    None => fed.push(UsedColumn { name: name.clone(), is_text }),
                 }
             }
         }
@@ -79,17 +77,14 @@ impl Mapping {
     }
 }
 
-/// A column that feeds a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fed {
-    /// Name of the column.
+pub struct UsedColumn {
     pub name: String,
     /// At least one input takes the values as text.
     pub is_text: bool,
 }
 
-impl Feed {
-    /// Names of the columns.
+impl InputColumns {
     pub fn columns(&self) -> &[String] {
         match self {
             Self::Column(column) => std::slice::from_ref(column),
@@ -107,9 +102,8 @@ enum Kind {
     Other,
 }
 
-/// Origin of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rows {
+pub enum RowSource {
     /// Rows of a table, which all have the same columns in one order.
     OfTable,
     /// Rows from messages, each with the fields that its sender chose.
@@ -119,13 +113,13 @@ pub enum Rows {
 /// Finds a column for each input, and decides which columns are copied to the output.
 pub fn plan(
     columns: &[FieldRef],
-    inputs: &[TensorSpec],
-    wishes: &Wishes,
-    rows: Rows,
+    inputs: &[ColumnSpec],
+    options: &MapOptions,
+    rows: RowSource,
 ) -> Result<Mapping, RowsError> {
     let names: Vec<&str> = columns.iter().map(|column| column.name().as_str()).collect();
-    let mut feeds: Vec<Option<Feed>> = vec![None; inputs.len()];
-    for (columns, input) in &wishes.maps {
+    let mut feeds: Vec<Option<InputColumns>> = vec![None; inputs.len()];
+    for (columns, input) in &options.maps {
         let place = inputs.iter().position(|spec| spec.name == *input);
         let place = place.or_else(|| alike(input, inputs.iter().map(|spec| spec.name.as_str())));
         let place = place.ok_or_else(|| {
@@ -135,14 +129,18 @@ pub fn plan(
         let found =
             columns.iter().map(|column| existing(column, &names, "--map")).collect::<Result<Vec<_>, _>>()?;
         feeds[place] = Some(match <[String; 1]>::try_from(found) {
-            Ok([only]) => Feed::Column(only),
-            Err(several) => Feed::Columns(several),
+            Ok([only]) => InputColumns::Column(only),
+            Err(several) => InputColumns::Columns(several),
         });
     }
-    let kept = match &wishes.keep {
-        None => names.iter().map(|name| (*name).to_owned()).collect(),
+    let kept = match &options.keep {
+        None => columns
+            .iter()
+            .filter(|column| !holds_images(column))
+            .map(|column| column.name().clone())
+            .collect(),
         // A message may lack a field that is only copied.
-        Some(keep) if rows == Rows::OfMessages => {
+        Some(keep) if rows == RowSource::OfMessages => {
             keep.iter().filter_map(|column| existing(column, &names, "--keep").ok()).collect()
         }
         Some(keep) => {
@@ -155,17 +153,18 @@ pub fn plan(
     };
     for (feed, spec) in feeds.iter_mut().zip(inputs).filter(|(feed, _)| feed.is_none()) {
         let found = alike(&spec.name, names.iter().copied()).filter(|place| can_fill(&columns[*place], spec));
-        *feed = found.map(|place| Feed::Column(names[place].to_owned()));
+        *feed = found.map(|place| InputColumns::Column(names[place].to_owned()));
     }
+    feed_images(columns, inputs, &mut feeds);
     let missing: Vec<usize> =
         (0..inputs.len()).filter(|place| feeds[*place].is_none() && !inputs[*place].optional).collect();
     let is_only = inputs.iter().filter(|input| !input.optional).count() == 1;
     match missing[..] {
         [] => {}
-        [place] if is_only && rows == Rows::OfTable => {
+        [place] if is_only && rows == RowSource::OfTable => {
             let is_free = |name: &str| {
                 let is_fed = feeds.iter().flatten().any(|feed| feed.columns().iter().any(|fed| fed == name));
-                !is_fed && (wishes.keep.is_none() || !kept.iter().any(|kept| kept == name))
+                !is_fed && (options.keep.is_none() || !kept.iter().any(|kept| kept == name))
             };
             let free = columns.iter().filter(|column| is_free(column.name()) && !is_row_label(column.name()));
             let free: Vec<&FieldRef> = free.collect();
@@ -174,7 +173,7 @@ pub fn plan(
             feeds[place] = Some(feed);
         }
         _ => {
-            let what = if rows == Rows::OfTable { "columns" } else { "fields of the message" };
+            let what = if rows == RowSource::OfTable { "columns" } else { "fields of the message" };
             let (first, missing) = (&inputs[missing[0]].name, missing.iter());
             let missing = listed(missing.map(|place| inputs[*place].name.as_str()));
             return Err(RowsError::Refused(format!(
@@ -183,11 +182,27 @@ pub fn plan(
             )));
         }
     }
-    let feeds: Vec<Feed> = feeds.into_iter().map(|feed| feed.unwrap_or(Feed::Default)).collect();
+    let feeds: Vec<InputColumns> =
+        feeds.into_iter().map(|feed| feed.unwrap_or(InputColumns::Default)).collect();
     for (feed, input) in feeds.iter().zip(inputs) {
         require_readable(feed, columns, input)?;
     }
     Ok(Mapping { feeds, kept })
+}
+
+/// Gives a column of images that feeds nothing yet to the only required bytes input without a column.
+fn feed_images(columns: &[FieldRef], inputs: &[ColumnSpec], feeds: &mut [Option<InputColumns>]) {
+    let Some(images) = columns.iter().find(|column| holds_images(column)) else { return };
+    if feeds.iter().flatten().any(|feed| feed.columns().contains(images.name())) {
+        return;
+    }
+    let mut open = feeds
+        .iter_mut()
+        .zip(inputs)
+        .filter(|(feed, input)| feed.is_none() && !input.optional && input.element == Element::Bytes);
+    if let (Some((feed, _)), None) = (open.next(), open.next()) {
+        *feed = Some(InputColumns::Column(images.name().clone()));
+    }
 }
 
 /// Whether pandas made the column from the labels of its rows, which it saves in Parquet files.
@@ -197,19 +212,19 @@ fn is_row_label(name: &str) -> bool {
 
 /// Whether the column can feed the input: a single number in each row cannot fill an input that takes
 /// several.
-fn can_fill(column: &FieldRef, input: &TensorSpec) -> bool {
+fn can_fill(column: &FieldRef, input: &ColumnSpec) -> bool {
     let is_one = kind_of(column.data_type()) == Kind::Number || odd_value(column).is_some();
     !is_one || values_of_row(input).is_none_or(|values| values == 1)
 }
 
 /// Number of values that the input takes from each row; `None` for any number.
-fn values_of_row(input: &TensorSpec) -> Option<i64> {
+fn values_of_row(input: &ColumnSpec) -> Option<i64> {
     input.row_axes().iter().try_fold(1, |all, length| (*length >= 0).then_some(all * length))
 }
 
 /// Refuses columns side by side if their order is unknown, as it may be in JSON files.
-fn require_order(feed: &Feed, columns: &[FieldRef], input: &TensorSpec) -> Result<(), RowsError> {
-    let Feed::Columns(fed) = feed else { return Ok(()) };
+fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) -> Result<(), RowsError> {
+    let InputColumns::Columns(fed) = feed else { return Ok(()) };
     let places: Vec<usize> =
         (0..columns.len()).filter(|place| fed.contains(columns[*place].name())).collect();
     let is_open = places
@@ -227,7 +242,7 @@ fn require_order(feed: &Feed, columns: &[FieldRef], input: &TensorSpec) -> Resul
 }
 
 /// Refuses columns that a file lacks, or whose numbers can be read in two ways.
-fn require_readable(feed: &Feed, columns: &[FieldRef], input: &TensorSpec) -> Result<(), RowsError> {
+fn require_readable(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) -> Result<(), RowsError> {
     for column in columns.iter().filter(|column| feed.columns().contains(column.name())) {
         let Traits { unclear_value, absent_in, .. } = Traits::of(column);
         if let Some(file) = absent_in {
@@ -244,10 +259,10 @@ fn require_readable(feed: &Feed, columns: &[FieldRef], input: &TensorSpec) -> Re
 
 /// Names, in lower case, of the columns that feed text inputs. Text files must not turn them into numbers, or
 /// a postcode would lose its leading zero.
-pub fn texts(inputs: &[TensorSpec], wishes: &Wishes) -> Vec<String> {
+pub fn texts(inputs: &[ColumnSpec], options: &MapOptions) -> Vec<String> {
     let mut texts = Vec::new();
     for input in inputs.iter().filter(|input| input.element == Element::Bytes) {
-        let mapped = wishes.maps.iter().filter(|(_, to)| to.eq_ignore_ascii_case(&input.name));
+        let mapped = options.maps.iter().filter(|(_, to)| to.eq_ignore_ascii_case(&input.name));
         let columns = mapped.flat_map(|(columns, _)| columns).chain([&input.name]);
         texts.extend(columns.map(|name| name.to_lowercase()));
     }
@@ -278,7 +293,7 @@ fn existing(column: &str, names: &[&str], option: &str) -> Result<String, RowsEr
 }
 
 /// Finds columns for the model's only input when no column has its name.
-fn rest_for(input: &TensorSpec, free: &[&FieldRef]) -> Result<Feed, RowsError> {
+fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, RowsError> {
     let wanted = if input.element == Element::Bytes { Kind::Text } else { Kind::Number };
     let of_kind = |kind: Kind| -> Vec<String> {
         let columns = free.iter().filter(|column| kind_of(column.data_type()) == kind);
@@ -288,7 +303,7 @@ fn rest_for(input: &TensorSpec, free: &[&FieldRef]) -> Result<Feed, RowsError> {
     if values != Some(1)
         && let [only] = &of_kind(Kind::List)[..]
     {
-        return Ok(Feed::Column(only.clone()));
+        return Ok(InputColumns::Column(only.clone()));
     }
     // A column with an odd value may be an identifier or a feature with a bad value. The columns are used
     // only if all of them together fit the input; otherwise the user has to choose.
@@ -297,9 +312,9 @@ fn rest_for(input: &TensorSpec, free: &[&FieldRef]) -> Result<Feed, RowsError> {
     };
     let meant: Vec<String> = free.iter().filter(is_meant).map(|column| column.name().clone()).collect();
     match (&meant[..], values) {
-        ([only], None | Some(1)) => return Ok(Feed::Column(only.clone())),
-        (several, None) if several.len() > 1 => return Ok(Feed::Columns(meant)),
-        (several, Some(values)) if several.len() as i64 == values => return Ok(Feed::Columns(meant)),
+        ([only], None | Some(1)) => return Ok(InputColumns::Column(only.clone())),
+        (several, None) if several.len() > 1 => return Ok(InputColumns::Columns(meant)),
+        (several, Some(values)) if several.len() as i64 == values => return Ok(InputColumns::Columns(meant)),
         _ => {}
     }
     let kind = if wanted == Kind::Text { "text" } else { "numbers" };
@@ -389,8 +404,14 @@ mod tests {
         columns.iter().map(|(name, kind)| Arc::new(Field::new(*name, kind.clone(), true))).collect()
     }
 
-    fn input(name: &str, element: Element, shape: &[i64]) -> TensorSpec {
-        TensorSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional: false }
+    fn input(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
+        ColumnSpec {
+            name: name.to_owned(),
+            element,
+            shape: shape.to_vec(),
+            optional: false,
+            takes_gaps: false,
+        }
     }
 
     fn customers() -> Vec<FieldRef> {
@@ -411,10 +432,14 @@ mod tests {
         let inputs = [
             input("tenure", Element::Fp32, &[-1, 1]),
             input("monthly_charges", Element::Fp32, &[-1, 1]),
-            TensorSpec { optional: true, ..input("threshold", Element::Fp32, &[]) },
+            ColumnSpec { optional: true, ..input("threshold", Element::Fp32, &[]) },
         ];
-        let mapping = plan(&customers(), &inputs, &Wishes::default(), Rows::OfTable).unwrap();
-        let feeds = [Feed::Column("Tenure".into()), Feed::Column("Monthly Charges".into()), Feed::Default];
+        let mapping = plan(&customers(), &inputs, &MapOptions::default(), RowSource::OfTable).unwrap();
+        let feeds = [
+            InputColumns::Column("Tenure".into()),
+            InputColumns::Column("Monthly Charges".into()),
+            InputColumns::Default,
+        ];
         assert_eq!(mapping.feeds, feeds);
         assert_eq!(mapping.kept, ["customer_id", "Tenure", "Monthly Charges", "contract"]);
     }
@@ -423,9 +448,9 @@ mod tests {
     fn an_input_that_has_a_column_of_its_name_is_named_once() {
         let inputs =
             ["customer_id", "Tenure", "monthly_charges"].map(|name| input(name, Element::Fp32, &[-1, 1]));
-        let mapping = plan(&customers(), &inputs, &Wishes::default(), Rows::OfTable).unwrap();
+        let mapping = plan(&customers(), &inputs, &MapOptions::default(), RowSource::OfTable).unwrap();
         assert_eq!(
-            mapping.in_words(&inputs),
+            mapping.describe(&inputs),
             "the columns customer_id, Tenure; monthly_charges from Monthly Charges"
         );
     }
@@ -433,12 +458,13 @@ mod tests {
     #[test]
     fn what_is_left_is_stacked_into_the_only_matrix() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
-        let keep = Wishes { keep: Some(names(&["CUSTOMER_ID", "customer_id"])), ..Wishes::default() };
-        let mapping = plan(&customers(), &matrix, &keep, Rows::OfTable).unwrap();
-        assert_eq!(mapping.feeds, [Feed::Columns(names(&["Tenure", "Monthly Charges"]))]);
+        let keep = MapOptions { keep: Some(names(&["CUSTOMER_ID", "customer_id"])), ..MapOptions::default() };
+        let mapping = plan(&customers(), &matrix, &keep, RowSource::OfTable).unwrap();
+        assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["Tenure", "Monthly Charges"]))]);
         assert_eq!(mapping.kept, ["customer_id"]);
 
-        let refused = plan(&customers(), &matrix, &Wishes::default(), Rows::OfTable).unwrap_err().to_string();
+        let refused =
+            plan(&customers(), &matrix, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
         assert!(refused.contains(
             "takes 2 values of numbers from each row; there are 3 of numbers: customer_id, Tenure"
         ));
@@ -451,13 +477,14 @@ mod tests {
         let table = columns(&[("a", DataType::Int64), ("b", DataType::Float64), (label, DataType::Int64)]);
         for width in [2, -1] {
             let matrix = [input("X", Element::Fp32, &[-1, width])];
-            let mapping = plan(&table, &matrix, &Wishes::default(), Rows::OfTable).unwrap();
-            assert_eq!(mapping.feeds, [Feed::Columns(names(&["a", "b"]))]);
+            let mapping = plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable).unwrap();
+            assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
         }
         let maps = vec![(names(&[label]), "X".to_owned())];
-        let wishes = Wishes { maps, ..Wishes::default() };
-        let mapping = plan(&table, &[input("X", Element::Fp32, &[-1])], &wishes, Rows::OfTable).unwrap();
-        assert_eq!(mapping.feeds, [Feed::Column(label.to_owned())]);
+        let options = MapOptions { maps, ..MapOptions::default() };
+        let mapping =
+            plan(&table, &[input("X", Element::Fp32, &[-1])], &options, RowSource::OfTable).unwrap();
+        assert_eq!(mapping.feeds, [InputColumns::Column(label.to_owned())]);
     }
 
     fn in_doubt(name: &str, odd_value: &str) -> FieldRef {
@@ -470,32 +497,33 @@ mod tests {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let mut table = columns(&[("id", DataType::Int64), ("a", DataType::Int64), ("plan", DataType::Utf8)]);
         table.push(in_doubt("b", "?"));
-        let refused = plan(&table, &matrix, &Wishes::default(), Rows::OfTable).unwrap_err().to_string();
+        let refused =
+            plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
         let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name those that are no features, such as --keep id, or all that are, such as --map a,b=X";
         assert!(refused.ends_with(expected), "{refused}");
-        let keep = Wishes { keep: Some(names(&["id"])), ..Wishes::default() };
-        let mapping = plan(&table, &matrix, &keep, Rows::OfTable).unwrap();
-        assert_eq!(mapping.feeds, [Feed::Columns(names(&["a", "b"]))]);
+        let keep = MapOptions { keep: Some(names(&["id"])), ..MapOptions::default() };
+        let mapping = plan(&table, &matrix, &keep, RowSource::OfTable).unwrap();
+        assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
     }
 
     #[test]
     fn a_column_called_like_a_matrix_does_not_fill_it() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let table = columns(&[("x", DataType::Int64), ("y", DataType::Int64)]);
-        let mapping = plan(&table, &matrix, &Wishes::default(), Rows::OfTable).unwrap();
-        assert_eq!(mapping.feeds, [Feed::Columns(names(&["x", "y"]))]);
+        let mapping = plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable).unwrap();
+        assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["x", "y"]))]);
     }
 
     #[test]
     fn other_columns_feed_only_inputs_of_tables_and_only_one() {
         let two = [input("fee", Element::Fp32, &[-1, 1]), input("age", Element::Fp32, &[-1, 1])];
         let table = columns(&[("fee", DataType::Int64), ("years", DataType::Int64)]);
-        let refused = plan(&table, &two, &Wishes::default(), Rows::OfTable).unwrap_err().to_string();
+        let refused = plan(&table, &two, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
         assert!(
             refused.starts_with("no columns are called like these inputs of the model: age. "),
             "{refused}"
         );
-        let of_message = plan(&table[1..], &two[1..], &Wishes::default(), Rows::OfMessages);
+        let of_message = plan(&table[1..], &two[1..], &MapOptions::default(), RowSource::OfMessages);
         assert!(of_message.is_err());
     }
 
@@ -507,7 +535,7 @@ mod tests {
             [first, Arc::new(traits.put_on(&Field::new("b", DataType::Float64, true)))]
         };
         let refused = |traits: Traits| {
-            plan(&with(traits), &matrix, &Wishes::default(), Rows::OfTable).unwrap_err().to_string()
+            plan(&with(traits), &matrix, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string()
         };
         let open = refused(Traits { has_open_order: true, ..Traits::default() });
         assert!(open.ends_with("feed the input 'X': a, b. --map a,b=X says it"), "{open}");
@@ -526,13 +554,13 @@ mod tests {
             columns(&[("id", DataType::Int64), ("pixels", DataType::new_list(DataType::Float32, true))]);
         let image = [input("image", Element::Fp32, &[-1, 1, 28, 28])];
         assert_eq!(
-            plan(&pixels, &image, &Wishes::default(), Rows::OfTable).unwrap().feeds,
-            [Feed::Column("pixels".into())]
+            plan(&pixels, &image, &MapOptions::default(), RowSource::OfTable).unwrap().feeds,
+            [InputColumns::Column("pixels".into())]
         );
         let text = [input("text", Element::Bytes, &[-1, 1])];
         assert_eq!(
-            plan(&customers(), &text, &Wishes::default(), Rows::OfTable).unwrap().feeds,
-            [Feed::Column("contract".into())]
+            plan(&customers(), &text, &MapOptions::default(), RowSource::OfTable).unwrap().feeds,
+            [InputColumns::Column("contract".into())]
         );
     }
 
@@ -541,8 +569,9 @@ mod tests {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let maps = vec![(names(&["monthly charges", "tenure"]), "x".to_owned())];
         let mapping =
-            plan(&customers(), &matrix, &Wishes { maps, keep: Some(Vec::new()) }, Rows::OfTable).unwrap();
-        assert_eq!(mapping.feeds, [Feed::Columns(names(&["Monthly Charges", "Tenure"]))]);
+            plan(&customers(), &matrix, &MapOptions { maps, keep: Some(Vec::new()) }, RowSource::OfTable)
+                .unwrap();
+        assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["Monthly Charges", "Tenure"]))]);
         let fed: Vec<_> = mapping.fed(&matrix).into_iter().map(|fed| fed.name).collect();
         assert_eq!(fed, ["Monthly Charges", "Tenure"]);
 
@@ -551,7 +580,7 @@ mod tests {
             ("tenure", "Y", "--map: the model has no input 'Y'; it has X"),
         ] {
             let maps = vec![(names(&[column]), to.to_owned())];
-            let refused = plan(&customers(), &matrix, &Wishes { maps, keep: None }, Rows::OfTable)
+            let refused = plan(&customers(), &matrix, &MapOptions { maps, keep: None }, RowSource::OfTable)
                 .unwrap_err()
                 .to_string();
             assert!(refused.starts_with(reason), "{refused}");

@@ -20,10 +20,10 @@ use datafusion::arrow::datatypes::{
 use datafusion::arrow::util::display::array_value_to_string;
 use half::{bf16, f16};
 
-use super::{Feed, from_text};
+use super::{InputColumns, from_text};
 use crate::RowsError;
 use crate::column::written_as;
-use crate::model::{Element, Tensor, TensorSpec};
+use crate::model::{ColumnSpec, Element, MISSING_TEXT, Tensor};
 use crate::typing::{ColumnType, shortened};
 
 /// Size of the part of a matrix that is filled at once. It stays in the cache from the first column to the
@@ -33,9 +33,10 @@ const BLOCK_BYTES: usize = 16 << 10;
 /// Rows that do not fit, each with the column at fault and the reason.
 pub type WrongRows = BTreeMap<usize, (String, String)>;
 
-/// The values of some rows for one input.
-pub struct Values<'a> {
-    spec: &'a TensorSpec,
+pub struct InputValues<'a> {
+    spec: &'a ColumnSpec,
+    /// Type of the input, or FP64 if the input takes gaps and its own type cannot hold the values.
+    element: Element,
     columns: Vec<ColumnValues>,
     /// Shape of the value of each row; `None` if the rows may differ.
     common_shape: Option<Vec<i64>>,
@@ -52,34 +53,26 @@ struct ColumnValues {
 /// values such as `?`, which stand for missing numbers, to `missing`.
 pub fn convert<'a>(
     batch: &RecordBatch,
-    inputs: &'a [TensorSpec],
-    feeds: &[Feed],
+    inputs: &'a [ColumnSpec],
+    feeds: &[InputColumns],
     missing: &mut usize,
-) -> Result<Result<Vec<Values<'a>>, WrongRows>, RowsError> {
+) -> Result<Result<Vec<InputValues<'a>>, WrongRows>, RowsError> {
     let mut wrong = WrongRows::new();
     let mut converted = Vec::new();
-    for (spec, feed) in inputs.iter().zip(feeds).filter(|(_, feed)| **feed != Feed::Default) {
-        let mut columns = Vec::with_capacity(feed.columns().len());
-        for name in feed.columns() {
-            let (place, field) = batch
-                .schema_ref()
-                .fields()
-                .find(name)
-                .ok_or_else(|| RowsError::Refused(format!("the rows have no column '{name}'")))?;
-            let (column, kind) = (batch.column(place), written_as(field));
-            let (values, reasons) = column_values(column, kind, spec, feed.columns().len(), missing)
-                .map_err(|reason| RowsError::Refused(format!("column '{name}': {reason}")))?;
-            for (row, reason) in reasons {
-                wrong.entry(row).or_insert_with(|| (name.clone(), reason));
+    for (spec, feed) in inputs.iter().zip(feeds).filter(|(_, feed)| **feed != InputColumns::Default) {
+        let mut element = spec.element;
+        let (mut columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
+        if spec.takes_gaps && !unfit.is_empty() && !element.is_float() && element != Element::Bytes {
+            let floats = ColumnSpec { element: Element::Fp64, ..spec.clone() };
+            let (as_floats, still_unfit) = input_values(batch, &floats, feed.columns(), &mut 0)?;
+            if still_unfit.len() < unfit.len() {
+                (element, columns, unfit) = (Element::Fp64, as_floats, still_unfit);
             }
-            let needs_all = if spec.optional { column.len() } else { 0 };
-            for row in (0..needs_all).filter(|row| column.is_null(*row)) {
-                let reason = "the value is missing; the model has a default for it, which holds where the whole column is left out";
-                wrong.entry(row).or_insert_with(|| (name.clone(), reason.to_owned()));
-            }
-            columns.push(values);
         }
-        let mut values = Values { spec, columns, common_shape: None };
+        for (row, reason) in unfit {
+            wrong.entry(row).or_insert(reason);
+        }
+        let mut values = InputValues { spec, element, columns, common_shape: None };
         values.common_shape = values.shape_of_all(batch.num_rows());
         let may_differ = if values.common_shape.is_none() { batch.num_rows() } else { 0 };
         for row in 0..may_differ {
@@ -94,7 +87,37 @@ pub fn convert<'a>(
     Ok(if wrong.is_empty() { Ok(converted) } else { Err(wrong) })
 }
 
-impl Values<'_> {
+/// Converts the columns of one input.
+fn input_values(
+    batch: &RecordBatch,
+    spec: &ColumnSpec,
+    names: &[String],
+    missing: &mut usize,
+) -> Result<(Vec<ColumnValues>, WrongRows), RowsError> {
+    let (mut columns, mut wrong) = (Vec::with_capacity(names.len()), WrongRows::new());
+    for name in names {
+        let (place, field) = batch
+            .schema_ref()
+            .fields()
+            .find(name)
+            .ok_or_else(|| RowsError::Refused(format!("the rows have no column '{name}'")))?;
+        let (column, kind) = (batch.column(place), written_as(field));
+        let (values, reasons) = column_values(column, kind, spec, names.len(), missing)
+            .map_err(|reason| RowsError::Refused(format!("column '{name}': {reason}")))?;
+        for (row, reason) in reasons {
+            wrong.entry(row).or_insert_with(|| (name.clone(), reason));
+        }
+        let needs_all = if spec.optional && !spec.takes_gaps { column.len() } else { 0 };
+        for row in (0..needs_all).filter(|row| column.is_null(*row)) {
+            let reason = "the value is missing; the model has a default for it, which holds where the whole column is left out";
+            wrong.entry(row).or_insert_with(|| (name.clone(), reason.to_owned()));
+        }
+        columns.push(values);
+    }
+    Ok((columns, wrong))
+}
+
+impl InputValues<'_> {
     /// Shape of the first row, if the lists of all rows have the same lengths.
     fn shape_of_all(&self, rows: usize) -> Option<Vec<i64>> {
         let has_one_length = |offsets: &Vec<usize>| {
@@ -138,7 +161,7 @@ impl Values<'_> {
             true => [&[rows.len() as i64], &inner[..]].concat(),
             false => inner,
         };
-        let element = self.spec.element;
+        let element = self.element;
         let raw = match &self.columns[..] {
             [only] => raw(&only.elements, element, only.range(rows)),
             several => {
@@ -183,7 +206,7 @@ impl ColumnValues {
 }
 
 /// Shape for `count` elements in lists of the lengths `nesting`, if it fits the input.
-fn fit(spec: &TensorSpec, count: usize, nesting: &[usize]) -> Result<Vec<i64>, String> {
+fn fit(spec: &ColumnSpec, count: usize, nesting: &[usize]) -> Result<Vec<i64>, String> {
     let axes = spec.row_axes();
     let fixed: i64 = axes.iter().filter(|axis| **axis >= 0).product();
     let open = axes.iter().filter(|axis| **axis < 0).count();
@@ -214,7 +237,7 @@ pub(super) type Reasons = Vec<(usize, String)>;
 fn column_values(
     column: &ArrayRef,
     kind: Option<ColumnType>,
-    spec: &TensorSpec,
+    spec: &ColumnSpec,
     beside: usize,
     missing: &mut usize,
 ) -> Result<(ColumnValues, Reasons), String> {
@@ -247,7 +270,7 @@ fn column_values(
         levels.push(offsets);
         column = plain(&values)?;
     }
-    let (elements, reasons) = exactly(&column, spec.element, kind, missing)?;
+    let (elements, reasons) = exactly(&column, spec, kind, missing)?;
     let values = ColumnValues { elements, levels };
     if reasons.is_empty() {
         return Ok((values, wrong));
@@ -337,15 +360,17 @@ fn written_lists(texts: &StringArray) -> (ArrayRef, Reasons) {
 /// something, with the reason.
 fn exactly(
     column: &ArrayRef,
-    element: Element,
+    spec: &ColumnSpec,
     kind: ColumnType,
     missing: &mut usize,
 ) -> Result<(ArrayRef, Reasons), String> {
+    let element = spec.element;
     let wants_text = element == Element::Bytes;
     let source = column.data_type();
     if wants_text {
         let is_fine = source.is_integer()
-            || matches!(source, DataType::Utf8 | DataType::Binary | DataType::Null | DataType::Date32);
+            || matches!(source, DataType::Utf8 | DataType::Binary | DataType::Null | DataType::Date32)
+            || spec.takes_gaps && matches!(source, DataType::Timestamp(..) | DataType::Date64);
         if !is_fine {
             return Err(format!(
                 "it is {source}, and the model wants text; write it with CAST(… AS VARCHAR) in --query"
@@ -357,7 +382,8 @@ fn exactly(
         let bytes = bytes.map_err(|error| error.to_string())?;
         // ONNX has no missing text. The imputers of scikit-learn look for an empty one.
         let bytes = bytes.as_binary::<i32>();
-        let whole = BinaryArray::from_iter_values(bytes.iter().map(Option::unwrap_or_default));
+        let gap = if spec.takes_gaps { MISSING_TEXT } else { &[] };
+        let whole = BinaryArray::from_iter_values(bytes.iter().map(|text| text.unwrap_or(gap)));
         return Ok((Arc::new(whole), Vec::new()));
     }
     let (column, mut wrong) = match source {

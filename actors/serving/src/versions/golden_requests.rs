@@ -5,15 +5,18 @@ use std::time::Instant;
 
 use super::served_version::ServedVersion;
 use crate::engine::bundle;
-use crate::engine::golden::{NotReproduced, read_all};
+use crate::engine::golden::{GoldenError, read_all};
 use crate::engine::tensor::check;
 
-/// Sends the samples of a version through its queue.
-pub(crate) async fn reproduce(version: &Arc<ServedVersion>) -> Result<(), NotReproduced> {
+/// Sends the samples of a version through its queue. `correction` is that of its session.
+pub(crate) async fn reproduce(
+    version: &Arc<ServedVersion>,
+    correction: Option<&str>,
+) -> Result<(), GoldenError> {
     let path = version.plan.file.clone();
     let read = tokio::task::spawn_blocking(move || read_all(&path)).await;
     let samples = read.unwrap_or_else(|error| {
-        Err(NotReproduced {
+        Err(GoldenError {
             sample: bundle::GOLDEN_FOLDER.to_owned(),
             reason: format!("cannot be read: {error}"),
         })
@@ -22,11 +25,14 @@ pub(crate) async fn reproduce(version: &Arc<ServedVersion>) -> Result<(), NotRep
         let deadline = Instant::now() + version.plan.max_run_time();
         let answer = version.infer(sample.request.clone(), Instant::now(), Some(deadline)).await;
         let answer = answer.map(|answer| answer.response).map_err(|refused| refused.error.to_string());
-        sample.hold_against(answer)?;
+        if let Err(error) = sample.verify(answer) {
+            error.unless_corrected(correction)?;
+            continue;
+        }
         if let Ok(checked) = check::check(version.model(), &version.effective, sample.request) {
-            version.own_sample.offer(&version.effective, &checked);
+            version.example_input.offer(&version.effective, &checked);
             if checked.rows <= version.max_batch {
-                version.pulse.probe_with(Arc::new(checked));
+                version.liveness.probe_with(Arc::new(checked));
             }
         }
     }

@@ -7,13 +7,13 @@ use starling_domain::models::TensorSpec as DeclaredTensor;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::admin::pull_version_response::Header;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_rows::model::{Element, Model, RunFailure, Tensor, TensorSpec};
+use starling_rows::model::{MISSING_TEXT, Element, RowModel, RunFailure, Tensor, ColumnSpec};
 use starling_serving::engine::bundle::{self, ModelKind};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::local_model::{LocalModel, TableInput};
-use starling_serving::explaining::{table_inputs, told};
-use starling_serving::factors::{Background, Explainer, Groups};
-use starling_serving::{Equipment, InferError, OnnxRuntime};
+use starling_serving::explaining::to_wire;
+use starling_serving::factors::{Background, Explainer, FactorOptions};
+use starling_serving::{OrtOptions, InferError, OnnxRuntime};
 use tempfile::TempDir;
 
 use super::super::{CliError, output, pull, table_request};
@@ -42,8 +42,8 @@ pub struct ScoredBy {
     /// The file or folder from which the model was opened.
     path: PathBuf,
     model: LocalModel,
-    inputs: Vec<TensorSpec>,
-    outputs: Vec<TensorSpec>,
+    inputs: Vec<ColumnSpec>,
+    outputs: Vec<ColumnSpec>,
     /// Classes of the newest probabilities: the JSON text of the model, and its names.
     classes: Mutex<(Arc<str>, Arc<[String]>)>,
     /// Temporary folder for a model from the cluster or from a bundle.
@@ -55,7 +55,7 @@ impl ScoredBy {
     pub async fn open(
         model: &str,
         of_cluster: OfCluster<'_>,
-        equipment: Equipment,
+        equipment: OrtOptions,
         threads: usize,
     ) -> Result<Self, CliError> {
         let path = Path::new(model);
@@ -78,11 +78,13 @@ impl ScoredBy {
     pub(super) async fn downloaded(
         model: &str,
         of_cluster: OfCluster<'_>,
-        mut equipment: Equipment,
+        mut equipment: OrtOptions,
         threads: usize,
     ) -> Result<Self, CliError> {
         let OfCluster { server, version, trusts_code, max_batch } = of_cluster;
         let (pulled, header) = pulled_to_folder(server, model, version).await?;
+        // An older node does not send the signature.
+        equipment.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
         if let Some(python) = &mut equipment.python {
             python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
             python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
@@ -105,12 +107,12 @@ impl ScoredBy {
     }
 
     /// Returns the inputs of a row with made-up values. `None` if an input is too large for that.
-    pub(super) fn made_up_row(&self) -> Option<Vec<Tensor>> {
+    pub(super) fn synthetic_row(&self) -> Option<Vec<Tensor>> {
         let tensor = |TableInput { name, shape, raw }: TableInput| {
             let element = self.inputs.iter().find(|input| input.name == name)?.element;
             Some(Tensor { name, element, shape, raw, classes: None })
         };
-        self.model.made_up_row()?.into_iter().map(tensor).collect()
+        self.model.synthetic_row()?.into_iter().map(tensor).collect()
     }
 
     /// Returns the answers that a node would give.
@@ -130,16 +132,21 @@ impl ScoredBy {
         Arc::clone(&known.1)
     }
 
-    /// Prepares explanations that compare answers with these rows. Blocking.
+    /// Prepares explanations that compare answers with these rows. The inputs in `floats` are FP64 whatever the
+    /// signature says, as integers with missing values are. Blocking.
     pub(super) fn explainer(
         &self,
-        background: &ModelInferRequest,
-        groups: &Groups,
+        background: Vec<TableInput>,
+        floats: &[String],
+        options: &FactorOptions,
     ) -> Result<Explainer, CliError> {
-        let signature = self.model.signature();
-        let background = Background::new(signature, table_inputs(background));
+        let (signature, mut given) = (self.model.signature(), self.model.signature().clone());
+        for input in given.inputs.iter_mut().filter(|input| floats.contains(&input.name)) {
+            input.data_type = starling_domain::models::DataType::Fp64;
+        }
+        let background = Background::new(&given, background);
         let opened = background
-            .and_then(|background| Explainer::open(&self.runtime, &self.path, signature, background, groups));
+            .and_then(|background| Explainer::open(&self.runtime, &self.path, signature, background, options));
         opened.map_err(|error| CliError::No(format!("the answers cannot be explained: {error}")))
     }
 
@@ -150,9 +157,21 @@ impl ScoredBy {
         inputs: Vec<Tensor>,
         top: usize,
     ) -> Result<AnswerFactors, RunFailure> {
-        let inputs = inputs.into_iter().map(table_input).collect();
-        let factors = self.model.explain(explainer, inputs, None, 0).map_err(failure)?;
-        Ok(told(self.model.signature(), explainer, "", factors, top))
+        let factors = self.model.explain_request(explainer, table_request::request(inputs), 0).map_err(failure)?;
+        Ok(to_wire(self.model.signature(), explainer, "", factors, top))
+    }
+
+    /// False for integers or booleans that came as FP64 because of their gaps, and for missing texts that were marked
+    /// for another model which gets the same rows.
+    fn takes_as_it_is(&self, tensor: &Tensor) -> bool {
+        let has_its_type = |input: &ColumnSpec| input.name == tensor.name && input.element == tensor.element;
+        let is_marked = || tensor.raw.windows(MISSING_TEXT.len()).any(|bytes| bytes == MISSING_TEXT);
+        self.inputs.iter().any(has_its_type)
+            && (self.model.takes_gaps() || tensor.element != Element::Bytes || !is_marked())
+    }
+
+    pub(super) fn signature(&self) -> &starling_domain::Signature {
+        self.model.signature()
     }
 
     /// Ends the current runs and lets no other begin.
@@ -161,7 +180,7 @@ impl ScoredBy {
     }
 }
 
-fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
+pub(super) fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
     TableInput { name, shape, raw }
 }
 
@@ -188,7 +207,7 @@ fn open(
     file: &Path,
     pulled: Option<TempDir>,
     may_be_code: bool,
-    equipment: Equipment,
+    equipment: OrtOptions,
     threads: usize,
     max_batch: Option<u32>,
 ) -> Result<ScoredBy, CliError> {
@@ -207,7 +226,7 @@ fn open(
                 (model, Some(folder))
             }
         };
-    let kind = ModelKind::of(&path).map_err(|error| wrong(error.to_string()))?;
+    let kind = ModelKind::running(&path, equipment.registered.as_deref(), true).map_err(|error| wrong(error.to_string()))?;
     if matches!(kind, ModelKind::Python) && !may_be_code {
         return Err(CliError::Local(format!(
             "{name} is a Python model: its code would run here, with all your rights. --trust-code lets it"
@@ -215,7 +234,7 @@ fn open(
     }
     // ONNX Runtime need not know the device of a Python model.
     let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { equipment.devices };
-    let equipped = runtime.equip(Equipment { devices, ..equipment });
+    let equipped = runtime.with_options(OrtOptions { devices, ..equipment });
     let runtime = equipped.map_err(|error| CliError::Local(error.to_string()))?;
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;
@@ -224,18 +243,19 @@ fn open(
         let DeclaredTensor { name, data_type, shape, optional } = declared;
         table_request::spec(name, data_type.name(), shape, *optional).map_err(wrong)
     };
-    let inputs = signature.inputs.iter().map(spec).collect::<Result<_, _>>()?;
+    let input = |declared| Ok(ColumnSpec { takes_gaps: model.takes_gaps(), ..spec(declared)? });
+    let inputs = signature.inputs.iter().map(input).collect::<Result<_, CliError>>()?;
     let outputs = signature.outputs.iter().map(spec).collect::<Result<_, _>>()?;
     let classes = Mutex::new((Arc::from(""), Arc::from([])));
     Ok(ScoredBy { runtime, path, inputs, outputs, classes, model, _unpacked: unpacked })
 }
 
-impl Model for ScoredBy {
-    fn inputs(&self) -> &[TensorSpec] {
+impl RowModel for ScoredBy {
+    fn inputs(&self) -> &[ColumnSpec] {
         &self.inputs
     }
 
-    fn outputs(&self) -> &[TensorSpec] {
+    fn outputs(&self) -> &[ColumnSpec] {
         &self.outputs
     }
 
@@ -247,13 +267,20 @@ impl Model for ScoredBy {
         self.model.rows_max()
     }
 
+    fn keeps_lists(&self) -> bool {
+        self.model.keeps_lists()
+    }
+
     fn run_bytes(&self) -> usize {
         self.model.run_bytes()
     }
 
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        let inputs = inputs.into_iter().map(table_input).collect();
-        let answers = self.model.infer_rows(inputs).map_err(failure)?;
+        let answers = match inputs.iter().all(|tensor| self.takes_as_it_is(tensor)) {
+            true => self.model.infer_rows(inputs.into_iter().map(table_input).collect()),
+            false => self.model.infer_converted_rows(table_request::request(inputs)),
+        };
+        let answers = answers.map_err(failure)?;
         let answers = self.outputs.iter().zip(answers).map(|(output, answer)| Tensor {
             name: output.name.clone(),
             element: Element::named(answer.data_type.name()).unwrap_or(output.element),

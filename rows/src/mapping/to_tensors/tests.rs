@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn spec(element: Element, shape: &[i64]) -> TensorSpec {
-    TensorSpec { name: "X".into(), element, shape: shape.into(), optional: false }
+fn spec(element: Element, shape: &[i64]) -> ColumnSpec {
+    ColumnSpec { name: "X".into(), element, shape: shape.into(), optional: false, takes_gaps: false }
 }
 
 fn batch(columns: Vec<ArrayRef>) -> RecordBatch {
@@ -19,14 +19,16 @@ fn batch(columns: Vec<ArrayRef>) -> RecordBatch {
     .unwrap()
 }
 
-fn feed(columns: usize) -> Feed {
+fn feed(columns: usize) -> InputColumns {
     match columns {
-        1 => Feed::Column("a".into()),
-        _ => Feed::Columns(["a", "b", "c"][..columns].iter().map(|name| (*name).to_owned()).collect()),
+        1 => InputColumns::Column("a".into()),
+        _ => {
+            InputColumns::Columns(["a", "b", "c"][..columns].iter().map(|name| (*name).to_owned()).collect())
+        }
     }
 }
 
-fn tensor(columns: Vec<ArrayRef>, spec: &TensorSpec) -> Tensor {
+fn tensor(columns: Vec<ArrayRef>, spec: &ColumnSpec) -> Tensor {
     let (batch, feed) = (batch(columns.clone()), feed(columns.len()));
     let values = convert(&batch, std::slice::from_ref(spec), &[feed], &mut 0)
         .unwrap()
@@ -35,7 +37,7 @@ fn tensor(columns: Vec<ArrayRef>, spec: &TensorSpec) -> Tensor {
     values[0].tensor(0..batch.num_rows())
 }
 
-fn reasons(column: ArrayRef, spec: &TensorSpec) -> Vec<(usize, String)> {
+fn reasons(column: ArrayRef, spec: &ColumnSpec) -> Vec<(usize, String)> {
     let wrong =
         convert(&batch(vec![column]), std::slice::from_ref(spec), &[feed(1)], &mut 0).unwrap().err().unwrap();
     wrong.into_iter().map(|(row, (_, reason))| (row, reason)).collect()
@@ -142,7 +144,7 @@ proptest! {
     fn no_whole_number_becomes_another(values in proptest::collection::vec(any::<i64>(), 1..20)) {
         let column: ArrayRef = Arc::new(Int64Array::from(values.clone()));
         for element in [Element::Fp32, Element::Fp64, Element::Int16, Element::Uint64] {
-            let (converted, wrong) = exactly(&column, element, ColumnType::Text, &mut 0).unwrap();
+            let (converted, wrong) = exactly(&column, &spec(element, &[-1]), ColumnType::Text, &mut 0).unwrap();
             for (place, value) in values.iter().enumerate() {
                 let is_wrong = wrong.iter().any(|(other, _)| *other == place);
                 let text = array_value_to_string(&converted, place).unwrap();

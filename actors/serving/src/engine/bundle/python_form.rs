@@ -9,6 +9,7 @@ use super::{BundleError, CODE, MODEL, files_with_extension};
 
 /// Most bytes of `model.py` that are searched for its function.
 const CODE_BYTES_MAX: u64 = 1 << 20;
+const COMPRESSIONS: [&str; 5] = ["gz", "bz2", "xz", "lzma", "lz4"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PythonForm {
@@ -33,7 +34,8 @@ impl PythonForm {
     /// Returns `None` if the file or folder is no model of Python. Blocking.
     pub(crate) fn of(path: &Path) -> Result<Option<Self>, BundleError> {
         if !path.is_dir() {
-            return Ok(library_of(path)?.map(|library| Self::File(library, path.to_owned())));
+            let library = library_of(path)?.or_else(|| is_compressed_pickle(path).then_some(Library::Joblib));
+            return Ok(library.map(|library| Self::File(library, path.to_owned())));
         }
         // Folders with this name were pushed before any code was run. They stay what they were.
         if path.join(MODEL).is_file() {
@@ -74,12 +76,33 @@ fn only_file(folder: &Path) -> Result<Option<PythonForm>, BundleError> {
             found.push(PythonForm::File(library, path));
         }
     }
+    if found.is_empty() {
+        found = compressed_pickles(folder)?;
+    }
     match found.len() {
         0 | 1 => Ok(found.pop()),
         count => Err(BundleError::NoModel(format!(
             "the folder has {count} files that may be the model; a model.py beside them says how they work together"
         ))),
     }
+}
+
+fn compressed_pickles(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
+    let mut files = Vec::new();
+    for compression in COMPRESSIONS {
+        files.extend(files_with_extension(folder, compression)?);
+    }
+    files.retain(|file| is_compressed_pickle(file));
+    Ok(files.into_iter().map(|file| PythonForm::File(Library::Joblib, file)).collect())
+}
+
+/// Whether the file has a name such as `model.joblib.gz`, by which joblib chooses a compression. Its first bytes
+/// show only the compression, so such a file is always sent with its name.
+pub(super) fn is_compressed_pickle(file: &Path) -> bool {
+    let ends_in = |path: &Path, endings: &[&str]| {
+        path.extension().and_then(|ending| ending.to_str()).is_some_and(|ending| endings.contains(&ending))
+    };
+    ends_in(file, &COMPRESSIONS) && ends_in(&file.with_extension(""), &["joblib", "pkl", "pickle"])
 }
 
 fn library_of(file: &Path) -> Result<Option<Library>, BundleError> {
@@ -194,6 +217,8 @@ mod tests {
                 ModelKind::Onnx,
             ),
             (&[("model.txt", booster), ("sample.csv", "a\n1\n")], ModelKind::Python),
+            (&[("model.joblib.gz", ""), ("rows.csv.gz", "")], ModelKind::Python),
+            (&[("model.txt", booster), ("old.pkl.xz", "")], ModelKind::Python),
             (&[("README.md", "")], ModelKind::Onnx),
         ] {
             assert_eq!(kind(files), Ok(expected), "{files:?}");

@@ -27,7 +27,8 @@ use super::bundle;
 use super::session::ModelSession;
 use super::tensor::check::{self, CheckedInput, CheckedRequest, InputData};
 use super::tensor::respond::respond;
-use crate::engine::oversize::Oversize;
+use crate::OnnxRuntime;
+use crate::engine::oversize::SplitRequest;
 use crate::engine::time_limit::with_time_limit;
 use sample::GoldenSample;
 
@@ -39,14 +40,14 @@ const ROWS_MAX: usize = 8;
 /// A sample cannot be read or run, or its answer differs from the expected one.
 #[derive(Debug, thiserror::Error)]
 #[error("golden sample '{sample}' {reason}")]
-pub(crate) struct NotReproduced {
+pub(crate) struct GoldenError {
     pub sample: String,
     pub reason: String,
 }
 
 /// Reads the samples of a version from its file or folder. Blocking.
-pub(crate) fn read_all(path: &Path) -> Result<Vec<GoldenSample>, NotReproduced> {
-    let unreadable = |reason| NotReproduced { sample: bundle::GOLDEN_FOLDER.to_owned(), reason };
+pub(crate) fn read_all(path: &Path) -> Result<Vec<GoldenSample>, GoldenError> {
+    let unreadable = |reason| GoldenError { sample: bundle::GOLDEN_FOLDER.to_owned(), reason };
     let files =
         bundle::golden_samples(path).map_err(|error| unreadable(format!("cannot be listed: {error}")))?;
     files.iter().map(|file| GoldenSample::read(file)).collect()
@@ -61,7 +62,7 @@ pub(crate) fn rows(path: &Path, declared: &Signature) -> Vec<Arc<CheckedRequest>
         if !checked.concatenable {
             continue;
         }
-        for row in Oversize::new(&checked, declared).parts(1) {
+        for row in SplitRequest::new(&checked, declared).parts(1) {
             let is_new = rows.iter().all(|known| known.fits_with(&row) && !has_same_contents(known, &row));
             if is_new && rows.len() < ROWS_MAX {
                 rows.push(row);
@@ -85,32 +86,45 @@ fn has_same_contents(one: &CheckedRequest, other: &CheckedRequest) -> bool {
 
 /// Runs the samples of the version at `path` on a session. Blocking.
 pub(crate) fn try_on(
+    runtime: &OnnxRuntime,
     session: &mut ModelSession,
     signature: &Signature,
     path: &Path,
-) -> Result<(), NotReproduced> {
+) -> Result<(), GoldenError> {
+    let correction = session.correction().filter(|_| runtime.registered().is_some()).map(str::to_owned);
+    let rules = session.input_rules();
     for sample in read_all(path)? {
         let answer = with_time_limit(TRIAL_TIME_MAX, |stop| {
-            let checked = check::check("pushed", signature, sample.request.clone())
+            let checked = rules
+                .check("pushed", signature, sample.request.clone())
                 .map_err(|error| error.to_string())?;
             let checked = Arc::new(checked);
             session.fill(std::slice::from_ref(&checked));
             let ran = session.run(stop).map_err(|error| error.to_string())?;
             Ok(respond(signature, &checked, &ran.columns, None))
         });
-        sample
-            .hold_against(answer.unwrap_or_else(|| Err("the runtime gave no way to stop it".to_owned())))?;
+        let answer = answer.unwrap_or_else(|| Err("the runtime gave no way to stop it".to_owned()));
+        sample.verify(answer).or_else(|error| error.unless_corrected(correction.as_deref()))?;
     }
     Ok(())
 }
 
+impl GoldenError {
+    /// Turns the error into a warning if the sample may hold an answer that has since been corrected. See
+    /// [`ModelSession::correction`].
+    pub(crate) fn unless_corrected(self, correction: Option<&str>) -> Result<(), Self> {
+        let Some(correction) = correction else { return Err(self) };
+        tracing::warn!(
+            "{self}. The version is loaded, because an earlier release may have recorded a wrong answer: {correction}"
+        );
+        Ok(())
+    }
+}
+
 impl GoldenSample {
     /// Returns an error unless this is the expected answer.
-    pub(crate) fn hold_against(
-        &self,
-        answer: Result<ModelInferResponse, String>,
-    ) -> Result<(), NotReproduced> {
-        let refuse = |reason| NotReproduced { sample: self.name.clone(), reason };
+    pub(crate) fn verify(&self, answer: Result<ModelInferResponse, String>) -> Result<(), GoldenError> {
+        let refuse = |reason| GoldenError { sample: self.name.clone(), reason };
         let answer = answer.map_err(|error| refuse(format!("cannot be run: {error}")))?;
         compare::compare(self, &answer)
             .map_err(|difference| refuse(format!("is not reproduced: {difference}")))

@@ -7,10 +7,12 @@ use half::{bf16, f16};
 use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::models::DataType;
-use starling_proto::inference::{ModelInferRequest, model_infer_request::InferInputTensor};
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::{InferParameter, ModelInferRequest, model_infer_request::InferInputTensor};
 
-use super::NotReproduced;
+use super::GoldenError;
 use crate::engine::tensor::data_type::from_name;
+use crate::engine::tensor::input_rules::MISSING_PARAMETER;
 use crate::{python_json, text_file};
 
 /// Largest file of a sample, because the whole file is read into memory.
@@ -20,7 +22,6 @@ const RTOL_DEFAULT: f64 = 1e-5;
 /// A request with its expected answer.
 #[derive(Debug)]
 pub(crate) struct GoldenSample {
-    /// Name of the file.
     pub name: String,
     pub request: ModelInferRequest,
     pub expected: Vec<ExpectedOutput>,
@@ -63,12 +64,14 @@ struct TensorDocument {
     datatype: String,
     shape: Vec<i64>,
     data: Value,
+    #[serde(default)]
+    parameters: Value,
 }
 
 impl GoldenSample {
-    pub(super) fn read(file: &Path) -> Result<Self, NotReproduced> {
+    pub(super) fn read(file: &Path) -> Result<Self, GoldenError> {
         let name = file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        let refuse = |reason: String| NotReproduced {
+        let refuse = |reason: String| GoldenError {
             sample: name.clone(),
             reason: format!("cannot be read: {reason}"),
         };
@@ -91,7 +94,12 @@ impl GoldenSample {
         for input in document.request.inputs {
             let (_, raw) = input.encode()?;
             request.raw_input_contents.push(raw);
+            let missing = input.parameters.get(MISSING_PARAMETER).and_then(Value::as_str).map(|positions| {
+                let parameter_choice = Some(ParameterChoice::StringParam(positions.to_owned()));
+                (MISSING_PARAMETER.to_owned(), InferParameter { parameter_choice })
+            });
             request.inputs.push(InferInputTensor {
+                parameters: missing.into_iter().collect(),
                 name: input.name,
                 datatype: input.datatype,
                 shape: input.shape,

@@ -9,6 +9,7 @@ mod model_log;
 mod model_process;
 mod python_session;
 mod run_folder;
+pub(crate) mod sample_file;
 pub(crate) mod settings;
 mod shared_memory;
 mod variables;

@@ -9,26 +9,29 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::Deserialize;
+use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
 use super::ModelProcess;
 use super::command::command;
 use super::run_folder::RunFolder;
+use super::sample_file;
 use super::shared_memory::SharedMemory;
-use super::wire::{self, Placed, Reply};
+use super::wire::{self, Placed, Reply, RunExtras};
 use crate::engine::bundle::PythonForm;
 use crate::engine::input_lengths::uneven_columns;
 use crate::engine::output_kind::OutputKind;
 use crate::engine::run_error::RunError;
 use crate::engine::run_stop::RunStop;
-use crate::engine::session::Ran;
+use crate::engine::session::RunOutput;
 use crate::engine::session_options::SessionOptions;
 use crate::engine::tensor::bytes_elements;
 use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
-use crate::engine::tensor::columns_in::MadeUpRow;
+use crate::engine::tensor::columns_in::SyntheticRow;
 use crate::engine::tensor::columns_out::OutputColumn;
 use crate::engine::tensor::data_type::{element_bytes, from_name};
+use crate::engine::tensor::input_rules::InputRules;
 use crate::{OnnxRuntime, message_tensors};
 
 /// Longest time for loading a model, with the installation of its packages.
@@ -44,9 +47,13 @@ pub(in crate::engine) struct PythonSession {
     output_kinds: Vec<OutputKind>,
     /// Rows of the model's sample, which has at least one.
     sample: Vec<OutputColumn>,
-    /// Whether the inputs are the columns of a DataFrame.
-    is_table: bool,
+    input_rules: InputRules,
     may_mix_rows: Option<String>,
+    correction: Option<String>,
+    /// For each output, the JSON list of the classes that its columns stand for.
+    classes: Vec<Option<Arc<str>>>,
+    /// Whatever the next run has beyond the tensors of the signature.
+    extras: RunExtras,
     /// Reason why the contents for the next run must not reach the process.
     wrong_input: Option<String>,
 }
@@ -63,8 +70,9 @@ struct Input {
 struct Description {
     inputs: Vec<DescribedTensor>,
     outputs: Vec<DescribedTensor>,
-    is_table: bool,
+    input_rules: InputRules,
     may_mix_rows: Option<String>,
+    correction: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -72,6 +80,9 @@ struct DescribedTensor {
     name: String,
     datatype: String,
     shape: Vec<i64>,
+    #[serde(default)]
+    optional: bool,
+    classes: Option<Value>,
 }
 
 impl PythonSession {
@@ -88,6 +99,10 @@ impl PythonSession {
         let form = PythonForm::of(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_data_beside())?;
+        folder.describe_version(runtime.registered(), runtime.has_older_nodes())?;
+        if form != PythonForm::Code {
+            sample_file::convert(&folder)?;
+        }
         let command = command(settings, &form, &folder, options);
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
         let started = ModelProcess::start(command, memory.as_fd(), folder, runtime.words.version().cloned());
@@ -102,8 +117,11 @@ impl PythonSession {
             declared: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true },
             output_kinds: Vec::new(),
             sample: Vec::new(),
-            is_table: false,
+            input_rules: InputRules::default(),
             may_mix_rows: None,
+            correction: None,
+            classes: Vec::new(),
+            extras: RunExtras::default(),
             wrong_input: None,
         };
         session.read_description()?;
@@ -116,16 +134,20 @@ impl PythonSession {
         };
         set_limit(self.socket.get_ref(), Some(LOAD_TIME_MAX))?;
         let description = self.hear_while_loading()?;
-        let Description { inputs, outputs, is_table, may_mix_rows } = serde_json::from_slice(&description)
-            .map_err(|error| format!("its description is damaged: {error}"))?;
-        (self.is_table, self.may_mix_rows) = (is_table, may_mix_rows);
+        let Description { inputs, outputs, input_rules, may_mix_rows, correction } =
+            serde_json::from_slice(&description)
+                .map_err(|error| format!("its description is damaged: {error}"))?;
+        (self.input_rules, self.may_mix_rows, self.correction) = (input_rules, may_mix_rows, correction);
+        self.classes =
+            outputs.iter().map(|output| Some(output.classes.as_ref()?.to_string().into())).collect();
         let specs =
             |tensors: Vec<DescribedTensor>| tensors.into_iter().map(spec).collect::<Result<Vec<_>, _>>();
         self.declared.inputs = specs(inputs)?;
         self.declared.outputs = specs(outputs)?;
         let sample = self.hear_while_loading()?;
         (self.sample, _) = self.columns(&self.declared.inputs, &sample)?;
-        if !self.sample.iter().all(|column| column.rows() > Some(0)) {
+        let mut sample = self.declared.inputs.iter().zip(&self.sample);
+        if !sample.all(|(spec, column)| spec.optional || column.rows() > Some(0)) {
             return Err("its sample is empty".to_owned());
         }
         self.inputs.resize_with(self.sample.len(), Input::default);
@@ -159,9 +181,20 @@ impl PythonSession {
         self.may_mix_rows.as_deref()
     }
 
+    pub(in crate::engine) fn correction(&self) -> Option<&str> {
+        self.correction.as_deref()
+    }
+
+    pub(in crate::engine) fn input_rules(&self) -> &InputRules {
+        &self.input_rules
+    }
+
     /// A request with the first row of the sample.
     pub(in crate::engine) fn sample(&self) -> CheckedRequest {
         let input = |column: &OutputColumn| {
+            if column.rows() == Some(0) {
+                return CheckedInput::absent();
+            }
             let shape = with_rows(&column.shape, 1);
             let elements = shape.iter().product::<i64>().max(0) as usize;
             CheckedInput { shape, elements, data: InputData::Raw(column.raw_rows(&(0..1))) }
@@ -194,15 +227,22 @@ impl PythonSession {
     /// Takes the contents of the requests for the next run. Every path to the model leads through here, so this is
     /// where the columns of a table are checked.
     pub(in crate::engine) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
-        let mut tables = requests.iter().filter(|_| self.is_table);
+        let mut tables = requests.iter().filter(|_| self.input_rules.is_table);
         self.wrong_input = tables.find_map(|request| uneven_columns(&self.declared.inputs, request));
+        // Requests share a run only if they agree in all of this.
+        self.extras =
+            requests.first().map(|first| RunExtras::of(self.inputs.len(), first)).unwrap_or_default();
         for (place, input) in self.inputs.iter_mut().enumerate() {
             input.clear();
-            let data_type = self.declared.inputs[place].data_type;
+            let TensorSpec { data_type, ref shape, .. } = self.declared.inputs[place];
+            if self.extras.absent.contains(&place) {
+                input.shape.resize(shape.len(), 0);
+                continue;
+            }
             for request in requests {
                 let CheckedInput { shape, data, .. } = &request.inputs[place];
                 input.pieces.push(match data {
-                    InputData::Raw(raw) => raw.clone(),
+                    InputData::Raw(raw) | InputData::Floats(raw) => raw.clone(),
                     InputData::Typed(contents) => {
                         message_tensors::encode(data_type, contents).unwrap_or_default()
                     }
@@ -217,24 +257,30 @@ impl PythonSession {
     }
 
     /// Takes rows of the sample for the next run, one for each item of `kinds`.
-    pub(in crate::engine) fn fill_with_samples<R: Into<MadeUpRow>>(
+    pub(in crate::engine) fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,
         kinds: impl ExactSizeIterator<Item = R> + Clone,
     ) {
         self.wrong_input = None;
-        for (input, column) in self.inputs.iter_mut().zip(&self.sample) {
+        self.extras = RunExtras::default();
+        for (place, (input, column)) in self.inputs.iter_mut().zip(&self.sample).enumerate() {
             input.clear();
-            input.shape = with_rows(&column.shape, kinds.len());
             let rows = column.rows().unwrap_or_default();
+            if rows == 0 {
+                input.shape.clone_from(&column.shape);
+                self.extras.absent.push(place);
+                continue;
+            }
+            input.shape = with_rows(&column.shape, kinds.len());
             input.pieces.extend(kinds.clone().map(|kind| {
-                let (MadeUpRow::Usual(row) | MadeUpRow::Large(row)) = kind.into();
+                let (SyntheticRow::Usual(row) | SyntheticRow::Large(row)) = kind.into();
                 column.raw_rows(&(row % rows..row % rows + 1))
             }));
         }
     }
 
     /// Runs the model on the contents. Blocking.
-    pub(in crate::engine) fn run(&mut self, stop: &RunStop) -> Result<Ran, RunError> {
+    pub(in crate::engine) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         if let Some(reason) = &self.wrong_input {
             return Err(RunError::WrongInput(reason.clone()));
         }
@@ -246,7 +292,7 @@ impl PythonSession {
         let began = Instant::now();
         let process = Arc::clone(&self.process);
         let reply = stop.run_in(&process, || -> io::Result<Reply> {
-            self.socket.get_mut().write_all(&wire::run_frame(&requests))?;
+            self.socket.get_mut().write_all(&wire::run_frame(&requests, &self.extras))?;
             wire::read_reply(&mut self.socket)
         });
         let ended = Instant::now();
@@ -258,9 +304,13 @@ impl PythonSession {
             Some(Err(_)) => return Err(RunError::Failed(self.process.end())),
             None => return Err(RunError::Failed("runs were ended".to_owned())),
         };
-        let (columns, answers) = self.columns(&self.declared.outputs, &contents).map_err(RunError::Failed)?;
+        let (mut columns, answers) =
+            self.columns(&self.declared.outputs, &contents).map_err(RunError::Failed)?;
+        for (column, classes) in columns.iter_mut().zip(&self.classes) {
+            column.classes.clone_from(classes);
+        }
         self.memory.shrink(&requests, &answers).map_err(failed)?;
-        Ok(Ran { columns, began, ended })
+        Ok(RunOutput { columns, began, ended })
     }
 
     /// Reads the tensors of an answer, and checks that they are what `specs` say.
@@ -290,10 +340,10 @@ impl Input {
 }
 
 fn spec(tensor: DescribedTensor) -> Result<TensorSpec, String> {
-    let DescribedTensor { name, datatype, shape } = tensor;
+    let DescribedTensor { name, datatype, shape, optional, .. } = tensor;
     let data_type =
         from_name(&datatype).ok_or_else(|| format!("'{name}' has an unknown type: {datatype}"))?;
-    Ok(TensorSpec { name, data_type, shape, optional: false })
+    Ok(TensorSpec { name, data_type, shape, optional })
 }
 
 fn column(data_type: DataType, shape: Vec<i64>, raw: Bytes) -> Result<OutputColumn, String> {

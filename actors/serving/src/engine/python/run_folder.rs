@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use serde_json::{Value, json};
+use starling_domain::Signature;
 use tempfile::TempDir;
 
 use crate::engine::bundle::python_files;
@@ -16,24 +18,34 @@ const COPIED_BYTES_MAX: u64 = 16 << 20;
 pub(super) const RUNNER: &str = "starling_runner";
 const MODEL: &str = "model";
 const TEMPORARY: &str = "tmp";
+/// A signature may be too long for an argument of the process.
+const VERSION: &str = "version.json";
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 15] = files![
+const RUNNER_FILES: [(&str, &str); 23] = files![
+    "__init__.py",
     "__main__.py",
     "arrays.py",
+    "boosters.py",
     "byte_code.py",
+    "columns.py",
     "environments.py",
     "errors.py",
+    "estimators.py",
+    "features.py",
     "forms.py",
     "independence.py",
     "lists.py",
+    "loaded.py",
+    "mlflow_models.py",
     "models.py",
     "packages.py",
     "process.py",
     "runs.py",
+    "samples.py",
     "signature.py",
     "versions.py",
     "wire.py",
@@ -73,6 +85,27 @@ impl RunFolder {
         self.folder.path()
     }
 
+    /// Folder with the model's files.
+    pub(super) fn model(&self) -> PathBuf {
+        self.path().join(MODEL)
+    }
+
+    /// Says which signature the model must have, if it is registered, and whether it may have more than before.
+    pub(super) fn describe_version(
+        &self,
+        registered: Option<&Signature>,
+        has_older_nodes: bool,
+    ) -> Result<(), String> {
+        self.write(VERSION, &json!({ "registered": registered, "has_older_nodes": has_older_nodes }))
+    }
+
+    /// Writes a file for the runner.
+    pub(super) fn write(&self, name: &str, contents: &Value) -> Result<(), String> {
+        let file = self.path().join(name);
+        fs::write(&file, contents.to_string())
+            .map_err(|error| format!("{} cannot be written: {error}", file.display()))
+    }
+
     /// Folder for the model's temporary files.
     pub(super) fn temporary(&self) -> PathBuf {
         self.path().join(TEMPORARY)
@@ -80,7 +113,7 @@ impl RunFolder {
 
     /// Path before the names of the model's files, as Python shows them.
     pub(super) fn before_names(&self) -> String {
-        let folder = self.path().join(MODEL);
+        let folder = self.model();
         format!("{}/", folder.canonicalize().unwrap_or(folder).display())
     }
 }

@@ -31,6 +31,15 @@ const OF_THREADS: [&str; 6] = [
     "OPENBLAS_NUM_THREADS",
     "RAYON_NUM_THREADS",
 ];
+/// Switches by which libraries are kept from sending usage reports to their makers.
+const TELEMETRY_OFF: [(&str, &str); 6] = [
+    ("DISABLE_TELEMETRY", "1"),
+    ("DO_NOT_TRACK", "1"),
+    ("HF_HUB_DISABLE_TELEMETRY", "1"),
+    ("MLFLOW_DISABLE_TELEMETRY", "true"),
+    ("ORT_DISABLE_TELEMETRY", "1"),
+    ("SCARF_NO_ANALYTICS", "true"),
+];
 const GPUS: &str = "CUDA_VISIBLE_DEVICES";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -65,6 +74,10 @@ impl Variables {
         all.extend(of_installers);
         all.extend(OF_THREADS.map(|name| (name.to_owned(), threads.to_string().into())));
         all.insert(GPUS.to_owned(), gpu.into());
+        // The node's own value is in `all` only if the settings name the variable.
+        for (name, value) in TELEMETRY_OFF {
+            all.entry(name.to_owned()).or_insert_with(|| value.into());
+        }
         Self { all, of_installers: names }
     }
 }
@@ -96,15 +109,21 @@ mod tests {
             names,
             [
                 "CUDA_VISIBLE_DEVICES",
+                "DISABLE_TELEMETRY",
+                "DO_NOT_TRACK",
                 "HF_HOME",
+                "HF_HUB_DISABLE_TELEMETRY",
                 "HTTPS_PROXY",
                 "LOKY_MAX_CPU_COUNT",
                 "MKL_NUM_THREADS",
+                "MLFLOW_DISABLE_TELEMETRY",
                 "NUMEXPR_NUM_THREADS",
                 "OMP_NUM_THREADS",
                 "OPENBLAS_NUM_THREADS",
+                "ORT_DISABLE_TELEMETRY",
                 "PATH",
                 "RAYON_NUM_THREADS",
+                "SCARF_NO_ANALYTICS",
             ]
         );
         assert_eq!(installed.all["OMP_NUM_THREADS"], "2");

@@ -3,6 +3,11 @@
 
 use std::io::{self, Read};
 
+use serde::Serialize;
+
+use crate::engine::tensor::check::{CheckedInput, CheckedRequest};
+use crate::engine::tensor::input_rules::parameters_json;
+
 const RUN: u32 = 1;
 const ANSWER: u32 = 2;
 const REFUSED: u32 = 3;
@@ -29,13 +34,39 @@ pub(super) enum Reply {
     Failed(String),
 }
 
-pub(super) fn run_frame(inputs: &[Placed]) -> Vec<u8> {
+/// Follows the tensors of a run as JSON, unless it is empty.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct RunExtras {
+    /// Places of the optional inputs that are left out.
+    pub absent: Vec<usize>,
+    /// Places of the inputs that are FP64 instead of their own type.
+    floats: Vec<usize>,
+    /// A JSON object.
+    parameters: Option<String>,
+}
+
+impl RunExtras {
+    /// Describes a request to a model that has this number of inputs.
+    pub(super) fn of(inputs: usize, request: &CheckedRequest) -> Self {
+        let places = |is_it: fn(&CheckedInput) -> bool| {
+            (0..inputs).filter(|place| is_it(&request.inputs[*place])).collect()
+        };
+        let parameters =
+            parameters_json(inputs, request).map(|json| String::from_utf8_lossy(json).into_owned());
+        Self { absent: places(CheckedInput::is_absent), floats: places(CheckedInput::has_floats), parameters }
+    }
+}
+
+pub(super) fn run_frame(inputs: &[Placed], extras: &RunExtras) -> Vec<u8> {
     let mut frame = vec![0; 8];
     for Placed { offset, bytes, shape } in inputs {
         frame.extend(offset.to_le_bytes());
         frame.extend(bytes.to_le_bytes());
         frame.extend((shape.len() as u32).to_le_bytes());
         frame.extend(shape.iter().flat_map(|length| length.to_le_bytes()));
+    }
+    if *extras != RunExtras::default() {
+        frame.extend(serde_json::to_vec(extras).unwrap_or_default());
     }
     let contents_bytes = (frame.len() - 8) as u32;
     frame[..4].copy_from_slice(&contents_bytes.to_le_bytes());
@@ -98,7 +129,7 @@ mod tests {
             Placed { offset: 0, bytes: 24, shape: vec![2, 3] },
             Placed { offset: 64, bytes: 0, shape: vec![] },
         ];
-        let frame = run_frame(&tensors);
+        let frame = run_frame(&tensors, &RunExtras::default());
         assert_eq!(frame[..8], [56, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(placed(&frame[8..]).unwrap(), tensors);
         assert_eq!(placed(&frame[8..30]), None);

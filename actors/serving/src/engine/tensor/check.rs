@@ -11,6 +11,7 @@ use starling_proto::inference::{
 
 use super::bytes_elements;
 use super::data_type::element_bytes;
+use super::input_rules::{NULL_PARAMETER, NULL_REFUSED};
 use crate::InferError;
 
 /// One input for rows of a table, which come without a message.
@@ -30,6 +31,9 @@ pub(crate) enum InputData {
     Raw(Bytes),
     /// Elements in the only field that their type uses, in the right number.
     Typed(InferTensorContents),
+    /// Raw FP64 elements for an input of integers or booleans that has missing values or fractions. Only
+    /// [`super::input_rules::InputRules`] allow them.
+    Floats(Bytes),
     /// The request leaves the input out, because the model has a default for it.
     Absent,
 }
@@ -50,10 +54,14 @@ impl CheckedInput {
         matches!(self.data, InputData::Absent)
     }
 
+    pub(crate) fn has_floats(&self) -> bool {
+        matches!(self.data, InputData::Floats(_))
+    }
+
     /// Size of the contents as they were received.
     pub(crate) fn bytes(&self) -> usize {
         match &self.data {
-            InputData::Raw(raw) => raw.len(),
+            InputData::Raw(raw) | InputData::Floats(raw) => raw.len(),
             InputData::Typed(contents) => contents.encoded_len(),
             InputData::Absent => 0,
         }
@@ -65,7 +73,8 @@ impl CheckedInput {
 pub(crate) struct CheckedRequest {
     /// The client's own id, which the answer repeats.
     pub id: String,
-    /// One input for each input of the signature, in its order.
+    /// One input for each input of the signature, in its order. If the request has parameters for the model, one
+    /// more input holds them as a JSON object.
     pub inputs: Vec<CheckedInput>,
     /// Length of axis 0; 1 for a model without a batch axis.
     pub rows: usize,
@@ -87,11 +96,9 @@ impl CheckedRequest {
     pub(crate) fn fits_with(&self, other: &Self) -> bool {
         self.concatenable
             && other.concatenable
-            && self
-                .inputs
-                .iter()
-                .zip(&other.inputs)
-                .all(|(ours, theirs)| ours.shape.get(1..) == theirs.shape.get(1..))
+            && self.inputs.iter().zip(&other.inputs).all(|(ours, theirs)| {
+                ours.shape.get(1..) == theirs.shape.get(1..) && ours.has_floats() == theirs.has_floats()
+            })
     }
 }
 
@@ -270,6 +277,9 @@ impl InputChecker<'_> {
                 "input '{}' is in shared memory, which is not supported; send its contents",
                 input.name
             )));
+        }
+        if input.parameters.contains_key(NULL_PARAMETER) {
+            return Err(self.refuse(format!("input '{}': {NULL_REFUSED}", input.name)));
         }
         let expected = self.spec.data_type.name();
         if input.datatype != expected {

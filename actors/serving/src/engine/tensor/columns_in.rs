@@ -27,14 +27,14 @@ const LARGE_NUMBERS: [f32; 4] = [200.0, -300.0, 300.0, -200.0];
 
 /// A row for trials and warming up. Rows with different numbers have different contents.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum MadeUpRow {
+pub(crate) enum SyntheticRow {
     /// Small numbers, which most models accept.
     Usual(usize),
     /// Numbers from `LARGE_NUMBERS`, where the type allows them.
     Large(usize),
 }
 
-impl From<usize> for MadeUpRow {
+impl From<usize> for SyntheticRow {
     fn from(row: usize) -> Self {
         Self::Usual(row)
     }
@@ -143,7 +143,7 @@ impl InputColumn {
     /// Fills in made-up contents for trials and warming up. Rows differ, and so do their ranges. Otherwise, a
     /// trial would not notice a model that uses the largest number of all rows. `kinds` lists the rows, and
     /// is repeated if the shape has more.
-    pub(crate) fn fill_with_samples<R: Into<MadeUpRow>>(
+    pub(crate) fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,
         shape: &[i64],
         kinds: impl Iterator<Item = R> + Clone,
@@ -156,8 +156,8 @@ impl InputColumn {
             let row = row.into();
             for index in 0..per_row {
                 match row {
-                    MadeUpRow::Usual(row) => self.push_sample(row, index),
-                    MadeUpRow::Large(row) => self.push_large(row, index),
+                    SyntheticRow::Usual(row) => self.push_sample(row, index),
+                    SyntheticRow::Large(row) => self.push_large(row, index),
                 }
             }
         }
@@ -205,7 +205,7 @@ impl InputColumn {
         match &input.data {
             InputData::Raw(raw) => self.push_raw(raw),
             InputData::Typed(contents) => self.push_typed(contents),
-            InputData::Absent => {}
+            InputData::Floats(_) | InputData::Absent => {}
         }
     }
 

@@ -12,6 +12,9 @@ pub(crate) mod check;
 pub(crate) mod columns_in;
 pub(crate) mod columns_out;
 pub(crate) mod elements;
-pub(crate) mod respond;
+pub mod input_rules;
+pub mod respond;
 pub(crate) mod restore;
 pub(crate) mod string_tensor;
+
+pub use respond::KEEP_LIST_PARAMETER;

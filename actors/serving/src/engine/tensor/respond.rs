@@ -15,7 +15,30 @@ use super::check::{CheckedRequest, typed_field};
 use super::columns_out::OutputColumn;
 
 /// Name of the parameter with the classes that the columns of a matrix of probabilities stand for.
-const CLASSES_PARAMETER: &str = "classes";
+pub(crate) const CLASSES_PARAMETER: &str = "classes";
+
+/// Reads the JSON list in that parameter.
+pub fn class_names(classes: &str) -> Vec<String> {
+    let name = |class| match class {
+        serde_json::Value::String(name) => name,
+        other => other.to_string(),
+    };
+    let classes: Vec<serde_json::Value> = serde_json::from_str(classes).unwrap_or_default();
+    classes.into_iter().map(name).collect()
+}
+/// Name of the parameter which says that a table has the probabilities as a list too, besides a column for each class.
+pub const KEEP_LIST_PARAMETER: &str = "as_list";
+
+/// Marks the probabilities of a Python model. Streams wrote them as a list before their classes were known, and
+/// consumers still read that field.
+pub(crate) fn keep_lists(response: &mut ModelInferResponse) {
+    for output in
+        response.outputs.iter_mut().filter(|output| output.parameters.contains_key(CLASSES_PARAMETER))
+    {
+        let parameter = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
+        output.parameters.insert(KEEP_LIST_PARAMETER.to_owned(), parameter);
+    }
+}
 
 /// Answers a request with its rows of every output that it wants; without `rows`, with the whole outputs. The
 /// answer is raw if the request was raw, or if an output has no typed field, because one answer must not mix
@@ -65,7 +88,6 @@ pub(crate) fn respond(
     response
 }
 
-/// Shape of an output in an answer.
 pub(crate) fn shape_of(column: &OutputColumn, declared: &TensorSpec) -> Vec<i64> {
     match column.shape.first() {
         Some(0) => shape_without_rows(&column.shape, &declared.shape),

@@ -5,23 +5,25 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use starling_domain::Signature;
+use starling_domain::models::DataType;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 
 use super::check::{CheckedRequest, InputData};
-use crate::request_terms::RequestTerms;
+use super::input_rules::model_parameters;
+use crate::queue_policy::QueuePolicy;
 
 /// A request that fits its version, but for which the node has no room.
 #[derive(Debug)]
-pub(crate) struct Unplaced {
+pub(crate) struct OverflowRequest {
     pub request: Arc<CheckedRequest>,
-    pub terms: RequestTerms,
+    pub terms: QueuePolicy,
 }
 
-impl Unplaced {
-    /// Returns a request with the same meaning. Its only parameters are the priority and the timeout. Raw
-    /// contents are shared, not copied.
+impl OverflowRequest {
+    /// Returns a request with the same meaning. Its only parameters are the priority, the timeout and those
+    /// for the model. Raw contents are shared, not copied.
     pub(crate) fn restore(&self, model: &str, signature: &Signature) -> ModelInferRequest {
         let mut restored = ModelInferRequest {
             model_name: model.to_owned(),
@@ -30,22 +32,24 @@ impl Unplaced {
             ..ModelInferRequest::default()
         };
         for (spec, input) in signature.inputs.iter().zip(&self.request.inputs) {
+            let data_type = if input.has_floats() { DataType::Fp64 } else { spec.data_type };
             let contents = match &input.data {
                 InputData::Absent => continue,
                 InputData::Typed(contents) => Some(contents.clone()),
-                InputData::Raw(raw) => {
+                InputData::Raw(raw) | InputData::Floats(raw) => {
                     restored.raw_input_contents.push(raw.clone());
                     None
                 }
             };
             restored.inputs.push(InferInputTensor {
                 name: spec.name.clone(),
-                datatype: spec.data_type.name().to_owned(),
+                datatype: data_type.name().to_owned(),
                 shape: input.shape.clone(),
                 contents,
                 ..InferInputTensor::default()
             });
         }
+        restored.parameters.extend(model_parameters(signature, &self.request));
         let wanted = self.request.wanted.iter().flatten().filter_map(|place| signature.outputs.get(*place));
         restored.outputs = wanted
             .map(|spec| InferRequestedOutputTensor { name: spec.name.clone(), ..Default::default() })
@@ -54,7 +58,7 @@ impl Unplaced {
     }
 
     fn parameters(&self) -> HashMap<String, InferParameter> {
-        let RequestTerms { class, timeout } = self.terms;
+        let QueuePolicy { class, timeout } = self.terms;
         let timeout_micros = timeout.map(|timeout| u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX));
         let whole_number =
             |number| InferParameter { parameter_choice: Some(ParameterChoice::Uint64Param(number)) };
@@ -72,7 +76,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use starling_domain::models::{DataType, TensorSpec, VersionSettings};
+    use starling_domain::models::{TensorSpec, VersionSettings};
     use starling_proto::inference::InferTensorContents;
 
     use super::super::check::check;
@@ -104,9 +108,9 @@ mod tests {
 
     fn restored(request: &ModelInferRequest) -> ModelInferRequest {
         let settings = VersionSettings { priority_levels: 3, ..VersionSettings::default() };
-        let terms = RequestTerms::read("m", &settings, &request.parameters).unwrap();
+        let terms = QueuePolicy::read("m", &settings, &request.parameters).unwrap();
         let checked = Arc::new(check("m", &signature(), request.clone()).unwrap());
-        Unplaced { request: checked, terms }.restore("m", &signature())
+        OverflowRequest { request: checked, terms }.restore("m", &signature())
     }
 
     #[test]
@@ -137,15 +141,15 @@ mod tests {
     fn how_it_waits_is_said_although_the_client_left_it_to_the_version() {
         let settings =
             VersionSettings { priority_levels: 3, queue_timeout_micros: 9, ..VersionSettings::default() };
-        let terms = RequestTerms::read("m", &settings, &HashMap::new()).unwrap();
-        assert_eq!(terms, RequestTerms { class: 3, timeout: Some(Duration::from_micros(9)) });
+        let terms = QueuePolicy::read("m", &settings, &HashMap::new()).unwrap();
+        assert_eq!(terms, QueuePolicy { class: 3, timeout: Some(Duration::from_micros(9)) });
         let request = ModelInferRequest {
             inputs: vec![input("x", None), input("z", None)],
             raw_input_contents: vec![Bytes::from_static(&[1; 8]); 2],
             ..ModelInferRequest::default()
         };
         let checked = Arc::new(check("m", &signature(), request).unwrap());
-        let restored = Unplaced { request: checked, terms }.restore("m", &signature());
-        assert_eq!(RequestTerms::read("m", &settings, &restored.parameters).unwrap(), terms);
+        let restored = OverflowRequest { request: checked, terms }.restore("m", &signature());
+        assert_eq!(QueuePolicy::read("m", &settings, &restored.parameters).unwrap(), terms);
     }
 }

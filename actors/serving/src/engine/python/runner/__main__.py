@@ -7,7 +7,7 @@ import socket
 import sys
 
 from . import byte_code, errors, models, packages, process, versions
-from .forms import form_of
+from .loaded import Version
 from .runs import Runs
 from .wire import FAILED, Wire
 
@@ -56,12 +56,23 @@ def take_over_input():
 
 
 def load(wire, order):
-    samples, predict, doubt = models.load(order["kind"], order["file"])
-    try:
-        from . import arrays as tensors
-    except ModuleNotFoundError:
-        from . import lists as tensors
-    return Runs(wire, tensors, form_of(samples[0], tensors), samples, predict, doubt)
+    """Uses the first way to call the model that answers its sample. If none does, the first error is the reason."""
+    version = Version.read()
+    first_error = None
+    for prepare in models.ways_to_call(order["kind"], order["file"], version):
+        loaded = None
+        try:
+            loaded = prepare()
+            try:
+                from . import arrays as tensors
+            except ModuleNotFoundError:
+                from . import lists as tensors
+            return Runs(wire, tensors, loaded, version.registered)
+        except Exception as error:
+            if loaded and loaded.advice and not versions.advice(error):
+                error = errors.NotServable(f"{loaded.advice} ({errors.words(error)})")
+            first_error = first_error or error
+    raise first_error
 
 
 if __name__ == "__main__":

@@ -1,8 +1,11 @@
 """Tensors as arrays of numpy."""
 
+import json
+import numbers
+
 import numpy
 
-from .wire import join_texts, split_texts
+from .wire import is_missing, join_texts, split_texts
 
 TYPES = {
     name: numpy.dtype(code)
@@ -25,13 +28,69 @@ NAMES = {dtype: name for name, dtype in TYPES.items()}
 
 
 def tensor(values):
-    if type(values) is numpy.ndarray:
-        return values
+    """Converts to an array that the protocol has a type for, if there is one."""
+    if type(values) is not numpy.ndarray:
+        values = as_array(values)
+    if values.dtype.kind == "M":
+        values = values.astype("datetime64[us]").astype(object)
+    elif values.dtype.kind == "m":
+        import pandas
+
+        values = of_objects(list(pandas.to_timedelta(values.reshape(-1)))).reshape(values.shape)
+    return from_objects(values) if values.dtype.kind == "O" and values.ndim else values
+
+
+def as_array(values):
     if hasattr(values, "detach"):
         values = values.detach().cpu()
     if hasattr(values, "toarray"):
         values = values.toarray()
-    return numpy.asarray(values)
+    try:
+        array = numpy.asarray(values)
+    except ValueError as error:
+        raise ValueError("its rows have different lengths") from error
+    if array.dtype.kind in "SU":
+        # These types drop zero bytes at the end, and write NaN as a word.
+        objects = numpy.asarray(values, object)
+        if all(isinstance(element, (str, bytes)) or is_missing(element) for element in objects.flat):
+            return objects
+    return array
+
+
+def from_objects(array):
+    cells = array.reshape(-1).tolist()
+    given = [cell for cell in cells if not is_missing(cell)]
+    if all(isinstance(cell, (str, bytes)) for cell in given):
+        return array
+    if all(isinstance(cell, (numbers.Real, numpy.bool_)) or type(cell).__name__ == "Decimal" for cell in given):
+        plain = numpy.array([numpy.nan if is_missing(cell) else cell for cell in cells]).reshape(array.shape)
+        return plain.astype(float) if plain.dtype.kind == "O" else plain
+    if all(isinstance(cell, (list, tuple, numpy.ndarray)) for cell in cells):
+        return tensor(array.tolist())
+    return of_objects([as_text(cell) for cell in cells]).reshape(array.shape)
+
+
+def as_text(cell):
+    if is_missing(cell):
+        return None
+    if isinstance(cell, dict) or hasattr(cell, "model_dump"):
+        return json.dumps(cell, default=as_json)
+    return cell.isoformat() if hasattr(cell, "isoformat") else cell
+
+
+def as_json(value):
+    for method in ("tolist", "isoformat", "model_dump"):
+        if hasattr(value, method):
+            return getattr(value, method)()
+    raise TypeError(f"{type(value).__name__} cannot be written as JSON")
+
+
+def of_objects(cells):
+    """An array with one axis, also if the cells are lists."""
+    array = numpy.empty(len(cells), object)
+    for place, cell in enumerate(cells):
+        array[place] = cell
+    return array
 
 
 def shape(array):
@@ -51,8 +110,24 @@ def raw(array, datatype):
     if datatype == "BYTES":
         return join_texts(array.reshape(-1).tolist())
     if array.dtype != TYPES[datatype]:
-        array = array.astype(TYPES[datatype], casting="same_kind")
+        array = converted(array, datatype)
     return numpy.ascontiguousarray(array)
+
+
+def converted(array, datatype):
+    wanted = TYPES[datatype]
+    if array.dtype.kind == "O" and all(map(is_missing, array.flat)):
+        array = numpy.full(array.shape, numpy.nan)
+    if wanted.kind == "f" or array.dtype.kind not in "biuf":
+        return array.astype(wanted, casting="same_kind")
+    with numpy.errstate(invalid="ignore"):
+        narrow = array.astype(wanted)
+    if (narrow != array).any():
+        raise TypeError(
+            f"it has {array[narrow != array].flat[0]}, and its type is {datatype} because the answers to the sample "
+            "had only such values; return floats for the sample too"
+        )
+    return narrow
 
 
 def read(memory, datatype, as_text, offset, size, shape):

@@ -1,5 +1,6 @@
 """Tensors as nested lists, for an interpreter without numpy."""
 
+import math
 import struct
 
 from .wire import join_texts, split_texts
@@ -30,12 +31,16 @@ def elements(values):
 def datatype(values):
     """Name in the protocol; None if it has no such type, or there are several."""
     found = {type(element) for element in elements(values)}
-    found = {float} if found == {int, float} else found
+    found = {float} if float in found and found <= {int, float, type(None)} else found
     return NAMES.get(found.pop()) if len(found) == 1 else None
 
 
 def raw(values, datatype):
     values = elements(values)
+    if datatype == "FP64":
+        values = [math.nan if value is None else value for value in values]
+    if datatype == "INT64" and not all(isinstance(value, int) for value in values):
+        raise TypeError("its type is INT64 because the answers to the sample were whole; return floats for those too")
     return join_texts(values) if datatype == "BYTES" else struct.pack(f"<{len(values)}{TYPES[datatype]}", *values)
 
 

@@ -5,55 +5,89 @@ import math
 
 from . import errors
 from .errors import NotServable, WrongInput
-from .forms import is_of_pandas
+from .forms import form_of, is_of_pandas
 from .signature import fits, specify
 from .wire import ANSWER, FAILED, REFUSED, WRONG_INPUT, form_of_run
 
 # More rows of a sample show nothing new.
 SAMPLE_ROWS_MAX = 64
+NOT_AS_REGISTERED = "the file has other inputs or outputs than its registered signature"
 ELEMENT_BYTES = {"BOOL": 1, "UINT8": 1, "INT8": 1, "UINT16": 2, "INT16": 2, "FP16": 2}
 ELEMENT_BYTES |= {"UINT32": 4, "INT32": 4, "FP32": 4, "UINT64": 8, "INT64": 8, "FP64": 8}
 
 
 class Runs:
-    def __init__(self, wire, tensors, form, samples, predict, doubt):
+    def __init__(self, wire, tensors, loaded, registered):
         self.wire = wire
         self.tensors = tensors
-        self.form = form
-        self.predict = predict
-        self.doubt = doubt
-        samples = [first_rows(form, sample) for sample in samples]
+        self.loaded = loaded
+        self.predict = loaded.predict
+        self.form = form = loaded.form or form_of(loaded.samples[0], tensors)
+        self.correction = loaded.correction or form.correction()
+        samples = [part for sample in loaded.samples for part in form.split(first_rows(form, sample))]
         self.sample = form.parts(samples[0])
-        self.inputs = []
-        for sample in samples:
-            self.inputs = specify(tensors, form.parts(sample), self.inputs)
-        lengths = {tensors.shape(part)[0] for part in self.sample.values()}
-        if len(lengths) != 1 or 0 in lengths:
+        self.inputs = self.specify_inputs(samples)
+        if registered is not None:
+            self.inputs = registered_inputs(self.inputs, registered["inputs"])
+        lengths = {tensors.shape(part)[0] for name, part in self.sample.items() if name not in form.optional}
+        if len(lengths) > 1 or 0 in lengths:
             raise NotServable("`sample` needs a row at least, and all of its inputs the same number of rows")
-        described = zip(self.inputs, self.sample.values())
-        self.has_texts = [spec["datatype"] == "BYTES" and is_text(tensors, part) for spec, part in described]
+        # A table decodes its texts itself.
+        self.has_texts = [
+            spec["datatype"] == "BYTES" and not form.is_table and is_text(tensors, part)
+            for spec, part in zip(self.inputs, self.sample.values())
+        ]
         self.form_of_run = form_of_run([len(spec["shape"]) for spec in self.inputs])
         types = {spec["datatype"] for spec in self.inputs}
         self.is_block = form.takes_blocks and len(types) == 1 and "BYTES" not in types
-        self.outputs = []
         # A row alone shows which lengths of the answer depend on the number of rows.
-        for sample in [*samples, form.first_rows(samples[0], 1)]:
-            rows, request = self.read(self.place(self.inputs, form.parts(sample)))
-            answer = self.named(predict(request))
-            self.outputs = specify(tensors, answer, self.outputs)
-            self.place(self.outputs, answer, rows)
+        self.outputs = self.specify_outputs([*samples, form.first_rows(samples[0], 1)], registered)
+
+    def specify_inputs(self, samples):
+        inputs = []
+        for sample in samples:
+            inputs = specify(self.tensors, self.form.parts(sample), inputs)
+        for spec in inputs:
+            spec["optional"] = spec["name"] in self.form.optional
+            if spec["name"] in self.form.open_lengths:
+                spec["shape"] = [-1] * len(spec["shape"])
+        return inputs
+
+    def specify_outputs(self, samples, registered):
+        outputs = []
+        for sample in samples:
+            parts = self.form.parts(sample)
+            absent = [place for place, name in enumerate(parts) if name in self.form.optional and not len(parts[name])]
+            rows, request = self.read(self.place(self.inputs, parts), {"absent": absent} if absent else {})
+            answer = self.predict(request)
+            if has_list_of_texts(answer):
+                self.correction = self.correction or "a list of texts or bytes now keeps its zero bytes and its gaps"
+            answer = self.named(answer)
+            outputs = specify(self.tensors, answer, outputs)
+            self.place(outputs, answer, rows)
+        for spec in outputs:
+            if spec["name"] in self.loaded.float_outputs and "INT" in spec["datatype"]:
+                spec["datatype"] = "FP64"
+            classes = self.loaded.classes.get(spec["name"])
+            if classes and spec["shape"] == [-1, len(classes)]:
+                spec["classes"] = classes
+        return outputs if registered is None else registered_outputs(outputs, registered["outputs"])
 
     def describe(self):
         """Sends names, types and shapes, and then the rows of the sample."""
-        of_rows = {"is_table": self.form.is_table, "may_mix_rows": self.doubt}
-        self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **of_rows}).encode())
+        rules = {"accepts_null": True, "is_table": self.form.is_table, "parameters": list(self.loaded.parameters)}
+        facts = {"input_rules": rules, "may_mix_rows": self.loaded.doubt, "correction": self.correction}
+        self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))
 
     def answer(self, run):
         """Kind and contents of the answer to a run."""
         try:
-            rows, request = self.read(run)
-            answer = self.predict(request)
+            size = self.form_of_run.size
+            extras = json.loads(run[size:]) if len(run) > size else {}
+            rows, request = self.read(run, extras)
+            parameters = extras.get("parameters")
+            answer = self.predict(request, json.loads(parameters)) if parameters else self.predict(request)
         except WrongInput as error:
             return WRONG_INPUT, str(error).encode()
         except errors.OF_THE_REQUEST as error:
@@ -68,11 +102,11 @@ class Runs:
         except Exception as error:
             return FAILED, f"what predict gave cannot be sent: {errors.words(error)}".encode()
 
-    def read(self, run):
+    def read(self, run, extras):
         """Number of rows, and what `predict` gets."""
-        numbers = self.form_of_run.unpack(run)
+        numbers = self.form_of_run.unpack_from(run)
         memory = self.wire.memory
-        if self.is_block:
+        if self.is_block and not extras:
             # Each column has an offset, a size, a rank and a length. The columns must lie side by side.
             offset, size, _, rows = numbers[:4]
             count, datatype = len(self.inputs), self.inputs[0]["datatype"]
@@ -82,26 +116,42 @@ class Runs:
             check_bounds(self.inputs[0], len(memory) - offset, count * size, (count, rows))
             block = self.tensors.read(memory, datatype, False, offset, count * size, (count, rows))
             return rows, self.form.build_from_block(block)
-        numbers, parts = iter(numbers), []
-        for spec, has_texts in zip(self.inputs, self.has_texts):
+        numbers, parts, rows = iter(numbers), [], 0
+        for place, (spec, has_texts) in enumerate(zip(self.inputs, self.has_texts)):
             offset, size, rank = next(numbers), next(numbers), next(numbers)
             shape = [next(numbers) for _ in range(rank)]
+            if place in extras.get("absent", ()):
+                parts.append(None)
+                continue
+            if place in extras.get("floats", ()):
+                spec = {**spec, "datatype": "FP64"}
+            rows = shape[0]
             check_bounds(spec, len(memory) - offset, size, shape)
             try:
                 parts.append(self.tensors.read(memory, spec["datatype"], has_texts, offset, size, shape))
             except UnicodeDecodeError as error:
                 raise WrongInput(f"input '{spec['name']}' takes text, and this is not UTF-8") from error
-        return shape[0], self.form.build(parts)
+        return rows, self.form.build(parts)
 
     def named(self, answer):
         """Tensors of an answer by their names. One without a name is called `output`."""
-        if is_of_pandas(answer) and hasattr(answer, "columns"):
-            return {str(name): answer[name].to_numpy() for name in answer.columns}
-        if isinstance(answer, dict):
-            return {str(name): self.tensors.tensor(values) for name, values in answer.items()}
         if answer is None:
             raise NotServable("predict gave None")
-        return {"output": self.tensors.tensor(answer)}
+        if is_of_pandas(answer) and hasattr(answer, "columns"):
+            answer = {name: answer[name].to_numpy() for name in answer.columns}
+        elif isinstance(answer, list) and answer and all(map(is_record, answer)):
+            records = [record if isinstance(record, dict) else record.model_dump() for record in answer]
+            names = dict.fromkeys(name for record in records for name in record)
+            answer = {name: [record.get(name) for record in records] for name in names}
+        elif not isinstance(answer, dict):
+            answer = {"output": answer}
+        named = {}
+        for name, values in answer.items():
+            try:
+                named[str(name)] = self.tensors.tensor(values)
+            except ValueError as error:
+                raise NotServable(f"'{name}' cannot be sent: {error}") from error
+        return named
 
     def place(self, specs, parts, rows=None):
         """Writes tensors into the memory. Those of an answer must have the number of rows that was asked for."""
@@ -123,6 +173,30 @@ class Runs:
             except TypeError as error:
                 raise NotServable(f"'{name}' cannot be sent: {error}") from error
         return self.wire.place(placed)
+
+
+def registered_inputs(found, registered):
+    wanted = [(stored["name"], stored["data_type"]) for stored in registered]
+    if [(spec["name"], spec["datatype"]) for spec in found] != wanted:
+        raise NotServable(NOT_AS_REGISTERED)
+    return [{**spec, "optional": stored["optional"]} for spec, stored in zip(found, registered)]
+
+
+def registered_outputs(found, registered):
+    by_name = {spec["name"]: spec for spec in found}
+    if not all(stored["name"] in by_name for stored in registered):
+        raise NotServable(NOT_AS_REGISTERED)
+    return [{**by_name[stored["name"]], "datatype": stored["data_type"]} for stored in registered]
+
+
+def is_record(row):
+    return isinstance(row, dict) or hasattr(row, "model_dump")
+
+
+def has_list_of_texts(answer):
+    outputs = answer.values() if isinstance(answer, dict) else [answer]
+    lists = [values for values in outputs if isinstance(values, (list, tuple))]
+    return any(isinstance(value, (str, bytes)) for values in lists for value in values)
 
 
 def check_bounds(spec, room, size, shape):

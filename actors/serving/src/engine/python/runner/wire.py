@@ -1,7 +1,8 @@
 """The wire to the node: frames on a socket, tensors in memory that both share.
 
 A frame begins with the number of bytes after its head, and its kind. The frame of a run has, for each tensor,
-offset and size in the memory, number of axes, and the length of each axis. Its answer has the same form. The node
+offset and size in the memory, number of axes, and the length of each axis. JSON may follow, with the inputs that are
+absent or have floats in the place of their type, and the parameters. An answer has only the tensors. The node
 writes into the first half of the memory, this process into the second; both put tensors side by side.
 """
 
@@ -73,8 +74,9 @@ def join_texts(elements):
 
 
 def is_missing(element):
-    """Whether a table has nothing there: None, NaN, or the NA of pandas."""
-    return element is None or type(element).__name__ == "NAType" or isinstance(element, float) and element != element
+    """Whether a table has nothing there: None, NaN, or the NA and NaT of pandas."""
+    is_of_pandas = type(element).__name__ in ("NAType", "NaTType")
+    return element is None or is_of_pandas or isinstance(element, float) and element != element
 
 
 def split_texts(joined, as_text):

@@ -1,0 +1,1 @@
+"""Loads one Python model and answers the runs of a Starling node."""

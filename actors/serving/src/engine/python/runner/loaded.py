@@ -1,0 +1,62 @@
+"""The result of loading a model, and the facts about its version that decide how it is loaded."""
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+# The node writes this file beside the model's folder.
+VERSION_FILE = "../version.json"
+SAMPLE_NEEDED = (
+    "give rows like those that it was trained on: by `--sample FILE` at the push, or as sample.csv in a folder with it"
+)
+
+
+@dataclass(frozen=True)
+class Version:
+    # The signature that the version was registered with; None for a new push or a local file.
+    registered: dict[str, Any] | None = None
+    # Whether some nodes of the cluster load a version only with the signature that an earlier release would find.
+    has_older_nodes: bool = False
+
+    @classmethod
+    def read(cls) -> "Version":
+        with open(VERSION_FILE, "rb") as file:
+            return cls(**json.load(file))
+
+    def may_add(self, output: str) -> bool:
+        """Whether the model gets an output that earlier releases did not give it."""
+        if self.registered is None:
+            return not self.has_older_nodes
+        return any(spec["name"] == output for spec in self.registered["outputs"])
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """One way to call a model. A loader may offer several, and the first one that answers its sample is used."""
+
+    samples: Sequence[Any]
+    # Takes rows in the form of the samples and, if the request has any, a dict of parameters.
+    predict: Callable[..., Any]
+    # Reason why `predict` may mix the rows of a call; None if it is known or declared not to.
+    doubt: str | None
+    # Converts between tensors and rows; None for the form that the first sample has.
+    form: Any = None
+    # The classes that the columns of an output stand for, by the name of the output.
+    classes: dict[str, list[Any]] = field(default_factory=dict)
+    # Names of the request parameters that `predict` takes.
+    parameters: Sequence[str] = ()
+    # Outputs that the model declares as floating-point, whatever its answers to the sample are.
+    float_outputs: Sequence[str] = ()
+    # Reason why answers may differ from those of an earlier release.
+    correction: str | None = None
+    # Goes before the error if the model fails on a sample that was made up.
+    advice: str | None = None
+
+
+def class_names(model: Any) -> list[Any]:
+    """The classes of a classifier with one target, as JSON values; empty for any other model."""
+    classes = getattr(model, "classes_", None)
+    if getattr(classes, "ndim", 0) != 1:
+        return []
+    return [name if isinstance(name, (str, int, float)) else str(name) for name in getattr(classes, "tolist", list)()]
