@@ -1,0 +1,108 @@
+"""Python models answer as their libraries do, whatever their objective, file format and columns are."""
+
+import json
+import unittest
+
+import joblib
+import numpy as np
+import pandas as pd
+import python_examples as examples
+import python_matrix
+import stored_python
+from python_matrix import tensor
+from sklearn.compose import make_column_transformer
+from sklearn.linear_model import LogisticRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder
+
+SEED = 58
+RAISES = """
+sample = {"items": [2, 5]}
+independent_rows = True
+def predict(rows):
+    return {"each": [12 / items for items in rows["items"].tolist()], "packed": [b"a\\0"] * len(rows["items"])}
+"""
+# The answers depend on a file outside the model, as they may on an installed package.
+DRIFTS = "sample = [1.0]\nfactor = float(open({file!r}).read())\ndef predict(x): return x * factor\n"
+
+
+class Fidelity(python_matrix.WarmNode):
+    libraries = ("sklearn", "xgboost")
+
+    def inputs(self, metadata, columns):
+        types = {spec["name"]: spec["datatype"] for spec in metadata["inputs"]}
+        return [
+            tensor(name, types[name], np.ravel(np.array(values, object)), list(np.shape(values)))
+            for name, values in columns.items()
+        ]
+
+    def test_a_part_of_the_matrix(self):
+        self.check_cells(python_matrix.covering(self.libraries, SEED))
+
+    def test_versions_of_an_earlier_release_load_and_are_corrected(self):
+        stored_python.check(self, "4f25d02.tar.xz")
+
+    def test_a_golden_sample_still_guards_a_model_that_was_not_corrected(self):
+        factor, golden = self.folder / "factor", self.folder / "golden.json"
+        factor.write_text("2")
+        one, two = (tensor(name, "FP64", [value]) for name, value in (("input", 1), ("output", 2)))
+        golden.write_text(json.dumps({"request": {"inputs": [one]}, "response": {"outputs": [two]}}))
+        self.push(
+            "drifts", examples.write_code(self.folder / "drifts", DRIFTS.format(file=str(factor))), "--golden", golden
+        )
+        factor.write_text("3")
+        with self.assertRaisesRegex(AssertionError, "golden sample 'golden.json' is not reproduced"):
+            self.scored("drifts", pd.DataFrame({"input": [1.0]}), "--trust-code")
+
+    def test_every_type_of_column_has_missing_values(self):
+        model = examples.write_code(self.folder / "columns", examples.COLUMNS)
+        metadata = self.push("columns", model)
+        self.assertEqual(self.served("columns", self.inputs(metadata, examples.COLUMN_ROWS)), examples.COLUMNS_SHOWN)
+        rows = pd.DataFrame(examples.COLUMN_ROWS).astype({"flag": "boolean"})
+        rows.assign(at=pd.to_datetime(rows["at"])).to_parquet(self.folder / "columns.parquet")
+        self.assertEqual(self.scored(model, self.folder / "columns.parquet"), examples.COLUMNS_SHOWN)
+        rows.to_json(self.folder / "columns.json", orient="records")
+        answer = json.loads(self.node.run("predict", "columns", "--input", self.folder / "columns.json"))
+        self.assertEqual(answer["outputs"], examples.COLUMNS_SHOWN)
+        status, answer = self.node.infer(
+            "columns", {"inputs": self.inputs(metadata, examples.COLUMN_ROWS | {"at": ["03/02/31"] * 2})}
+        )
+        self.assertEqual((status, "input 'at' takes a datetime in ISO 8601" in answer["error"]), (400, True), answer)
+
+    def test_the_sample_is_read_as_a_table_is_and_classes_get_columns(self):
+        rows = pd.DataFrame({"zip": ["10115", "20095", "01067"], "fee": [1.5, 2.5, 3.5]})
+        encode = make_column_transformer((OneHotEncoder(handle_unknown="ignore"), ["zip"]), remainder="passthrough")
+        pipeline = make_pipeline(encode, LogisticRegression()).fit(rows, ["stay", "leave", "stay"])
+        model = self.folder / "german"
+        model.mkdir()
+        joblib.dump(pipeline, model / "model.joblib")
+        rows[:2].to_csv(model / "sample.csv", index=False, sep=";", decimal=",")
+        scored, expected = self.scored(model, rows), pipeline.predict_proba(rows)
+        np.testing.assert_allclose(scored["probabilities"], expected)
+        np.testing.assert_allclose(scored["probabilities_stay"], expected[:, 1])
+
+    def test_mlflow_models_get_the_form_of_their_example(self):
+        for name, (hint, answer, options, columns, expected) in examples.MLFLOW_FORMS.items():
+            with self.subTest(name):
+                metadata = self.push(name, examples.save_pyfunc(self.folder / name, hint, answer, options))
+                self.assertEqual(self.served(name, self.inputs(metadata, columns)), expected)
+
+    def test_params_of_mlflow_reach_the_model_or_are_refused_by_name(self):
+        options = {"input_example": (examples.PRICES, {"rate": 2.0, "fees": [1, 2]})}
+        answer = "(model_input.price * params['rate'] + sum(params['fees'])).to_numpy()"
+        self.push("params", examples.save_pyfunc(self.folder / "params", "", answer, options))
+        price = [tensor("price", "FP64", [10])]
+        self.assertEqual(self.served("params", price, rate=0.5, fees="[4]"), {"output": [9]})
+        self.assertEqual(self.served("params", price), {"output": [23]})
+        status, answer = self.node.infer("params", {"inputs": price, "parameters": {"rate": "high"}})
+        self.assertEqual((status, "parameter 'rate'" in answer["error"]), (400, True), answer)
+
+    def test_a_row_that_raises_costs_only_that_row(self):
+        model = examples.write_code(self.folder / "raises", RAISES)
+        scored = self.scored(model, pd.DataFrame({"items": [1, 2, 0, 3]}), "--quarantine", self.folder / "bad.ndjson")
+        self.assertEqual(scored, {"each": [12, 6, 4], "packed": ["a\0"] * 3})
+        self.assertIn("ZeroDivisionError", (self.folder / "bad.ndjson").read_text())
+
+
+if __name__ == "__main__":
+    unittest.main()

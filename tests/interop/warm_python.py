@@ -1,0 +1,78 @@
+"""An interpreter for tests that load many Python models. Importing the libraries takes seconds, so one process imports
+them once, and forks for each model. The node starts a small program that hands its files to that process."""
+
+import importlib
+import json
+import os
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import traceback
+from contextlib import contextmanager
+
+FRONT = """#!{python} -IS
+import json, os, socket, sys
+server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+server.connect({address!r})
+socket.send_fds(server, [json.dumps([sys.argv[-2:], os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2])
+server.recv(1)
+"""
+
+
+@contextmanager
+def interpreter(folder, modules):
+    """Yields the path to give to Starling as its Python."""
+    address, front = str(folder / "warm.socket"), folder / "warm-python"
+    front.write_text(FRONT.format(python=os.path.realpath(sys.executable), address=address))
+    front.chmod(0o755)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(address)
+        listener.listen()
+        command = [sys.executable, __file__, str(listener.fileno()), *modules]
+        # Thread pools do not survive a fork.
+        variables = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "DO_NOT_TRACK": "1"}
+        server = subprocess.Popen(command, pass_fds=[listener.fileno()], env=variables, stdin=subprocess.DEVNULL)
+    try:
+        yield front
+    finally:
+        server.kill()
+        server.wait()
+
+
+def serve(listener):
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    while True:
+        connection, _ = listener.accept()
+        message, files, _, _ = socket.recv_fds(connection, 1 << 20, 3)
+        if message and os.fork() == 0:
+            try:
+                run(files, *json.loads(message))
+            except Exception:  # noqa: BLE001 - a forked child must not return to the loop
+                traceback.print_exc()
+            finally:
+                os._exit(0)
+        connection.close()
+        for file in files:
+            os.close(file)
+
+
+def run(files, arguments, folder, variables):
+    """The runner ends with the node's end of a pipe, and kills its own process group then."""
+    os.setsid()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    for number, file in enumerate(files):
+        os.dup2(file, number)
+        os.close(file)
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(variables)
+    sys.argv, sys.path[0] = arguments, folder
+    runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    for module in sys.argv[2:]:
+        importlib.import_module(module)
+    serve(socket.socket(fileno=int(sys.argv[1])))
