@@ -3,19 +3,23 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use starling_control::sources;
+use starling_node::version_settings::{ModelOptions, VersionSpec};
 use starling_proto::admin::Origin;
+use starling_serving::SAMPLE_TABLES;
 use starling_serving::engine::bundle;
 use starling_serving::engine::bundle::{BundleError, Contents, ModelKind};
 use tempfile::NamedTempFile;
 
-use super::CliError;
-use super::text_settings::{self, TextSettingsArgs};
+use super::{CliError, text_input};
 
 /// A file that only models for texts have.
 const MODEL_CONFIG: &str = "config.json";
+const OPTIONS_FILE: &str = "starling.json";
 
 /// A model on this machine, hashed before it is sent.
 #[derive(Clone)]
@@ -28,6 +32,7 @@ pub struct LocalArtefact {
     pub unused: Option<&'static str>,
     /// Where it came from, if that is to be kept with the version.
     pub origin: Option<Origin>,
+    _options_file: Option<Arc<NamedTempFile>>,
 }
 
 #[derive(Clone)]
@@ -51,30 +56,65 @@ impl LocalArtefact {
         Ok(Self { unused: bundle::unused_code(path), ..artefact })
     }
 
-    /// Adds settings to a model that reads texts. The returned file has to stay until the model is sent.
-    pub fn set(&mut self, settings: &TextSettingsArgs) -> Result<Option<NamedTempFile>, CliError> {
-        if settings.are_absent() {
-            return Ok(None);
+    /// Reads the model at `path` with the samples and options of a version, whose files are relative to `folder`.
+    pub fn of_version(path: &Path, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
+        let golden: Vec<PathBuf> = spec.golden.iter().flatten().map(|sample| folder.join(sample)).collect();
+        let sample = spec.sample.as_ref().map(|sample| folder.join(sample));
+        Self::read_with_options(path, &golden, sample.as_deref(), &spec.all_options())
+    }
+
+    /// Reads a model like [`Self::with_sample`], and adds the options. A task declares it to be a text model.
+    pub fn read_with_options(
+        path: &Path,
+        golden: &[PathBuf],
+        sample: Option<&Path>,
+        options: &ModelOptions,
+    ) -> Result<Self, CliError> {
+        if options.added_to(Map::new()).contains_key("task") && sample.is_none() {
+            let contents = Contents::of_text_model(path, golden);
+            let contents =
+                contents.map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
+            return Self::of(Source::Bundle(contents))?.with_options(options);
         }
-        let contents = match &self.source {
-            Source::Bundle(contents) if contents.file(MODEL_CONFIG).is_some() => contents,
-            _ => {
-                let reason = "--pooling and --prompt are for models that read texts, in folders as Hugging Face has them";
-                return Err(CliError::Local(reason.to_owned()));
-            }
+        Self::with_sample(path, golden, sample)?.with_options(options)
+    }
+
+    /// Adds the options to the `starling.json` of the model's folder.
+    pub fn with_options(self, options: &ModelOptions) -> Result<Self, CliError> {
+        if options.is_empty() {
+            return Ok(self);
+        }
+        let mut contents = match self.source {
+            Source::Bundle(contents) => contents,
+            Source::File(path) => Contents::of(&path, &[])
+                .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
         };
-        let file = settings.write(contents.file(text_settings::FILE))?;
-        let mut contents = contents.clone();
-        contents.add(text_settings::FILE, file.path());
-        *self = Self::of(Source::Bundle(contents))?;
-        Ok(Some(file))
+        if options.has_text_options() && contents.file(MODEL_CONFIG).is_none() {
+            let reason = "--pooling and --prompt are for models that read texts, in folders as Hugging Face has them; so are --task and --max-tokens";
+            return Err(CliError::Local(reason.to_owned()));
+        }
+        let known = match contents.file(OPTIONS_FILE) {
+            Some(path) => serde_json::from_str(&text_input::read(path)?)
+                .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
+            None => Map::new(),
+        };
+        let text = Value::Object(options.added_to(known)).to_string();
+        let file = NamedTempFile::new()
+            .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
+            .map_err(|error| CliError::Local(format!("no temporary file can be written: {error}")))?;
+        contents.add(OPTIONS_FILE, file.path());
+        Ok(Self {
+            unused: self.unused,
+            _options_file: Some(Arc::new(file)),
+            ..Self::of(Source::Bundle(contents))?
+        })
     }
 
     fn of(source: Source) -> Result<Self, CliError> {
         let mut counted = Counted { hasher: Sha256::new(), size_bytes: 0 };
         source.write_to(&mut counted)?;
         let (sha256, size_bytes) = (hex::encode(counted.hasher.finalize()), counted.size_bytes);
-        Ok(Self { source, sha256, size_bytes, unused: None, origin: None })
+        Ok(Self { source, sha256, size_bytes, unused: None, origin: None, _options_file: None })
     }
 
     /// Number of golden samples; `None` for a tar, which is sent without being looked into.
@@ -84,6 +124,14 @@ impl LocalArtefact {
             Source::Bundle(contents) => Some(contents.golden_samples()),
             Source::File(path) => (!bundle::is_bundle(path).unwrap_or(false)).then_some(0),
         }
+    }
+
+    /// Writes all bytes to a new file. Blocks the thread.
+    #[cfg(feature = "tables")]
+    pub fn save(&self, path: &Path) -> Result<(), CliError> {
+        let file =
+            File::create(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
+        self.write_to(file)
     }
 
     /// Writes all bytes. Blocks the thread.
@@ -138,10 +186,13 @@ fn source_of(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<S
 /// Name of the sample in the folder of the model, where the node looks for it.
 fn sample_name(sample: &Path) -> Result<&'static str, CliError> {
     let ending = sample.extension().unwrap_or_default().to_string_lossy().to_lowercase();
-    match (ending.as_str(), sample.is_file()) {
-        ("csv", true) => Ok("sample.csv"),
-        ("json", true) => Ok("sample.json"),
-        (_, true) => Err(CliError::Local(format!("{} must end in .csv or .json", sample.display()))),
+    let mut names = SAMPLE_TABLES.into_iter().chain(["sample.json"]);
+    match (names.find(|name| name.strip_prefix("sample.") == Some(ending.as_str())), sample.is_file()) {
+        (Some(name), true) => Ok(name),
+        (None, true) => Err(CliError::Local(format!(
+            "{} must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx",
+            sample.display()
+        ))),
         (_, false) => Err(CliError::Local(format!("{} is no file", sample.display()))),
     }
 }
@@ -152,9 +203,11 @@ const OF_A_HUB: &str =
 /// Says how to push what is not on this machine. Empty if the path looks like a mistyped one.
 fn where_it_may_be(path: &Path) -> String {
     let text = path.to_string_lossy();
-    match sources::Source::parse(&text) {
+    match sources::ModelSource::parse(&text) {
         // An address of a web server is often that of a page about the model.
-        Ok(source) if !matches!(source, sources::Source::Web(_)) => format!("; `--from {text}` fetches it"),
+        Ok(source) if !matches!(source, sources::ModelSource::Web(_)) => {
+            format!("; `--from {source}` fetches it")
+        }
         _ if is_of_a_hub(path) => OF_A_HUB.to_owned(),
         _ => String::new(),
     }
@@ -254,17 +307,21 @@ mod tests {
     #[test]
     fn settings_of_texts_go_with_folders_of_such_models_only() {
         let folder = testdata("texts/vectors");
-        let mut artefact = LocalArtefact::read(&folder, &[]).unwrap();
+        let artefact = LocalArtefact::read(&folder, &[]).unwrap();
         let without = artefact.sha256.clone();
-        assert!(artefact.set(&TextSettingsArgs::default()).unwrap().is_none());
+        let artefact = artefact.with_options(&ModelOptions::default()).unwrap();
         assert_eq!(artefact.sha256, without);
-        let settings = TextSettingsArgs { pooling: Some("cls".to_owned()), ..TextSettingsArgs::default() };
-        let _file = artefact.set(&settings).unwrap().unwrap();
+        let settings = serde_json::from_str(r#"{"pooling": "cls"}"#).unwrap();
+        let artefact = artefact.with_options(&settings).unwrap();
         assert_ne!(artefact.sha256, without);
         let mut sent = Vec::new();
         artefact.write_to(&mut sent).unwrap();
         assert_eq!(artefact.sha256, hex::encode(Sha256::digest(&sent)));
-        let refused = LocalArtefact::read(&testdata("matmul.onnx"), &[]).unwrap().set(&settings).unwrap_err();
+        let refused = LocalArtefact::read(&testdata("matmul.onnx"), &[])
+            .unwrap()
+            .with_options(&settings)
+            .err()
+            .unwrap();
         assert!(refused.to_string().starts_with("--pooling and --prompt are for models that read texts"));
     }
 

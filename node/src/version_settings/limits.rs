@@ -1,8 +1,10 @@
 //! Checks the settings of a new version. The command line checks them before it sends them, and the node
-//! before it registers the version. Registered versions are not checked again. Pure.
+//! before it registers the version. Registered versions are not checked again.
 
 use std::time::Duration;
 
+use starling_control::duration;
+use starling_domain::models::{PRIORITY_LEVELS_MAX, QUEUE_TIMEOUT_MICROS_MAX};
 use starling_proto::admin::VersionSettings;
 use starling_serving::{INSTANCES_MAX, MAX_BATCH_MAX, THREADS_MAX};
 
@@ -46,7 +48,7 @@ pub enum SettingsRefused {
 }
 
 /// Checks the settings of a version that is to be registered.
-pub fn check(settings: &VersionSettings) -> Result<(), SettingsRefused> {
+pub fn check_new(settings: &VersionSettings) -> Result<(), SettingsRefused> {
     let batching = settings.batching.unwrap_or_default();
     for (setting, value, max) in [
         ("instances (--instances)", settings.instances, INSTANCES_MAX),
@@ -75,6 +77,28 @@ pub fn check(settings: &VersionSettings) -> Result<(), SettingsRefused> {
     }
     if batching.refuse_oversize && batching.max_batch == 0 {
         return Err(SettingsRefused::RefusesWithoutLimit);
+    }
+    Ok(())
+}
+
+/// Checks the limits that have always held, even for old versions.
+pub fn check(settings: &VersionSettings) -> Result<(), String> {
+    let VersionSettings { priority_levels, default_priority_level, queue_timeout_us, .. } = *settings;
+    if priority_levels > PRIORITY_LEVELS_MAX {
+        return Err(format!("{priority_levels} priority levels are more than {PRIORITY_LEVELS_MAX}"));
+    }
+    if default_priority_level > priority_levels.max(1) {
+        return Err(format!(
+            "the default priority level is {default_priority_level}, of {} levels",
+            priority_levels.max(1)
+        ));
+    }
+    if queue_timeout_us > QUEUE_TIMEOUT_MICROS_MAX {
+        return Err(format!(
+            "the queue timeout is {}, at most {} is possible",
+            duration::from_micros(queue_timeout_us),
+            duration::from_micros(QUEUE_TIMEOUT_MICROS_MAX)
+        ));
     }
     Ok(())
 }
@@ -112,7 +136,7 @@ mod tests {
             ),
         ];
         for (settings, expected) in cases {
-            let refused = check(&settings).err().map(|refused| refused.to_string());
+            let refused = check_new(&settings).err().map(|refused| refused.to_string());
             assert_eq!(refused.as_deref(), expected, "{settings:?}");
         }
     }
@@ -121,9 +145,10 @@ mod tests {
     fn a_batch_gathers_for_a_second_at_most() {
         let delay =
             |micros| batching(BatchingSettings { max_queue_delay_us: micros, ..BatchingSettings::default() });
-        assert_eq!(check(&delay(1_000_000)), Ok(()));
+        assert_eq!(check_new(&delay(1_000_000)), Ok(()));
         for (micros, shown) in [(1_000_001, "1.000001s"), (20_000_000, "20s"), (u64::MAX, "s; at most 1s")] {
-            let refused = check(&delay(micros)).err().map(|refused| refused.to_string()).unwrap_or_default();
+            let refused =
+                check_new(&delay(micros)).err().map(|refused| refused.to_string()).unwrap_or_default();
             assert!(refused.starts_with("batching.maxQueueDelay (--max-queue-delay) is "), "{refused}");
             assert!(refused.contains(shown), "{refused} should contain {shown}");
         }
@@ -134,7 +159,7 @@ mod tests {
         let refuse = |max_batch| {
             batching(BatchingSettings { max_batch, refuse_oversize: true, ..BatchingSettings::default() })
         };
-        assert_eq!(check(&refuse(1)), Ok(()));
-        assert_eq!(check(&refuse(0)), Err(SettingsRefused::RefusesWithoutLimit));
+        assert_eq!(check_new(&refuse(1)), Ok(()));
+        assert_eq!(check_new(&refuse(0)), Err(SettingsRefused::RefusesWithoutLimit));
     }
 }

@@ -1,0 +1,311 @@
+//! A version's settings, declared once for the flags of `starling model push` and for manifests. The admin API
+//! converts and checks them with the functions here.
+
+mod limits;
+mod options;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{ArgAction, Args};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_control::duration;
+use starling_control::resources::aliases::with_aliases;
+use starling_control::manifest::values::{Micros, Size, Word, Words};
+use starling_domain::models;
+use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionSettings};
+
+use crate::config::{format_bytes, parse_bytes};
+pub use limits::{SettingsRefused, check, check_new};
+pub use options::ModelOptions;
+
+/// The files and the settings of a version.
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schemars(rename = "VersionForm", transform = with_aliases)]
+#[command(next_help_heading = "Version settings (fixed once pushed; different settings need a new label)")]
+pub struct VersionSpec {
+    /// The file or folder of the model, relative to this file
+    #[arg(skip)]
+    #[serde(alias = "artifact")]
+    pub artefact: PathBuf,
+    /// Golden samples: JSON requests with their expected responses, run as a smoke test at every load
+    #[arg(long, value_name = "FILE")]
+    pub golden: Option<Vec<PathBuf>>,
+    /// Example input rows as CSV or JSON, for a Python model that has no signature
+    #[arg(long, value_name = "FILE")]
+    pub sample: Option<PathBuf>,
+    /// How the model's files are interpreted
+    #[command(flatten)]
+    #[serde(default)]
+    #[schemars(with = "Option<ModelOptions>")]
+    pub options: ModelOptions,
+    /// For a tree model: run it in this engine, and not in Starling's tree engine
+    #[arg(skip)]
+    engine: Option<Word<options::Engine>>,
+    #[command(flatten)]
+    #[serde(default)]
+    #[schemars(with = "Option<Batching>")]
+    batching: Batching,
+    /// Which threads run the model: local is every core that serves requests, dedicated is one thread per
+    /// instance; default: auto, which measures the model when it is loaded
+    #[arg(long, value_parser = word::<InstanceMode>())]
+    mode: Option<Word<InstanceMode>>,
+    /// Kind of device that runs the model. A node without such a device cannot load it; default: any
+    #[arg(long, value_parser = word::<DeviceKind>())]
+    device: Option<Word<DeviceKind>>,
+    /// Instances per device, at most 64; default: two where they share one session (on the CPU, with
+    /// more than one core), else one
+    #[arg(long, value_name = "COUNT")]
+    instances: Option<u32>,
+    /// Intra-op threads per session, at most 256; default: one
+    #[arg(long, value_name = "COUNT")]
+    threads: Option<u32>,
+    /// Let intra-op threads spin while they wait: costs cores, saves microseconds
+    #[arg(long, action = ArgAction::SetTrue)]
+    spinning: Option<bool>,
+    /// Maximum number of queued requests; default: the node's max_queue
+    #[arg(long, value_name = "COUNT")]
+    max_queue: Option<u32>,
+    /// How long a request without its own timeout may be queued, such as 250ms, at most a day; default: its
+    /// deadline
+    #[arg(long, value_name = "DURATION", value_parser = micros)]
+    queue_timeout: Option<Micros>,
+    /// Time limit for one model call, such as 10s; default: the node's max_run_time
+    #[arg(long, value_name = "DURATION", value_parser = micros)]
+    max_run_time: Option<Micros>,
+    #[command(flatten)]
+    #[serde(default)]
+    #[schemars(with = "Option<Priorities>")]
+    priorities: Priorities,
+    /// Memory limit for each process of a Python model, such as 2GiB; default: no limit
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    max_memory: Option<Size>,
+    /// Leave the starling_ parameters out of responses
+    #[arg(long, action = ArgAction::SetTrue)]
+    quiet: Option<bool>,
+}
+
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Batching {
+    /// Maximum rows per batch, up to 65536. A value above 1 also declares that rows do not affect each other's
+    /// predictions, which custom Python code needs to be batched; default: measured when the version is loaded
+    #[arg(long, value_name = "ROWS")]
+    max_batch: Option<u32>,
+    /// How long a batch may wait for more rows, such as 500us or 2ms, at most 1s. This also declares that rows
+    /// are independent; default: no waiting
+    #[arg(long, value_name = "DURATION", value_parser = micros)]
+    max_queue_delay: Option<Micros>,
+    /// The same in microseconds
+    #[arg(long, hide = true, conflicts_with = "max_queue_delay")]
+    #[serde(skip)]
+    max_queue_delay_us: Option<u64>,
+    /// Turn dynamic batching off
+    #[arg(long = "no-batching", action = ArgAction::SetTrue)]
+    disabled: Option<bool>,
+    /// Whether a request with more rows than a batch is split or rejected; refuse needs a maximum batch size;
+    /// default: split
+    #[arg(long, value_enum)]
+    oversize: Option<Oversize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(inline)]
+enum Oversize {
+    Split,
+    Refuse,
+}
+
+#[derive(Debug, Default, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Priorities {
+    /// Priority classes, 1 the most urgent, at most 64; default: one class
+    #[arg(long = "priority-levels", value_name = "COUNT")]
+    levels: Option<u32>,
+    /// Priority of requests that do not set one; default: the least urgent
+    #[arg(long = "default-priority-level", value_name = "LEVEL")]
+    default: Option<u32>,
+}
+
+fn micros(text: &str) -> Result<Micros, String> {
+    duration::micros(text).map(Micros)
+}
+
+fn size(text: &str) -> Result<Size, String> {
+    parse_bytes(text).map(Size).ok_or_else(|| format!("'{text}' is not a size such as 512MiB or 2GiB"))
+}
+
+fn word<T: Words + Send + Sync>() -> impl TypedValueParser<Value = Word<T>> {
+    PossibleValuesParser::new(T::WORDS.iter().map(|(word, _)| *word)).try_map(|text| {
+        T::WORDS.iter().find(|(word, _)| *word == text).map(|(_, value)| Word(*value)).ok_or("unknown value")
+    })
+}
+
+impl VersionSpec {
+    /// Returns the settings in the form of the admin API, where zero stands for the default.
+    pub fn settings(&self) -> VersionSettings {
+        let micros = |time: Option<Micros>| time.map_or(0, |time| time.0);
+        let batching = &self.batching;
+        VersionSettings {
+            batching: Some(BatchingSettings {
+                max_batch: batching.max_batch.unwrap_or(0),
+                max_queue_delay_us: batching
+                    .max_queue_delay_us
+                    .unwrap_or_else(|| micros(batching.max_queue_delay)),
+                disabled: batching.disabled.unwrap_or(false),
+                refuse_oversize: batching.oversize == Some(Oversize::Refuse),
+            }),
+            instances: self.instances.unwrap_or(0),
+            max_queue: self.max_queue.unwrap_or(0),
+            max_run_time_ms: micros(self.max_run_time).div_ceil(1_000),
+            threads: self.threads.unwrap_or(0),
+            spinning: self.spinning.unwrap_or(false),
+            mode: self.mode.map_or(InstanceMode::Auto, |word| word.0).into(),
+            device: self.device.map_or(DeviceKind::Any, |word| word.0).into(),
+            priority_levels: self.priorities.levels.unwrap_or(0),
+            default_priority_level: self.priorities.default.unwrap_or(0),
+            queue_timeout_us: micros(self.queue_timeout),
+            quiet: self.quiet.unwrap_or(false),
+            max_memory_bytes: self.max_memory.map_or(0, |size| size.0),
+        }
+    }
+
+    /// Returns the settings if the cluster would accept them for a new version.
+    pub fn checked_settings(&self) -> Result<VersionSettings, String> {
+        let settings = self.settings();
+        check(&settings)?;
+        check_new(&settings).map_err(|refused| refused.to_string())?;
+        Ok(settings)
+    }
+
+    /// Returns the options together with `engine`, which a manifest has beside them.
+    pub fn all_options(&self) -> ModelOptions {
+        let mut options = self.options.clone();
+        options.engine = options.engine.or(self.engine);
+        options
+    }
+
+    /// Whether the version consists of more than the model's own files.
+    pub fn adds_files(&self) -> bool {
+        self.golden.is_some() || self.sample.is_some() || !self.all_options().is_empty()
+    }
+}
+
+/// Converts settings of the admin API to those of the replicated state.
+pub fn to_stored(wire: VersionSettings) -> models::VersionSettings {
+    let batching = wire.batching.unwrap_or_default();
+    models::VersionSettings {
+        max_batch: batching.max_batch,
+        max_queue_delay_micros: batching.max_queue_delay_us,
+        batching_disabled: batching.disabled,
+        instances: wire.instances,
+        max_queue: wire.max_queue,
+        max_run_time_millis: wire.max_run_time_ms,
+        threads: wire.threads,
+        spinning: wire.spinning,
+        mode: match wire.mode() {
+            InstanceMode::Auto => models::InstanceMode::Auto,
+            InstanceMode::Local => models::InstanceMode::Local,
+            InstanceMode::Dedicated => models::InstanceMode::Dedicated,
+        },
+        device: match wire.device() {
+            DeviceKind::Any => models::DeviceKind::Any,
+            DeviceKind::Cpu => models::DeviceKind::Cpu,
+            DeviceKind::Gpu => models::DeviceKind::Gpu,
+        },
+        oversize: if batching.refuse_oversize { models::Oversize::Refuse } else { models::Oversize::Split },
+        priority_levels: wire.priority_levels,
+        default_priority_level: wire.default_priority_level,
+        queue_timeout_micros: wire.queue_timeout_us,
+        quiet: wire.quiet,
+        max_memory_bytes: Some(wire.max_memory_bytes).filter(|bytes| *bytes > 0),
+    }
+}
+
+pub fn from_stored(settings: &models::VersionSettings) -> VersionSettings {
+    VersionSettings {
+        batching: Some(BatchingSettings {
+            max_batch: settings.max_batch,
+            max_queue_delay_us: settings.max_queue_delay_micros,
+            disabled: settings.batching_disabled,
+            refuse_oversize: settings.oversize == models::Oversize::Refuse,
+        }),
+        instances: settings.instances,
+        max_queue: settings.max_queue,
+        max_run_time_ms: settings.max_run_time_millis,
+        threads: settings.threads,
+        spinning: settings.spinning,
+        mode: match settings.mode {
+            models::InstanceMode::Auto => InstanceMode::Auto,
+            models::InstanceMode::Local => InstanceMode::Local,
+            models::InstanceMode::Dedicated => InstanceMode::Dedicated,
+        }
+        .into(),
+        device: match settings.device {
+            models::DeviceKind::Any => DeviceKind::Any,
+            models::DeviceKind::Cpu => DeviceKind::Cpu,
+            models::DeviceKind::Gpu => DeviceKind::Gpu,
+        }
+        .into(),
+        priority_levels: settings.priority_levels,
+        default_priority_level: settings.default_priority_level,
+        queue_timeout_us: settings.queue_timeout_micros,
+        quiet: settings.quiet,
+        max_memory_bytes: settings.max_memory_bytes.unwrap_or_default(),
+    }
+}
+
+/// Whether two versions have the same settings. Absent batching settings are equal to empty ones.
+pub fn are_same(one: &VersionSettings, other: &VersionSettings) -> bool {
+    let whole = |settings: &VersionSettings| VersionSettings {
+        batching: Some(settings.batching.unwrap_or_default()),
+        ..*settings
+    };
+    whole(one) == whole(other)
+}
+
+/// Describes the settings that differ from the defaults, in the words of a manifest:
+/// `maxBatch 32, mode local`. Empty if none differ.
+pub fn describe(settings: &VersionSettings) -> String {
+    let batching = settings.batching.unwrap_or_default();
+    let mut facts: Vec<String> = Vec::new();
+    let mut fact = |differs: bool, text: String| {
+        if differs {
+            facts.push(text);
+        }
+    };
+    let duration = duration::from_micros;
+    fact(batching.max_batch > 0, format!("maxBatch {}", batching.max_batch));
+    fact(batching.max_queue_delay_us > 0, format!("maxQueueDelay {}", duration(batching.max_queue_delay_us)));
+    fact(batching.disabled, "no batching".to_owned());
+    fact(batching.refuse_oversize, "oversize refuse".to_owned());
+    fact(settings.mode() != InstanceMode::Auto, format!("mode {}", enum_word(settings.mode().as_str_name())));
+    fact(
+        settings.device() != DeviceKind::Any,
+        format!("device {}", enum_word(settings.device().as_str_name())),
+    );
+    fact(settings.instances > 0, format!("instances {}", settings.instances));
+    fact(settings.threads > 0, format!("threads {}", settings.threads));
+    fact(settings.spinning, "spinning".to_owned());
+    fact(settings.max_queue > 0, format!("maxQueue {}", settings.max_queue));
+    fact(settings.queue_timeout_us > 0, format!("queueTimeout {}", duration(settings.queue_timeout_us)));
+    fact(settings.max_run_time_ms > 0, format!("maxRunTime {}", duration(settings.max_run_time_ms * 1_000)));
+    fact(settings.priority_levels > 0, format!("priorities {}", settings.priority_levels));
+    fact(
+        settings.default_priority_level > 0,
+        format!("default priority {}", settings.default_priority_level),
+    );
+    fact(settings.max_memory_bytes > 0, format!("maxMemory {}", format_bytes(settings.max_memory_bytes)));
+    fact(settings.quiet, "quiet".to_owned());
+    facts.join(", ")
+}
+
+/// Converts `INSTANCE_MODE_LOCAL` to `local`.
+fn enum_word(name: &str) -> String {
+    name.rsplit('_').next().unwrap_or(name).to_lowercase()
+}

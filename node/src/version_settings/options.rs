@@ -1,0 +1,124 @@
+//! Options that say how a model's files are interpreted. They travel in the model's folder as `starling.json`, so
+//! they are part of the version's digest, and a new option needs no change of the admin API or the Raft log.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use starling_control::manifest::values::{Word, Words};
+
+use super::word;
+
+/// Name of the prompt for requests that name none.
+const DEFAULT_PROMPT: &str = "default";
+
+#[derive(Debug, Clone, Default, PartialEq, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct ModelOptions {
+    /// For a text model: its task, if its folder does not specify it
+    #[arg(long, value_parser = word::<Task>())]
+    task: Option<Word<Task>>,
+    /// For a text model: how token embeddings are pooled, if its folder does not specify it
+    #[arg(long, value_parser = word::<Pooling>())]
+    pooling: Option<Word<Pooling>>,
+    /// For a text model: a prefix for requests with this prompt_name, such as query='query: '. The name
+    /// `default` applies to all other requests. May be repeated
+    #[arg(long, value_name = "NAME=TEXT", value_parser = prompt)]
+    #[serde(skip)]
+    prompt: Vec<(String, String)>,
+    /// For a text model: prefixes by prompt_name. The name `default` applies to all other requests
+    #[arg(skip)]
+    prompts: Option<BTreeMap<String, String>>,
+    /// For a text model: the maximum number of tokens of a text; default: the limit in its folder
+    #[arg(long, value_name = "TOKENS")]
+    max_tokens: Option<u32>,
+    /// For a tree model: run it in this engine, and not in Starling's tree engine
+    #[arg(long, value_parser = word::<Engine>())]
+    #[serde(skip)]
+    pub(super) engine: Option<Word<Engine>>,
+}
+
+/// Declares an option whose value is one of some words.
+macro_rules! one_of {
+    ($name:ident: $($word:literal),+) => {
+        #[derive(Debug, Clone, Copy, PartialEq)]
+        pub(super) struct $name(&'static str);
+
+        impl Words for $name {
+            const WORDS: &'static [(&'static str, Self)] = &[$(($word, Self($word))),+];
+        }
+    };
+}
+
+one_of!(Task: "embedding", "classification", "pair-classification", "regression", "reranking");
+one_of!(Engine: "onnxruntime", "python");
+one_of!(Pooling: "mean", "cls", "max", "lasttoken");
+
+fn prompt(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, prompt)) if !name.is_empty() => Ok((name.to_owned(), prompt.to_owned())),
+        _ => Err("must be NAME=TEXT, such as query='query: '".to_owned()),
+    }
+}
+
+impl ModelOptions {
+    pub fn is_empty(&self) -> bool {
+        self.added_to(Map::new()).is_empty()
+    }
+
+    pub fn has_text_options(&self) -> bool {
+        !Self { engine: None, ..self.clone() }.is_empty()
+    }
+
+    /// Returns the contents of `starling.json`. These options replace those that the file has already.
+    pub fn added_to(&self, mut file: Map<String, Value>) -> Map<String, Value> {
+        let values = [
+            ("task", self.task.map(|word| Value::from(word.0.0))),
+            ("pooling", self.pooling.map(|word| Value::from(word.0.0))),
+            ("engine", self.engine.map(|word| Value::from(word.0.0))),
+            ("max_tokens", self.max_tokens.map(Value::from)),
+        ];
+        file.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+        let from_flags = self.prompt.iter().map(|(name, prompt)| (name, prompt));
+        for (name, prompt) in from_flags.chain(self.prompts.iter().flatten()) {
+            let prompts = file.entry("prompts").or_insert(Value::Null);
+            if !prompts.is_object() {
+                *prompts = Value::Object(Map::new());
+            }
+            prompts[name] = Value::from(prompt.as_str());
+            if name == DEFAULT_PROMPT {
+                file.insert("default_prompt_name".to_owned(), Value::from(DEFAULT_PROMPT));
+            }
+        }
+        file
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn flags_are_added_to_what_the_folder_says() {
+        let prompts = ["query=query: ", "default=a=b"].map(|text| prompt(text).unwrap()).to_vec();
+        let flags =
+            ModelOptions { pooling: Some(Word(Pooling("cls"))), prompt: prompts, ..ModelOptions::default() };
+        let text = r#"{"pooling": "mean", "normalize": false, "prompts": {"query": "", "passage": "p: "}}"#;
+        assert_eq!(
+            Value::Object(flags.added_to(serde_json::from_str(text).unwrap())),
+            json!({
+                "pooling": "cls",
+                "normalize": false,
+                "prompts": {"query": "query: ", "passage": "p: ", "default": "a=b"},
+                "default_prompt_name": "default",
+            })
+        );
+        assert!(prompt("=a").is_err() && prompt("query: ").is_err());
+    }
+}
