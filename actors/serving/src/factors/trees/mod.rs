@@ -1,10 +1,7 @@
 //! Factors of tree ensembles, exactly. They add up to the score before its last transformation: for a
 //! probability, the logarithm of the odds.
 
-mod ensemble;
-mod operator;
 mod shapley;
-mod source;
 #[cfg(test)]
 mod tests;
 
@@ -14,12 +11,14 @@ use std::time::Duration;
 
 use starling_domain::Signature;
 use starling_domain::models::DataType;
+use starling_trees::formats::Booster;
+use starling_trees::{Ensemble, Link, Precision, Score, Split};
 
+use super::Scale;
 use super::coalitions::{Random, SharedOut};
 use super::columns::Columns;
 use super::shares::Shares;
 use super::table::Table;
-use super::{Scale, is_float};
 use crate::OnnxRuntime;
 use crate::engine::onnx_messages::graph_of;
 use crate::engine::run_stop::RunStop;
@@ -27,7 +26,9 @@ use crate::engine::session::ModelSession;
 use crate::engine::session_options::SessionOptions;
 use crate::engine::tensor::elements::{Elements, float};
 use crate::engine::time_limit::with_time_limit;
-use ensemble::{Split, Transform, Trees};
+use crate::engine::trees::onnx::source::Features;
+use crate::engine::trees::onnx::{operator, source};
+use crate::engine::trees::{CategoryCodes, read_booster};
 use shapley::{Rows, Walk};
 
 /// Rows on which the trees must answer what the model answers.
@@ -37,14 +38,14 @@ const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Allowed difference from the model, which adds up in single precision: absolute, and relative.
 const TOLERANCE: f64 = 1e-4;
 
+/// The columns whose values are categories, with their codes.
+type Categories = Vec<(usize, CategoryCodes)>;
+
 /// The trees of a model, prepared for one background.
 #[derive(Debug)]
 pub(super) struct TreesOfModel {
-    /// Place of the output that they answer.
-    pub output: usize,
-    trees: Trees,
-    /// Whether the trees take their features in single precision.
-    is_single: bool,
+    trees: Ensemble,
+    categories: Categories,
     shares: Shares,
     /// The background rows that pass each split.
     passing: Vec<Rows>,
@@ -54,25 +55,30 @@ pub(super) struct TreesOfModel {
 }
 
 impl TreesOfModel {
-    /// Reads the model from its file or folder, and holds the trees against its answers. `None` if they explain
-    /// no output. Blocking.
+    /// Reads the trees of an ONNX graph or of an XGBoost or LightGBM file, and compares them with the model's
+    /// predictions. `None` if they do not explain this output. Blocking.
     pub(super) fn find(
         runtime: &OnnxRuntime,
         path: &Path,
         signature: &Signature,
         background: &Table,
+        output: usize,
     ) -> Option<Self> {
-        let graph = graph_of(path)?;
-        let (ensemble, features) = source::find(&graph, signature, background)?;
-        let trees = operator::read(ensemble, &features.columns)?;
-        let mut found = Self::new(trees, features.data_type == DataType::Fp32, background);
-        found.output = found.try_on(runtime, path, signature, background)?;
-        Some(found)
+        let (mut trees, categories) = match read_booster(path) {
+            Some(booster) => of_booster(booster, signature, background)?,
+            None => (of_graph(path, signature, background)?, Vec::new()),
+        };
+        if let ([score], [_, 2]) = (&trees.scores[..], &signature.outputs[output].shape[..]) {
+            // The probabilities of both classes come from one score.
+            trees.scores = vec![Score { base: -score.base, factor: -score.factor, ..*score }, *score];
+        }
+        let found = Self::new(trees, categories, background);
+        found.try_on(runtime, path, signature, background, output).map(|()| found)
     }
 
-    fn new(trees: Trees, is_single: bool, background: &Table) -> Self {
+    fn new(trees: Ensemble, categories: Categories, background: &Table) -> Self {
         let rows: Vec<Vec<f64>> =
-            (0..background.rows).map(|row| numbers(background, is_single, |_| row)).collect();
+            (0..background.rows).map(|row| numbers(background, &trees, &categories, |_| row)).collect();
         let passing = |split: &Split| {
             let passes = rows.iter().enumerate().filter(|(_, row)| split.passes(row));
             passes.fold(0, |passing: Rows, (place, _)| passing | (1 << place))
@@ -84,8 +90,7 @@ impl TreesOfModel {
             }
         }
         Self {
-            output: 0,
-            is_single,
+            categories,
             shares: Shares::up_to(trees.depth.min(background.columns())),
             passing: trees.splits.iter().map(passing).collect(),
             bases,
@@ -95,37 +100,35 @@ impl TreesOfModel {
     }
 
     pub(super) fn scale(&self) -> Scale {
-        match self.trees.transform {
-            Transform::None => Scale::Answer,
-            Transform::Logistic => Scale::LogOdds,
-            Transform::Softmax => Scale::Score,
+        match self.trees.link {
+            Link::Identity => Scale::Answer,
+            Link::Logistic => Scale::LogOdds,
+            _ => Scale::Score,
         }
     }
 
     /// The columns of a row as the trees compare them. The row takes each from the row that `pick` returns.
     pub(super) fn numbers(&self, rows: &Table, pick: impl Fn(usize) -> usize) -> Vec<f64> {
-        numbers(rows, self.is_single, pick)
+        numbers(rows, &self.trees, &self.categories, pick)
     }
 
     /// The output for such a row.
     pub(super) fn answer(&self, row: &[f64]) -> Vec<f64> {
-        self.trees.answer(row)
+        self.trees.predict(row)
     }
 
     /// Shares one score of a row out among the columns.
     pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> SharedOut {
         let score = self.trees.scores[element];
         let (trees, shares, passing) = (&self.trees, &self.shares, &self.passing);
-        let walk = Walk { trees, shares, passing, row, sum: score.sum };
+        let walk = Walk { trees, shares, passing, row, players: &columns.factors, sum: score.sum };
         let all = Rows::MAX >> (Rows::BITS as usize - self.background_rows);
-        let mut values = vec![0.0; columns.names.len()];
-        for (value, factor) in walk.values(all).into_iter().zip(&columns.factors) {
-            values[*factor] += score.sign * value / self.background_rows as f64;
-        }
+        let sums = walk.values(all).into_iter().take(columns.names.len());
+        let values = sums.map(|sum| score.factor * sum / self.background_rows as f64).collect();
         SharedOut { base: self.bases[element], values, error: None }
     }
 
-    /// Returns the first output that the trees answer as the model does, on rows that are mixed from those of the
+    /// Returns `None` unless the trees predict the output as the model does, on rows that are mixed from those of the
     /// background.
     fn try_on(
         &self,
@@ -133,12 +136,10 @@ impl TreesOfModel {
         path: &Path,
         signature: &Signature,
         background: &Table,
-    ) -> Option<usize> {
+        output: usize,
+    ) -> Option<()> {
         let like = background.first_row(signature)?;
         let mut session = ModelSession::open(runtime, path, &SessionOptions::INSPECTION).ok()?;
-        let outputs = signature.outputs.iter().enumerate();
-        let mut candidates: Vec<usize> =
-            outputs.filter(|(_, spec)| is_float(spec.data_type)).map(|(output, _)| output).collect();
         let mut random = Random(0);
         let mut try_row = |stop: &RunStop| -> Option<()> {
             let picked: Vec<usize> =
@@ -147,26 +148,69 @@ impl TreesOfModel {
             let request = background.request(signature, &like, 0..1, |_, column| picked[column]);
             session.fill(&[Arc::new(request)]);
             let ran = session.run(stop).ok()?;
-            candidates.retain(|output| {
-                ran.columns.get(*output).is_some_and(|column| {
-                    let elements = Elements::of(column.data_type, &column.raw);
-                    let answer = elements.iter().filter_map(|element| float(column.data_type, element));
-                    are_close(&answer.collect::<Vec<_>>(), &expected)
-                })
-            });
-            (!candidates.is_empty()).then_some(())
+            let column = ran.columns.get(output)?;
+            let elements = Elements::of(column.data_type, &column.raw);
+            let answer = elements.iter().filter_map(|element| float(column.data_type, element));
+            are_close(&answer.collect::<Vec<_>>(), &expected).then_some(())
         };
-        with_time_limit(TRIAL_TIME_MAX, |stop| (0..TRIED_ROWS).try_for_each(|_| try_row(stop)))??;
-        candidates.first().copied()
+        with_time_limit(TRIAL_TIME_MAX, |stop| (0..TRIED_ROWS).try_for_each(|_| try_row(stop)))?
     }
 }
 
-fn numbers(rows: &Table, is_single: bool, pick: impl Fn(usize) -> usize) -> Vec<f64> {
-    let mut numbers = rows.numbers(pick);
-    if is_single {
-        numbers.iter_mut().for_each(|number| *number = f64::from(*number as f32));
+fn of_graph(path: &Path, signature: &Signature, background: &Table) -> Option<Ensemble> {
+    let graph = graph_of(path)?;
+    let (node, features) = source::find(&graph, signature, &columns_of_inputs(background))?;
+    let mut trees = operator::read(node, &features.columns)?;
+    trees.precision =
+        if features.data_type == DataType::Fp32 { Precision::Single } else { Precision::Double };
+    Some(trees)
+}
+
+fn columns_of_inputs(background: &Table) -> Vec<Option<Features>> {
+    let inputs = background.inputs.iter().enumerate().map(|(place, cells)| {
+        Some(Features {
+            columns: background.columns_of(place).collect(),
+            data_type: cells.as_ref()?.data_type,
+        })
+    });
+    inputs.collect()
+}
+
+/// Matches features with inputs by name, because a sample may have given the inputs another order.
+fn of_booster(booster: Booster, signature: &Signature, background: &Table) -> Option<(Ensemble, Categories)> {
+    let Booster { ensemble: mut trees, feature_count, feature_names, categories, .. } = booster;
+    // LightGBM writes underscores for spaces.
+    let input_of = |name: &String| {
+        signature.inputs.iter().position(|spec| spec.name == *name || spec.name.replace(' ', "_") == *name)
+    };
+    let by_name = feature_names.and_then(|names| names.iter().map(input_of).collect::<Option<Vec<_>>>());
+    let columns: Vec<usize> = match by_name {
+        Some(inputs) => {
+            inputs.into_iter().map(|input| background.columns_of(input).next()).collect::<Option<_>>()?
+        }
+        None => (background.columns() == feature_count).then(|| (0..feature_count).collect())?,
+    };
+    trees.splits.iter_mut().for_each(|split| split.column = columns[split.column]);
+    let categories = categories
+        .iter()
+        .map(|(feature, values)| Some((*columns.get(*feature)?, CategoryCodes::new(values))));
+    Some((trees, categories.collect::<Option<_>>()?))
+}
+
+fn numbers(
+    rows: &Table,
+    trees: &Ensemble,
+    categories: &Categories,
+    pick: impl Fn(usize) -> usize,
+) -> Vec<f64> {
+    let mut numbers = rows.numbers(&pick);
+    for (column, codes) in categories {
+        let code = rows
+            .element(pick(*column), *column)
+            .and_then(|(data_type, element)| codes.code(data_type, element));
+        numbers[*column] = code.unwrap_or(f64::NAN);
     }
-    numbers
+    numbers.into_iter().map(|number| trees.precision.round(number)).collect()
 }
 
 fn are_close(answer: &[f64], expected: &[f64]) -> bool {

@@ -6,7 +6,8 @@
 
 use std::ops::Add;
 
-use super::ensemble::{Next, Trees};
+use starling_trees::{Ensemble, Next};
+
 use crate::factors::shares::Shares;
 
 /// A set of background rows.
@@ -21,11 +22,13 @@ enum Side {
 }
 
 pub(super) struct Walk<'a> {
-    pub trees: &'a Trees,
+    pub trees: &'a Ensemble,
     pub shares: &'a Shares,
     /// The background rows that pass each split.
     pub passing: &'a [Rows],
     pub row: &'a [f64],
+    /// The player of each column. The columns of a group are one player, and always come from the same row.
+    pub players: &'a [usize],
     pub sum: usize,
 }
 
@@ -57,7 +60,7 @@ impl Add for Below {
 }
 
 impl Walk<'_> {
-    /// Returns the value of each column as the sum over these background rows.
+    /// Returns the value of each player as the sum over these background rows.
     pub(super) fn values(&self, background: Rows) -> Vec<f64> {
         let columns = self.row.len();
         let mut way = Way {
@@ -93,7 +96,8 @@ impl Walk<'_> {
             false => (split.failed, split.passed, rows & !passing),
         };
         let apart = rows & !together;
-        match way.sides[split.column] {
+        let player = self.players[split.column];
+        match way.sides[player] {
             Side::Row => self.below(own, rows, way),
             Side::Background => self.below(own, together, way) + self.below(other, apart, way),
             Side::Either => {
@@ -101,16 +105,16 @@ impl Walk<'_> {
                 if apart == 0 {
                     return undecided;
                 }
-                way.sides[split.column] = Side::Row;
+                way.sides[player] = Side::Row;
                 way.from_row += 1;
                 let with_row = self.below(own, apart, way);
                 way.from_row -= 1;
-                way.sides[split.column] = Side::Background;
+                way.sides[player] = Side::Background;
                 way.from_background += 1;
                 let with_background = self.below(other, apart, way);
                 way.from_background -= 1;
-                way.sides[split.column] = Side::Either;
-                way.values[split.column] += with_row.for_row - with_background.against_background;
+                way.sides[player] = Side::Either;
+                way.values[player] += with_row.for_row - with_background.against_background;
                 undecided + with_row + with_background
             }
         }

@@ -6,11 +6,11 @@ use std::convert::Infallible;
 
 use proptest::prelude::*;
 use starling_domain::models::TensorSpec;
+use starling_trees::{Next, Test, Weight};
 
-use super::ensemble::{Next, Score, Test, Weight};
 use super::*;
 use crate::engine::local_model::TableInput;
-use crate::engine::onnx_messages::{Graph, Node};
+use crate::engine::onnx_messages::{GraphProto, NodeProto};
 use crate::factors::coalitions::{self, Coalition, Draws};
 use crate::factors::{Background, Groups};
 use crate::testing::fp32_bytes;
@@ -21,7 +21,7 @@ fn number(random: &mut Random) -> f64 {
 }
 
 /// Trees whose leaves are all at the same depth.
-fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> Trees {
+fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> Ensemble {
     let splits_of_tree = (1 << depth) - 1;
     let (mut splits, mut weights) = (Vec::new(), Vec::new());
     for tree in 0..count {
@@ -43,8 +43,8 @@ fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> Tr
         weights.extend(leaves.map(|leaf| Weight { leaf, sum: 0, value: number(random) - 0.5 }));
     }
     let roots = (0..count).map(|tree| Next::Split(tree * splits_of_tree)).collect();
-    let scores = vec![Score { base: 0.25, sum: 0, sign: -1.0 }];
-    Trees::new(roots, splits, weights.len(), weights, scores, Transform::None).unwrap()
+    let scores = vec![Score { base: 0.25, sum: 0, factor: -1.0 }];
+    Ensemble::new(roots, splits, weights.len(), weights, scores, Link::Identity).unwrap()
 }
 
 fn signature() -> Signature {
@@ -73,7 +73,7 @@ proptest! {
         let trees = forest(&mut random, 3, depth, 4);
         let (background, columns) = rows(&mut random, 5, 4);
         let (explained, _) = rows(&mut random, 1, 4);
-        let trees = TreesOfModel::new(trees, true, &background);
+        let trees = TreesOfModel::new(trees, Vec::new(), &background);
         let row = trees.numbers(&explained, |_| 0);
         let found = trees.share_out(&row, 0, &columns);
 
@@ -104,18 +104,18 @@ fn a_branch_that_leads_in_a_circle_or_nowhere_is_refused() {
         let test = Test::AtMost(1.0);
         let split = Split { test, column: 0, missing_passes: false, passed: Next::Leaf(0), failed };
         let weights = vec![Weight { leaf: 0, sum: 0, value: 1.0 }];
-        let scores = vec![Score { base: 0.0, sum: 0, sign: 1.0 }];
-        Trees::new(vec![Next::Split(0)], vec![split], 1, weights, scores, Transform::None)
+        let scores = vec![Score { base: 0.0, sum: 0, factor: 1.0 }];
+        Ensemble::new(vec![Next::Split(0)], vec![split], 1, weights, scores, Link::Identity)
     };
     assert_eq!(trees(Next::Leaf(0)).unwrap().depth, 1);
     for failed in [Next::Split(0), Next::Split(1), Next::Leaf(1)] {
-        assert!(trees(failed).is_none(), "{failed:?}");
+        assert!(trees(failed).is_err(), "{failed:?}");
     }
 }
 
 #[test]
 fn trees_are_only_read_where_nothing_else_changes_their_inputs_or_scores() {
-    let node = |op_type: &str, input: &str, output: &str| Node {
+    let node = |op_type: &str, input: &str, output: &str| NodeProto {
         input: vec![input.to_owned()],
         output: vec![output.to_owned()],
         op_type: op_type.to_owned(),
@@ -132,8 +132,9 @@ fn trees_are_only_read_where_nothing_else_changes_their_inputs_or_scores() {
             node("TreeEnsembleRegressor", "features", "scores"),
             node(after, "scores", "y"),
         ];
-        let graph = Graph { node: nodes, ..Graph::default() };
-        let found = source::find(&graph, &signature(), &background).map(|(_, features)| features.columns);
+        let graph = GraphProto { node: nodes, ..GraphProto::default() };
+        let found = source::find(&graph, &signature(), &columns_of_inputs(&background))
+            .map(|(_, features)| features.columns);
         assert_eq!(found, columns, "{before}, trees, {after}");
     }
 }
@@ -144,7 +145,7 @@ fn factors_of_a_hundred_trees_add_up_to_the_score() {
     let trees = forest(&mut random, 100, 6, 30);
     let (background, columns) = rows(&mut random, 20, 30);
     let (explained, _) = rows(&mut random, 50, 30);
-    let trees = TreesOfModel::new(trees, true, &background);
+    let trees = TreesOfModel::new(trees, Vec::new(), &background);
     for explained_row in 0..explained.rows {
         let row = trees.numbers(&explained, |_| explained_row);
         let found = trees.share_out(&row, 0, &columns);

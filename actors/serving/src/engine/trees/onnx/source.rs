@@ -1,10 +1,9 @@
-//! Finds the ensemble of a graph, and the columns that reach it as they are. Pure.
+//! Finds the ensemble of a graph, and the columns that reach it as they are.
 
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 
-use crate::engine::onnx_messages::{Graph, Node};
-use crate::factors::table::Table;
+use crate::engine::onnx_messages::{GraphProto, NodeProto};
 
 /// Operators after an ensemble that keep the order of its scores. A trial shows whether they change the
 /// numbers.
@@ -18,19 +17,20 @@ const FEATURES_MAX: usize = 1 << 16;
 const FP32: i64 = 1;
 
 /// The features of an ensemble.
-pub(super) struct Features {
+#[derive(Clone)]
+pub(crate) struct Features {
     /// Column of each feature.
     pub columns: Vec<usize>,
     pub data_type: DataType,
 }
 
 /// Returns the only ensemble of a graph with its features. `None` if other operators change the inputs before
-/// it or the scores after it.
-pub(super) fn find<'a>(
-    graph: &'a Graph,
+/// it or the scores after it. `inputs` has the columns of each input of the signature.
+pub(crate) fn find<'a>(
+    graph: &'a GraphProto,
     signature: &Signature,
-    background: &Table,
-) -> Option<(&'a Node, Features)> {
+    inputs: &[Option<Features>],
+) -> Option<(&'a NodeProto, Features)> {
     let mut ensembles =
         graph.node.iter().enumerate().filter(|(_, node)| node.op_type.starts_with("TreeEnsemble"));
     let (place, ensemble) = ensembles.next()?;
@@ -38,30 +38,35 @@ pub(super) fn find<'a>(
         return None;
     }
     let (before, after) = (&graph.node[..place], &graph.node[place + 1..]);
-    let features = features(before, signature, background, ensemble.input.first()?)?;
+    let features = features(before, signature, inputs, ensemble.input.first()?)?;
     // A classifier gives the class first.
     let scores = ensemble.output.last()?;
     are_passed_on(after, scores).then_some((ensemble, features))
 }
 
 /// Follows a value back to the inputs. Only `nodes` can have made it, because ONNX keeps them in order.
-fn features(nodes: &[Node], signature: &Signature, background: &Table, value: &str) -> Option<Features> {
+fn features(
+    nodes: &[NodeProto],
+    signature: &Signature,
+    inputs: &[Option<Features>],
+    value: &str,
+) -> Option<Features> {
     if let Some(place) = signature.inputs.iter().position(|spec| spec.name == value) {
-        let data_type = background.inputs[place].as_ref()?.data_type;
-        let is_number = !matches!(data_type, DataType::Bytes | DataType::Bool);
-        return is_number.then(|| Features { columns: background.columns_of(place).collect(), data_type });
+        return inputs[place]
+            .clone()
+            .filter(|input| !matches!(input.data_type, DataType::Bytes | DataType::Bool));
     }
     let place = nodes.iter().rposition(|node| node.output.iter().any(|output| output == value))?;
     let node = &nodes[place];
-    let mut inputs = node.input.iter().map(|input| features(&nodes[..place], signature, background, input));
+    let mut operands = node.input.iter().map(|input| features(&nodes[..place], signature, inputs, input));
     let attribute = |name: &str| node.attribute.iter().find(|attribute| attribute.name == name);
     match node.op_type.as_str() {
-        "Identity" => inputs.next()?,
+        "Identity" => operands.next()?,
         "Cast" if attribute("to")?.i == FP32 => {
-            Some(Features { data_type: DataType::Fp32, ..inputs.next()?? })
+            Some(Features { data_type: DataType::Fp32, ..operands.next()?? })
         }
         "Concat" if [1, -1].contains(&attribute("axis")?.i) => {
-            let inputs = inputs.collect::<Option<Vec<_>>>()?;
+            let inputs = operands.collect::<Option<Vec<_>>>()?;
             let data_type = inputs.first()?.data_type;
             let columns: Vec<usize> = inputs.into_iter().flat_map(|input| input.columns).collect();
             (columns.len() <= FEATURES_MAX).then_some(Features { columns, data_type })
@@ -70,7 +75,7 @@ fn features(nodes: &[Node], signature: &Signature, background: &Table, value: &s
     }
 }
 
-fn are_passed_on(nodes: &[Node], scores: &str) -> bool {
+fn are_passed_on(nodes: &[NodeProto], scores: &str) -> bool {
     let mut passed_on = vec![scores];
     for node in nodes {
         if node.input.iter().any(|input| passed_on.contains(&input.as_str())) {

@@ -1,13 +1,13 @@
 //! Reads an ensemble from the attributes of its operator. `TreeEnsembleClassifier` and `TreeEnsembleRegressor`
 //! list the nodes of all trees, with the leaves among them. `TreeEnsemble`, which replaces both, lists splits
-//! and leaves apart. Pure.
+//! and leaves apart.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use starling_trees::{Ensemble, Link, Next, Score, Split, Test, Weight};
 
-use super::ensemble::{Next, Score, Split, Test, Transform, Trees, Weight};
-use crate::engine::onnx_messages::{Attribute, Node, Tensor};
+use crate::engine::onnx_messages::{AttributeProto, NodeProto, TensorProto};
 
 /// Kinds of splits, in the order of the numbers that the new operator has for them.
 const MODES: [&str; 7] =
@@ -22,7 +22,7 @@ const FP64: i32 = 11;
 
 /// Returns `None` if the operator is no ensemble, or has attributes that are not understood here. `columns` has
 /// the column of each of its features.
-pub(super) fn read(node: &Node, columns: &[usize]) -> Option<Trees> {
+pub(crate) fn read(node: &NodeProto, columns: &[usize]) -> Option<Ensemble> {
     let attributes = Attributes(&node.attribute);
     match node.op_type.as_str() {
         "TreeEnsembleClassifier" => read_nodes(attributes, columns, "class"),
@@ -33,7 +33,7 @@ pub(super) fn read(node: &Node, columns: &[usize]) -> Option<Trees> {
 }
 
 /// Reads the older operators, which differ only in the names of what a leaf adds to.
-fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> Option<Trees> {
+fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> Option<Ensemble> {
     let modes = attributes.texts("nodes_modes");
     let trees = attributes.integers("nodes_treeids");
     let ids = attributes.integers("nodes_nodeids");
@@ -59,7 +59,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
     for (index, mode) in modes.iter().enumerate().filter(|(_, mode)| *mode != LEAF) {
         let mode = MODES.iter().position(|known| mode == known)?;
         read.push(Split {
-            test: Test::of_mode(mode, *numbers.get(index)?)?,
+            test: test_of_mode(mode, *numbers.get(index)?)?,
             column: *columns.get(usize::try_from(*features.get(index)?).ok()?)?,
             missing_passes: missing.get(index) == Some(&1),
             passed: *places.get(&(trees[index], *passed.get(index)?))?,
@@ -73,9 +73,9 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
         _ => return None,
     }
     let transform = match attributes.text("post_transform").unwrap_or("NONE") {
-        "NONE" => Transform::None,
-        "LOGISTIC" => Transform::Logistic,
-        "SOFTMAX" => Transform::Softmax,
+        "NONE" => Link::Identity,
+        "LOGISTIC" => Link::Logistic,
+        "SOFTMAX" => Link::Softmax,
         _ => return None,
     };
     let bases = attributes.numbers("base_values").unwrap_or_default();
@@ -87,7 +87,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
         }
         targets => (scores(targets.unwrap_or(classes), &bases)?, transform),
     };
-    Trees::new(roots, read, leaves, weights, scores, transform)
+    Ensemble::new(roots, read, leaves, weights, scores, transform).ok()
 }
 
 /// Reads what the leaves add, where each is named by its tree and its own number.
@@ -111,20 +111,21 @@ fn weights_of_nodes(
 
 fn scores(count: usize, bases: &[f64]) -> Option<Vec<Score>> {
     let base = |sum: usize| if bases.is_empty() { Some(0.0) } else { bases.get(sum).copied() };
-    (0..count).map(|sum| Some(Score { base: base(sum)?, sum, sign: 1.0 })).collect()
+    (0..count).map(|sum| Some(Score { base: base(sum)?, sum, factor: 1.0 })).collect()
 }
 
 /// The scores of two classes for which the trees have a single sum. Without negative weights it is the
 /// probability of the second class, which is not transformed.
-fn of_two_classes(weights: &[Weight], base: f64, transform: Transform) -> (Vec<Score>, Transform) {
+fn of_two_classes(weights: &[Weight], base: f64, transform: Link) -> (Vec<Score>, Link) {
     let is_probability = weights.iter().all(|weight| weight.value >= 0.0);
     let whole = if is_probability { 1.0 } else { 0.0 };
-    let scores = vec![Score { base: whole - base, sum: 0, sign: -1.0 }, Score { base, sum: 0, sign: 1.0 }];
-    (scores, if is_probability { Transform::None } else { transform })
+    let scores =
+        vec![Score { base: whole - base, sum: 0, factor: -1.0 }, Score { base, sum: 0, factor: 1.0 }];
+    (scores, if is_probability { Link::Identity } else { transform })
 }
 
 /// Reads the new operator.
-fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Trees> {
+fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble> {
     let modes = attributes.numbers("nodes_modes")?;
     let numbers = attributes.numbers("nodes_splits")?;
     let features = attributes.integers("nodes_featureids");
@@ -143,7 +144,7 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Trees> {
     for (index, mode) in modes.iter().enumerate() {
         let test = match *mode as usize {
             MEMBER => Test::OneOf(members.next()?.to_vec()),
-            mode => Test::of_mode(mode, *numbers.get(index)?)?,
+            mode => test_of_mode(mode, *numbers.get(index)?)?,
         };
         splits.push(Split {
             test,
@@ -166,36 +167,47 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Trees> {
     };
     let weights = values.iter().zip(sums).enumerate().map(weight).collect::<Option<Vec<_>>>()?;
     let transform = match attributes.integer("post_transform") {
-        None | Some(0) => Transform::None,
-        Some(1) => Transform::Softmax,
-        Some(2) => Transform::Logistic,
+        None | Some(0) => Link::Identity,
+        Some(1) => Link::Softmax,
+        Some(2) => Link::Logistic,
         _ => return None,
     };
     let root = |place: &i64| usize::try_from(*place).ok().map(Next::Split);
     let roots = roots.iter().map(root).collect::<Option<Vec<_>>>()?;
     let scores = scores(attributes.integer("n_targets")?, &[])?;
-    Trees::new(roots, splits, weights.len(), weights, scores, transform)
+    Ensemble::new(roots, splits, weights.len(), weights, scores, transform).ok()
 }
 
-impl Test {
-    fn of_mode(mode: usize, number: f64) -> Option<Self> {
-        Some(match mode {
-            0 => Self::AtMost(number),
-            1 => Self::Below(number),
-            2 => Self::AtLeast(number),
-            3 => Self::Above(number),
-            4 => Self::Equal(number),
-            5 => Self::NotEqual(number),
-            _ => return None,
-        })
-    }
+fn test_of_mode(mode: usize, number: f64) -> Option<Test> {
+    Some(match mode {
+        0 => Test::AtMost(number),
+        1 => Test::Below(number),
+        2 => Test::AtLeast(number),
+        3 => Test::Above(number),
+        4 => Test::OneOf(vec![number]),
+        5 => Test::NotEqual(number),
+        _ => return None,
+    })
+}
+
+/// Returns the labels of a classifier. One of the two lists is empty.
+pub(super) fn class_labels(node: &NodeProto) -> (&[i64], &[Bytes]) {
+    let attributes = Attributes(&node.attribute);
+    (attributes.integers("classlabels_int64s"), attributes.texts("classlabels_strings"))
+}
+
+/// Whether the label is always the class with the largest score. For two classes that each have a sum, ONNX Runtime
+/// looks only at the sign of the second, which a few rows might not reveal.
+pub(super) fn has_plain_labels(node: &NodeProto, ensemble: &Ensemble) -> bool {
+    let (integers, strings) = class_labels(node);
+    integers.len() + strings.len() != 2 || ensemble.initial_sums.len() == 1
 }
 
 #[derive(Clone, Copy)]
-struct Attributes<'a>(&'a [Attribute]);
+struct Attributes<'a>(&'a [AttributeProto]);
 
 impl<'a> Attributes<'a> {
-    fn get(self, name: &str) -> Option<&'a Attribute> {
+    fn get(self, name: &str) -> Option<&'a AttributeProto> {
         self.0.iter().find(|attribute| attribute.name == name)
     }
 
@@ -226,7 +238,7 @@ impl<'a> Attributes<'a> {
     }
 }
 
-fn elements(tensor: &Tensor) -> Option<Vec<f64>> {
+fn elements(tensor: &TensorProto) -> Option<Vec<f64>> {
     let raw = &tensor.raw_data;
     let (singles, doubles) = (raw.as_chunks::<4>().0, raw.as_chunks::<8>().0);
     Some(match tensor.data_type {

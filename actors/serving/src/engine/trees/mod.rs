@@ -1,0 +1,73 @@
+//! The tree engine: runs XGBoost and LightGBM files, and ONNX graphs that are only a tree ensemble, with the kernels
+//! of the crate `trees`. A model that it does not cover stays with Python or ONNX Runtime.
+
+mod booster;
+mod categories;
+mod model;
+pub(crate) mod onnx;
+mod session;
+
+use std::path::Path;
+
+use serde::Deserialize;
+use starling_domain::{FeatureLevel, Signature};
+use starling_trees::TreeError;
+
+pub(crate) use booster::read_booster;
+pub(crate) use categories::CategoryCodes;
+pub(super) use model::TreeModel;
+pub(super) use session::TreeSession;
+
+use super::bundle::ModelKind;
+
+/// Feature level from which every node has the tree engine.
+pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
+pub(super) const OPTIONS_FILE: &str = "starling.json";
+
+/// The part of `starling.json` that chooses an engine.
+#[derive(Deserialize)]
+struct EngineOption {
+    engine: Option<String>,
+}
+
+/// Returns the engine that the model's folder asks for. Blocking.
+pub(super) fn requested_engine(path: &Path) -> Option<String> {
+    let options = std::fs::read(path.join(OPTIONS_FILE)).ok()?;
+    serde_json::from_slice::<EngineOption>(&options).ok()?.engine
+}
+
+/// Refuses an `engine` that cannot run the model. Blocking.
+pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(), String> {
+    let own = if matches!(kind, ModelKind::Python | ModelKind::Trees) { "python" } else { "onnxruntime" };
+    match requested_engine(path) {
+        Some(engine) if engine != own => {
+            Err(format!("engine is '{engine}', and this model runs only in '{own}'"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The error is the reason why the tree engine must leave the model alone.
+fn check_is_wanted(path: &Path, is_enabled: bool) -> Result<(), TreeError> {
+    let reason = match requested_engine(path) {
+        Some(engine) => format!("the version has engine: {engine}"),
+        None if is_enabled => return Ok(()),
+        None => "some nodes of an earlier release were in the cluster when it was loaded".to_owned(),
+    };
+    Err(TreeError::Unsupported(reason))
+}
+
+/// Compiles the XGBoost or LightGBM file at `path`, or returns `None` if it is no such file. `registered` is the
+/// signature of a stored version, which is never refused as invalid. Blocking.
+pub(super) fn open_booster(
+    path: &Path,
+    registered: Option<&Signature>,
+    is_enabled: bool,
+) -> Option<Result<TreeModel, TreeError>> {
+    let file = booster::BoosterFile::at(path)?;
+    let model = check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, registered));
+    Some(model.map_err(|error| match error {
+        TreeError::Invalid(reason) if registered.is_some() => TreeError::Unsupported(reason),
+        other => other,
+    }))
+}

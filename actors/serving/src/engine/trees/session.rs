@@ -1,0 +1,130 @@
+//! A session of the tree engine. Sessions of one model share its compiled trees.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use starling_domain::Signature;
+use starling_domain::models::DataType;
+
+use super::model::{Input, TreeModel};
+use crate::engine::input_lengths::uneven_columns;
+use crate::engine::output_kind::OutputKind;
+use crate::engine::run_error::RunError;
+use crate::engine::run_stop::RunStop;
+use crate::engine::session::RunOutput;
+use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::engine::tensor::input_rules::InputRules;
+use crate::message_tensors;
+
+/// Call `fill` first, then `run`.
+#[derive(Clone)]
+pub(in crate::engine) struct TreeSession {
+    model: Arc<TreeModel>,
+    threads: usize,
+    requests: Vec<Arc<CheckedRequest>>,
+}
+
+impl TreeSession {
+    pub(in crate::engine) fn new(model: TreeModel, threads: usize) -> Self {
+        Self { model: Arc::new(model), threads, requests: Vec::new() }
+    }
+
+    /// Names the engine for `describe`.
+    pub(in crate::engine) fn engine_name(&self) -> String {
+        format!("trees ({})", self.model.scorer.instruction_set.name())
+    }
+
+    pub(in crate::engine) fn runs_on_one_thread(&self) -> bool {
+        self.threads <= 1
+    }
+
+    pub(in crate::engine) fn declared(&self) -> &Signature {
+        &self.model.declared
+    }
+
+    pub(in crate::engine) fn output_kinds(&self) -> &[OutputKind] {
+        &self.model.output_kinds
+    }
+
+    pub(in crate::engine) fn input_rules(&self) -> &InputRules {
+        &self.model.input_rules
+    }
+
+    pub(in crate::engine) fn correction(&self) -> Option<&str> {
+        self.model.correction
+    }
+
+    /// Made-up rows would not do for a model that refuses unknown categories.
+    pub(in crate::engine) fn sample(&self) -> Option<CheckedRequest> {
+        let input =
+            |place: usize| (self.model.sample.inputs[place].shape.clone(), self.input_of(&self.model.sample, place));
+        let inputs = (0..self.model.declared.inputs.len()).map(input);
+        self.model.categories.iter().any(Option::is_some).then(|| request(inputs.collect()))
+    }
+
+    pub(in crate::engine) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
+        requests.clone_into(&mut self.requests);
+    }
+
+    pub(in crate::engine) fn fill_with_samples(&mut self, rows: usize) {
+        self.requests = vec![Arc::clone(&self.model.sample); rows];
+    }
+
+    pub(in crate::engine) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        let output = self.run_filled(stop);
+        self.requests.clear();
+        output
+    }
+
+    fn run_filled(&self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        let specs = &self.model.declared.inputs;
+        if let Some(reason) = self.requests.iter().find_map(|request| uneven_columns(specs, request)) {
+            return Err(RunError::WrongInput(reason));
+        }
+        let began = Instant::now();
+        let rows = self.requests.iter().map(|request| request.inputs[0].elements / self.model.width(0)).sum();
+        let inputs: Vec<Input> = (0..specs.len()).map(|place| self.joined_input(place)).collect();
+        let columns = self.model.predict(&inputs, rows, self.threads, stop)?;
+        Ok(RunOutput { columns, began, ended: Instant::now() })
+    }
+
+    /// Requests share a run only if they agree in the types of their contents.
+    fn joined_input(&self, place: usize) -> Input {
+        let has_floats = self.requests.first().is_some_and(|first| first.inputs[place].has_floats());
+        let data_type = if has_floats { DataType::Fp64 } else { self.model.declared.inputs[place].data_type };
+        let raw = match &self.requests[..] {
+            [alone] => self.input_of(alone, place),
+            several => several
+                .iter()
+                .map(|request| self.input_of(request, place))
+                .collect::<Vec<_>>()
+                .concat()
+                .into(),
+        };
+        Input { data_type, raw }
+    }
+
+    fn input_of(&self, request: &CheckedRequest, place: usize) -> Bytes {
+        match &request.inputs[place].data {
+            InputData::Raw(raw) | InputData::Floats(raw) => raw.clone(),
+            InputData::Typed(contents) => {
+                message_tensors::encode(self.model.declared.inputs[place].data_type, contents)
+                    .unwrap_or_default()
+            }
+            InputData::Absent => Bytes::new(),
+        }
+    }
+}
+
+/// Makes a request from the shape and the raw contents of each input.
+pub(super) fn request(inputs: Vec<(Vec<i64>, Bytes)>) -> CheckedRequest {
+    let rows = inputs.first().map_or(0, |(shape, _)| shape[0] as usize);
+    let input = |(shape, raw): (Vec<i64>, Bytes)| CheckedInput {
+        elements: shape.iter().product::<i64>() as usize,
+        shape,
+        data: InputData::Raw(raw),
+    };
+    let inputs = inputs.into_iter().map(input).collect();
+    CheckedRequest { id: String::new(), inputs, rows, concatenable: true, raw: true, wanted: None }
+}

@@ -1,0 +1,170 @@
+"""The tree engine predicts what XGBoost, scikit-learn and ONNX Runtime predict."""
+
+import json
+import os
+import subprocess
+import unittest
+
+import numpy as np
+import onnxruntime
+import pandas as pd
+import xgboost
+from skl2onnx import to_onnx
+from sklearn import ensemble, pipeline, preprocessing, tree
+from tree_cases import CATEGORIES, NUMBERS, TARGETS, TreeEngineTest, probe_rows
+
+from node import BINARY, ROOT
+
+BOOSTERS = [
+    *[({"objective": f"reg:{loss}error"}, "number") for loss in ["squared", "absolute", "pseudohuber"]],
+    *[({"objective": name}, "positive") for name in ["count:poisson", "reg:gamma", "reg:tweedie", "survival:cox"]],
+    *[({"objective": f"binary:{name}"}, "binary") for name in ["logistic", "logitraw", "hinge"]],
+    *[({"objective": f"multi:{name}", "num_class": 3}, "classes") for name in ["softprob", "softmax"]],
+    ({"objective": "rank:ndcg"}, "classes"),
+    ({"objective": "reg:quantileerror", "quantile_alpha": [0.1, 0.9]}, "number"),
+    ({"multi_strategy": "multi_output_tree"}, "two numbers"),
+    ({"booster": "dart", "rate_drop": 0.3}, "number"),
+    ({"num_parallel_tree": 3, "subsample": 0.6, "objective": "reg:logistic"}, "binary"),
+    ({"tree_method": "exact", "gamma": 3.0}, "number"),
+    ({"max_depth": 30, "min_child_weight": 0, "lambda": 0, "max_bin": 1024}, "number"),
+]
+
+
+def xgboost_rows(booster, table):
+    learner = json.loads(booster.save_raw("json"))["learner"]["gradient_booster"]
+    trees = learner.get("gbtree", learner)["model"]["trees"]
+    splits = [zip(one["split_indices"], np.float32(one["split_conditions"]).tolist(), strict=True) for one in trees]
+    return probe_rows(table, [split for of_tree in splits for split in of_tree])
+
+
+def train(settings, table, target, trees=12):
+    matrix = xgboost.DMatrix(table, TARGETS[target], enable_categorical=True)
+    return xgboost.train({"nthread": 1, "verbosity": 0, **settings}, matrix, trees)
+
+
+class XgboostFiles(TreeEngineTest):
+    def saved(self, model, name="model.ubj"):
+        model.save_model(self.folder / name)
+        return self.folder / name
+
+    def refusal(self, *arguments):
+        done = subprocess.run(
+            [BINARY, "--server", self.node.server, *arguments], check=False, capture_output=True, text=True
+        )
+        self.assertNotEqual(done.returncode, 0, done.stdout)
+        return " ".join(done.stderr.split())
+
+    def test_every_objective_and_booster(self):
+        for number, (settings, target) in enumerate(BOOSTERS):
+            with self.subTest(settings):
+                booster = train(settings, NUMBERS.to_numpy(), target)
+                rows = xgboost_rows(booster, NUMBERS).to_numpy()
+                file = self.saved(booster, ["model.ubj", "model.json"][number % 2])
+                self.assert_serves(file, rows, {"output": booster.inplace_predict(rows)})
+
+    def test_classifiers_with_categories_stop_at_their_best_iteration(self):
+        for target, objective in [("binary", None), ("classes", None), ("classes", "multi:softmax")]:
+            with self.subTest(target=target, objective=objective):
+                settings = {"enable_categorical": True, "early_stopping_rounds": 3, "learning_rate": 0.9, "n_jobs": 1}
+                model = xgboost.XGBClassifier(objective=objective or "binary:logistic", **settings)
+                labels = TARGETS[target]
+                model.fit(CATEGORIES[:400], labels[:400], eval_set=[(CATEGORIES[400:], labels[400:])], verbose=False)
+                booster = model.get_booster()
+                self.assertLess(model.best_iteration + 1, booster.num_boosted_rounds())
+                rows = xgboost_rows(booster, CATEGORIES)
+                expected = {
+                    "output": booster.inplace_predict(rows, iteration_range=(0, model.best_iteration + 1)),
+                    "label": model.predict(rows).astype(int),
+                    "probabilities": model.predict_proba(rows),
+                }
+                served = self.assert_serves(self.saved(model), rows, expected)
+        unknown = CATEGORIES[:1].assign(plan=pd.Categorical(["z"]))
+        with self.assertRaisesRegex(AssertionError, "input 'plan' has a category that was not in the training data"):
+            self.predict(served, unknown)
+
+    def test_a_table_gets_the_same_columns_and_predictions_from_both_engines(self):
+        model = xgboost.XGBClassifier(n_estimators=9, enable_categorical=True, n_jobs=1).fit(
+            CATEGORIES, TARGETS["binary"]
+        )
+        CATEGORIES.to_csv(self.folder / "rows.csv", index=False)
+        scores = []
+        for flags, python in [([], "/bin/false"), (["--engine", "python"], "python3")]:
+            command = [BINARY, "run", self.saved(model), "--from", "rows.csv", "--to", "scores.parquet", *flags]
+            variables = {"STARLING_PYTHON": python, "STARLING_PYTHON_ENV": "PYTHONPATH"}
+            done = subprocess.run(
+                command, cwd=self.folder, env=os.environ | variables, check=False, capture_output=True, text=True
+            )
+            self.assertEqual(done.returncode, 0, done.stderr)
+            scores.append(pd.read_parquet(self.folder / "scores.parquet"))
+        pd.testing.assert_frame_equal(*scores, rtol=0, atol=1e-6)
+        np.testing.assert_array_equal(scores[0].label, model.predict(CATEGORIES))
+
+    def test_a_damaged_file_is_refused_with_the_cause(self):
+        file = self.saved(train({}, NUMBERS, "number"))
+        file.write_bytes(file.read_bytes()[:-999])
+        self.assertIn("the XGBoost model is damaged: the file is cut off", self.refusal("model", "push", "cut", file))
+
+    def test_a_model_that_needs_python_says_why(self):
+        linear = self.saved(train({"booster": "gblinear"}, NUMBERS, "number"))
+        reason = self.refusal("model", "push", "linear", linear)
+        self.assertIn("needs Python and not the tree engine, because its booster is gblinear", reason)
+        file = self.saved(train({}, NUMBERS, "number"))
+        reason = self.refusal("model", "push", "other", file, "--engine", "onnxruntime")
+        self.assertIn("engine is 'onnxruntime', and this model runs only in 'python'", reason)
+
+
+class OnnxGraphs(TreeEngineTest):
+    TRAINING = NUMBERS.fillna(0).to_numpy(np.float32)
+
+    def exported(self, model, target, **options):
+        labels = np.array(["no", "maybe", "yes"])[TARGETS["classes"]] if target == "names" else TARGETS[target]
+        graph = to_onnx(model.fit(self.TRAINING, labels), initial_types=None, X=self.TRAINING[:1], **options)
+        for place in [graph.graph.input[0], *graph.graph.node]:
+            if hasattr(place, "input"):
+                place.input[:] = ["input" if name == "X" else name for name in place.input]
+            else:
+                place.name = "input"
+        (self.folder / "model.onnx").write_bytes(graph.SerializeToString())
+        return self.folder / "model.onnx"
+
+    def test_ensembles_of_scikit_learn(self):
+        few = {"n_estimators": 10, "random_state": 1}
+        for model, target in [
+            (ensemble.RandomForestRegressor(**few), "number"),
+            (ensemble.RandomForestClassifier(**few), "binary"),
+            (ensemble.ExtraTreesClassifier(**few), "names"),
+            (ensemble.GradientBoostingClassifier(**few), "binary"),
+            (ensemble.GradientBoostingClassifier(**few), "classes"),
+            (ensemble.GradientBoostingRegressor(**few), "positive"),
+            (tree.DecisionTreeRegressor(max_depth=5), "number"),
+        ]:
+            with self.subTest(model=model, target=target):
+                file = self.exported(model, target)
+                trees = [one.tree_ for one in np.ravel(getattr(model, "estimators_", [model]))]
+                splits = [split for one in trees for split in zip(one.feature, one.threshold, strict=True)]
+                rows = probe_rows(NUMBERS, splits).to_numpy(np.float32)
+                session = onnxruntime.InferenceSession(file)
+                expected = {}
+                for output, values in zip(session.get_outputs(), session.run(None, {"input": rows}), strict=True):
+                    is_maps = isinstance(values, list)
+                    expected[output.name] = (
+                        np.array([[row[key] for key in sorted(row)] for row in values]) if is_maps else values
+                    )
+                served = self.assert_serves(file, rows, expected, tolerance=1e-5)
+                found = list(self.predict(served, self.TRAINING).values())[-1]
+                own = getattr(model, "predict_proba", model.predict)(self.TRAINING)
+                np.testing.assert_allclose(found.reshape(own.shape), own, rtol=1e-5, atol=1e-5)
+
+    def test_describe_says_which_engine_runs_and_why(self):
+        scaled = pipeline.make_pipeline(preprocessing.StandardScaler(), tree.DecisionTreeRegressor(max_depth=3))
+        boosted = ROOT / "models/trees/trees.onnx"
+        for file, flags, expected in [
+            (boosted, [], "v1: trees ("),
+            (boosted, ["--engine", "onnxruntime"], "because the version has engine: onnxruntime"),
+            (self.exported(scaled, "number"), [], "ONNX Runtime and not the tree engine, because its graph also has"),
+        ]:
+            self.assertIn(expected, " ".join(self.node.run("describe", "model", self.push(file, *flags)).split()))
+
+
+if __name__ == "__main__":
+    unittest.main()

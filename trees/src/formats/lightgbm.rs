@@ -1,0 +1,236 @@
+//! Reads a LightGBM model in its text format.
+
+use std::collections::HashMap;
+use std::str::FromStr;
+
+use serde_json::Value;
+
+use super::{Booster, CategoryValues, check_features, invalid, unsupported};
+use crate::ensemble::NEAR_ZERO;
+use crate::{Categories, Ensemble, Link, Next, Score, Split, Test, TreeError, Weight};
+
+const VERSIONS: [&str; 3] = ["v2", "v3", "v4"];
+/// Most words in the category sets of all splits together.
+const CATEGORY_WORDS_MAX: usize = 1 << 24;
+
+/// Bits of `decision_type`.
+const IS_CATEGORICAL: u8 = 1;
+const MISSING_GOES_LEFT: u8 = 2;
+const ZERO_IS_MISSING: u8 = 4;
+const NAN_IS_MISSING: u8 = 8;
+
+/// The lines `key=value` of the header or of one tree.
+struct Section<'a>(HashMap<&'a str, &'a str>);
+
+impl<'a> Section<'a> {
+    fn of(text: &'a str) -> Self {
+        Self(text.lines().map(|line| line.split_once('=').unwrap_or((line, ""))).collect())
+    }
+
+    fn text(&self, key: &str) -> &'a str {
+        self.0.get(key).copied().unwrap_or_default()
+    }
+
+    fn list<T: FromStr>(&self, key: &str) -> Result<Vec<T>, TreeError> {
+        let numbers = self.text(key).split_ascii_whitespace().map(str::parse);
+        numbers.collect::<Result<_, _>>().map_err(|_| invalid(format!("{key} has an invalid number")))
+    }
+
+    fn exactly<T: FromStr>(&self, key: &str, count: usize) -> Result<Vec<T>, TreeError> {
+        let list = self.list(key)?;
+        match list.len() {
+            found if found == count => Ok(list),
+            found => Err(invalid(format!("{key} has {found} numbers instead of {count}"))),
+        }
+    }
+
+    fn number(&self, key: &str) -> Result<usize, TreeError> {
+        Ok(self.exactly::<u32>(key, 1)?[0] as usize)
+    }
+}
+
+/// # Errors
+/// The file is damaged, or uses something that only LightGBM itself can run.
+pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
+    let text = str::from_utf8(bytes).map_err(|_| unsupported("its text is not UTF-8"))?;
+    let (model, trailer) = text.split_once("\nend of trees").ok_or_else(|| invalid("the file is cut off"))?;
+    if !trailer.contains("\nend of parameters") && trailer.contains("\nparameters:") {
+        return Err(invalid("the file is cut off"));
+    }
+    let mut sections = model.split("\nTree=").map(Section::of);
+    let header = sections.next().unwrap_or_else(|| Section::of(""));
+    if !VERSIONS.contains(&header.text("version")) {
+        return Err(unsupported("its format is newer than that of LightGBM 4"));
+    }
+    let feature_count = header.number("max_feature_idx")? + 1;
+    let names: Vec<String> = header.text("feature_names").split(' ').map(str::to_owned).collect();
+    check_features(feature_count, Some(&names))?;
+    let outputs = header.number("num_tree_per_iteration")?;
+    let trees = model.matches("\nTree=").count();
+    let stated = header.0.get("tree_sizes").map_or(trees, |sizes| sizes.split_ascii_whitespace().count());
+    if trees == 0 || stated != trees || !trees.is_multiple_of(outputs) {
+        return Err(invalid("the number of its trees is not the number that it states"));
+    }
+
+    let mut forest = Forest { feature_count, ..Forest::default() };
+    for (index, tree) in sections.enumerate() {
+        forest.add(&tree, index % outputs).map_err(|error| match error {
+            TreeError::Invalid(reason) => invalid(format!("in tree {index}, {reason}")),
+            unsupported @ TreeError::Unsupported(_) => unsupported,
+        })?;
+    }
+    let (link, mut factor) = link_of(header.text("objective"))?;
+    if header.0.contains_key("average_output") {
+        factor /= (trees / outputs) as f64;
+    }
+    let scores = (0..outputs).map(|sum| Score { base: 0.0, sum, factor }).collect();
+    let Forest { roots, splits, weights, .. } = forest;
+    Ok(Booster {
+        ensemble: Ensemble::new(roots, splits, weights.len(), weights, scores, link)?,
+        feature_count,
+        feature_names: Some(names).filter(|names| names[0] != "Column_0"),
+        categories: categories(trailer, header.text("feature_infos"))?,
+        predicts_best_class: false,
+        is_classifier: false,
+        stops_early: false,
+    })
+}
+
+/// Returns the link of an objective such as `binary sigmoid:1`, and the factor of the raw scores.
+fn link_of(objective: &str) -> Result<(Link, f64), TreeError> {
+    let words: Vec<&str> = objective.split_ascii_whitespace().collect();
+    let sigmoid = words.iter().find_map(|word| word.strip_prefix("sigmoid:")?.parse().ok());
+    Ok(match words.first().copied().unwrap_or("custom") {
+        "regression" | "regression_l1" | "huber" | "fair" | "quantile" | "mape"
+            if words.contains(&"sqrt") =>
+        {
+            (Link::SignedSquare, 1.0)
+        }
+        "regression" | "regression_l1" | "huber" | "fair" | "quantile" | "mape" | "lambdarank"
+        | "rank_xendcg" | "custom" => (Link::Identity, 1.0),
+        "poisson" | "gamma" | "tweedie" => (Link::Exp, 1.0),
+        "binary" | "multiclassova" => {
+            (Link::Logistic, sigmoid.ok_or_else(|| invalid("its objective has no sigmoid"))?)
+        }
+        "cross_entropy" => (Link::Logistic, 1.0),
+        "cross_entropy_lambda" => (Link::Softplus, 1.0),
+        "multiclass" => (Link::Softmax, 1.0),
+        other => return Err(unsupported(format!("its objective is {other}"))),
+    })
+}
+
+/// Pairs the lists of `pandas_categorical` with the features that the parameters name as categorical.
+fn categories(trailer: &str, feature_infos: &str) -> Result<Vec<(usize, CategoryValues)>, TreeError> {
+    let line = |start: &str| trailer.lines().rev().find_map(|line| line.strip_prefix(start));
+    let lists = line("pandas_categorical:").map_or(Ok(None), serde_json::from_str::<Option<Vec<Vec<Value>>>>);
+    let lists = lists.map_err(|_| unsupported("its pandas categories are not JSON"))?.unwrap_or_default();
+    if lists.is_empty() {
+        return Ok(Vec::new());
+    }
+    let features = line("[categorical_feature: ").unwrap_or_default().trim_end_matches(']').split(',');
+    let features: Vec<usize> = features.map_while(|feature| feature.parse().ok()).collect();
+    // The parameter leaves ordered categories out, and may name columns of plain integers. The codes that a feature
+    // had in training, such as `-1:0:2:1`, must therefore fit its list.
+    let infos: Vec<&str> = feature_infos.split(' ').collect();
+    let has_codes_of = |(feature, list): (&usize, &Vec<Value>)| {
+        let is_code = |code: &str| code.parse::<i64>().is_ok_and(|code| code < list.len() as i64);
+        infos.get(*feature).is_some_and(|info| *info == "none" || info.split(':').all(is_code))
+    };
+    if features.len() != lists.len()
+        || !features.is_sorted()
+        || !features.iter().zip(&lists).all(has_codes_of)
+    {
+        return Err(unsupported("it does not say which features its pandas categories belong to"));
+    }
+    let values = |list: &Vec<Value>| {
+        let strings = list.iter().map(|value| value.as_str().map(str::to_owned)).collect::<Option<_>>();
+        let integers = || list.iter().map(Value::as_i64).collect::<Option<_>>();
+        let values =
+            strings.map(CategoryValues::Strings).or_else(|| integers().map(CategoryValues::Integers));
+        values.ok_or_else(|| unsupported("its categories are neither strings nor integers"))
+    };
+    features.into_iter().zip(&lists).map(|(feature, list)| Ok((feature, values(list)?))).collect()
+}
+
+/// The trees that have been read so far. Each leaf has one weight.
+#[derive(Default)]
+struct Forest {
+    feature_count: usize,
+    roots: Vec<Next>,
+    splits: Vec<Split>,
+    weights: Vec<Weight>,
+    category_words: usize,
+}
+
+impl Forest {
+    fn add(&mut self, tree: &Section<'_>, sum: usize) -> Result<(), TreeError> {
+        if !["", "0"].contains(&tree.text("is_linear")) {
+            return Err(unsupported("its leaves are linear models (linear_tree)"));
+        }
+        let leaves = tree.number("num_leaves")?;
+        let values: Vec<f64> = tree.exactly("leaf_value", leaves.max(1))?;
+        let count = values.len() - 1;
+        let (first_split, first_leaf) = (self.splits.len(), self.weights.len());
+        self.weights.extend((first_leaf..).zip(values).map(|(leaf, value)| Weight { leaf, sum, value }));
+        if count == 0 {
+            self.roots.push(Next::Leaf(first_leaf));
+            return Ok(());
+        }
+        self.roots.push(Next::Split(first_split));
+        let (features, kinds) =
+            (tree.exactly("split_feature", count)?, tree.exactly::<u8>("decision_type", count)?);
+        let (left, right) = (tree.exactly("left_child", count)?, tree.exactly("right_child", count)?);
+        let thresholds: Vec<f64> = tree.exactly("threshold", count)?;
+        let (boundaries, words): (Vec<usize>, Vec<u32>) =
+            (tree.list("cat_boundaries")?, tree.list("cat_threshold")?);
+        let mut has_parent = vec![false; count];
+        // A negative child is the complement of a leaf's index.
+        let mut next = |child: i32| match usize::try_from(child) {
+            Err(_) if !child as usize <= count => Ok(Next::Leaf(first_leaf + !child as usize)),
+            Ok(split) if split < count => match std::mem::replace(&mut has_parent[split], true) || split == 0
+            {
+                true => Err(invalid("there is a cycle, or a node with two parents")),
+                false => Ok(Next::Split(first_split + split)),
+            },
+            _ => Err(invalid("a branch leads to no node")),
+        };
+        for (index, (column, threshold)) in features.into_iter().zip(thresholds).enumerate() {
+            if column >= self.feature_count {
+                return Err(invalid(format!("a split tests feature {column} of {}", self.feature_count)));
+            }
+            let (test, missing_passes) = if kinds[index] & IS_CATEGORICAL == 0 {
+                numeric_test(kinds[index], threshold)
+            } else {
+                // The threshold is the index of the split's set of categories.
+                let ends = boundaries.get(threshold as usize..).and_then(<[usize]>::first_chunk::<2>);
+                let bits = ends.and_then(|[start, end]| words.get(*start..*end));
+                let bits = bits.ok_or_else(|| invalid("a categorical split has no categories"))?;
+                self.category_words += bits.len();
+                if self.category_words > CATEGORY_WORDS_MAX {
+                    return Err(unsupported("its categorical splits are too large"));
+                }
+                (Test::Category(Categories { bits: bits.to_vec(), truncates_negative: true }), false)
+            };
+            let (passed, failed) = (next(left[index])?, next(right[index])?);
+            self.splits.push(Split { test, column, missing_passes, passed, failed });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the test that rows on the left pass, and whether NaN passes it.
+fn numeric_test(kind: u8, threshold: f64) -> (Test, bool) {
+    // LightGBM reads numbers near zero as zero, so no threshold may separate them.
+    let limit = match threshold {
+        near if (0.0..NEAR_ZERO).contains(&near) => NEAR_ZERO,
+        near if (-NEAR_ZERO..0.0).contains(&near) => (-NEAR_ZERO).next_down(),
+        other => other,
+    };
+    let missing_goes_left = kind & MISSING_GOES_LEFT != 0;
+    match kind & (ZERO_IS_MISSING | NAN_IS_MISSING) {
+        ZERO_IS_MISSING => (Test::NonZeroAtMost(limit), missing_goes_left),
+        NAN_IS_MISSING => (Test::AtMost(limit), missing_goes_left),
+        // A feature that had no missing values in training reads NaN as zero.
+        _ => (Test::AtMost(limit), limit >= 0.0),
+    }
+}

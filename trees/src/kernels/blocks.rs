@@ -1,0 +1,188 @@
+//! The kernel for batches. It scores blocks of rows with one byte per row, in loops that the compiler vectorises.
+//!
+//! Each key is first replaced by its bin, the number of limits below it. A row's position in a tree is the leftmost
+//! leaf of the subtree that it has reached. All splits are visited in pre-order, and a row moves right if it stands at
+//! the split and its bin is above the split's. The cost grows with the number of splits, and not with the depth.
+
+use std::ops::Range;
+
+use super::flatten::{BLOCK_LEAVES_MAX, FlatTree, Leaves};
+use super::keys::{Column, Float, KeySource};
+
+pub(super) const BLOCK_ROWS: usize = 128;
+/// A bin is one byte. A source with more limits has several tables.
+const TABLE_LIMITS_MAX: usize = 255;
+/// Counting up to this many limits with vector instructions is faster than searching them.
+const COUNTED_LIMITS_MAX: usize = 15;
+/// Bins are stored with this bit flipped, because x86 compares only signed bytes.
+const SIGN: u8 = 0x80;
+
+/// One byte for each row.
+#[derive(Clone, Copy)]
+#[repr(align(64))]
+pub(super) struct Bytes([u8; BLOCK_ROWS]);
+
+/// Limits of one source, as a complete binary search tree whose node `i` has the children `2i` and `2i + 1`.
+#[derive(Debug)]
+struct BinTable<K> {
+    limits: Box<[K]>,
+    levels: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ByteSplit {
+    /// Twice the table, plus one for the copy in which missing values have the largest bin.
+    column: u32,
+    bin: i8,
+    position: u8,
+    /// The distance to the position of the right branch.
+    step: u8,
+}
+
+#[derive(Debug)]
+pub(super) struct Blocks<F: Float> {
+    /// For each source.
+    tables: Vec<Vec<BinTable<F::Key>>>,
+    trees: Vec<Box<[ByteSplit]>>,
+}
+
+impl<F: Float> Blocks<F> {
+    /// Returns `None` if a tree has more leaves than a byte can number.
+    pub(super) fn new(trees: &[FlatTree<F::Key>], sources: usize) -> Option<Self> {
+        if trees.iter().any(|tree| tree.splits.len() >= BLOCK_LEAVES_MAX) {
+            return None;
+        }
+        let mut limits = vec![Vec::new(); sources];
+        for split in trees.iter().flat_map(|tree| &tree.splits) {
+            limits[split.source].push(split.limit);
+        }
+        let (mut tables, mut first_tables, mut count) = (Vec::new(), Vec::new(), 0);
+        for limits in &mut limits {
+            limits.sort_unstable();
+            limits.dedup();
+            first_tables.push(count);
+            count += limits.len().div_ceil(TABLE_LIMITS_MAX);
+            tables.push(
+                limits.chunks(TABLE_LIMITS_MAX).map(|limits| BinTable::new(limits, F::KEY_MAX)).collect(),
+            );
+        }
+        let byte_splits = |tree: &FlatTree<F::Key>| {
+            let splits = tree.splits.iter().map(|split| {
+                let rank = limits[split.source].partition_point(|limit| *limit < split.limit);
+                let table = first_tables[split.source] + rank / TABLE_LIMITS_MAX;
+                ByteSplit {
+                    column: 2 * table as u32 + u32::from(split.missing_goes_right),
+                    bin: ((rank % TABLE_LIMITS_MAX) as u8 ^ SIGN).cast_signed(),
+                    position: split.first_leaf as u8,
+                    step: (split.right_leaf - split.first_leaf) as u8,
+                }
+            });
+            splits.collect()
+        };
+        Some(Self { tables, trees: trees.iter().map(byte_splits).collect() })
+    }
+
+    /// Returns the buffer that [`Self::add`] needs.
+    pub(super) fn bins(&self) -> Vec<Bytes> {
+        vec![Bytes([0; BLOCK_ROWS]); 2 * self.tables.iter().map(Vec::len).sum::<usize>()]
+    }
+
+    /// Adds the leaves of at most [`BLOCK_ROWS`] rows to `sums`. It is inlined into one function for each
+    /// instruction set.
+    #[inline(always)]
+    pub(super) fn add(
+        &self,
+        sources: &[KeySource],
+        leaves: &Leaves<F>,
+        columns: &[Column<'_>],
+        rows: Range<usize>,
+        bins: &mut [Bytes],
+        sums: &mut [[F; BLOCK_ROWS]],
+    ) {
+        let mut keys = [F::Key::default(); BLOCK_ROWS];
+        let mut pairs = bins.as_chunks_mut::<2>().0.iter_mut();
+        for (source, tables) in sources.iter().zip(&self.tables) {
+            source.read::<F>(columns, rows.start, &mut keys[..rows.len()]);
+            for (table, [Bytes(low), Bytes(high)]) in tables.iter().zip(&mut pairs) {
+                table.bin(&keys, low);
+                for row in 0..BLOCK_ROWS {
+                    // A missing value has the bin 0, and flipping all bits makes it the largest.
+                    high[row] = low[row] ^ u8::from(keys[row] == F::Key::default()).wrapping_neg();
+                }
+            }
+        }
+        for (splits, tables) in self.trees.iter().zip(&leaves.tables) {
+            let reached = leaves_reached(splits, bins);
+            for (sum, start) in tables {
+                let Some(values) = leaves.values[*start..].first_chunk::<BLOCK_LEAVES_MAX>() else {
+                    continue;
+                };
+                for (sum, leaf) in sums[*sum].iter_mut().zip(&reached) {
+                    *sum = *sum + values[usize::from(*leaf)];
+                }
+            }
+        }
+    }
+}
+
+#[inline(always)]
+fn leaves_reached(splits: &[ByteSplit], bins: &[Bytes]) -> [u8; BLOCK_ROWS] {
+    let mut positions = [0; BLOCK_ROWS];
+    for split in splits {
+        let Bytes(bins) = &bins[split.column as usize];
+        for row in 0..BLOCK_ROWS {
+            let goes_right = (positions[row] == split.position) & (bins[row].cast_signed() > split.bin);
+            positions[row] =
+                u8::wrapping_add(positions[row], split.step & 0_u8.wrapping_sub(u8::from(goes_right)));
+        }
+    }
+    positions
+}
+
+impl<K: Copy + Ord> BinTable<K> {
+    fn new(sorted: &[K], padding: K) -> Self {
+        let levels = sorted.len().ilog2() + 1;
+        let size = if sorted.len() <= COUNTED_LIMITS_MAX { 1 << levels } else { TABLE_LIMITS_MAX + 1 };
+        let mut limits = vec![padding; size];
+        for (node, limit) in limits.iter_mut().enumerate().take(1 << levels).skip(1) {
+            let level = node.ilog2();
+            let rank = ((2 * (node - (1 << level)) + 1) << (levels - level - 1)) - 1;
+            *limit = sorted.get(rank).copied().unwrap_or(padding);
+        }
+        Self { limits: limits.into(), levels }
+    }
+
+    #[inline(always)]
+    fn bin(&self, keys: &[K; BLOCK_ROWS], bins: &mut [u8; BLOCK_ROWS]) {
+        let Some(limits) = self.limits.first_chunk::<{ TABLE_LIMITS_MAX + 1 }>() else {
+            *bins = [SIGN; BLOCK_ROWS];
+            for limit in &self.limits[1..] {
+                for row in 0..BLOCK_ROWS {
+                    bins[row] = bins[row].wrapping_add(u8::from(*limit < keys[row]));
+                }
+            }
+            return;
+        };
+        self.search(limits, keys, bins);
+    }
+
+    /// Not inlined, because it is slower if the compiler tries to vectorise it with AVX2.
+    #[inline(never)]
+    fn search(
+        &self,
+        limits: &[K; TABLE_LIMITS_MAX + 1],
+        keys: &[K; BLOCK_ROWS],
+        bins: &mut [u8; BLOCK_ROWS],
+    ) {
+        const LANES: usize = 8;
+        for (keys, bins) in keys.as_chunks::<LANES>().0.iter().zip(bins.as_chunks_mut::<LANES>().0) {
+            let mut nodes = [1_usize; LANES];
+            for _ in 0..self.levels {
+                for (node, key) in nodes.iter_mut().zip(keys) {
+                    *node = node.wrapping_add(*node).wrapping_add(usize::from(limits[*node & 0xff] < *key));
+                }
+            }
+            *bins = nodes.map(|node| (node ^ (1 << self.levels)) as u8 ^ SIGN);
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Rewrites an ensemble into the form that both kernels start from: comparisons of keys, and numbered leaves.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::keys::{BELOW_ALL, Encoding, Float, KeySource};
+use crate::{Ensemble, Next, Split, Test, TreeError};
+
+/// Most leaf values of a model. A tree has one for each of its leaves and each sum that it adds to.
+const VALUES_MAX: usize = 1 << 26;
+/// A block reads this many values from the start of a tree's table, however few leaves the tree has.
+pub(super) const BLOCK_LEAVES_MAX: usize = 256;
+
+pub(super) struct FlatSplit<K> {
+    pub source: usize,
+    pub limit: K,
+    pub missing_goes_right: bool,
+    /// Number of the leftmost leaf below the split.
+    pub first_leaf: usize,
+    /// Number of the leftmost leaf below its right branch.
+    pub right_leaf: usize,
+    /// The left and the right branch, with indices that count within the tree.
+    pub branches: [Next; 2],
+}
+
+pub(super) struct FlatTree<K> {
+    /// In pre-order. Leaves are numbered from left to right.
+    pub splits: Vec<FlatSplit<K>>,
+    pub depth: usize,
+}
+
+/// The values of all leaves.
+#[derive(Debug)]
+pub(super) struct Leaves<F> {
+    pub values: Vec<F>,
+    /// For each tree: the sums that it adds to, each with the start of its values.
+    pub tables: Vec<Box<[(usize, usize)]>>,
+}
+
+pub(super) struct Flat<F: Float> {
+    pub sources: Vec<KeySource>,
+    pub trees: Vec<FlatTree<F::Key>>,
+    pub leaves: Leaves<F>,
+}
+
+pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<F>, TreeError> {
+    let mut sources = HashMap::new();
+    let mut trees = Vec::with_capacity(ensemble.roots.len());
+    let mut leaves = Leaves { values: Vec::new(), tables: Vec::new() };
+    for root in &ensemble.roots {
+        let mut tree = FlatTree::<F::Key> { splits: Vec::new(), depth: 0 };
+        let mut reached = Vec::new();
+        // Each entry has a node, its depth, and the split and side that lead to it.
+        let mut pending = vec![(*root, 0, None::<(usize, usize)>)];
+        while let Some((next, depth, parent)) = pending.pop() {
+            let (index, first_leaf) = (tree.splits.len(), reached.len());
+            if let Some((parent, side)) = parent {
+                let is_leaf = matches!(next, Next::Leaf(_));
+                tree.splits[parent].branches[side] =
+                    if is_leaf { Next::Leaf(first_leaf) } else { Next::Split(index) };
+                // The right branch comes last.
+                tree.splits[parent].right_leaf = first_leaf;
+            }
+            tree.depth = tree.depth.max(depth);
+            let split = match next {
+                Next::Split(split) => &ensemble.splits[split],
+                Next::Leaf(leaf) => {
+                    reached.push(leaf);
+                    continue;
+                }
+            };
+            let (encoding, limit, right_passes) = comparison::<F>(split);
+            let count = sources.len();
+            let source = *sources.entry(KeySource { feature: split.column, encoding }).or_insert(count);
+            let missing_goes_right = split.passes_value(f64::NAN) == right_passes;
+            let [left, right] =
+                if right_passes { [split.failed, split.passed] } else { [split.passed, split.failed] };
+            let branches = [left, right];
+            tree.splits.push(FlatSplit {
+                source,
+                limit,
+                missing_goes_right,
+                first_leaf,
+                right_leaf: 0,
+                branches,
+            });
+            pending.extend([(right, depth + 1, Some((index, 1))), (left, depth + 1, Some((index, 0)))]);
+        }
+        leaves.add_tree(ensemble, &reached)?;
+        trees.push(tree);
+    }
+    leaves.values.extend([F::default(); BLOCK_LEAVES_MAX]);
+    let sources: BTreeMap<usize, KeySource> =
+        sources.into_iter().map(|(source, index)| (index, source)).collect();
+    Ok(Flat { sources: sources.into_values().collect(), trees, leaves })
+}
+
+/// Returns how the feature is encoded, the limit, and whether the values above the limit are those that pass.
+fn comparison<F: Float>(split: &Split) -> (Encoding, F::Key, bool) {
+    let none = F::Key::from(BELOW_ALL);
+    let at_most = |limit: f64| if limit.is_nan() { none } else { F::key_at_most(limit) };
+    let below = |limit: f64| if limit == f64::NEG_INFINITY { none } else { at_most(limit.next_down()) };
+    let one_of = |numbers: &[f64]| Encoding::OneOf(numbers.iter().map(|number| number.to_bits()).collect());
+    match &split.test {
+        Test::AtMost(limit) => (Encoding::Number, at_most(*limit), false),
+        Test::Below(limit) => (Encoding::Number, below(*limit), false),
+        Test::AtLeast(limit) | Test::Above(limit) if limit.is_nan() => (Encoding::Number, none, false),
+        Test::AtLeast(limit) => (Encoding::Number, below(*limit), true),
+        Test::Above(limit) => (Encoding::Number, at_most(*limit), true),
+        Test::NonZeroAtMost(limit) => (Encoding::NonZero, at_most(*limit), false),
+        Test::NotEqual(number) => (one_of(&[*number]), none, false),
+        Test::OneOf(numbers) => (one_of(numbers), none, true),
+        Test::Category(set) => (Encoding::Category(set.clone()), none, true),
+    }
+}
+
+impl<F: Float> Leaves<F> {
+    fn add_tree(&mut self, ensemble: &Ensemble, leaves: &[usize]) -> Result<(), TreeError> {
+        let mut starts = BTreeMap::new();
+        for (number, leaf) in leaves.iter().enumerate() {
+            for weight in ensemble.weights(*leaf) {
+                let start = *starts.entry(weight.sum).or_insert(self.values.len());
+                if start + leaves.len() > VALUES_MAX {
+                    return Err(TreeError::Unsupported(format!(
+                        "its leaves have more than {VALUES_MAX} values"
+                    )));
+                }
+                self.values.resize(self.values.len().max(start + leaves.len()), F::default());
+                self.values[start + number] = self.values[start + number] + F::round(weight.value);
+            }
+        }
+        self.tables.push(starts.into_iter().collect());
+        Ok(())
+    }
+}

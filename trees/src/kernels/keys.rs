@@ -1,0 +1,136 @@
+//! Turns feature values into integer keys, so that every kind of split becomes one comparison: a row goes right if
+//! its key is above the split's limit. Keys have the order of the values, and a missing value has the key 0.
+
+use std::fmt::Debug;
+use std::ops::Add;
+
+use crate::Categories;
+use crate::ensemble::NEAR_ZERO;
+
+/// The values of one feature as little-endian bytes, which need no alignment.
+#[derive(Debug, Clone, Copy)]
+pub enum Column<'a> {
+    /// Row `i` has the element `i × stride`.
+    Single {
+        values: &'a [[u8; 4]],
+        stride: usize,
+    },
+    Double {
+        values: &'a [[u8; 8]],
+        stride: usize,
+    },
+}
+
+/// `f32` or `f64`.
+pub(super) trait Float: Copy + Default + Debug + Add<Output = Self> + Into<f64> {
+    type Key: Copy + Ord + Default + Debug + From<u8>;
+    /// The key of a missing value that goes right. No limit of a split reaches it.
+    const KEY_MAX: Self::Key;
+
+    fn round(value: f64) -> Self;
+    fn key(self) -> Self::Key;
+    /// Returns the key of the largest value that is at most `limit`.
+    fn key_at_most(limit: f64) -> Self::Key;
+}
+
+macro_rules! float {
+    ($float:ty, $key:ty, $signed:ty) => {
+        impl Float for $float {
+            type Key = $key;
+            const KEY_MAX: $key = <$key>::MAX;
+
+            #[inline(always)]
+            fn round(value: f64) -> Self {
+                value as Self
+            }
+
+            #[inline(always)]
+            fn key(self) -> $key {
+                // Adding zero turns -0 into 0. Negative numbers get all bits flipped, others only the sign.
+                let bits = (self + 0.0).to_bits();
+                let flipped = ((bits as $signed >> (<$key>::BITS - 1)) | <$signed>::MIN) as $key;
+                let is_number = bits << 1 <= Self::INFINITY.to_bits() << 1;
+                (bits ^ flipped) & <$key>::from(is_number).wrapping_neg()
+            }
+
+            fn key_at_most(limit: f64) -> $key {
+                let rounded = limit as Self;
+                if f64::from(rounded) > limit { rounded.next_down() } else { rounded }.key()
+            }
+        }
+    };
+}
+
+float!(f32, u32, i32);
+float!(f64, u64, i64);
+
+/// A limit that every value exceeds, and a missing value does not. It is also the key of a value outside a set.
+pub(super) const BELOW_ALL: u8 = 1;
+
+/// A column of keys, derived from one feature.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct KeySource {
+    pub feature: usize,
+    pub encoding: Encoding,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Encoding {
+    Number,
+    /// Zero counts as missing.
+    NonZero,
+    /// Members of the set are above [`BELOW_ALL`].
+    Category(Categories),
+    /// The same for a list of numbers, given by their bits.
+    OneOf(Vec<u64>),
+}
+
+impl KeySource {
+    /// Writes the keys of the rows from `first_row` on.
+    #[inline(always)]
+    pub(super) fn read<F: Float>(&self, columns: &[Column<'_>], first_row: usize, keys: &mut [F::Key]) {
+        let column = columns[self.feature];
+        let member = |value: f64, is_member: bool| {
+            F::Key::from(if value.is_nan() { 0 } else { BELOW_ALL + u8::from(is_member) })
+        };
+        match &self.encoding {
+            Encoding::Number => column.map(first_row, keys, F::key),
+            Encoding::NonZero => column.map(first_row, keys, |value: F| {
+                if value.into().abs() <= NEAR_ZERO { F::Key::default() } else { value.key() }
+            }),
+            Encoding::Category(set) => {
+                column.map(first_row, keys, |value: F| member(value.into(), set.contains(value.into())));
+            }
+            Encoding::OneOf(numbers) => column.map(first_row, keys, |value: F| {
+                member(value.into(), numbers.iter().any(|bits| f64::from_bits(*bits) == value.into()))
+            }),
+        }
+    }
+}
+
+impl Column<'_> {
+    #[inline(always)]
+    fn map<F: Float>(self, first_row: usize, keys: &mut [F::Key], key: impl Fn(F) -> F::Key) {
+        match self {
+            Self::Single { values, stride } => {
+                let key = |bytes| key(F::round(f64::from(f32::from_le_bytes(bytes))));
+                map_strided(&values[first_row * stride..], stride, keys, key);
+            }
+            Self::Double { values, stride } => {
+                let key = |bytes| key(F::round(f64::from_le_bytes(bytes)));
+                map_strided(&values[first_row * stride..], stride, keys, key);
+            }
+        }
+    }
+}
+
+#[inline(always)]
+fn map_strided<V: Copy, K>(values: &[V], stride: usize, keys: &mut [K], key: impl Fn(V) -> K) {
+    if stride == 1 {
+        // A loop of its own, so that it is vectorised.
+        let values = &values[..keys.len()];
+        keys.iter_mut().zip(values).for_each(|(slot, value)| *slot = key(*value));
+    } else {
+        keys.iter_mut().enumerate().for_each(|(row, slot)| *slot = key(values[row * stride]));
+    }
+}

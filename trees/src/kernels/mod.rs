@@ -1,0 +1,179 @@
+//! Compiles an ensemble for prediction, and chooses the kernel and the instruction set for each batch. Both kernels
+//! add a row's leaves in the order of the trees, so a score does not depend on the batch that it is in.
+
+mod blocks;
+mod flatten;
+mod keys;
+mod walk;
+
+use std::ops::Range;
+
+use blocks::{BLOCK_ROWS, Blocks, Bytes};
+use flatten::{Flat, Leaves, flatten};
+pub use keys::Column;
+use keys::{Float, KeySource};
+use walk::Walk;
+
+use crate::{Ensemble, Precision, Score, TreeError};
+
+const _: () = assert!(BLOCK_ROWS <= walk::ROWS_MAX);
+
+/// An instruction set that this processor has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InstructionSet(Level);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Level {
+    Baseline,
+    #[cfg(target_arch = "x86_64")]
+    Avx2,
+}
+
+impl InstructionSet {
+    /// Returns the instruction sets of this processor, from the slowest to the fastest.
+    pub fn available() -> Vec<Self> {
+        let levels = [
+            (Level::Baseline, true),
+            #[cfg(target_arch = "x86_64")]
+            (Level::Avx2, is_x86_feature_detected!("avx2")),
+        ];
+        levels.into_iter().filter(|(_, is_there)| *is_there).map(|(level, _)| Self(level)).collect()
+    }
+
+    pub fn name(self) -> &'static str {
+        match self.0 {
+            Level::Baseline => "baseline",
+            #[cfg(target_arch = "x86_64")]
+            Level::Avx2 => "AVX2",
+        }
+    }
+}
+
+/// A compiled ensemble, which several threads may use.
+#[derive(Debug)]
+pub struct Scorer {
+    kernels: ByPrecision,
+    pub instruction_set: InstructionSet,
+}
+
+#[derive(Debug)]
+enum ByPrecision {
+    Single(Kernels<f32>),
+    Double(Kernels<f64>),
+}
+
+#[derive(Debug)]
+struct Kernels<F: Float> {
+    sources: Vec<KeySource>,
+    leaves: Leaves<F>,
+    walk: Walk<F>,
+    blocks: Option<Blocks<F>>,
+    /// A block takes the same time however few rows it has, so fewer rows than these are walked.
+    block_rows_min: usize,
+    initial_sums: Vec<F>,
+    scores: Vec<Score>,
+}
+
+impl Scorer {
+    /// # Errors
+    /// The compiled trees would take too much memory.
+    pub fn new(ensemble: &Ensemble) -> Result<Self, TreeError> {
+        let kernels = match ensemble.precision {
+            Precision::Single => ByPrecision::Single(Kernels::new(ensemble)?),
+            Precision::Double => ByPrecision::Double(Kernels::new(ensemble)?),
+        };
+        let fastest = InstructionSet::available().pop().unwrap_or(InstructionSet(Level::Baseline));
+        Ok(Self { kernels, instruction_set: fastest })
+    }
+
+    /// Appends the raw scores of some rows to `scores`, row by row.
+    ///
+    /// # Panics
+    /// A column that the trees test is missing, or does not have these rows.
+    pub fn score(&self, columns: &[Column<'_>], rows: Range<usize>, scores: &mut Vec<f64>) {
+        match &self.kernels {
+            ByPrecision::Single(kernels) => kernels.score(self.instruction_set, columns, rows, scores),
+            ByPrecision::Double(kernels) => kernels.score(self.instruction_set, columns, rows, scores),
+        }
+    }
+}
+
+impl<F: Float> Kernels<F> {
+    fn new(ensemble: &Ensemble) -> Result<Self, TreeError> {
+        let Flat { sources, trees, leaves } = flatten::<F>(ensemble)?;
+        let splits: usize = trees.iter().map(|tree| tree.splits.len()).sum();
+        let levels: usize = trees.iter().map(|tree| tree.depth).sum();
+        Ok(Self {
+            walk: Walk::new(&trees),
+            blocks: Blocks::new(&trees, sources.len()),
+            block_rows_min: 8 + 2 * splits / levels.max(1),
+            initial_sums: ensemble.initial_sums.iter().map(|sum| F::round(*sum)).collect(),
+            scores: ensemble.scores.clone(),
+            sources,
+            leaves,
+        })
+    }
+
+    fn score(&self, set: InstructionSet, columns: &[Column<'_>], rows: Range<usize>, scores: &mut Vec<f64>) {
+        scores.reserve(rows.len() * self.scores.len());
+        let (mut bins, mut sums) = (Vec::new(), Vec::new());
+        for first in rows.clone().step_by(BLOCK_ROWS) {
+            let block = first..rows.end.min(first + BLOCK_ROWS);
+            let count = block.len();
+            let blocks = self.blocks.as_ref().filter(|_| count >= self.block_rows_min);
+            let stride = if blocks.is_some() { BLOCK_ROWS } else { count };
+            sums.clear();
+            sums.extend(self.initial_sums.iter().flat_map(|sum| std::iter::repeat_n(*sum, stride)));
+            match blocks {
+                Some(blocks) => {
+                    if bins.is_empty() {
+                        bins = blocks.bins();
+                    }
+                    self.add_block(set, blocks, columns, block, &mut bins, sums.as_chunks_mut().0);
+                }
+                None => self.walk.add(&self.sources, &self.leaves, columns, block, &mut sums),
+            }
+            for row in 0..count {
+                let sum = |score: &Score| sums[score.sum * stride + row].into();
+                scores.extend(
+                    self.scores.iter().map(|score| F::round(score.base + score.factor * sum(score)).into()),
+                );
+            }
+        }
+    }
+
+    #[cfg_attr(
+        target_arch = "x86_64",
+        expect(unsafe_code, reason = "calls code for a detected instruction set")
+    )]
+    fn add_block(
+        &self,
+        set: InstructionSet,
+        blocks: &Blocks<F>,
+        columns: &[Column<'_>],
+        rows: Range<usize>,
+        bins: &mut [Bytes],
+        sums: &mut [[F; BLOCK_ROWS]],
+    ) {
+        match set.0 {
+            Level::Baseline => blocks.add(&self.sources, &self.leaves, columns, rows, bins, sums),
+            // SAFETY: only `InstructionSet::available` creates this level, after it has detected AVX2.
+            #[cfg(target_arch = "x86_64")]
+            Level::Avx2 => unsafe { self.add_block_with_avx2(blocks, columns, rows, bins, sums) },
+        }
+    }
+
+    /// There is no variant for AVX-512, with which the compiler chooses gather instructions that are slower.
+    #[cfg(target_arch = "x86_64")]
+    #[target_feature(enable = "avx2")]
+    fn add_block_with_avx2(
+        &self,
+        blocks: &Blocks<F>,
+        columns: &[Column<'_>],
+        rows: Range<usize>,
+        bins: &mut [Bytes],
+        sums: &mut [[F; BLOCK_ROWS]],
+    ) {
+        blocks.add(&self.sources, &self.leaves, columns, rows, bins, sums);
+    }
+}

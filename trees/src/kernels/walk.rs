@@ -1,0 +1,134 @@
+//! The kernel for few rows and for deep trees. It walks several trees or rows in step, with no branch that depends
+//! on the data.
+
+use std::ops::Range;
+
+use super::flatten::{FlatTree, Leaves};
+use super::keys::{Column, Float, KeySource};
+use crate::Next;
+
+/// Paths that are walked in step, so that their memory accesses overlap.
+const LANES: usize = 8;
+/// From this level on, a walk ends as soon as all lanes have reached a leaf.
+const SHALLOW_LEVELS: u32 = 8;
+/// Rows that pass through one tree before the next tree is loaded.
+pub(super) const ROWS_MAX: usize = 128;
+
+/// The children of a split are neighbours, so a step is `left + (key > limit)`. A leaf has the largest limit, and
+/// is its own left child.
+#[derive(Debug, Clone, Copy, Default)]
+struct Node<K> {
+    limit: K,
+    /// Twice the source, plus one for the copy in which missing values are the largest.
+    column: u32,
+    left: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct Walk<F: Float> {
+    nodes: Vec<Node<F::Key>>,
+    /// For each node that is a leaf, its number within its tree.
+    leaf_numbers: Vec<u32>,
+    /// The root and the depth of each tree.
+    roots: Vec<(u32, u32)>,
+}
+
+impl<F: Float> Walk<F> {
+    pub(super) fn new(trees: &[FlatTree<F::Key>]) -> Self {
+        let (mut nodes, mut leaf_numbers, mut roots) = (Vec::new(), Vec::new(), Vec::new());
+        for tree in trees {
+            let first = nodes.len();
+            roots.push((first as u32, tree.depth as u32));
+            // Breadth first, so that the top levels share cache lines.
+            let mut order = vec![if tree.splits.is_empty() { Next::Leaf(0) } else { Next::Split(0) }];
+            while let Some(next) = order.get(nodes.len() - first).copied() {
+                let (node, leaf) = match next {
+                    Next::Leaf(leaf) => {
+                        (Node { limit: F::KEY_MAX, column: 0, left: nodes.len() as u32 }, leaf)
+                    }
+                    Next::Split(split) => {
+                        let split = &tree.splits[split];
+                        let column = 2 * split.source as u32 + u32::from(split.missing_goes_right);
+                        let left = (first + order.len()) as u32;
+                        order.extend(split.branches);
+                        (Node { limit: split.limit, column, left }, 0)
+                    }
+                };
+                nodes.push(node);
+                leaf_numbers.push(leaf as u32);
+            }
+        }
+        Self { nodes, leaf_numbers, roots }
+    }
+
+    /// Adds the leaves of at most [`ROWS_MAX`] rows to `sums`, which has all rows of one sum after another.
+    pub(super) fn add(
+        &self,
+        sources: &[KeySource],
+        leaves: &Leaves<F>,
+        columns: &[Column<'_>],
+        rows: Range<usize>,
+        sums: &mut [F],
+    ) {
+        let keys = row_keys::<F>(sources, columns, rows.clone());
+        let (width, rows) = (2 * sources.len(), rows.len());
+        // The pairs of a tree and a row are taken in order, so that each row adds its leaves in the order of the trees.
+        let (mut tree, mut row) = (0, 0);
+        while tree < self.roots.len() {
+            let (mut at, mut first_keys, mut pairs) = ([0; LANES], [0; LANES], [(0, 0); LANES]);
+            let (mut used, mut depth) = (0, 0);
+            while used < LANES && tree < self.roots.len() {
+                let (root, levels) = self.roots[tree];
+                (at[used], first_keys[used], pairs[used]) = (root, row * width, (tree, row));
+                (used, depth) = (used + 1, levels.max(depth));
+                (tree, row) = if row + 1 == rows { (tree + 1, 0) } else { (tree, row + 1) };
+            }
+            let at = self.descend(at, &first_keys, &keys, depth);
+            for (node, (tree, row)) in at.into_iter().zip(pairs).take(used) {
+                let leaf = self.leaf_numbers[node as usize] as usize;
+                for (sum, start) in &leaves.tables[tree] {
+                    let sum = &mut sums[sum * rows + row];
+                    *sum = *sum + leaves.values[start + leaf];
+                }
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn descend(
+        &self,
+        mut at: [u32; LANES],
+        first_keys: &[usize; LANES],
+        keys: &[F::Key],
+        depth: u32,
+    ) -> [u32; LANES] {
+        for level in 0..depth {
+            let before = at;
+            for (at, first_key) in at.iter_mut().zip(first_keys) {
+                let node = &self.nodes[*at as usize];
+                *at = node
+                    .left
+                    .wrapping_add(u32::from(keys[first_key.wrapping_add(node.column as usize)] > node.limit));
+            }
+            if level >= SHALLOW_LEVELS && at == before {
+                break;
+            }
+        }
+        at
+    }
+}
+
+/// Returns the keys row by row, each twice: with a missing value as the smallest key and as the largest.
+fn row_keys<F: Float>(sources: &[KeySource], columns: &[Column<'_>], rows: Range<usize>) -> Vec<F::Key> {
+    let missing = F::Key::default();
+    let mut keys = vec![[missing; 2]; sources.len() * rows.len()];
+    let mut column = [missing; ROWS_MAX];
+    let column = &mut column[..rows.len()];
+    for (index, source) in sources.iter().enumerate() {
+        source.read::<F>(columns, rows.start, column);
+        for (row, key) in column.iter().enumerate() {
+            keys[row * sources.len() + index] = [*key, if *key == missing { F::KEY_MAX } else { *key }];
+        }
+    }
+    keys.into_flattened()
+}

@@ -1,0 +1,24 @@
+//! Scores gradient-boosted trees and random forests on the CPU.
+//!
+//! An [`Ensemble`] is the one representation of trees: [`formats`] reads it from the files of XGBoost and LightGBM,
+//! a [`Scorer`] compiles it for prediction, and SHAP values are computed from it. This crate does no I/O.
+
+mod ensemble;
+pub mod formats;
+mod kernels;
+mod link;
+
+pub use ensemble::{Categories, Ensemble, Next, Precision, Score, Split, Test, Weight};
+pub use kernels::{Column, InstructionSet, Scorer};
+pub use link::{Link, best_class};
+
+/// Reason why trees cannot be scored here.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TreeError {
+    /// The file is damaged, and no engine should load it.
+    #[error("{0}")]
+    Invalid(String),
+    /// The model may be sound, and its own library can run it.
+    #[error("{0}")]
+    Unsupported(String),
+}

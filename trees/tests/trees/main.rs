@@ -1,0 +1,7 @@
+//! The kernels against the plain evaluation, and the readers against damaged files. `tests/interop/test_trees.py`
+//! compares the whole engine with the libraries.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+mod damaged_files;
+mod random_forests;
