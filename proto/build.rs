@@ -61,6 +61,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .codec_path("crate::codec::BoundedCodec")
         // The command line shows these messages as JSON and YAML.
         .type_attribute(".starling.admin", "#[derive(serde::Serialize)]")
+        .field_attribute(".starling.admin.v1.Origin.fingerprint", "#[serde(skip)]")
         // `POST /v1/query` takes it as a word.
         .type_attribute(
             ".starling.admin.v1.AnswerFormat",

@@ -7,7 +7,7 @@ use object_store::path::Path as StorePath;
 use object_store::{ObjectMeta, ObjectStoreExt};
 
 use crate::RowsError;
-use crate::storage::{self, Bucket};
+use crate::storage::{self, ObjectBucket};
 
 /// A file in a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,9 +21,13 @@ pub struct Object {
 }
 
 /// Returns the file at an address, or all files below it in the order of their names. Fails if there are more than
-/// `files_max`.
-pub async fn list(address: &str, files_max: usize) -> Result<Vec<Object>, RowsError> {
-    let (bucket, path) = opened(address)?;
+/// `files_max`. `overrides` are variables such as `AWS_ENDPOINT_URL` that replace those of the environment.
+pub async fn list(
+    address: &str,
+    files_max: usize,
+    overrides: &[(String, String)],
+) -> Result<Vec<Object>, RowsError> {
+    let (bucket, path) = opened(address, overrides)?;
     let found = storage::list(&bucket, &path, files_max.saturating_add(1)).await;
     let found = found.map_err(|error| RowsError::storage(address, error))?;
     if found.len() > files_max {
@@ -41,13 +45,17 @@ pub async fn list(address: &str, files_max: usize) -> Result<Vec<Object>, RowsEr
 }
 
 /// Reads a part of the file at this address.
-pub async fn read(address: &str, range: Range<u64>) -> Result<Bytes, RowsError> {
-    let (bucket, path) = opened(address)?;
+pub async fn read(
+    address: &str,
+    range: Range<u64>,
+    overrides: &[(String, String)],
+) -> Result<Bytes, RowsError> {
+    let (bucket, path) = opened(address, overrides)?;
     bucket.store.get_range(&path, range).await.map_err(|error| RowsError::storage(address, error))
 }
 
-fn opened(address: &str) -> Result<(Bucket, StorePath), RowsError> {
-    let (bucket, path) = Bucket::of(address)?;
+fn opened(address: &str, overrides: &[(String, String)]) -> Result<(ObjectBucket, StorePath), RowsError> {
+    let (bucket, path) = ObjectBucket::with_overrides(address, overrides)?;
     let path = StorePath::parse(path.trim_end_matches('/'));
     Ok((bucket, path.map_err(|error| RowsError::file(address, error))?))
 }
@@ -61,21 +69,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_has_no_name_below_itself_and_a_folder_has_all_of_its_files() {
-        let (bucket, _) = Bucket::of("memory:///").unwrap();
+        let (bucket, _) = ObjectBucket::of("memory:///").unwrap();
         for (path, content) in
             [("models/a/model.onnx", "12"), ("models/a/golden/one.json", "{}"), ("models/ab", "3")]
         {
             bucket.store.put(&StorePath::from(path), PutPayload::from(content)).await.unwrap();
         }
         let names = async |address: &str| {
-            let found = list(address, 2).await.unwrap().into_iter();
+            let found = list(address, 2, &[]).await.unwrap().into_iter();
             found.map(|object| (object.name, object.size_bytes)).collect::<Vec<_>>()
         };
         let expected = [("golden/one.json".to_owned(), 2), ("model.onnx".to_owned(), 2)];
         assert_eq!(names("memory:///models/a").await, expected);
         assert_eq!(names("memory:///models/ab").await, [(String::new(), 1)]);
-        assert_eq!(&read("memory:///models/a/model.onnx", 1..2).await.unwrap()[..], b"2");
-        let refused = list("memory:///models", 2).await.unwrap_err().to_string();
+        assert_eq!(&read("memory:///models/a/model.onnx", 1..2, &[]).await.unwrap()[..], b"2");
+        let refused = list("memory:///models", 2, &[]).await.unwrap_err().to_string();
         assert_eq!(refused, "memory:///models: there are more than 2 files");
     }
 }

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use url::{Position, Url};
 
 use crate::RowsError;
-use crate::error::may_pass;
+use crate::error::is_transient;
 use crate::quarantine::beside;
 
 /// Bytes that are read from a bucket or written to it in one request.
@@ -55,32 +55,37 @@ fn require_allowed(path: &Path) -> Result<(), RowsError> {
     }
 }
 
-/// Whether the address is in a bucket.
 pub fn is_in_bucket(address: &str) -> bool {
     address.split_once("://").is_some_and(|(scheme, _)| SCHEMES.contains(&scheme))
 }
 
-/// Whether the address is in a database.
 pub fn is_in_database(address: &str) -> bool {
     crate::database::DatabaseAddress::parse(address).is_some()
 }
 
-/// A bucket, with the client for it.
 #[derive(Debug, Clone)]
-pub(crate) struct Bucket {
+pub(crate) struct ObjectBucket {
     /// Address of the bucket without a path.
     pub url: Url,
     pub store: Arc<dyn ObjectStore>,
 }
 
-impl Bucket {
+impl ObjectBucket {
     /// Splits an address into the bucket and the path in it.
     pub(crate) fn of(address: &str) -> Result<(Self, &str), RowsError> {
+        Self::with_overrides(address, &[])
+    }
+
+    /// Works like [`Self::of`], with variables that replace those of the environment.
+    pub(crate) fn with_overrides<'a>(
+        address: &'a str,
+        overrides: &[(String, String)],
+    ) -> Result<(Self, &'a str), RowsError> {
         let wrong = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
         let begin = address.find("://").map_or(0, |place| place + 3);
         let (name, path) = address[begin..].split_once('/').unwrap_or_else(|| (&address[begin..], ""));
         let url = Url::parse(&format!("{}{name}/", &address[..begin])).map_err(|error| wrong(&error))?;
-        let store = store(&url).map_err(|error| wrong(&error))?;
+        let store = cached_store(&url, overrides).map_err(|error| wrong(&error))?;
         Ok((Self { url, store }, path))
     }
 }
@@ -90,18 +95,26 @@ static STORES: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>> = Mutex::new(BTreeM
 
 /// The client for a bucket, with credentials and settings from environment variables.
 pub(crate) fn store(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
+    cached_store(url, &[])
+}
+
+fn cached_store(
+    url: &Url,
+    overrides: &[(String, String)],
+) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     let mut stores = STORES.lock().unwrap_or_else(PoisonError::into_inner);
-    let bucket = &url[..Position::BeforePath];
-    if let Some(store) = stores.get(bucket) {
+    let bucket = format!("{} {overrides:?}", &url[..Position::BeforePath]);
+    if let Some(store) = stores.get(&bucket) {
         return Ok(Arc::clone(store));
     }
     let is_meant = |(name, _): &(String, String)| VARIABLES.iter().any(|begin| name.starts_with(begin));
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
-    let options: Vec<_> = std::env::vars_os().filter_map(text).filter(is_meant).collect();
+    let options: Vec<_> =
+        std::env::vars_os().filter_map(text).filter(is_meant).chain(overrides.iter().cloned()).collect();
     let store = store_with(url, &options)?;
-    stores.insert(bucket.to_owned(), Arc::clone(&store));
+    stores.insert(bucket, Arc::clone(&store));
     Ok(store)
 }
 
@@ -145,12 +158,12 @@ fn retries() -> RetryConfig {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum StoredFile {
+pub(crate) enum FileHandle {
     Local(PathBuf),
-    Remote { bucket: Bucket, path: StorePath, size: u64 },
+    Remote { bucket: ObjectBucket, path: StorePath, size: u64 },
 }
 
-impl StoredFile {
+impl FileHandle {
     pub(crate) fn local(path: PathBuf) -> Result<Self, RowsError> {
         require_allowed(&path)?;
         Ok(Self::Local(path))
@@ -198,7 +211,7 @@ impl StoredFile {
     }
 
     /// Store and path where the engine finds the file.
-    pub(crate) fn in_store(&self) -> Result<(Bucket, StorePath), RowsError> {
+    pub(crate) fn in_store(&self) -> Result<(ObjectBucket, StorePath), RowsError> {
         match self {
             Self::Remote { bucket, path, .. } => Ok((bucket.clone(), path.clone())),
             Self::Local(path) => {
@@ -206,7 +219,7 @@ impl StoredFile {
                 let real = fs::canonicalize(path).map_err(|error| wrong(&error))?;
                 let url = Url::parse("file:///").map_err(|error| wrong(&error))?;
                 let path = StorePath::from_absolute_path(real).map_err(|error| wrong(&error))?;
-                Ok((Bucket { url, store: Arc::new(LocalFileSystem::new()) }, path))
+                Ok((ObjectBucket { url, store: Arc::new(LocalFileSystem::new()) }, path))
             }
         }
     }
@@ -220,7 +233,7 @@ impl StoredFile {
 }
 
 struct RemoteReader {
-    file: StoredFile,
+    file: FileHandle,
     offset: u64,
     chunk: Bytes,
 }
@@ -253,7 +266,7 @@ impl Folder {
         let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
         let name = address.trim_end_matches('/').to_owned();
         if is_in_bucket(address) {
-            let (bucket, path) = Bucket::of(address)?;
+            let (bucket, path) = ObjectBucket::of(address)?;
             let path = path.trim_end_matches('/');
             let url = bucket.url.join(&format!("{path}/")).map_err(|error| wrong(&error))?;
             let prefix = StorePath::parse(path).map_err(|error| wrong(&error))?;
@@ -282,10 +295,10 @@ impl Folder {
     }
 
     /// `None` if the folder is on this machine.
-    pub(crate) fn bucket(&self) -> Result<Option<Bucket>, RowsError> {
+    pub(crate) fn bucket(&self) -> Result<Option<ObjectBucket>, RowsError> {
         match self.local {
             Some(_) => Ok(None),
-            None => Bucket::of(self.url.as_str()).map(|(bucket, _)| Some(bucket)),
+            None => ObjectBucket::of(self.url.as_str()).map(|(bucket, _)| Some(bucket)),
         }
     }
 
@@ -295,7 +308,7 @@ impl Folder {
 
     /// A temporary file for the content of `name`. On a local disk it is beside its final path, so that a
     /// later run can remove it if the process is killed.
-    pub(crate) fn aside(&self, name: &str) -> Result<NamedTempFile, RowsError> {
+    pub(crate) fn temp_file(&self, name: &str) -> Result<NamedTempFile, RowsError> {
         let file = match &self.local {
             Some(folder) => {
                 let path = folder.join(name);
@@ -342,7 +355,7 @@ impl Folder {
 
     /// Creates the file unless it exists. If several processes try, the first one succeeds and the others
     /// leave its content.
-    pub(crate) async fn put_first(&self, name: &str, content: Vec<u8>) -> Result<(), RowsError> {
+    pub(crate) async fn put_if_absent(&self, name: &str, content: Vec<u8>) -> Result<(), RowsError> {
         let options = PutOptions::from(PutMode::Create);
         match self.store.put_opts(&path_of(name), content.into(), options).await {
             Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
@@ -434,7 +447,6 @@ impl Folder {
         File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| self.wrong("", &error))
     }
 
-    /// Removes a local folder if it is empty.
     pub(crate) fn remove_if_empty(&self) {
         if let Some(folder) = &self.local {
             let _ = fs::remove_dir(folder);
@@ -449,7 +461,7 @@ fn path_of(name: &str) -> StorePath {
 
 /// All files in a bucket below a path, but at most `files_max`, or the single file with exactly this name.
 pub(crate) async fn list(
-    bucket: &Bucket,
+    bucket: &ObjectBucket,
     path: &StorePath,
     files_max: usize,
 ) -> object_store::Result<Vec<ObjectMeta>> {
@@ -457,7 +469,7 @@ pub(crate) async fn list(
         match bucket.store.head(path).await {
             Ok(found) => return Ok(vec![found]),
             // Listing would take as long again, and fail too.
-            Err(error) if may_pass(&error) => return Err(error),
+            Err(error) if is_transient(&error) => return Err(error),
             Err(_) => {}
         }
     }

@@ -14,8 +14,10 @@ import mlflow
 import onnx
 
 import onnx_file
+from model_server import linear
 from node import BINARY, Node, eventually
 from stores import free_port
+from test_source_identity import AT_ONCE, apply, follow, labels, prediction
 
 
 class Server:
@@ -75,6 +77,41 @@ class RealMlflow(unittest.TestCase):
         versions = json.loads(node.run("get", "versions", "churn", "-o", "json"))
         found = [(version["label"], version["origin"]["source"], version["origin"]["run"]) for version in versions]
         self.assertEqual(found, [("mlflow-1", "mlflow:churn/1", runs[0]), ("mlflow-2", "mlflow:churn/2", runs[1])])
+
+    def test_a_model_that_is_registered_anew_is_not_taken_for_the_old_one(self):
+        self.serve()
+        node = Node()
+        self.addCleanup(node.stop)
+        client = mlflow.MlflowClient()
+
+        def register_anew(offset, location):
+            with mlflow.start_run() as run:
+                logged = mlflow.onnx.log_model(onnx.load_from_string(linear(offset)), name="model")
+            for old in client.search_registered_models():
+                client.delete_registered_model(old.name)
+            client.create_registered_model("risk")
+            source = location.format(run=run.info.run_id, logged=logged.model_uri)
+            owner = {"model_id": logged.model_id} if source == logged.model_uri else {"run_id": run.info.run_id}
+            version = client.create_model_version("risk", source, **owner).version
+            client.set_registered_model_alias("risk", "champion", version)
+
+        register_anew(1, "{logged}")
+        apply(node, "Template", "now", AT_ONCE)
+        follow(node, "risk", "models:/risk@champion")
+        eventually("the champion answers", lambda: prediction(node, "risk") == 1)
+        register_anew(2, "runs:/{run}/model")
+        eventually("the new version 1 answers", lambda: prediction(node, "risk") == 2)
+        first, second = labels(node, "risk")
+        self.assertEqual(first, "mlflow-1")
+        self.assertRegex(second, "^mlflow-1-[0-9a-f]{8}$")
+        self.assertRegex(node.run("model", "push", "risk", "mlflow:risk@champion"), f"{second} .* is mlflow:risk/1 already")
+
+        client.delete_registered_model_alias("risk", "champion")
+        eventually("status names the automation", lambda: "automation risk" in node.run("status"))
+        client.set_registered_model_alias("risk", "champion", "1")
+        follow(node, "risk", "models:/risk@champion", model="corrected")
+        eventually("the corrected automation runs", lambda: prediction(node, "corrected") == 2)
+        self.assertEqual(labels(node, "risk"), [first, second])
 
     def test_a_server_that_was_not_told_its_name_says_how_to_tell_it(self):
         self.serve("--allowed-hosts", "mlflow.example.com")

@@ -1,21 +1,51 @@
 //! Where the artefact of a version came from.
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::super::{FeatureLevel, Rejection};
 use crate::codec::{Decode, Encode};
 
 /// Feature level from which versions can have an origin.
 pub const ORIGINS_SINCE: FeatureLevel = FeatureLevel::new(11);
+/// Feature level from which nodes separate a fingerprint from the source. Older ones would show it as part of it.
+pub const FINGERPRINTS_SINCE: FeatureLevel = FeatureLevel::new(13);
+const FINGERPRINT_MARK: &str = "#fingerprint=";
 /// Longest text of an origin.
 const TEXT_BYTES_MAX: usize = 2 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Origin {
-    /// Place outside of the cluster, such as `mlflow:churn/2`.
+    /// Place outside of the cluster, such as `mlflow:churn/2`. It may end with a fingerprint, so that the stored form
+    /// is that of earlier releases. [`Self::address`] and [`Self::fingerprint`] return the two parts.
+    #[serde(serialize_with = "serialize_address")]
     pub source: String,
     /// Run that has trained the model, if the source knows it.
     pub run: Option<String>,
+}
+
+impl Origin {
+    /// An empty fingerprint is left out.
+    pub fn new(address: &str, run: Option<String>, fingerprint: &str) -> Self {
+        let mark = if fingerprint.is_empty() { "" } else { FINGERPRINT_MARK };
+        Self { source: format!("{address}{mark}{fingerprint}"), run }
+    }
+
+    pub fn address(&self) -> &str {
+        split(&self.source).0
+    }
+
+    /// Identifies the model at its source. It is empty for versions of earlier releases.
+    pub fn fingerprint(&self) -> &str {
+        split(&self.source).1
+    }
+}
+
+fn split(source: &str) -> (&str, &str) {
+    source.rsplit_once(FINGERPRINT_MARK).unwrap_or((source, ""))
+}
+
+fn serialize_address<S: Serializer>(source: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(split(source).0)
 }
 
 pub(super) fn require_small_origin(origin: &Origin) -> Result<(), Rejection> {

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
-use starling_control::sources::{Found, Source};
+use starling_control::sources::ModelSource;
+use starling_node::model_sources;
+use starling_node::version_settings::VersionSpec;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::Part;
 use starling_proto::admin::{
@@ -18,35 +20,37 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use super::after_push::{same_version, who_answers};
+use super::after_push::{same_version, traffic_hint};
 use super::artefact::LocalArtefact;
 use super::connection::{admin, new_request_id};
 use super::duration;
+use super::export_onnx::{self, ExportOnnxArgs};
 use super::golden::{self, GoldenArgs};
 use super::import_triton::{self, ImportTritonArgs};
 use super::interruption::unless_interrupted;
 use super::pull::{self, PullArgs};
-use super::text_settings::TextSettingsArgs;
-use super::version_settings::SettingsArgs;
+use super::push_from::{self, LocalCopy};
 use super::wait_ready::wait_until_ready;
-use super::{CliError, output, push_from};
+use super::{CliError, output};
 use crate::cli::connection::Channel;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_IN_FLIGHT: usize = 4;
 
 #[derive(Debug, Subcommand)]
-pub enum ModelCommand {
+pub enum ModelSubcommand {
     /// Upload a file or folder as a new version of a model
     Push(Box<PushArgs>),
     /// Download a version as it was pushed
     Pull(PullArgs),
     /// Send a request and print it with its response as a golden sample (smoke test) for --golden
     Golden(GoldenArgs),
+    /// Add an ONNX graph to the folder of a text model whose architecture needs one
+    ExportOnnx(ExportOnnxArgs),
     /// Push the ONNX models of a Triton model repository
     ImportTriton(ImportTritonArgs),
     /// Delete a model with all its versions, or one version of it
-    Delete(DeleteArgs),
+    Delete(DeleteModelArgs),
 }
 
 /// The file and how it is run.
@@ -67,31 +71,23 @@ Examples:
 pub struct PushArgs {
     /// Name of the model. It is created if it does not exist
     model: String,
-    /// The model file or folder. In a folder, golden/*.json are golden samples
+    /// The model file or folder, or a source as for --from. In a folder, golden/*.json are golden samples
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
     /// Fetch the model from MLflow, Hugging Face, object storage or a web server: mlflow:MODEL@ALIAS,
     /// hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…
-    #[arg(long, value_name = "SOURCE", conflicts_with = "file", value_parser = Source::parse)]
-    from: Option<Source>,
-    /// With --from: allow a Python model from Hugging Face or a web server to run its code on the nodes
-    #[arg(long, requires = "from")]
+    #[arg(long, value_name = "SOURCE", conflicts_with = "file")]
+    // Parsed later, because the error of clap would repeat an address with its password.
+    from: Option<String>,
+    /// Allow a Python model from Hugging Face or a web server to run its code on the nodes
+    #[arg(long)]
     trust_code: bool,
-    /// A golden sample: a JSON request with its expected response, run as a smoke test at every load. May be
-    /// repeated
-    #[arg(long, value_name = "FILE")]
-    golden: Vec<PathBuf>,
-    #[command(flatten)]
-    texts: TextSettingsArgs,
-    /// Example input rows as CSV or JSON, for a Python model that has no signature
-    #[arg(long, value_name = "FILE")]
-    sample: Option<PathBuf>,
     /// Name of the new version [default: v1, v2 and so on; with --from, a name from the source, such as
     /// mlflow-2]
     #[arg(long)]
     label: Option<String>,
     #[command(flatten)]
-    settings: SettingsArgs,
+    version: VersionSpec,
     /// Do not wait for the nodes to load the version
     #[arg(long)]
     no_wait: bool,
@@ -101,7 +97,7 @@ pub struct PushArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct DeleteArgs {
+pub struct DeleteModelArgs {
     /// Name of the model
     model: String,
     /// Delete only this version, by label or number. It must not be in the route
@@ -109,71 +105,69 @@ pub struct DeleteArgs {
     version: Option<String>,
 }
 
-pub async fn run(server: &str, command: ModelCommand) -> Result<(), CliError> {
+pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError> {
     match command {
-        ModelCommand::Push(args) => push(server, &args).await,
-        ModelCommand::Pull(args) => pull::run(server, args).await,
-        ModelCommand::Golden(args) => golden::run(server, args).await,
-        ModelCommand::ImportTriton(args) => import_triton::run(server, args).await,
-        ModelCommand::Delete(args) => delete(server, args).await,
+        ModelSubcommand::Push(args) => push(server, &args).await,
+        ModelSubcommand::Pull(args) => pull::run(server, args).await,
+        ModelSubcommand::Golden(args) => golden::run(server, args).await,
+        ModelSubcommand::ExportOnnx(args) => export_onnx::run(&args),
+        ModelSubcommand::ImportTriton(args) => import_triton::run(server, args).await,
+        ModelSubcommand::Delete(args) => delete(server, args).await,
     }
 }
 
 async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
-    match (&args.file, &args.from) {
-        (Some(file), _) => push_file(server, args, file, None).await,
-        (None, Some(source)) => {
-            // Dropping the work deletes the fetched files.
-            let left = "it may be pushed all the same: `starling get versions` shows it";
-            unless_interrupted(left, push_source(server, args, source)).await
-        }
-        (None, None) => Err(CliError::Local("name a file, or a source with --from".to_owned())),
-    }
+    let source = match (&args.file, &args.from) {
+        (Some(file), _) => match push_from::source_in(file)? {
+            Some(source) => source,
+            None => return push_file(server, args, &LocalCopy::at(file)).await,
+        },
+        (None, Some(source)) => ModelSource::parse(source)?,
+        (None, None) => return Err(CliError::Local("name a file, or a source with --from".to_owned())),
+    };
+    // Dropping the work deletes the fetched files.
+    let left = "it may be pushed all the same: `starling get versions` shows it";
+    unless_interrupted(left, Box::pin(push_source(server, args, &source))).await
 }
 
 /// Fetches nothing if the cluster has what the source points to.
-async fn push_source(server: &str, args: &PushArgs, source: &Source) -> Result<(), CliError> {
-    let found = push_from::newest(source).await?;
-    let settings = args.settings.settings().map_err(CliError::Local)?;
+async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Result<(), CliError> {
+    let resolved = push_from::resolve(source).await?;
+    let settings = args.version.checked_settings().map_err(CliError::Local)?;
     let mut client = admin(server).await?;
     let versions = versions(&mut client, &args.model).await?;
-    let is_named_so = args.label.as_ref().is_none_or(|label| *label == found.version_name);
-    let is_unchanged = args.golden.is_empty() && args.sample.is_none() && args.texts.are_absent();
-    let known = push_from::known(&versions, &found, &settings).filter(|_| is_named_so && is_unchanged);
-    if let Some(Version { ordinal, label, .. }) = known {
+    let existing = push_from::existing_version(&versions, &resolved, args.label.as_deref(), &settings);
+    if let Some(Version { ordinal, label, .. }) = existing.filter(|_| !args.version.adds_files()) {
         let model = &args.model;
-        output::print_done(&format!("{model} {label} (ordinal {ordinal}) is {} already", found.source))?;
+        output::print_done(&format!("{model} {label} (ordinal {ordinal}) is {} already", resolved.source))?;
         return wait_and_say(&mut client, args, label).await;
     }
-    let fetched = push_from::fetch(source, &found).await?;
-    push_from::require_trust(source, &fetched.path, args.trust_code)?;
-    let pushed = push_file(server, args, &fetched.path, Some(&found)).await;
-    pushed.map_err(|error| fetched.refused(&found, error))
+    let fetched = push_from::fetch(source, resolved, args.trust_code).await?;
+    push_file(server, args, &fetched).await.map_err(|error| fetched.name_source(error))
 }
 
-/// `found` is what the file was fetched from.
-async fn push_file(
-    server: &str,
-    args: &PushArgs,
-    file: &Path,
-    found: Option<&Found>,
-) -> Result<(), CliError> {
-    let read = LocalArtefact::with_sample(file, &args.golden, args.sample.as_deref());
-    let mut file = read.map_err(|error| match (error, found) {
-        // The user knows the source, and not where its files were put.
-        (CliError::Local(reason), Some(found)) => {
-            CliError::Local(reason.replace(&*file.to_string_lossy(), &found.source))
-        }
-        (error, _) => error,
-    })?;
-    let _text_settings = file.set(&args.texts)?;
-    file.origin = found.map(push_from::origin);
-    let settings = args.settings.settings().map_err(CliError::Local)?;
+async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(), CliError> {
+    let mut file = LocalArtefact::of_version(&local.path, &args.version, Path::new(""))?;
+    file.origin =
+        local.source.as_ref().map(|source| model_sources::origin(source, args.version.adds_files()));
+    let settings = args.version.checked_settings().map_err(CliError::Local)?;
     let mut client = admin(server).await?;
     let model = &args.model;
     let versions = versions(&mut client, model).await?;
     let same = same_version(&versions, &file, &settings).map(|version| version.label.clone());
-    let label = args.label.clone().or_else(|| Some(found?.version_name.clone())).unwrap_or_default();
+    let label = match (&args.label, &local.source) {
+        (None, Some(source)) => {
+            let label = push_from::label_for(&versions, source, &file.sha256, &settings);
+            if label != source.default_label {
+                let taken = &source.default_label;
+                output::remark(&format!(
+                    "{model} {taken} has other files or settings, so this version is {label}"
+                ));
+            }
+            label
+        }
+        (label, _) => label.clone().unwrap_or_default(),
+    };
     let answer = upload(&mut client, model, &label, settings, &file).await?;
     let PushVersionResponse { ordinal, label, sha256, changed, .. } = answer;
     if changed {
@@ -201,7 +195,7 @@ async fn wait_and_say(
     }
     wait_until_ready(client, model, label, args.timeout).await?;
     output::print_done(&format!("{model} {label} is ready"))?;
-    say_who_answers(client, model, label).await
+    print_traffic_hint(client, model, label).await
 }
 
 /// Returns no versions if the model does not exist yet.
@@ -215,30 +209,30 @@ async fn versions(client: &mut AdminClient<Channel>, model: &str) -> Result<Vec<
 }
 
 /// Called after an upload, because a ready version may still get no traffic.
-pub async fn say_who_answers(
+pub async fn print_traffic_hint(
     client: &mut AdminClient<Channel>,
     model: &str,
     label: &str,
 ) -> Result<(), CliError> {
     let request = ListRequest { model: model.to_owned(), stale: false };
     let models = client.list_models(request).await?.into_inner().models;
-    let said = models.iter().find(|known| known.name == model).and_then(|model| who_answers(model, label));
+    let said = models.iter().find(|known| known.name == model).and_then(|model| traffic_hint(model, label));
     said.map_or(Ok(()), |said| output::print_done(&said))
 }
 
 /// Deletes a model with all its versions, for `starling delete model`.
-pub async fn delete_whole(server: &str, model: String, dry_run: bool) -> Result<(), CliError> {
+pub async fn delete_model(server: &str, model: String, dry_run: bool) -> Result<(), CliError> {
     if !dry_run {
-        return delete(server, DeleteArgs { model, version: None }).await;
+        return delete(server, DeleteModelArgs { model, version: None }).await;
     }
     let request = ListRequest { model: model.clone(), stale: false };
     admin(server).await?.list_models(request).await?;
     output::print_done(&format!("{model} would be deleted"))
 }
 
-async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
+async fn delete(server: &str, args: DeleteModelArgs) -> Result<(), CliError> {
     let mut client = admin(server).await?;
-    let DeleteArgs { model, version } = args;
+    let DeleteModelArgs { model, version } = args;
     let request_id = new_request_id();
     let Some(version) = version else {
         client.delete_model(DeleteModelRequest { model: model.clone(), request_id }).await?;

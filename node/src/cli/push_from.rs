@@ -1,56 +1,110 @@
-//! `starling model push --from`: fetches a model from where it was trained or published, and pushes it under a name
-//! that says which one it is.
+//! Turns a source such as `mlflow:churn@champion` into local files for `starling model push` and `starling ci`, and
+//! finds out whether the cluster already has them.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use starling_control::sources::{Found, Source, SourceError};
-use starling_node::model_sources;
-use starling_proto::admin::{Origin, Version, VersionSettings};
+use starling_control::sources::{ModelSource, Poller, ResolvedSource, SourceError};
+use starling_node::{model_sources, version_settings};
+use starling_proto::admin::{Version, VersionSettings};
 use starling_serving::engine::bundle::ModelKind;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use super::{CliError, output, version_settings};
+use super::{CliError, output};
 
-/// A model on its way into the cluster. Dropping it deletes its files.
-pub struct Fetched {
-    /// File or folder.
+/// A model of several files in a bucket or on a web server must stay the same for this long.
+const QUIET: Duration = Duration::from_secs(5);
+
+/// A model on this machine. If it was fetched, dropping it deletes its files.
+pub struct LocalCopy {
+    /// A file or folder.
     pub path: PathBuf,
-    _folder: TempDir,
+    /// `None` if the model was here already.
+    pub source: Option<ResolvedSource>,
+    _folders: Vec<TempDir>,
 }
 
-impl Fetched {
-    /// Names the source in a refusal, because the temporary files are gone when the user reads it.
-    pub fn refused(&self, found: &Found, error: CliError) -> CliError {
+impl LocalCopy {
+    pub fn at(path: &Path) -> Self {
+        Self { path: path.to_owned(), source: None, _folders: Vec::new() }
+    }
+
+    /// Names the source in an error, because the temporary files are gone when the user reads it.
+    pub fn name_source(&self, error: CliError) -> CliError {
         match error {
             CliError::Local(reason) => {
-                CliError::Local(reason.replace(&self.path.display().to_string(), &found.source))
+                CliError::Local(reason.replace(&*self.path.to_string_lossy(), &self.to_string()))
             }
             other => other,
         }
     }
 }
 
-/// Asks what the source points to now.
-pub async fn newest(source: &Source) -> Result<Found, CliError> {
-    Ok(source.newest(&model_sources::access()?).await?)
+impl fmt::Display for LocalCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.source {
+            Some(resolved) => f.write_str(&resolved.source),
+            None => write!(f, "{}", self.path.display()),
+        }
+    }
 }
 
-pub async fn fetch(source: &Source, found: &Found) -> Result<Fetched, CliError> {
-    let folder = tempfile::tempdir();
-    let folder = folder.map_err(|error| {
-        CliError::Local(format!("the model cannot be stored in the temporary folder: {error}"))
-    })?;
-    output::remark(&format!("fetching {}", found.source));
-    let path = source.fetch(found, &model_sources::access()?, folder.path()).await?;
-    Ok(Fetched { path, _folder: folder })
+/// Returns the source that an argument names, or `None` if it names a file or folder.
+pub fn source_in(argument: &Path) -> Result<Option<ModelSource>, CliError> {
+    let text = argument.to_string_lossy();
+    let is_source =
+        text.contains("://") || ["mlflow:", "models:", "hf:"].iter().any(|form| text.starts_with(form));
+    // For the page of a model, the error about the missing file shows the right form.
+    let is_page = text.starts_with("https://huggingface.co/") && !text.contains("/resolve/");
+    Ok((is_source && !is_page && !argument.exists()).then(|| ModelSource::parse(&text)).transpose()?)
+}
+
+/// Fetches the model if the argument is a source, and not a file or folder.
+#[cfg(feature = "tables")]
+pub async fn local_model(argument: &Path, trust_code: bool) -> Result<LocalCopy, CliError> {
+    match source_in(argument)? {
+        Some(source) => fetch(&source, resolve(&source).await?, trust_code).await,
+        None => Ok(LocalCopy::at(argument)),
+    }
+}
+
+/// Asks what the source points to now.
+pub async fn resolve(source: &ModelSource) -> Result<ResolvedSource, CliError> {
+    let config = model_sources::config();
+    for warning in source.warnings(&config) {
+        output::remark(&format!("warning: {warning}"));
+    }
+    Ok(source.resolve(&config).await?)
+}
+
+/// Waits until the model has stopped changing, and downloads it.
+pub async fn fetch(
+    source: &ModelSource,
+    first: ResolvedSource,
+    trust_code: bool,
+) -> Result<LocalCopy, CliError> {
+    let temporary = || {
+        tempfile::tempdir().map_err(|error| {
+            CliError::Local(format!("the model cannot be stored in the temporary folder: {error}"))
+        })
+    };
+    let (config, folder, scratch) = (model_sources::config(), temporary()?, temporary()?);
+    output::remark(&format!("fetching {}", first.source));
+    let mut poller = Poller::default();
+    let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", QUIET))).await?;
+    let fetched = source.fetch(&resolved, &config, folder.path()).await?;
+    let path = model_sources::unpack_compressed(&fetched, scratch.path())?;
+    require_trust(source, &path, trust_code)?;
+    Ok(LocalCopy { path, source: Some(resolved), _folders: vec![folder, scratch] })
 }
 
 /// Refuses code from places where anybody publishes, unless the user trusts it.
-pub fn require_trust(source: &Source, model: &Path, is_trusted: bool) -> Result<(), CliError> {
-    let is_public = matches!(source, Source::HuggingFace(_) | Source::Web(_));
+fn require_trust(source: &ModelSource, model: &Path, is_trusted: bool) -> Result<(), CliError> {
+    let is_public = matches!(source, ModelSource::HuggingFace(_) | ModelSource::Web(_));
     // The kind of a packed model is not known yet.
-    let has_no_code = matches!(ModelKind::of(model), Ok(ModelKind::Onnx | ModelKind::Text));
+    let has_no_code = ModelKind::running(model, None, true).is_ok_and(|kind| kind != ModelKind::Python);
     if is_trusted || !is_public || has_no_code {
         return Ok(());
     }
@@ -58,19 +112,37 @@ pub fn require_trust(source: &Source, model: &Path, is_trusted: bool) -> Result<
     Err(CliError::Local(format!("{source} may have code of its own, {advice}")))
 }
 
-pub fn origin(found: &Found) -> Origin {
-    Origin { source: found.source.clone(), run: found.run.clone().unwrap_or_default() }
-}
-
-/// Returns the version that already has what was found, unless a push would load it again. Only the name that it has
-/// at the source says so, because the address of a bucket stays when its content changes.
-pub fn known<'a>(versions: &'a [Version], found: &Found, settings: &VersionSettings) -> Option<&'a Version> {
+/// Returns the version that was made from this model without additions, unless a push would load it again.
+pub fn existing_version<'a>(
+    versions: &'a [Version],
+    resolved: &ResolvedSource,
+    label: Option<&str>,
+    settings: &VersionSettings,
+) -> Option<&'a Version> {
+    let fingerprint = resolved.version_fingerprint(false);
     versions.iter().find(|version| {
-        version.label == found.version_name
-            && version.origin.as_ref().is_some_and(|origin| origin.source == found.source)
-            && version_settings::are_same(&version.settings.unwrap_or_default(), settings)
+        label.map_or_else(|| resolved.has_named(&version.label), |label| label == version.label)
+            && version.origin.as_ref().is_some_and(|origin| origin.fingerprint == fingerprint)
+            && has_settings(version, settings)
             && ["registered", "ready"].contains(&version.phase.as_str())
     })
+}
+
+/// Chooses the label for an artefact. The push replaces a version that could not be loaded.
+pub fn label_for(
+    versions: &[Version],
+    resolved: &ResolvedSource,
+    sha256: &str,
+    settings: &VersionSettings,
+) -> String {
+    let usable = versions.iter().filter(|version| version.phase != "failed");
+    let taken = usable
+        .map(|version| (version.label.as_str(), version.sha256 == sha256 && has_settings(version, settings)));
+    resolved.label_for(sha256, &taken.collect::<Vec<_>>())
+}
+
+fn has_settings(version: &Version, settings: &VersionSettings) -> bool {
+    version_settings::are_same(&version.settings.unwrap_or_default(), settings)
 }
 
 impl From<SourceError> for CliError {
@@ -79,7 +151,7 @@ impl From<SourceError> for CliError {
             SourceError::Setting(_) | SourceError::NotWritten(_) => return Self::Local(error.to_string()),
             SourceError::Missing(_) => Code::NotFound,
             SourceError::Refused(_) => Code::PermissionDenied,
-            SourceError::Away(_) => Code::Unavailable,
+            SourceError::Unavailable(_) | SourceError::RateLimited(..) => Code::Unavailable,
         };
         Self::Refused(Box::new(Status::new(code, error.to_string())))
     }

@@ -4,24 +4,28 @@ use std::time::SystemTime;
 
 use serde_json::json;
 
-use super::hook::PATH;
-use super::next::Declared;
-use super::run::KnownRun;
-use super::{Refused, Workflow};
-use crate::contacts::not_told::NotTold;
+use super::next::AutomationState;
+use super::run::RunRecord;
+use super::webhook::PATH;
+use super::{StepError, Workflow};
+use crate::contacts::delivery_error::DeliveryError;
+use crate::contacts::dispatcher::reading;
 use crate::contacts::post::Webhooks;
 use crate::contacts::target::below;
-use crate::contacts::teller::reading;
 use crate::contacts::{Webhook, github, signature};
 
-impl From<NotTold> for Refused {
-    fn from(error: NotTold) -> Self {
-        Self { may_pass: error.is_worth_another_try(), why: error.to_string() }
+impl From<DeliveryError> for StepError {
+    fn from(error: DeliveryError) -> Self {
+        Self { is_transient: error.is_retryable(), why: error.to_string(), retry_after: error.retry_after() }
     }
 }
 
 /// Makes the call of a run. Returns its result in words.
-pub(super) async fn call(posts: &Webhooks, one: &Declared, run: &KnownRun) -> Result<String, Refused> {
+pub(super) async fn call(
+    posts: &Webhooks,
+    one: &AutomationState,
+    run: &RunRecord,
+) -> Result<String, StepError> {
     let action = &one.automation.action;
     match (&action.github, &action.webhook) {
         (Some(workflow), _) => {
@@ -32,22 +36,27 @@ pub(super) async fn call(posts: &Webhooks, one: &Declared, run: &KnownRun) -> Re
             post(posts, webhook, one, run).await?;
             Ok("the webhook was called".to_owned())
         }
-        (None, None) => Err(Refused { why: "there is nothing to call".to_owned(), may_pass: false }),
+        (None, None) => Err(StepError::permanent("there is nothing to call")),
     }
 }
 
-async fn dispatch(posts: &Webhooks, workflow: &Workflow) -> Result<(), NotTold> {
+async fn dispatch(posts: &Webhooks, workflow: &Workflow) -> Result<(), DeliveryError> {
     let (api, token) = (github::api(workflow.url.as_ref()), workflow.token.clone());
     let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
     let path = format!("/repos/{}/actions/workflows/{}/dispatches", workflow.repository, workflow.workflow);
     let branch = workflow.branch.as_deref().unwrap_or("main");
     let body = json!({ "ref": branch, "inputs": workflow.inputs }).to_string();
-    let called = posts.post(&below(&api, &path), &github::headers(&token), body).await;
+    let called = posts.post_following_redirects(&below(&api, &path), &github::headers(&token), body).await;
     called.map_err(|error| error.without(&token))
 }
 
 /// The id of the message is that of the run, so the receiver can tell a repeat.
-async fn post(posts: &Webhooks, webhook: &Webhook, one: &Declared, run: &KnownRun) -> Result<(), NotTold> {
+async fn post(
+    posts: &Webhooks,
+    webhook: &Webhook,
+    one: &AutomationState,
+    run: &RunRecord,
+) -> Result<(), DeliveryError> {
     let Webhook { url, secret } = webhook.clone();
     let read = reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
     let (url, secret) = read.await?;

@@ -1,50 +1,84 @@
 //! The calls that an automation makes in its own name, as a person would by the admin API.
 
+use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::{ModelName, RolloutName, VersionLabel};
+use starling_domain::{ModelName, Ordinal, RolloutName};
 
-use crate::manifest::rollout::Wanted;
-use crate::sources::{Buckets, Found};
+use crate::manifest::rollout::VersionChoice;
+use crate::sources::{Buckets, ResolvedSource, SourceError};
 
 /// A version that is pushed.
 #[derive(Debug, Clone, Copy)]
 pub struct NewVersion<'a> {
     pub model: &'a ModelName,
-    pub label: &'a VersionLabel,
     /// The file or folder of the model.
     pub files: &'a Path,
-    /// Where it comes from.
-    pub found: &'a Found,
+    /// An empty folder for further files, which is deleted after the push.
+    pub scratch: &'a Path,
+    pub source: &'a ResolvedSource,
     /// Whether it may be code.
     pub code: bool,
+    /// Checks the files and chooses the label, but uploads nothing.
+    pub dry_run: bool,
 }
 
-/// Reason why a call was refused.
+/// The version that has the content of a [`NewVersion`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
+pub struct PushOutcome {
+    pub label: String,
+    /// `None` if a dry run has found that the cluster does not have the version.
+    pub ordinal: Option<Ordinal>,
+}
+
+/// The reason why a step of a run has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepError {
     pub why: String,
     /// Whether another try may succeed.
-    pub may_pass: bool,
+    pub is_transient: bool,
+    /// The time for which a server wants no further request.
+    pub retry_after: Option<Duration>,
+}
+
+impl StepError {
+    pub fn permanent(why: impl Display) -> Self {
+        Self { why: why.to_string(), is_transient: false, retry_after: None }
+    }
+
+    pub fn transient(why: impl Display) -> Self {
+        Self { is_transient: true, ..Self::permanent(why) }
+    }
+}
+
+impl From<SourceError> for StepError {
+    fn from(error: SourceError) -> Self {
+        Self { is_transient: error.is_transient(), retry_after: error.retry_after(), why: error.to_string() }
+    }
 }
 
 /// `by` is the name of the automation.
 pub trait Deploy: Send + Sync + 'static {
-    /// Pushes a version with the settings of the one that has most of the model's traffic. If the version is
-    /// there already, nothing changes.
-    fn push<'a>(&'a self, by: &'a str, version: NewVersion<'a>) -> BoxFuture<'a, Result<(), Refused>>;
+    /// Pushes a version with the settings and options of the one that has most of the model's traffic. It gets a
+    /// new label if other content has the source's label. If the version exists already, nothing changes.
+    fn push<'a>(
+        &'a self,
+        by: &'a str,
+        version: NewVersion<'a>,
+    ) -> BoxFuture<'a, Result<PushOutcome, StepError>>;
 
     /// Starts a rollout. If it goes on already, nothing changes. `again` starts one anew that has ended.
     fn start<'a>(
         &'a self,
         by: &'a str,
         name: &'a RolloutName,
-        plan: &'a RolloutSpec<Wanted>,
+        plan: &'a RolloutSpec<VersionChoice>,
         again: bool,
-    ) -> BoxFuture<'a, Result<(), Refused>>;
+    ) -> BoxFuture<'a, Result<(), StepError>>;
 
     /// Reads models in buckets; `None` if this build cannot.
     fn buckets(&self) -> Option<Arc<dyn Buckets>>;

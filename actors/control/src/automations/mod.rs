@@ -9,19 +9,20 @@
 //! The log keeps the runs ([`run`]). From a run, the models and the rollouts that there are follows its next step
 //! ([`next`]), so another leader goes on where the last one stopped. The leader takes the steps ([`controller`]).
 
-mod asked;
 mod call;
 mod controller;
 mod deploy;
-pub mod hook;
 mod next;
+pub(crate) mod notifications;
+mod polling;
 pub mod run;
 mod secrets;
+mod source_steps;
 mod status;
 mod template;
 #[cfg(test)]
 mod tests;
-pub(crate) mod told;
+pub mod webhook;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,14 +33,15 @@ use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, ModelName, ResourceName};
 
 pub use self::controller::AutomationController;
-pub use self::deploy::{Deploy, NewVersion, Refused};
+pub use self::deploy::{Deploy, NewVersion, PushOutcome, StepError};
+use self::secrets::VARIABLES;
 pub(crate) use self::template::Template;
 use crate::contacts::address::Address;
 use crate::contacts::{Webhook, github};
 use crate::duration::Lasting;
-use crate::nearest::did_you_mean;
 use crate::resources::{FieldError, Kind, Secret};
-use crate::sources::{Source, VARIABLES};
+use crate::sources::{ModelSource, has_credentials, without_secrets};
+use crate::suggestions::did_you_mean;
 
 /// Most contacts of an automation. Its rollouts tell the same contacts, and take no more.
 const CONTACTS_MAX: usize = 8;
@@ -49,6 +51,8 @@ const EVERY: Duration = Duration::from_mins(1);
 const EVERY_MIN: Duration = Duration::from_secs(1);
 /// Limit of GitHub.
 const INPUTS_MAX: usize = 25;
+/// The feature level of filters for webhooks, of further variables, and of the addresses that MLflow and the Hub write.
+const FILTERS_SINCE: FeatureLevel = FeatureLevel::new(13);
 
 /// Does by itself what a person would do next.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -59,11 +63,11 @@ pub struct Automation {
     /// The steps of a run.
     #[serde(rename = "do")]
     pub action: Action,
-    /// Names of contacts. They are told when a run fails, when the next one works, and how rollouts end.
+    /// Names of contacts. They are notified when a run fails, when the next one works, and how rollouts end.
     #[serde(default)]
     pub notify: Vec<String>,
     /// Addresses and credentials of the source, under the names of variables such as `MLFLOW_TRACKING_TOKEN`. All
-    /// others come from the environment of the node that leads.
+    /// others come from the environment of the leader, whose credentials go only to the addresses named there.
     #[serde(default)]
     pub secrets: BTreeMap<String, Secret>,
 }
@@ -83,7 +87,7 @@ pub struct Trigger {
     pub alert: Option<String>,
     /// A run starts with `POST /v1/automations/NAME`.
     #[serde(default)]
-    pub webhook: Option<Incoming>,
+    pub webhook: Option<WebhookTrigger>,
     /// How often the source is asked, and the shortest time between two runs: `1m` unless it is said.
     #[serde(default)]
     pub every: Option<Lasting>,
@@ -92,10 +96,19 @@ pub struct Trigger {
 /// Who may start a run by a webhook, besides those with a token of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Incoming {
-    /// The secret of a webhook of GitHub.
+pub struct WebhookTrigger {
+    /// The secret with which GitHub or MLflow signs its webhooks.
     #[serde(default)]
     pub secret: Option<Secret>,
+    /// Only these events of GitHub start a run, such as `push` or, with an action, `release.published`.
+    #[serde(default)]
+    pub events: Vec<String>,
+    /// Only events about the workflows with these names start a run.
+    #[serde(default)]
+    pub workflows: Vec<String>,
+    /// Only events about these branches start a run.
+    #[serde(default)]
+    pub branches: Vec<String>,
 }
 
 /// One of `push`, `github` and `webhook`. After a push there may be a rollout.
@@ -107,7 +120,7 @@ pub struct Action {
     pub push: Option<Push>,
     /// Rolls the version out as soon as it is ready.
     #[serde(default)]
-    pub rollout: Option<RolloutLike>,
+    pub rollout: Option<RolloutAction>,
     /// Starts a workflow of a repository on GitHub.
     #[serde(default)]
     pub github: Option<Workflow>,
@@ -120,7 +133,7 @@ pub struct Action {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as { model: churn }")]
 pub struct Push {
-    /// The model. Its new version gets the settings of the one that has most of the traffic.
+    /// The model. Its new version gets the settings and options of the one that has most of the traffic.
     pub model: String,
     /// The source, where `when` names none.
     #[serde(default)]
@@ -134,7 +147,7 @@ pub struct Push {
 /// The rollout of the version.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as { template: careful }")]
-pub struct RolloutLike {
+pub struct RolloutAction {
     /// The name of a Template.
     pub template: String,
 }
@@ -167,6 +180,11 @@ impl Automation {
         self.when.source().or_else(pushed)
     }
 
+    /// The source for messages. Earlier releases accepted signed addresses.
+    fn shown_source(&self) -> String {
+        without_secrets(&self.source().unwrap_or_default())
+    }
+
     fn every(&self) -> Duration {
         self.when.every.map_or(EVERY, |every| every.0)
     }
@@ -178,9 +196,9 @@ impl Trigger {
         registered.or_else(|| self.source.clone())
     }
 
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         let alert = || self.alert.as_ref().map(|alert| format!("alert {alert}"));
-        self.source().or_else(alert).unwrap_or_else(|| "webhook".to_owned())
+        self.source().as_deref().map(without_secrets).or_else(alert).unwrap_or_else(|| "webhook".to_owned())
     }
 
     fn check(&self) -> Result<(), FieldError> {
@@ -203,7 +221,7 @@ impl Trigger {
 }
 
 impl Action {
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         match (&self.push, &self.rollout, &self.github) {
             (Some(push), Some(rollout), _) => {
                 format!("push {}, rollout like {}", push.model, rollout.template)
@@ -288,7 +306,17 @@ impl Kind for Automation {
     }
 
     fn summary(&self) -> String {
-        format!("{}: {}", self.when.in_words(), self.action.in_words())
+        format!("{}: {}", self.when.describe(), self.action.describe())
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        let source = self.source().unwrap_or_default();
+        let has_new_form =
+            ["models:", "mlflow:models:/", "hf://"].iter().any(|form| source.starts_with(form))
+                || (source.starts_with("hf:") && (source.contains("@refs/") || source.contains('%')));
+        let has_filter = self.when.webhook.as_ref().is_some_and(WebhookTrigger::has_filter);
+        let has_new_variable = self.secrets.keys().any(|name| secrets::is_new(name));
+        if has_new_form || has_filter || has_new_variable { FILTERS_SINCE } else { Self::SINCE }
     }
 }
 
@@ -303,12 +331,11 @@ fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
 
 /// Refuses credentials too, because everybody can read the document.
 fn check_source(field: &str, source: &str) -> Result<(), FieldError> {
-    let authority = source.split_once("://").and_then(|(_, rest)| rest.split('/').next());
-    if authority.is_some_and(|authority| authority.contains('@')) {
+    if !source.starts_with("hf:") && has_credentials(source) {
         return Err(wrong(field, "has credentials in it, and everybody can read this document"));
     }
     if source.chars().count() > SOURCE_CHARACTERS_MAX {
         return Err(wrong(field, format!("has more than {SOURCE_CHARACTERS_MAX} characters")));
     }
-    Source::parse(source).map(drop).map_err(|error| wrong(field, error.to_string()))
+    ModelSource::parse(source).map(drop).map_err(|error| wrong(field, error.to_string()))
 }

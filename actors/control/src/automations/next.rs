@@ -1,43 +1,57 @@
-//! Decides which run begins, and what the next step of a run is, from the log alone. Pure.
+//! Decides which run begins, and what the next step of a run is, from the log alone.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde_json::Value;
+use starling_domain::identifiers::ROLLOUT_NAME_BYTES_MAX;
 use starling_domain::resources::DetailUpdate;
-use starling_domain::rollouts::{Ending, RolloutPhase};
+use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{
     LogIndex, ModelName, Ordinal, PartsPerMillion, Phase, Resource, ResourceKey, Rollout, RolloutName, State,
     Version, VersionLabel, VersionRef,
 };
 
-use super::run::{KnownRun, Run, Stage, Tell, begun, changed, runs_of};
-use super::{Automation, Push, Refused};
+use super::run::{
+    AutomationRun, PushedVersion, RunNotification, RunRecord, RunState, begin_run, runs_of, update_run,
+};
+use super::{Automation, Push, StepError};
 use crate::alerts::{self, Alert};
 use crate::contacts::message::shortened;
 use crate::duration::Lasting;
-use crate::jobs::again_after;
-use crate::jobs::run::{forget, in_words, run_name};
+use crate::jobs::retry_delay;
+use crate::jobs::run::{delete_detail, format_time, run_name};
 use crate::resources::Kind;
 use crate::resources::document::spec_of;
-use crate::rollout::plan::ending_in_words;
+use crate::rollout::plan::outcome_name;
+use crate::sources::identity::fingerprint;
 
 /// Number of tries for all steps of one run together.
 const TRIES_MAX: u32 = 5;
 /// Number of ended runs that the log keeps for each automation.
 const RUNS_KEPT: usize = 10;
 const WHY_CHARACTERS_MAX: usize = 600;
+/// The longest pause that a server can request. The quotas of GitHub are renewed every hour.
+pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
+/// The parts of a document that decide what a run does. A change of `every` or `notify` starts no run.
+const SPEC_PARTS: [&str; 4] = ["/spec/when/mlflow", "/spec/when/source", "/spec/do", "/spec/secrets"];
+/// The number of characters of a long automation's name that fit into a rollout's name beside a hash and any label.
+const SHORT_NAME_CHARACTERS: usize = 54;
+pub(super) const CHANGED: &str = "the automation was changed";
 
 /// An automation with its runs.
-pub(super) struct Declared {
+pub(super) struct AutomationState {
     pub resource: Arc<Resource>,
     pub automation: Automation,
     /// The oldest first.
-    pub runs: Vec<KnownRun>,
+    pub runs: Vec<RunRecord>,
+    /// The fingerprint of the parts of the document that decide what a run does.
+    pub spec: String,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Now {
+pub(super) struct StepTime {
     pub wall: Timestamp,
     pub log_micros: u64,
     /// Index of the state that is looked at.
@@ -45,44 +59,48 @@ pub(super) struct Now {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RunStep {
     /// Ask the source what it has.
-    Ask,
-    Push(VersionLabel),
+    Resolve,
+    /// Download the model, and push it unless the cluster has the same content.
+    Push,
     Start(RolloutName),
     /// Call GitHub or the webhook.
     Call,
     /// Something else has to happen first, as the text says.
     Wait(String),
-    End(Outcome),
+    End(RunOutcome),
 }
 
 /// Result of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Outcome {
-    pub stage: Stage,
+pub(super) struct RunOutcome {
+    pub stage: RunState,
     pub why: String,
     /// The rollout that has ended with the run.
     pub rollout: String,
     /// Whether the contacts have heard of a failure already.
-    pub is_told: bool,
+    pub is_reported: bool,
 }
 
-impl Outcome {
+impl RunOutcome {
     pub fn done(why: impl Into<String>) -> Self {
-        Self { stage: Stage::Done, why: why.into(), ..Self::default() }
+        Self { stage: RunState::Done, why: why.into(), ..Self::default() }
     }
 
     pub fn failed(why: impl Into<String>) -> Self {
-        Self { stage: Stage::Failed, why: why.into(), ..Self::default() }
+        Self { stage: RunState::Failed, why: why.into(), ..Self::default() }
     }
 }
 
-impl Declared {
+impl AutomationState {
     /// Returns `None` if a newer binary has written the document.
     pub fn of(resource: &Arc<Resource>) -> Option<Self> {
         let (automation, runs) = (spec_of(resource)?, runs_of(resource));
-        Some(Self { resource: Arc::clone(resource), automation, runs })
+        let document: Value = serde_json::from_str(&resource.document).ok()?;
+        let spec =
+            fingerprint(SPEC_PARTS.map(|part| document.pointer(part).unwrap_or(&Value::Null).to_string()));
+        Some(Self { resource: Arc::clone(resource), automation, runs, spec })
     }
 
     pub fn name(&self) -> &str {
@@ -90,82 +108,124 @@ impl Declared {
     }
 
     /// The run that goes on.
-    pub fn open(&self) -> Option<&KnownRun> {
+    pub fn open(&self) -> Option<&RunRecord> {
         self.runs.iter().find(|run| !run.is_over())
     }
 
     /// Runs before this one, the newest first.
-    pub fn before<'a>(&'a self, run: &'a KnownRun) -> impl Iterator<Item = &'a KnownRun> {
+    pub fn before<'a>(&'a self, run: &'a RunRecord) -> impl Iterator<Item = &'a RunRecord> {
         self.runs.iter().rev().filter(move |known| known.id < run.id)
     }
 
     /// Name of the rollout that this automation makes for a version.
-    fn rollout_of(&self, label: &VersionLabel) -> String {
-        format!("{}-{label}", self.name())
+    fn rollout_of(&self, label: &str) -> String {
+        let name = format!("{}-{label}", self.name());
+        if name.len() <= ROLLOUT_NAME_BYTES_MAX { name } else { format!("{}-{label}", self.short_name()) }
     }
+
+    fn short_name(&self) -> String {
+        let beginning: String = self.name().chars().take(SHORT_NAME_CHARACTERS).collect();
+        format!("{beginning}-{}", &fingerprint([self.name()])[..8])
+    }
+
+    /// Whether the automation was changed after this run had ended.
+    pub fn has_changed_since(&self, run: &AutomationRun) -> bool {
+        !run.spec.is_empty() && run.spec != self.spec
+    }
+}
+
+/// Notes the present automation in a last run that an earlier release has made, so that only later changes count.
+pub(super) fn adopt_last_run(one: &AutomationState) -> Option<DetailUpdate> {
+    let last = one.runs.last().filter(|last| last.is_over() && last.run.spec.is_empty())?;
+    let run = AutomationRun { spec: one.spec.clone(), notification: None, ..last.run.clone() };
+    Some(update_run(&one.resource, last, &run))
+}
+
+/// Repeats a failed run after the automation was corrected. An automation that polls a source does so at its next
+/// poll.
+pub(super) fn begin_for_correction(one: &AutomationState, now: StepTime) -> Option<DetailUpdate> {
+    let last = &one.runs.last().filter(|_| one.automation.when.source().is_none())?.run;
+    let run = AutomationRun {
+        cause: CHANGED.to_owned(),
+        after: now.index.get(),
+        path: last.path.clone(),
+        ..AutomationRun::default()
+    };
+    let is_corrected = last.state == RunState::Failed && one.has_changed_since(last);
+    is_corrected.then(|| begin_run(&one.resource, &one.runs, run, now.wall).1)
 }
 
 /// Begins a run if the alert of the automation fires anew. Alerts about its own rollouts do not count, because a
 /// rollout that fails would start the next one.
-pub(super) fn alerted(one: &Declared, state: &State, now: Now) -> Option<DetailUpdate> {
+pub(super) fn begin_for_alert(one: &AutomationState, state: &State, now: StepTime) -> Option<DetailUpdate> {
     let name = one.automation.when.alert.as_deref().filter(|_| one.open().is_none())?;
     let key = ResourceKey { kind: Alert::NAME.parse().ok()?, name: name.parse().ok()? };
-    let own = format!("rollout {}-", one.name());
-    let firing = alerts::firing(state.resources.get(&key)?).filter(|(about, _)| !about.starts_with(&own));
+    let own = [one.name().to_owned(), one.short_name()].map(|name| format!("rollout {name}-"));
+    let is_own = |about: &str| own.iter().any(|prefix| about.starts_with(prefix));
+    let firing = alerts::firing(state.resources.get(&key)?).filter(|(about, _)| !is_own(about));
     let (about, since) = firing.max_by_key(|(_, since)| *since)?;
     let answered = one.runs.iter().filter_map(|run| run.run.alert.parse::<Timestamp>().ok()).max();
     if answered.is_some_and(|answered| since <= answered) {
         return None;
     }
     let cause = format!("alert {name}: {about}");
-    let run = Run { cause, alert: since.to_string(), after: now.index.get(), ..Run::default() };
-    Some(begun(&one.resource, &one.runs, run, now.wall).1)
+    let run =
+        AutomationRun { cause, alert: since.to_string(), after: now.index.get(), ..AutomationRun::default() };
+    Some(begin_run(&one.resource, &one.runs, run, now.wall).1)
 }
 
 /// Returns the next step of a run that goes on.
-pub(super) fn step(one: &Declared, run: &KnownRun, state: &State, now: Now) -> Step {
+pub(super) fn step(one: &AutomationState, run: &RunRecord, state: &State, now: StepTime) -> RunStep {
     if let Some(why) = pause(one, run, now) {
-        return Step::Wait(why);
+        return RunStep::Wait(why);
     }
-    let Some(push) = &one.automation.action.push else { return Step::Call };
+    let Some(push) = &one.automation.action.push else { return RunStep::Call };
     if run.run.version.is_empty() {
-        return Step::Ask;
+        return RunStep::Resolve;
     }
     let label = match run.run.version.parse::<VersionLabel>() {
         Ok(label) => label,
-        Err(error) => return Step::End(Outcome::failed(error.to_string())),
+        Err(error) => return RunStep::End(RunOutcome::failed(error.to_string())),
     };
     let model = state.models.get(&push.model);
-    let Some(version) = model.and_then(|model| model.version(&VersionRef::Label(label.clone()))) else {
-        return Step::Push(label);
+    let version = model.and_then(|model| model.version(&VersionRef::Label(label.clone())));
+    // The label alone proves nothing, except in a run that an earlier release has begun.
+    let is_verified = |version: &&Arc<Version>| {
+        let pushed = PushedVersion { model: push.model.clone(), ordinal: version.ordinal.get() };
+        run.run.fingerprint.is_empty() || run.run.pushed == Some(pushed)
     };
+    let Some(version) = version.filter(is_verified) else { return RunStep::Push };
     let named = format!("{label} of {}", push.model);
     match &version.phase {
-        Phase::Registered => Step::Wait(format!("{named} is being loaded")),
-        Phase::Failed(reason) => Step::End(Outcome::failed(format!("{named} cannot be loaded: {reason}"))),
+        Phase::Registered => RunStep::Wait(format!("{named} is being loaded")),
+        Phase::Failed(reason) => {
+            RunStep::End(RunOutcome::failed(format!("{named} cannot be loaded: {reason}")))
+        }
         Phase::Ready | Phase::Retired if one.automation.action.rollout.is_none() => {
-            Step::End(Outcome::done(format!("{named} is ready")))
+            RunStep::End(RunOutcome::done(format!("{named} is ready")))
         }
         Phase::Ready | Phase::Retired => roll_out(one, run, push, version, state),
     }
 }
 
 /// Returns the reason why a run has to wait before its next step.
-fn pause(one: &Declared, run: &KnownRun, now: Now) -> Option<String> {
-    let passed = now.log_micros.saturating_sub(run.said_at);
-    if u128::from(passed) < again_after(run.run.tries).as_micros() {
+fn pause(one: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String> {
+    let passed = now.log_micros.saturating_sub(run.changed_at);
+    let requested = Duration::from_secs(run.run.retry_after_seconds.into());
+    if u128::from(passed) < retry_delay(run.run.tries).max(requested).as_micros() {
         return Some(format!("it will be tried again: {}", run.run.why));
     }
     let every = one.automation.every();
     let last = last_start(one, run, every)?;
-    let is_early = !run.run.again && now.wall.duration_since(last).unsigned_abs() < every;
+    let is_corrected = one.before(run).next().is_some_and(|before| one.has_changed_since(&before.run));
+    let is_early = !run.run.again && !is_corrected && now.wall.duration_since(last).unsigned_abs() < every;
     is_early.then(|| format!("the last run began less than {} ago", Lasting(every)))
 }
 
 /// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.
-fn last_start(one: &Declared, run: &KnownRun, every: Duration) -> Option<Timestamp> {
+fn last_start(one: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
     let mut last: Option<(Timestamp, Timestamp)> = None;
-    for Run { began, ended, again, .. } in
+    for AutomationRun { began, ended, again, .. } in
         one.runs.iter().filter(|known| known.id < run.id).map(|known| &known.run)
     {
         let (Ok(began), Ok(ended)) = (began.parse::<Timestamp>(), ended.parse::<Timestamp>()) else {
@@ -182,21 +242,40 @@ fn last_start(one: &Declared, run: &KnownRun, every: Duration) -> Option<Timesta
     last.map(|(start, _)| start)
 }
 
-fn roll_out(one: &Declared, run: &KnownRun, push: &Push, version: &Version, state: &State) -> Step {
-    let name = match one.rollout_of(&version.label).parse::<RolloutName>() {
+fn roll_out(
+    one: &AutomationState,
+    run: &RunRecord,
+    push: &Push,
+    version: &Version,
+    state: &State,
+) -> RunStep {
+    let name = match one.rollout_of(version.label.as_str()).parse::<RolloutName>() {
         Ok(name) => name,
-        Err(error) => return Step::End(Outcome::failed(error.to_string())),
+        Err(error) => return RunStep::End(RunOutcome::failed(error.to_string())),
     };
-    let known = state.rollouts.get(name.as_str());
+    let same_name = state.rollouts.get(name.as_str());
+    // The name may have been used for another model, or for a version that was deleted since.
+    let known = same_name.filter(|rollout| {
+        rollout.spec.model.as_str() == push.model && rollout.spec.candidate() == Some(&version.ordinal)
+    });
     let is_own = |rollout: &&Arc<Rollout>| rollout.started_at.get() > run.run.after || !rollout.is_over();
     if let Some(rollout) = known.filter(is_own) {
         return under_way(rollout);
     }
     if has_whole_route(state, &push.model, version.ordinal) {
-        return Step::End(Outcome::done(format!("{} answers all requests of {}", version.label, push.model)));
+        return RunStep::End(RunOutcome::done(format!(
+            "{} answers all requests of {}",
+            version.label, push.model
+        )));
     }
     // The state forgets old rollouts.
-    let has_ended = known.is_some() || one.before(run).any(|before| before.run.rollout == name.as_str());
+    let has_rolled_it_out = |before: &RunRecord| {
+        let is_same_model = before.run.pushed.as_ref().is_none_or(|pushed| pushed.model == push.model);
+        let is_same_content = ["", run.run.fingerprint.as_str()].contains(&before.run.fingerprint.as_str());
+        before.run.rollout == name.as_str()
+            && (before.run.pushed == run.run.pushed || is_same_model && is_same_content)
+    };
+    let has_ended = known.is_some() || one.before(run).any(has_rolled_it_out);
     // A rollout that was aborted while the run waited is not what the person wanted to start again.
     let is_wanted = run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after);
     if has_ended && !is_wanted {
@@ -204,29 +283,34 @@ fn roll_out(one: &Declared, run: &KnownRun, push: &Push, version: &Version, stat
             "rollout {name} has ended before, and is not started again by itself; `starling automation run {}` starts it",
             one.name()
         );
-        return Step::End(Outcome::failed(why));
+        return RunStep::End(RunOutcome::failed(why));
     }
     let owner = push.model.parse::<ModelName>().ok().and_then(|model| state.rollouts.owner_of(&model));
-    match owner {
-        Some(owner) => Step::Wait(format!("rollout {} has to end first", owner.name)),
-        None => Step::Start(name),
+    match owner
+        .map(|owner| &owner.name)
+        .or_else(|| same_name.filter(|other| !other.is_over()).map(|other| &other.name))
+    {
+        Some(owner) => RunStep::Wait(format!("rollout {owner} has to end first")),
+        None => RunStep::Start(name),
     }
 }
 
-fn under_way(rollout: &Rollout) -> Step {
+fn under_way(rollout: &Rollout) -> RunStep {
     let name = &rollout.name;
     match &rollout.phase {
-        RolloutPhase::Running => Step::Wait(format!("rollout {name} is under way")),
-        RolloutPhase::Paused { .. } => Step::Wait(format!("rollout {name} is paused")),
-        RolloutPhase::Held { why } => Step::Wait(format!("rollout {name} is held: {why}")),
+        RolloutPhase::Running => RunStep::Wait(format!("rollout {name} is under way")),
+        RolloutPhase::Paused { .. } => RunStep::Wait(format!("rollout {name} is paused")),
+        RolloutPhase::Held { why } => RunStep::Wait(format!("rollout {name} is held: {why}")),
         RolloutPhase::Finished { ending, why, .. } => {
             let stage = match ending {
-                Ending::Promoted | Ending::Completed => Stage::Done,
-                Ending::RolledBack | Ending::Aborted | Ending::Undone => Stage::Failed,
+                RolloutOutcome::Promoted | RolloutOutcome::Completed => RunState::Done,
+                RolloutOutcome::RolledBack | RolloutOutcome::Aborted | RolloutOutcome::Undone => {
+                    RunState::Failed
+                }
             };
-            let why = format!("rollout {name} was {}: {why}", ending_in_words(*ending));
-            // The rollout has told the contacts itself.
-            Step::End(Outcome { stage, why, rollout: name.to_string(), is_told: true })
+            let why = format!("rollout {name} was {}: {why}", outcome_name(*ending));
+            // The rollout has notified the contacts itself.
+            RunStep::End(RunOutcome { stage, why, rollout: name.to_string(), is_reported: true })
         }
     }
 }
@@ -236,60 +320,84 @@ fn has_whole_route(state: &State, model: &str, ordinal: Ordinal) -> bool {
     route.is_some_and(|route| route.weights == [(ordinal, PartsPerMillion::WHOLE)])
 }
 
-/// Ends a run, and decides whether contacts are told.
-pub(super) fn ended(one: &Declared, run: &KnownRun, outcome: Outcome, now: Now) -> DetailUpdate {
-    let Outcome { stage, why, rollout, is_told } = outcome;
+/// Ends a run, and decides whether contacts are notified.
+pub(super) fn end_run(
+    one: &AutomationState,
+    run: &RunRecord,
+    outcome: RunOutcome,
+    now: StepTime,
+) -> DetailUpdate {
+    let RunOutcome { stage, why, rollout, is_reported } = outcome;
     let why = shortened(&why, WHY_CHARACTERS_MAX);
-    let was_told = one.before(run).next().is_some_and(|before| before.run.told);
-    let tell = match stage {
-        Stage::Failed if !is_told && !is_known(one, run, &why) => Some(Tell::Fails),
-        Stage::Done if was_told => Some(Tell::Works),
+    let was_notified = one.before(run).next().is_some_and(|before| before.run.is_notified);
+    let notification = match stage {
+        RunState::Failed if !is_reported && !is_known(one, run, &why) => Some(RunNotification::Fails),
+        RunState::Done if was_notified => Some(RunNotification::Works),
         _ => None,
     };
-    let told = tell == Some(Tell::Fails) || (was_told && stage == Stage::Failed);
-    let notify = if tell.is_some() { one.automation.notify.clone() } else { Vec::new() };
-    let ended = in_words(now.wall);
-    let run_now = Run { state: stage, why, ended, rollout, tell, told, notify, ..run.run.clone() };
-    changed(&one.resource, run, &run_now)
+    let is_notified =
+        notification == Some(RunNotification::Fails) || (was_notified && stage == RunState::Failed);
+    let notify = if notification.is_some() { one.automation.notify.clone() } else { Vec::new() };
+    let ended = format_time(now.wall);
+    let spec = one.spec.clone();
+    let run_now = AutomationRun {
+        state: stage,
+        why,
+        ended,
+        rollout,
+        notification,
+        is_notified,
+        notify,
+        spec,
+        ..run.run.clone()
+    };
+    update_run(&one.resource, run, &run_now)
 }
 
 /// Whether contacts know of this failure: the same version has failed in the same way before, or nothing has worked
-/// since. Thus an alias that moves back and forth is told once.
-fn is_known(one: &Declared, run: &KnownRun, why: &str) -> bool {
+/// since. Thus an alias that moves back and forth is reported once.
+fn is_known(one: &AutomationState, run: &RunRecord, why: &str) -> bool {
     let (version, mut has_worked) = (&run.run.version, false);
     one.before(run).any(|before| {
-        has_worked |= before.run.state == Stage::Done;
+        has_worked |= before.run.state == RunState::Done;
         let is_same = if version.is_empty() { !has_worked } else { before.run.why == why };
-        is_same && before.run.state == Stage::Failed && before.run.version == *version
+        is_same && before.run.state == RunState::Failed && before.run.version == *version
     })
 }
 
 /// Notes that a step has failed. The run ends if another try would not help, or after the last one.
-pub(super) fn failed(one: &Declared, run: &KnownRun, refused: &Refused, now: Now) -> DetailUpdate {
+pub(super) fn record_failure(
+    one: &AutomationState,
+    run: &RunRecord,
+    error: &StepError,
+    now: StepTime,
+) -> DetailUpdate {
     let tries = run.run.tries + 1;
-    if !refused.may_pass || tries >= TRIES_MAX {
-        return ended(one, run, Outcome::failed(refused.why.as_str()), now);
+    if !error.is_transient || tries >= TRIES_MAX {
+        return end_run(one, run, RunOutcome::failed(error.why.as_str()), now);
     }
-    let why = shortened(&refused.why, WHY_CHARACTERS_MAX);
-    changed(&one.resource, run, &Run { tries, why, ..run.run.clone() })
+    let why = shortened(&error.why, WHY_CHARACTERS_MAX);
+    let requested = error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
+    let retry_after_seconds = requested.as_secs_f64().ceil() as u32;
+    update_run(&one.resource, run, &AutomationRun { tries, why, retry_after_seconds, ..run.run.clone() })
 }
 
 /// Removes old runs from the log.
-pub(super) fn tidied(one: &Declared) -> impl Iterator<Item = DetailUpdate> {
-    let over: Vec<&KnownRun> = one.runs.iter().filter(|run| run.is_over()).collect();
+pub(super) fn delete_old_runs(one: &AutomationState) -> impl Iterator<Item = DetailUpdate> {
+    let over: Vec<&RunRecord> = one.runs.iter().filter(|run| run.is_over()).collect();
     let old = over.len().saturating_sub(RUNS_KEPT);
     over.into_iter().take(old).filter_map(move |run| {
         let (about, detail) = one.resource.details.get_key_value(run_name(&run.id).as_str())?;
-        Some(forget(&one.resource, about, detail))
+        Some(delete_detail(&one.resource, about, detail))
     })
 }
 
-/// Says what a run would do now. `version` is what the source has.
-pub(super) fn forecast(one: &Declared, version: &str, state: &State, now: Now) -> String {
-    let run = Run { version: version.to_owned(), again: true, after: now.index.get(), ..Run::default() };
-    // The run has not begun, so nothing was said of it, and its id comes after all others.
-    let known = KnownRun { id: "~".to_owned(), run, index: LogIndex::default(), said_at: 0 };
-    let then = |label: &VersionLabel| match &one.automation.action.rollout {
+/// Says what a run would do now. `run` has what is known about the source's model.
+pub(super) fn forecast(one: &AutomationState, run: AutomationRun, state: &State, now: StepTime) -> String {
+    let run = AutomationRun { again: true, after: now.index.get(), ..run };
+    // The run has not begun, so its id comes after all others.
+    let known = RunRecord { id: "~".to_owned(), run, index: LogIndex::default(), changed_at: 0 };
+    let then = |label: &str| match &one.automation.action.rollout {
         Some(rollout) => {
             format!(", and start rollout {} by template {}", one.rollout_of(label), rollout.template)
         }
@@ -297,10 +405,10 @@ pub(super) fn forecast(one: &Declared, version: &str, state: &State, now: Now) -
     };
     let model = one.automation.action.push.as_ref().map(|push| push.model.as_str()).unwrap_or_default();
     match step(one, &known, state, now) {
-        Step::Push(label) => format!("would push {label} of {model}{}", then(&label)),
-        Step::Start(name) => format!("would start rollout {name}"),
-        Step::Wait(why) => format!("would wait: {why}"),
-        Step::End(outcome) => format!("would change nothing: {}", outcome.why),
-        Step::Ask | Step::Call => format!("would {}", one.automation.action.in_words()),
+        RunStep::Push => format!("would push {} of {model}{}", known.run.version, then(&known.run.version)),
+        RunStep::Start(name) => format!("would start rollout {name}"),
+        RunStep::Wait(why) => format!("would wait: {why}"),
+        RunStep::End(outcome) => format!("would change nothing: {}", outcome.why),
+        RunStep::Resolve | RunStep::Call => format!("would {}", one.automation.action.describe()),
     }
 }

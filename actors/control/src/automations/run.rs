@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::resources::DetailUpdate;
 use starling_domain::{LogIndex, Resource};
 
-use crate::jobs::run::{id_after, in_words, run_name, update};
+use crate::jobs::run::{format_time, id_after, run_name, set_detail};
 
 /// Name of the detail that says who has paused the automation.
 pub const PAUSED: &str = "paused";
@@ -13,8 +13,8 @@ pub const PAUSED: &str = "paused";
 /// One run, kept as the detail `run ID`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Run {
-    pub state: Stage,
+pub struct AutomationRun {
+    pub state: RunState,
     /// Cause of the run, in words.
     pub cause: String,
     /// Time at which the run began, in RFC 3339.
@@ -24,6 +24,15 @@ pub struct Run {
     /// Label of the version that the run is about; empty until the source has named it, and if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
+    /// The fingerprint of the source's model. It is empty in runs of earlier releases.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub fingerprint: String,
+    /// The version whose content was compared with the source; `None` until the run has pushed or found it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pushed: Option<PushedVersion>,
+    /// The fingerprint of the automation when the run ended. It is empty in runs of earlier releases.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub spec: String,
     /// The rollout that has ended with the run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub rollout: String,
@@ -44,20 +53,30 @@ pub struct Run {
     /// Number of steps that have failed and may be tried again.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub tries: u32,
+    /// The pause that a server has requested before the next try.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub retry_after_seconds: u32,
     /// The message that this log entry sends to the contacts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tell: Option<Tell>,
-    /// Whether the contacts were told of a failure, and not yet that it works again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub told: bool,
+    #[serde(default, rename = "tell", skip_serializing_if = "Option::is_none")]
+    pub notification: Option<RunNotification>,
+    /// Whether the contacts were notified of a failure, and not yet of a recovery.
+    #[serde(default, rename = "told", skip_serializing_if = "std::ops::Not::not")]
+    pub is_notified: bool,
     /// Contacts that get the message.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notify: Vec<String>,
 }
 
+/// Identifies a version for good: a label can be given to other content after a deletion, an ordinal cannot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushedVersion {
+    pub model: String,
+    pub ordinal: u64,
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Stage {
+pub enum RunState {
     #[default]
     Running,
     Done,
@@ -67,26 +86,26 @@ pub enum Stage {
 /// The kind of message that contacts get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Tell {
+pub enum RunNotification {
     Fails,
     Works,
 }
 
 /// A run as read from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KnownRun {
+pub struct RunRecord {
     /// Id of the run, such as `20261221T030000Z`.
     pub id: String,
-    pub run: Run,
+    pub run: AutomationRun,
     /// Index of the log entry that last changed the run.
     pub index: LogIndex,
     /// Time of that entry, in microseconds of the log's time.
-    pub said_at: u64,
+    pub changed_at: u64,
 }
 
 /// The detail that says who has paused an automation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pause {
+pub struct AutomationPause {
     /// Always `paused`, for lists.
     pub state: String,
     pub by: String,
@@ -94,7 +113,7 @@ pub struct Pause {
     pub since: String,
 }
 
-impl Stage {
+impl RunState {
     pub fn name(self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -104,36 +123,41 @@ impl Stage {
     }
 }
 
-impl KnownRun {
+impl RunRecord {
     pub fn is_over(&self) -> bool {
-        self.run.state != Stage::Running
+        self.run.state != RunState::Running
     }
 }
 
 /// Returns all runs that the log has kept, the oldest first.
-pub fn runs_of(automation: &Resource) -> Vec<KnownRun> {
+pub fn runs_of(automation: &Resource) -> Vec<RunRecord> {
     let runs = automation.details.iter().filter_map(|(about, detail)| {
         let (id, run) = (about.strip_prefix("run ")?.to_owned(), serde_json::from_str(&detail.text).ok()?);
-        Some(KnownRun { id, run, index: detail.index, said_at: detail.at.as_micros() })
+        Some(RunRecord { id, run, index: detail.index, changed_at: detail.at.as_micros() })
     });
     runs.collect()
 }
 
-pub fn pause_of(automation: &Resource) -> Option<Pause> {
+pub fn pause_of(automation: &Resource) -> Option<AutomationPause> {
     serde_json::from_str(&automation.details.get(PAUSED)?.text).ok()
 }
 
 /// Begins a run after the others. Returns its id too.
-pub fn begun(automation: &Resource, runs: &[KnownRun], run: Run, at: Timestamp) -> (String, DetailUpdate) {
+pub fn begin_run(
+    automation: &Resource,
+    runs: &[RunRecord],
+    run: AutomationRun,
+    at: Timestamp,
+) -> (String, DetailUpdate) {
     let id = id_after(runs.last().map(|last| last.id.as_str()), at);
-    let run = Run { began: in_words(at), ..run };
-    let begun = update(automation, run_name(&id), LogIndex::default(), &run);
-    (id, begun)
+    let run = AutomationRun { began: format_time(at), ..run };
+    let update = set_detail(automation, run_name(&id), LogIndex::default(), &run);
+    (id, update)
 }
 
 /// Changes a run, unless somebody else has changed it since it was read.
-pub(super) fn changed(automation: &Resource, known: &KnownRun, run: &Run) -> DetailUpdate {
-    update(automation, run_name(&known.id), known.index, run)
+pub(super) fn update_run(automation: &Resource, known: &RunRecord, run: &AutomationRun) -> DetailUpdate {
+    set_detail(automation, run_name(&known.id), known.index, run)
 }
 
 fn is_zero(number: &u32) -> bool {

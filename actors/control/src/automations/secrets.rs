@@ -1,40 +1,95 @@
-//! Decides which value a variable of a source has: that of a declared secret, or that of the node's environment. Pure.
+//! Combines the secrets of an automation with the node's environment, so that the node's credentials go only to the
+//! addresses that its environment names.
 
-use std::collections::BTreeMap;
+use crate::sources::SourceVariables;
 
-const MLFLOW_TOKEN: &str = "MLFLOW_TRACKING_TOKEN";
+/// The variables that an automation may set. Those for buckets are missing, because the node's keys would be sent
+/// to the automation's address.
+pub(super) const VARIABLES: [&str; 11] = [
+    TRACKING_URI,
+    TRACKING_TOKEN,
+    "MLFLOW_TRACKING_USERNAME",
+    "MLFLOW_TRACKING_PASSWORD",
+    "MLFLOW_TRACKING_SERVER_CERT_PATH",
+    "HF_TOKEN",
+    "HF_ENDPOINT",
+    REGISTRY_URI,
+    REGISTRY_TOKEN,
+    "MLFLOW_TRACKING_CLIENT_CERT_PATH",
+    "MLFLOW_WORKSPACE",
+];
+/// Earlier releases know only this many of the variables, and would ignore the others.
+const RELEASED_VARIABLES: usize = 7;
+const TRACKING_URI: &str = "MLFLOW_TRACKING_URI";
+const TRACKING_TOKEN: &str = "MLFLOW_TRACKING_TOKEN";
+const REGISTRY_URI: &str = "MLFLOW_REGISTRY_URI";
+const REGISTRY_TOKEN: &str = "MLFLOW_REGISTRY_TOKEN";
 /// MLflow prefers these variables to a token.
 const MLFLOW_LOGIN: [&str; 2] = ["MLFLOW_TRACKING_USERNAME", "MLFLOW_TRACKING_PASSWORD"];
+/// The other variables that belong to one tracking server.
+const TRACKING_SETTINGS: [&str; 6] = [
+    TRACKING_TOKEN,
+    REGISTRY_URI,
+    REGISTRY_TOKEN,
+    "MLFLOW_TRACKING_AUTH",
+    "MLFLOW_TRACKING_CLIENT_CERT_PATH",
+    "MLFLOW_WORKSPACE",
+];
+const HUB_TOKENS: [&str; 4] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_TOKEN_PATH", "HF_HOME"];
 
-pub(super) fn value_of(
-    name: &str,
-    secrets: &BTreeMap<String, String>,
-    environment: impl Fn(&str) -> Option<String>,
-) -> Option<String> {
-    if let Some(secret) = secrets.get(name) {
-        return Some(secret.clone());
-    }
-    // The environment may have the login of another registry, which would be sent in place of the declared token.
-    let is_overruled = MLFLOW_LOGIN.contains(&name) && secrets.contains_key(MLFLOW_TOKEN);
-    if is_overruled { None } else { environment(name) }
+pub(super) fn is_new(variable: &str) -> bool {
+    VARIABLES[RELEASED_VARIABLES..].contains(&variable)
+}
+
+pub(super) fn merge(secrets: SourceVariables, mut environment: SourceVariables) -> SourceVariables {
+    let is_redirected = |name: &str, default: &str| {
+        let of_node = environment.get(name).map_or(default, String::as_str);
+        let plain = |address: &str| address.trim().trim_end_matches('/').to_owned();
+        secrets.get(name).is_some_and(|own| plain(own) != plain(of_node))
+    };
+    let has_own_registry = is_redirected(REGISTRY_URI, "");
+    // Without a tracking server, the registry gets its credentials.
+    let has_own_server =
+        is_redirected(TRACKING_URI, "") || (has_own_registry && !environment.contains_key(TRACKING_URI));
+    let hidden: [(bool, &[&str]); 5] = [
+        (has_own_server, &TRACKING_SETTINGS),
+        (has_own_server || secrets.contains_key(TRACKING_TOKEN), &MLFLOW_LOGIN),
+        (has_own_registry, &[REGISTRY_TOKEN]),
+        (is_redirected("HF_ENDPOINT", "https://huggingface.co"), &HUB_TOKENS),
+        (secrets.contains_key("HF_TOKEN"), &["HF_HUB_DISABLE_IMPLICIT_TOKEN"]),
+    ];
+    environment
+        .retain(|name, _| !hidden.iter().any(|(applies, names)| *applies && names.contains(&name.as_str())));
+    environment.extend(secrets);
+    environment
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns the names of the node's variables that stay in force.
+    fn kept(secrets: &[(&str, &str)]) -> Vec<String> {
+        let names = [TRACKING_URI, TRACKING_TOKEN, MLFLOW_LOGIN[1], REGISTRY_URI, "HF_TOKEN", "HF_HOME"];
+        let environment = names.map(|name| (name.to_owned(), "https://node".to_owned()));
+        let secrets = secrets.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let merged = merge(secrets.collect(), environment.into());
+        merged.into_iter().filter(|(_, value)| value == "https://node").map(|(name, _)| name).collect()
+    }
+
+    #[test]
+    fn the_credentials_of_the_node_go_only_to_the_addresses_of_the_node() {
+        assert_eq!(kept(&[]).len(), 6);
+        assert_eq!(kept(&[(TRACKING_URI, "https://staging")]), ["HF_HOME", "HF_TOKEN"]);
+        assert_eq!(kept(&[(TRACKING_URI, "https://node/")]).len(), 5);
+        assert_eq!(
+            kept(&[("HF_ENDPOINT", "https://mirror")]),
+            [REGISTRY_URI, MLFLOW_LOGIN[1], TRACKING_TOKEN, TRACKING_URI]
+        );
+    }
+
     #[test]
     fn a_declared_token_wins_over_a_login_from_the_environment() {
-        let environment = |name: &str| Some(format!("{name} of the node"));
-        let token = BTreeMap::from([(MLFLOW_TOKEN.to_owned(), "t0ken".to_owned())]);
-        for (name, secrets, expected) in [
-            ("MLFLOW_TRACKING_TOKEN", &token, Some("t0ken")),
-            ("MLFLOW_TRACKING_USERNAME", &token, None),
-            ("MLFLOW_TRACKING_PASSWORD", &token, None),
-            ("MLFLOW_TRACKING_URI", &token, Some("MLFLOW_TRACKING_URI of the node")),
-            ("MLFLOW_TRACKING_USERNAME", &BTreeMap::new(), Some("MLFLOW_TRACKING_USERNAME of the node")),
-        ] {
-            assert_eq!(value_of(name, secrets, environment).as_deref(), expected, "{name}");
-        }
+        assert_eq!(kept(&[(TRACKING_TOKEN, "t0ken")]), ["HF_HOME", "HF_TOKEN", REGISTRY_URI, TRACKING_URI]);
     }
 }

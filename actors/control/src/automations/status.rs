@@ -1,32 +1,55 @@
-//! The status of an automation, as `starling get automations` shows it. Pure.
+//! The status of an automation, for `starling get automations`, `starling status` and alerts.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_domain::State;
 use starling_domain::resources::StatusUpdate;
 
-use super::Template;
-use super::asked::Trouble;
-use super::next::{Declared, Now, Step, step};
+use super::next::{AutomationState, RunStep, StepTime, step};
+use super::polling::PollFailure;
 use super::run::pause_of;
+use super::{Automation, Template};
 use crate::alerts::Alert;
+use crate::resources::controller::status_update;
 use crate::resources::{Kind, all_of};
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+
+impl Monitored for Automation {
+    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::AutomationFailing, failing_automations)];
+}
+
+fn failing_automations(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let readings = all_of::<Automation>(cluster.state).filter_map(|automation| {
+        let status: Value = serde_json::from_str(automation.status.as_deref()?).ok()?;
+        let problem = match status["state"].as_str()? {
+            "failing" => "its source cannot be polled",
+            "failed" => "its last run has failed",
+            "waiting" => "it cannot run",
+            _ => return None,
+        };
+        let why = format!("{problem}: {}", status["reason"].as_str().unwrap_or_default());
+        let since = status["since"].as_str().and_then(|since| since.parse().ok());
+        Some(Reading { since, ..Reading::fact(format!("automation {}", automation.key.name), why) })
+    });
+    readings.collect()
+}
 
 /// Returns the status if it has changed.
-pub(super) fn status(one: &Declared, state: &State, now: Now) -> Option<StatusUpdate> {
+pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Option<StatusUpdate> {
     let resource = &one.resource;
     let (word, since, reason) = if let Some(pause) = pause_of(resource) {
         ("paused", pause.since, format!("by {}", pause.by))
     } else if let Some(run) = one.open() {
         let reason = match step(one, run, state, now) {
-            Step::Wait(why) => why,
-            Step::Push(label) => format!("pushes {label}"),
-            Step::Start(name) => format!("starts rollout {name}"),
-            Step::Ask | Step::Call => run.run.cause.clone(),
+            RunStep::Wait(why) => why,
+            RunStep::Push => format!("pushes {}", run.run.version),
+            RunStep::Start(name) => format!("starts rollout {name}"),
+            RunStep::Resolve | RunStep::Call => run.run.cause.clone(),
             // The end of the run is written in the same round.
-            Step::End(_) => return None,
+            RunStep::End(_) => return None,
         };
         ("running", run.run.began.clone(), reason)
-    } else if let Some(trouble) = Trouble::of(resource).filter(|_| one.automation.when.source().is_some()) {
+    } else if let Some(trouble) = PollFailure::of(resource).filter(|_| one.automation.when.source().is_some())
+    {
         ("failing", trouble.since, trouble.why)
     } else if let Some(missing) = missing(one, state) {
         ("waiting", String::new(), missing)
@@ -41,23 +64,17 @@ pub(super) fn status(one: &Declared, state: &State, now: Now) -> Option<StatusUp
             status[name] = text.into();
         }
     }
-    let status = status.to_string();
-    (resource.status.as_deref() != Some(status.as_str())).then(|| StatusUpdate {
-        key: resource.key.clone(),
-        uid: resource.uid,
-        revision: resource.revision,
-        status: status.into(),
-    })
+    status_update(resource, status.to_string())
 }
 
 /// Returns the reason why a run cannot do now what it should, if there is one.
-pub(super) fn obstacle(one: &Declared, state: &State) -> Option<String> {
+pub(super) fn obstacle(one: &AutomationState, state: &State) -> Option<String> {
     let paused = pause_of(&one.resource).map(|pause| format!("it is paused by {}", pause.by));
     paused.or_else(|| missing(one, state))
 }
 
 /// Returns what is wrong if the automation names an alert or a template that is not declared.
-fn missing(one: &Declared, state: &State) -> Option<String> {
+fn missing(one: &AutomationState, state: &State) -> Option<String> {
     let (when, rollout) = (&one.automation.when, one.automation.action.rollout.as_ref());
     let alert = when.alert.as_deref().filter(|name| !is_declared::<Alert>(state, name));
     let template = rollout.map(|rollout| rollout.template.as_str());

@@ -11,9 +11,10 @@ use starling_domain::rollouts::{RolloutSpec, check_plan};
 use starling_domain::{FeatureLevel, ModelName, Ordinal, VersionLabel};
 
 use crate::manifest::reader;
-use crate::manifest::rollout::{RolloutForm, Wanted, plan};
+use crate::manifest::rollout::{RolloutForm, VersionChoice, plan};
 use crate::manifest::values::{at, shown};
 use crate::resources::{FieldError, Kind};
+use crate::signals::{Monitored, Probe, Signal};
 
 /// Fields of a rollout that a template leaves open, and its fence, which belongs to the model.
 const LEFT_OPEN: [&str; 4] = ["model", "from", "to", "fence"];
@@ -29,7 +30,7 @@ impl Template {
         &self,
         model: &ModelName,
         to: &VersionLabel,
-    ) -> Result<RolloutSpec<Wanted>, FieldError> {
+    ) -> Result<RolloutSpec<VersionChoice>, FieldError> {
         let Value::Object(fields) = &self.0 else {
             return Err(FieldError::new("spec", format!("is {} and must be an object", shown(&self.0))));
         };
@@ -57,10 +58,14 @@ impl Template {
         let wrong = |error: &dyn std::fmt::Display| FieldError::new("spec", error.to_string());
         let model = "any".parse::<ModelName>().map_err(|error| wrong(&error))?;
         let to = "new".parse::<VersionLabel>().map_err(|error| wrong(&error))?;
-        let ordinal = |version: &Wanted| Ordinal::new(if version.is_some() { 2 } else { 1 });
+        let ordinal = |version: &VersionChoice| Ordinal::new(if version.is_some() { 2 } else { 1 });
         let Ok(plan) = self.plan(&model, &to)?.resolved(|version| Ok::<_, Infallible>(ordinal(version)));
         Ok(plan)
     }
+}
+
+impl Monitored for Template {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
 }
 
 impl Kind for Template {

@@ -9,12 +9,19 @@ use starling_domain::resources::{DetailUpdate, Expected};
 use starling_domain::{Command, LogIndex, Phase, ResourceCommand, ResourceKey, RolloutCommand, VersionRef};
 use starling_raft::log::history::HistoryRecord;
 
-use super::next::{Declared, Now, Outcome, Step, alerted, ended, failed, forecast, step, tidied};
-use super::run::{Run, begun};
+use super::next::{
+    AutomationState, RunOutcome, RunStep, StepTime, adopt_last_run, begin_for_alert, begin_for_correction,
+    delete_old_runs, end_run, forecast, record_failure, step,
+};
+use super::run::{AutomationRun, PushedVersion, begin_run};
 use super::status::{obstacle, status};
-use super::{Refused, asked, told};
-use crate::resources::Document;
+use super::{Automation, StepError, Template, notifications, polling};
+use crate::resources::{Document, KindInfo};
+use crate::sources::ResolvedSource;
 use crate::test_states::{TestState, canary};
+
+const KINDS: &[KindInfo] =
+    &[KindInfo::of::<Automation>(), KindInfo::of::<Template>(), KindInfo::of::<crate::alerts::Alert>()];
 
 const MINUTE_MICROS: u64 = 60_000_000;
 
@@ -22,7 +29,7 @@ const MINUTE_MICROS: u64 = 60_000_000;
 struct World {
     cluster: TestState,
     /// Reason why pushes are refused.
-    refusal: Option<Refused>,
+    refusal: Option<StepError>,
     read_until: usize,
 }
 
@@ -41,58 +48,76 @@ impl World {
     fn declare(&mut self, kind: &str, name: &str, spec: Value) {
         let document =
             json!({ "apiVersion": "starling/v1", "kind": kind, "metadata": { "name": name }, "spec": spec });
-        let Document { key, text, needs, .. } = Document::read(document).unwrap();
+        let Document { key, text, needs, .. } = Document::read(document, KINDS).unwrap();
         let put = ResourceCommand::Put { key, document: text, needs, expected: Expected::Anything };
         self.cluster.apply(Command::Resource(put));
     }
 
-    fn one(&self) -> Declared {
+    fn one(&self) -> AutomationState {
         let key = ResourceKey { kind: "Automation".parse().unwrap(), name: "champion".parse().unwrap() };
-        Declared::of(self.cluster.state.resources.get(&key).unwrap()).unwrap()
+        AutomationState::of(self.cluster.state.resources.get(&key).unwrap()).unwrap()
     }
 
-    fn now(&self) -> Now {
+    fn now(&self) -> StepTime {
         let passed = self.cluster.passed_micros;
         let wall = Timestamp::from_microsecond(i64::try_from(passed).unwrap()).unwrap();
-        Now { wall, log_micros: self.cluster.index + passed, index: LogIndex::new(self.cluster.index) }
+        StepTime { wall, log_micros: self.cluster.index + passed, index: LogIndex::new(self.cluster.index) }
     }
 
     /// Lets a minute pass, and takes the next step as the leader does. `source` is what the registry answers.
     fn round(&mut self, source: Result<&str, &str>) {
         self.cluster.passed_micros += MINUTE_MICROS;
         let (one, now, state) = (self.one(), self.now(), self.cluster.state.clone());
-        let mut news: Vec<DetailUpdate> =
-            alerted(&one, &state, now).into_iter().chain(tidied(&one)).collect();
-        let away = |why: &str| Refused { why: why.to_owned(), may_pass: true };
+        let begun = begin_for_alert(&one, &state, now).or_else(|| begin_for_correction(&one, now));
+        let mut news: Vec<DetailUpdate> = begun.into_iter().chain(delete_old_runs(&one)).collect();
+        news.extend(adopt_last_run(&one));
+        let source = source.map(|label| ResolvedSource {
+            default_label: label.to_owned(),
+            fingerprint: format!("fingerprint of {label}"),
+            ..ResolvedSource::default()
+        });
         match one.open().map(|run| (run, step(&one, run, &state, now))) {
             None if one.automation.when.source().is_none() => {}
             None => match source {
-                Ok(version) => {
-                    news.extend(asked::back(&one).into_iter().chain(asked::found(&one, version, now)))
+                Ok(resolved) => {
+                    news.extend(
+                        polling::on_recovery(&one)
+                            .into_iter()
+                            .chain(polling::on_resolved(&one, &resolved, now)),
+                    );
                 }
-                Err(why) => news.extend(asked::away(&one, why, now)),
+                Err(why) => news.extend(polling::on_failure(&one, why, now)),
             },
-            Some((run, Step::Ask)) => match source {
-                Ok(version) => news.extend(asked::found(&one, version, now)),
-                Err(why) => news.push(failed(&one, run, &away(why), now)),
+            Some((run, RunStep::Resolve)) => match source {
+                Ok(resolved) => news.extend(polling::on_resolved(&one, &resolved, now)),
+                Err(why) => news.push(record_failure(&one, run, &StepError::transient(why), now)),
             },
-            Some((run, Step::Push(label))) => match &self.refusal {
-                Some(refusal) => news.push(failed(&one, run, refusal, now)),
-                None => {
+            Some((run, RunStep::Push | RunStep::Call)) if self.refusal.is_some() => {
+                news.push(record_failure(&one, run, self.refusal.as_ref().unwrap(), now));
+            }
+            Some((run, RunStep::Push)) => {
+                let label = &run.run.version;
+                let wanted = VersionRef::Label(label.parse().unwrap());
+                let existing =
+                    state.models.get("churn").unwrap().version(&wanted).map(|version| version.ordinal);
+                let ordinal = existing.unwrap_or_else(|| {
                     let ordinal = self.cluster.register("churn");
-                    assert_eq!(format!("v{ordinal}"), label.to_string(), "the source names them in order");
                     self.cluster.ready("churn", ordinal);
-                }
-            },
-            Some((_, Step::Start(name))) => {
+                    ordinal
+                });
+                assert_eq!(format!("v{ordinal}"), *label, "the source names them in order");
+                let pushed = PushedVersion { model: "churn".to_owned(), ordinal: ordinal.get() };
+                news.push(polling::on_pushed(&one, run, label, pushed, now));
+            }
+            Some((_, RunStep::Start(name))) => {
                 let route = state.routes.get("churn").unwrap();
                 let from = route.weights[0].0.to_string();
                 let to = one.open().unwrap().run.version.clone();
                 self.cluster.start_rollout(name.as_str(), canary("churn", &from, &to, 100_000));
             }
-            Some((run, Step::Call)) => news.push(ended(&one, run, Outcome::done("called"), now)),
-            Some((run, Step::End(outcome))) => news.push(ended(&one, run, outcome, now)),
-            Some((_, Step::Wait(_))) => {}
+            Some((run, RunStep::Call)) => news.push(end_run(&one, run, RunOutcome::done("called"), now)),
+            Some((run, RunStep::End(outcome))) => news.push(end_run(&one, run, outcome, now)),
+            Some((_, RunStep::Wait(_))) => {}
         }
         if !news.is_empty() {
             self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: news }));
@@ -113,9 +138,9 @@ impl World {
     /// Starts a run as a webhook does, or `again` as a person does.
     fn start_run(&mut self, again: bool) {
         let (one, after) = (self.one(), self.cluster.index);
-        let run = Run { cause: "ann".to_owned(), again, after, ..Run::default() };
-        let (_, begun) = begun(&one.resource, &one.runs, run, self.now().wall);
-        self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: vec![begun] }));
+        let run = AutomationRun { cause: "ann".to_owned(), again, after, ..AutomationRun::default() };
+        let (_, update) = begin_run(&one.resource, &one.runs, run, self.now().wall);
+        self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: vec![update] }));
     }
 
     /// Versions of all runs with their results.
@@ -136,7 +161,7 @@ impl World {
     fn take_told(&mut self) -> Vec<String> {
         let events = self.cluster.events[self.read_until..].iter();
         let records = events.map(|(context, event)| HistoryRecord::new(context, event.clone()));
-        let told = records.flat_map(|record| told::messages(&record));
+        let told = records.flat_map(|record| notifications::messages(&record));
         let told = told.map(|(to, message)| format!("{to}: {}: {}", message.title, message.why)).collect();
         self.read_until = self.cluster.events.len();
         told
@@ -185,8 +210,8 @@ fn an_alias_that_moves_back_and_forth_starts_each_rollout_once_and_tells_it_once
     }
     assert_eq!(world.take_told(), [""; 0]);
     for _ in 0..10 {
-        world.rounds(3, Ok("v2"));
-        world.rounds(3, Ok("v1"));
+        world.rounds(4, Ok("v2"));
+        world.rounds(4, Ok("v1"));
     }
     assert_eq!(world.rollouts(), ["champion-v1", "champion-v2"]);
     assert!(world.cluster.state.rollouts.active().next().is_none());
@@ -230,7 +255,7 @@ fn a_rollout_of_somebody_else_has_to_end_first() {
 fn a_model_that_fails_its_checks_is_told_once_and_the_next_one_is_tried() {
     let mut world = champion();
     let why = "not a model that can be served: it is cut off".to_owned();
-    world.refusal = Some(Refused { why, may_pass: false });
+    world.refusal = Some(StepError::permanent(why));
     world.rounds(30, Ok("v2"));
     assert_eq!(
         world.take_told(),
@@ -253,7 +278,7 @@ fn a_model_that_fails_its_checks_is_told_once_and_the_next_one_is_tried() {
 #[test]
 fn a_push_that_may_pass_is_tried_again_and_then_given_up() {
     let mut world = champion();
-    world.refusal = Some(Refused { why: "no majority has the file".to_owned(), may_pass: true });
+    world.refusal = Some(StepError::transient("no majority has the file"));
     world.rounds(3, Ok("v2"));
     assert_eq!(world.status()["reason"], "it will be tried again: no majority has the file");
     assert_eq!(world.take_told(), [""; 0]);
@@ -278,7 +303,7 @@ fn a_registry_that_is_away_is_told_once_and_costs_no_more_log() {
     );
     world.round(Ok("v1"));
     assert_eq!(world.take_told(), ["contact:ml: Automation champion works again: "]);
-    world.round(Ok("v1"));
+    world.rounds(2, Ok("v1"));
     assert_eq!(world.runs(), [("v1".to_owned(), "done")], "v1 answers all requests already");
 }
 
@@ -289,7 +314,8 @@ fn a_person_may_start_again_what_has_ended() {
     world.cluster.abort_rollout("champion-v2");
     world.round(Ok("v2"));
     let one = world.one();
-    assert_eq!(forecast(&one, "v2", &world.cluster.state, world.now()), "would start rollout champion-v2");
+    let run = AutomationRun { version: "v2".to_owned(), ..AutomationRun::default() };
+    assert_eq!(forecast(&one, run, &world.cluster.state, world.now()), "would start rollout champion-v2");
     world.start_run(true);
     world.rounds(3, Ok("v2"));
     assert!(!world.cluster.state.rollouts.get("champion-v2").unwrap().is_over());
@@ -350,9 +376,55 @@ fn an_alert_starts_training_once_and_never_by_the_rollouts_that_follow() {
 }
 
 #[test]
+fn a_rate_limit_is_waited_for() {
+    let mut world = training(json!({ "webhook": {} }));
+    let retry_after = Some(std::time::Duration::from_mins(10));
+    world.refusal = Some(StepError { retry_after, ..StepError::transient("rate limit") });
+    world.start_run(false);
+    world.round(Err("nobody asks"));
+    world.refusal = None;
+    world.rounds(9, Err("nobody asks"));
+    assert_eq!(world.runs(), [(String::new(), "running")]);
+    world.rounds(2, Err("nobody asks"));
+    assert_eq!(world.runs(), [(String::new(), "done")]);
+}
+
+#[test]
+fn a_correction_repeats_a_failed_call_at_once_and_only_once() {
+    let mut world = training(json!({ "webhook": {}, "every": "1d" }));
+    world.refusal = Some(StepError::permanent("no such workflow"));
+    world.start_run(false);
+    world.rounds(3, Err("nobody asks"));
+    world.refusal = None;
+    for url in ["https://train.example", "https://retrain.example"] {
+        let spec = json!({ "when": { "webhook": {}, "every": "1d" }, "do": { "webhook": { "url": url } } });
+        world.declare("Automation", "champion", spec);
+        world.rounds(3, Err("nobody asks"));
+        assert_eq!(world.runs(), [(String::new(), "failed"), (String::new(), "done")]);
+    }
+}
+
+#[test]
+fn a_failed_run_of_an_earlier_release_is_neither_repeated_nor_reported_again() {
+    let mut world = champion();
+    let stored = r#"{"state":"failed","cause":"mlflow:churn@champion is v2","began":"","version":"v2",
+        "why":"no model","after":3,"tell":"fails","told":true,"notify":["ml"]}"#;
+    let one = world.one();
+    let (_, update) = begin_run(&one.resource, &[], serde_json::from_str(stored).unwrap(), world.now().wall);
+    world.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: vec![update] }));
+    assert_eq!(world.take_told().len(), 1);
+    world.rounds(5, Ok("v2"));
+    assert_eq!((world.runs(), world.take_told()), (vec![("v2".to_owned(), "failed")], Vec::new()));
+    let corrected = json!({ "when": { "mlflow": "churn@champion" }, "do": { "push": { "model": "churn", "code": true } } });
+    world.declare("Automation", "champion", corrected);
+    world.rounds(4, Ok("v2"));
+    assert_eq!(world.runs()[1], ("v2".to_owned(), "done"));
+}
+
+#[test]
 fn the_log_keeps_the_last_runs() {
     let mut world = champion();
-    world.refusal = Some(Refused { why: "no model".to_owned(), may_pass: false });
+    world.refusal = Some(StepError::permanent("no model"));
     for version in 2..60 {
         world.rounds(3, Ok(&format!("v{version}")));
     }
@@ -412,6 +484,11 @@ fn mistakes_are_named_with_their_path() {
             push.clone(),
             "spec.when.source: has credentials in it",
         ),
+        (
+            json!({ "source": "https://example.org/churn.onnx?X-Amz-Signature=hunter2" }),
+            push.clone(),
+            "spec.when.source: has credentials in it",
+        ),
         (mlflow.clone(), json!({}), "spec.do: must name one of push, github and webhook"),
         (mlflow.clone(), from("mlflow:a@b"), "spec.do.push.from: is said by `when` already"),
         (webhook.clone(), push, "spec.do.push.from: is missing; write"),
@@ -433,7 +510,7 @@ fn mistakes_are_named_with_their_path() {
             "apiVersion": "starling/v1", "kind": "Automation", "metadata": { "name": "champion" },
             "spec": { "when": when, "do": action },
         });
-        let refused = Document::read(document).unwrap_err().to_string();
+        let refused = Document::read(document, KINDS).unwrap_err().to_string();
         assert!(refused.starts_with(expected), "{refused} should begin with {expected}");
         assert!(!refused.contains("hunter2"));
     }
@@ -445,7 +522,7 @@ fn mistakes_are_named_with_their_path() {
             "secrets": { "MLFLOW_TRACKING_TOKN": { "env": "TOKEN" } },
         },
     });
-    let refused = Document::read(document).unwrap_err().to_string();
+    let refused = Document::read(document, KINDS).unwrap_err().to_string();
     assert!(
         refused.starts_with("spec.secrets.MLFLOW_TRACKING_TOKN: is not known here; known are "),
         "{refused}"

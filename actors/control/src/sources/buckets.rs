@@ -1,18 +1,24 @@
 //! Models in buckets. The crate for tables reads them through the trait [`Buckets`].
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
 
-use super::writing::Writing;
-use super::{FILES_MAX, Found, SourceError, data_of, inner_path, name_of};
+use super::download::DownloadFile;
+use super::identity::{fingerprint, label_from_tag};
+use super::{FILES_MAX, FileLayout, ResolvedSource, SourceError, changed, external_data, inner_path};
 
 pub(super) const SCHEMES: [&str; 7] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss"];
 /// Bytes that are read in one request.
 const CHUNK_BYTES: u64 = 8 << 20;
+/// The client of a bucket would retry for much longer.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A file in a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,75 +42,83 @@ pub trait Buckets: Send + Sync {
 
     /// Reads a part of the file at this address.
     fn read<'a>(&'a self, address: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, SourceError>>;
+
+    /// Returns a reader for which these variables, such as `AWS_ENDPOINT_URL`, override the environment.
+    fn with_options(&self, options: Vec<(String, String)>) -> Arc<dyn Buckets>;
 }
 
-pub(super) fn is_in_bucket(address: &str) -> bool {
-    address.split_once("://").is_some_and(|(scheme, _)| SCHEMES.contains(&scheme))
-}
-
-pub(super) async fn newest(address: &str, buckets: &dyn Buckets) -> Result<Found, SourceError> {
-    let pin = tag_of(&listed(address, buckets).await?);
+pub(super) async fn resolve(address: &str, buckets: &dyn Buckets) -> Result<ResolvedSource, SourceError> {
+    let late = |_| SourceError::Unavailable(format!("{address}: no response within {LIST_TIMEOUT:?}"));
+    let listing = tokio::time::timeout(LIST_TIMEOUT, list(address, buckets)).await.map_err(late)??;
+    let pin = tag_of(&without_folder_markers(&listing));
     let scheme = address.split_once("://").map_or("", |(scheme, _)| scheme);
-    Ok(Found {
-        version_name: name_of(scheme, &pin),
+    Ok(ResolvedSource {
+        // Earlier releases counted the markers, and labels must not change with an upgrade.
+        default_label: label_from_tag(scheme, &tag_of(&listing)),
+        fingerprint: fingerprint([address, pin.as_str()]),
         source: address.to_owned(),
-        run: None,
-        digest: None,
         pin,
+        layout: match single_file(&listing) {
+            Some(_) => FileLayout::File { data_files: Vec::new() },
+            None => FileLayout::Folder,
+        },
+        ..ResolvedSource::default()
     })
 }
 
-pub(super) async fn fetch(
+/// Copies a single file without its external data.
+pub(super) async fn copy_graph(
     address: &str,
-    found: &Found,
+    resolved: &ResolvedSource,
     buckets: &dyn Buckets,
     folder: &Path,
 ) -> Result<PathBuf, SourceError> {
-    let model = copy(address, buckets, folder).await?;
-    match tag_of(&listed(address, buckets).await?) == found.pin {
-        true => Ok(model),
-        false => Err(changed(address)),
-    }
+    let (listing, model) = (list(address, buckets).await?, local_path(address, folder)?);
+    let file = single_file(&listing).ok_or_else(|| changed(&address))?;
+    copy_file(address, file.size_bytes, buckets, &model).await?;
+    let is_same = tag_of(&list(address, buckets).await?) == resolved.pin;
+    if is_same { Ok(model) } else { Err(changed(&address)) }
 }
 
-/// Copies a file, with the data that it names, or a folder. Returns what is the model.
+/// Copies a folder, or a file with its external data. Returns the file or folder that is the model.
 pub(super) async fn copy(
     address: &str,
     buckets: &dyn Buckets,
     folder: &Path,
 ) -> Result<PathBuf, SourceError> {
     let address = address.trim_end_matches('/');
-    let files = listed(address, buckets).await?;
-    let size_bytes = match &files[..] {
-        [file] if file.name.is_empty() => file.size_bytes,
-        _ => return copy_all(address, &files, buckets, folder).await,
+    let listing = list(address, buckets).await?;
+    let Some(file) = single_file(&listing) else {
+        for StoredFile { name, size_bytes, .. } in without_folder_markers(&listing) {
+            let to = inner_path(&name).ok_or_else(|| unusable_name(address, &name))?;
+            copy_file(&format!("{address}/{name}"), size_bytes, buckets, &folder.join(to)).await?;
+        }
+        return Ok(folder.to_owned());
     };
-    let (place, name) = address.rsplit_once('/').unwrap_or(("", address));
-    let model = folder.join(name);
-    copy_file(address, size_bytes, buckets, &model).await?;
-    for name in data_of(&model).await? {
-        let beside = format!("{place}/{name}");
-        let size_bytes = listed(&beside, buckets).await?.iter().map(|file| file.size_bytes).sum();
-        copy_file(&beside, size_bytes, buckets, &folder.join(&name)).await?;
+    let model = local_path(address, folder)?;
+    if !model.is_file() {
+        copy_file(address, file.size_bytes, buckets, &model).await?;
+    }
+    for name in external_data(&model).await? {
+        let data = beside(address, &name);
+        let size_bytes = list(&data, buckets).await?.iter().map(|file| file.size_bytes).sum();
+        copy_file(&data, size_bytes, buckets, &folder.join(&name)).await?;
     }
     Ok(model)
 }
 
-async fn copy_all(
-    address: &str,
-    files: &[StoredFile],
-    buckets: &dyn Buckets,
-    folder: &Path,
-) -> Result<PathBuf, SourceError> {
-    for StoredFile { name, size_bytes, .. } in files {
-        let Some(to) = inner_path(name) else {
-            return Err(SourceError::Refused(format!(
-                "{address} has a file '{name}', which no folder can have"
-            )));
-        };
-        copy_file(&format!("{address}/{name}"), *size_bytes, buckets, &folder.join(to)).await?;
-    }
-    Ok(folder.to_owned())
+/// Returns the address of a file in the same folder.
+pub(super) fn beside(address: &str, name: &str) -> String {
+    format!("{}/{name}", address.rsplit_once('/').map_or("", |(place, _)| place))
+}
+
+fn local_path(address: &str, folder: &Path) -> Result<PathBuf, SourceError> {
+    let name = address.rsplit('/').next().unwrap_or_default();
+    Ok(folder.join(inner_path(name).ok_or_else(|| unusable_name(address, name))?))
+}
+
+fn unusable_name(address: &str, name: &str) -> SourceError {
+    SourceError::Refused(format!("{address} has a file '{name}', which no folder can have"))
 }
 
 async fn copy_file(
@@ -113,21 +127,21 @@ async fn copy_file(
     buckets: &dyn Buckets,
     to: &Path,
 ) -> Result<(), SourceError> {
-    let mut file = Writing::begin(to, size_bytes).await?;
+    let mut file = DownloadFile::create(to, size_bytes).await?;
     let mut begin = 0;
     while begin < size_bytes {
         let end = size_bytes.min(begin + CHUNK_BYTES);
-        let piece = buckets.read(address, begin..end).await?;
-        if piece.len() as u64 != end - begin {
-            return Err(changed(address));
+        let chunk = buckets.read(address, begin..end).await?;
+        if chunk.len() as u64 != end - begin {
+            return Err(changed(&address));
         }
-        file.write(&piece).await?;
+        file.write(&chunk).await?;
         begin = end;
     }
-    file.end().await.map(drop)
+    file.finish().await.map(drop)
 }
 
-async fn listed(address: &str, buckets: &dyn Buckets) -> Result<Vec<StoredFile>, SourceError> {
+async fn list(address: &str, buckets: &dyn Buckets) -> Result<Vec<StoredFile>, SourceError> {
     let files = buckets.list(address, FILES_MAX).await?;
     match files.is_empty() {
         false => Ok(files),
@@ -135,8 +149,15 @@ async fn listed(address: &str, buckets: &dyn Buckets) -> Result<Vec<StoredFile>,
     }
 }
 
-fn changed(address: &str) -> SourceError {
-    SourceError::Away(format!("{address} has changed meanwhile; try again"))
+fn single_file(listing: &[StoredFile]) -> Option<&StoredFile> {
+    listing.first().filter(|file| listing.len() == 1 && file.name.is_empty())
+}
+
+/// The console of S3 and other tools mark each folder with an object that has the folder's name.
+fn without_folder_markers(listing: &[StoredFile]) -> Vec<StoredFile> {
+    let parents = listing.iter().flat_map(|file| Path::new(&file.name).ancestors().skip(1));
+    let folders: BTreeSet<&Path> = parents.collect();
+    listing.iter().filter(|file| !folders.contains(Path::new(&file.name))).cloned().collect()
 }
 
 fn tag_of(files: &[StoredFile]) -> String {

@@ -3,15 +3,18 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use hyper::StatusCode;
+use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::server::Server;
-use super::{DIGITS, FILES_MAX, Found, SourceError, data_of, inner_path};
+use super::endpoint::SourceServer;
+use super::identity::{LABEL_DIGITS, fingerprint};
+use super::{FILES_MAX, ResolvedSource, SourceError, external_data, inner_path};
 
 const MAIN: &str = "main";
+/// Revisions that are written with plain slashes.
+const SPECIAL_REFS: [&str; 2] = ["refs/pr/", "refs/convert/"];
 /// Endings of files that repositories keep for other programs.
-const OF_OTHERS: [&str; 14] = [
+const FOREIGN_EXTENSIONS: [&str; 14] = [
     "bin", "ckpt", "gguf", "h5", "md", "mlmodel", "msgpack", "ot", "pb", "pt", "pth", "tflite", "xml", "zip",
 ];
 /// Files that only models with code of their own have.
@@ -48,7 +51,7 @@ struct Entry {
     path: String,
     /// Hash of the content, as Git has it.
     oid: String,
-    /// Of a large file.
+    /// Present for a file in Git LFS.
     lfs: Option<Large>,
 }
 
@@ -58,110 +61,134 @@ struct Large {
     oid: String,
 }
 
-/// Says what to do about a refusal.
-pub(super) fn advice(status: StatusCode, _: &str) -> Option<&'static str> {
-    match status {
-        // An unknown repository is answered like one that the caller may not see.
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            Some("check the name, or set HF_TOKEN to a token that may read it")
-        }
-        _ => None,
-    }
-}
-
 impl Repository {
-    /// Reads `OWNER/NAME`, with `@REVISION` and `/FILE` behind it if they are wanted.
+    /// Reads `OWNER/NAME`, optionally followed by `@REVISION` and `/FILE`. As for `huggingface_hub`, a slash in a
+    /// revision is written as `%2F`, except in `refs/pr/NUMBER` and `refs/convert/NAME`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let mut parts = text.splitn(3, '/');
-        let (owner, name) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        let (name, revision) = name.split_once('@').unwrap_or((name, MAIN));
-        let path = parts.next().map(|path| path.trim_end_matches('/')).filter(|path| !path.is_empty());
+        let text = text.strip_prefix("//models/").or_else(|| text.strip_prefix("//")).unwrap_or(text);
+        let (owner, rest) = text.split_once('/').unwrap_or_default();
+        let (name, rest) = rest.split_at(rest.find(['@', '/']).unwrap_or(rest.len()));
+        let (revision, path) = match rest.strip_prefix('@') {
+            Some(rest) => {
+                let slashes = if SPECIAL_REFS.iter().any(|prefix| rest.starts_with(prefix)) { 2 } else { 0 };
+                rest.split_at(rest.match_indices('/').nth(slashes).map_or(rest.len(), |(place, _)| place))
+            }
+            None => (MAIN, rest),
+        };
+        let path = Some(path.trim_matches('/')).filter(|path| !path.is_empty());
         let is_inner = path.is_none_or(|path| inner_path(path).is_some());
-        if [owner, name, revision].contains(&"") || !is_inner {
+        if [owner, name, revision].contains(&"") || !is_inner || ["datasets", "spaces"].contains(&owner) {
             return Err(
                 "must be hf:OWNER/NAME, hf:OWNER/NAME@REVISION or hf:OWNER/NAME@REVISION/FILE".to_owned()
             );
         }
-        let [owner, name, revision] = [owner, name, revision].map(str::to_owned);
-        Ok(Self { owner, name, revision, path: path.map(str::to_owned) })
+        let revision = percent_decode_str(revision).decode_utf8_lossy().into_owned();
+        Ok(Self { owner: owner.to_owned(), name: name.to_owned(), revision, path: path.map(str::to_owned) })
     }
 
-    pub(super) async fn newest(&self, server: &Server) -> Result<Found, SourceError> {
-        let Revision { sha, .. } = self.revision(server, &self.revision).await?;
-        // A repository changes more often than a single file in it.
-        let (hash, digest) = match &self.path {
-            None => (sha.clone(), None),
-            Some(path) => {
-                let Entry { oid, lfs, .. } = self.entry(server, &sha, path).await?;
-                let digest = lfs.map(|large| large.oid);
-                (digest.clone().unwrap_or(oid), digest)
+    pub(super) async fn resolve(&self, server: &SourceServer) -> Result<ResolvedSource, SourceError> {
+        let Revision { sha, siblings } = self.revision(server, &self.revision).await?;
+        let path = self.path.as_deref().unwrap_or_default();
+        let mut identity =
+            vec![server.base.to_string(), self.owner.clone(), self.name.clone(), path.to_owned()];
+        // A repository changes more often than a file or folder in it.
+        let (mut hash, mut digest, mut neighbours) = (sha.clone(), None, Vec::new());
+        if !path.is_empty() {
+            let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+            let entries = self.tree(server, &sha, parent).await?;
+            let is_in = |folder: &str, file: &Sibling| Path::new(&file.rfilename).starts_with(folder);
+            match entries.iter().find(|entry| entry.path == path) {
+                Some(Entry { oid, lfs, .. }) => {
+                    digest = lfs.as_ref().map(|large| large.oid.clone());
+                    hash = digest.clone().unwrap_or_else(|| oid.clone());
+                }
+                None if siblings.iter().any(|file| is_in(path, file)) => {}
+                None => return Err(SourceError::Missing(format!("hf:{self} does not exist: no such file"))),
             }
-        };
-        Ok(Found {
-            version_name: format!("hf-{}", hash.chars().take(DIGITS).collect::<String>()),
+            if path.ends_with(".onnx") {
+                // Only the graph knows which files hold its weights, so every file that could is counted.
+                let may_be_data =
+                    |entry: &&Entry| !entry.path.ends_with(".md") && !entry.path.ends_with(".onnx");
+                let data = entries.iter().filter(may_be_data);
+                neighbours.extend(data.flat_map(|entry| [entry.path.clone(), entry.oid.clone()]));
+                let is_nested =
+                    |file: &Sibling| Path::new(&file.rfilename).parent() != Some(Path::new(parent));
+                if siblings.iter().any(|file| is_in(parent, file) && is_nested(file)) {
+                    neighbours.push(sha.clone());
+                }
+            }
+        }
+        identity.push(hash.clone());
+        identity.append(&mut neighbours);
+        Ok(ResolvedSource {
+            default_label: format!("hf-{}", hash.chars().take(LABEL_DIGITS).collect::<String>()),
+            fingerprint: fingerprint(identity),
             source: format!("hf:{}", Self { revision: sha.clone(), ..self.clone() }),
-            run: None,
             digest,
             pin: sha,
+            ..ResolvedSource::default()
         })
     }
 
     pub(super) async fn fetch(
         &self,
-        found: &Found,
-        server: &Server,
+        resolved: &ResolvedSource,
+        server: &SourceServer,
         folder: &Path,
     ) -> Result<PathBuf, SourceError> {
-        let Revision { siblings, .. } = self.revision(server, &found.pin).await?;
+        let Revision { siblings, .. } = self.revision(server, &resolved.pin).await?;
         let all: Vec<&str> = siblings.iter().map(|sibling| sibling.rfilename.as_str()).collect();
         if let Some(file) = self.path.as_deref().filter(|path| all.contains(path)) {
             let (place, name) = file.rsplit_once('/').unwrap_or(("", file));
             let model = folder.join(name);
-            let digest = self.get(server, &found.pin, file, &model).await?;
-            if found.digest.as_ref().is_some_and(|expected| *expected != digest) {
-                let reason = "other bytes came than it has; try again";
-                return Err(SourceError::Away(format!("{}: {reason}", found.source)));
+            let digest = self.get(server, &resolved.pin, file, &model).await?;
+            if resolved.digest.as_ref().is_some_and(|expected| *expected != digest) {
+                let reason = "the download does not match its checksum; try again";
+                return Err(SourceError::Unavailable(format!("{}: {reason}", resolved.source)));
             }
-            for name in data_of(&model).await? {
+            for name in external_data(&model).await? {
                 let beside = if place.is_empty() { name.clone() } else { format!("{place}/{name}") };
-                self.get(server, &found.pin, &beside, &folder.join(&name)).await?;
+                self.get(server, &resolved.pin, &beside, &folder.join(&name)).await?;
             }
             return Ok(model);
         }
         let wanted = wanted(&all, self.path.as_deref());
         if wanted.is_empty() || wanted.len() > FILES_MAX {
             let reason = format!("has {} files that could be a model", wanted.len());
-            return Err(SourceError::Missing(format!("{} {reason}", found.source)));
+            return Err(SourceError::Missing(format!("{} {reason}", resolved.source)));
         }
         for (name, inner) in wanted {
             let Some(to) = inner_path(inner) else {
-                return Err(SourceError::Refused(format!("{} has a file '{name}'", found.source)));
+                return Err(SourceError::Refused(format!("{} has a file '{name}'", resolved.source)));
             };
-            self.get(server, &found.pin, name, &folder.join(to)).await?;
+            self.get(server, &resolved.pin, name, &folder.join(to)).await?;
         }
         Ok(folder.to_owned())
     }
 
     /// Writes a file of the repository, and returns its SHA-256.
-    async fn get(&self, server: &Server, sha: &str, name: &str, to: &Path) -> Result<String, SourceError> {
+    async fn get(
+        &self,
+        server: &SourceServer,
+        sha: &str,
+        name: &str,
+        to: &Path,
+    ) -> Result<String, SourceError> {
         let repository = [self.owner.as_str(), self.name.as_str(), "resolve", sha];
         let url = server.url(repository.into_iter().chain(name.split('/')), &[]);
         server.download(&url, to).await.map(|(digest, _)| digest)
     }
 
-    async fn revision(&self, server: &Server, revision: &str) -> Result<Revision, SourceError> {
+    async fn revision(&self, server: &SourceServer, revision: &str) -> Result<Revision, SourceError> {
         let path = ["api", "models", self.owner.as_str(), self.name.as_str(), "revision", revision];
-        server.ask(&server.url(path, &[])).await
+        server.json(&server.url(path, &[])).await
     }
 
-    /// Finds a file or folder in the list of the folder around it.
-    async fn entry(&self, server: &Server, sha: &str, path: &str) -> Result<Entry, SourceError> {
-        let around = path.rsplit_once('/').map(|(around, _)| around.split('/')).into_iter().flatten();
+    /// Lists a folder, or the top of the repository if its name is empty.
+    async fn tree(&self, server: &SourceServer, sha: &str, folder: &str) -> Result<Vec<Entry>, SourceError> {
         let tree = ["api", "models", self.owner.as_str(), self.name.as_str(), "tree", sha];
-        let url = server.url(tree.into_iter().chain(around), &[]);
-        let entries: Vec<Entry> = server.ask(&url).await?;
-        let found = entries.into_iter().find(|entry| entry.path == path);
-        found.ok_or_else(|| SourceError::Missing(format!("hf:{self} does not exist: no such file")))
+        let url = server.url(tree.into_iter().chain(folder.split_terminator('/')), &[]);
+        server.list(&url).await
     }
 }
 
@@ -182,8 +209,9 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
         let usual = format!("{place}/{GRAPH}");
         let is_variant =
             file.contains(".onnx") && !file.starts_with(GRAPH) && has(usual.trim_start_matches('/'));
-        let is_twice = *name == WEIGHTS && GRAPHS.into_iter().any(has);
-        is_code || !(OF_OTHERS.contains(&ending) || is_variant || is_twice)
+        let is_shard = name.starts_with("model-") && ending == "safetensors";
+        let is_twice = (*name == WEIGHTS || is_shard) && GRAPHS.into_iter().any(has);
+        is_code || !(FOREIGN_EXTENSIONS.contains(&ending) || is_variant || is_twice)
     };
     let is_shown = |(_, name): &(&str, &str)| !name.split('/').any(|part| part.starts_with('.'));
     inner.iter().copied().filter(is_shown).filter(is_wanted).collect()
@@ -191,7 +219,9 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
 
 impl fmt::Display for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}@{}", self.owner, self.name, self.revision)?;
+        let is_special = SPECIAL_REFS.iter().any(|prefix| self.revision.starts_with(prefix));
+        let revision = if is_special { self.revision.clone() } else { self.revision.replace('/', "%2F") };
+        write!(f, "{}/{}@{revision}", self.owner, self.name)?;
         self.path.as_ref().map_or(Ok(()), |path| write!(f, "/{path}"))
     }
 }

@@ -1,47 +1,47 @@
-//! Places outside of the cluster from which models come: registries of training, hubs, buckets and web servers.
-//! `starling model push --from` and controllers use them in the same way: `newest` says what a source points to
-//! now, and `fetch` brings exactly that.
+//! Places outside of the cluster from which models come: registries, hubs, buckets and web servers.
+//! `starling model push --from` and automations use them in the same way: `resolve` says what a source points
+//! to now, [`Poller`] waits until it has stopped changing, and `fetch` downloads exactly that.
 
-mod access;
 mod buckets;
-mod connections;
+mod config;
+mod download;
+mod endpoint;
+mod hub_settings;
 mod hugging_face;
+pub mod identity;
 mod mlflow;
-mod server;
+mod mlflow_artifacts;
+mod mlflow_settings;
+mod poller;
 #[cfg(test)]
 mod tests;
 mod web;
-mod writing;
 
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use starling_serving::engine::bundle;
 
-pub use access::Access;
-pub(crate) use access::VARIABLES;
 pub use buckets::{Buckets, StoredFile};
+pub use config::{SourceConfig, SourceVariables};
 use hugging_face::Repository;
-use mlflow::Registered;
+use mlflow::RegisteredModel;
+pub use poller::Poller;
 use web::WebFile;
 
 /// Most files of a model.
 const FILES_MAX: usize = 10_000;
-const NEWEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest time for all files of a model. A server that sends nothing is given up much earlier.
 const FETCH_TIMEOUT: Duration = Duration::from_hours(12);
-/// Number of hexadecimal digits of a hash in the name of a version.
-const DIGITS: usize = 8;
 
 const FORMS: &str = "a source is mlflow:MODEL@ALIAS, mlflow:MODEL/VERSION, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…";
 
 /// A place that has a model, as people write it: `mlflow:churn@champion`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Source {
+pub enum ModelSource {
     /// A model of MLflow's registry.
-    Mlflow(Registered),
+    Mlflow(RegisteredModel),
     /// A file, a folder or all of a repository on Hugging Face.
     HuggingFace(Repository),
     /// A file or folder in a bucket.
@@ -51,21 +51,36 @@ pub enum Source {
 }
 
 /// The model that a source points to at one moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// Label for the version, such as `mlflow-2`. It is the same as long as the source points to the same model.
-    pub version_name: String,
-    /// A source that always means exactly this model, such as `mlflow:churn/2`. Has no credentials.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ResolvedSource {
+    /// The label that the version gets if it is free, such as `mlflow-2`. Different models may have the same one.
+    pub default_label: String,
+    /// A hash of the server, the model's identity there and the tags of its files.
+    pub fingerprint: String,
+    /// The source with its version or commit, such as `mlflow:churn/2`. Has no credentials.
     pub source: String,
     /// The run that has trained the model, if the source knows it.
     pub run: Option<String>,
     /// SHA-256 of the file in hexadecimal digits, if the source says it.
-    pub digest: Option<String>,
-    /// Revision or tag by which `fetch` gets this model, and not a later one.
-    pin: String,
+    pub(crate) digest: Option<String>,
+    /// The revision or tag by which `fetch` gets this model, and not a later one.
+    pub(crate) pin: String,
+    pub(crate) layout: FileLayout,
 }
 
-/// Reason why a source gives no model. Contains no credentials.
+/// Decides whether a reader can see a model whose upload is only half done.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum FileLayout {
+    /// A commit or a registered version, whose files appear together.
+    #[default]
+    Committed,
+    /// One file. It may be an ONNX graph with external data, whose names are listed once they are known.
+    File { data_files: Vec<String> },
+    /// A folder in a bucket.
+    Folder,
+}
+
+/// The reason why a source gives no model. Contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     /// The text is no source, or a setting is missing or wrong.
@@ -77,66 +92,114 @@ pub enum SourceError {
     /// The source will refuse later tries too.
     #[error("{0}")]
     Refused(String),
-    /// The source cannot be reached, or has no time. Another try may succeed.
+    /// The source cannot be reached, is overloaded or is changing. Another try may succeed.
     #[error("{0}")]
-    Away(String),
-    /// The files cannot be written, usually because the disk has no room.
+    Unavailable(String),
+    /// The source wants no further request for this time.
+    #[error("{0}")]
+    RateLimited(String, Duration),
+    /// The files cannot be written, usually because the disk is full.
     #[error("{0}")]
     NotWritten(String),
 }
 
-impl Source {
+impl ModelSource {
     pub fn parse(text: &str) -> Result<Self, SourceError> {
-        let wrong =
-            |reason: String| SourceError::Setting(format!("'{}' {reason}", web::without_secrets(text)));
+        let wrong = |reason: String| SourceError::Setting(format!("'{}' {reason}", without_secrets(text)));
         let (scheme, rest) = text.split_once(':').unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
-            "mlflow" => Registered::parse(rest).map(Self::Mlflow).map_err(wrong),
+            "mlflow" => RegisteredModel::parse(rest).map(Self::Mlflow).map_err(wrong),
+            "models" => RegisteredModel::parse(rest.trim_start_matches('/')).map(Self::Mlflow).map_err(wrong),
             "hf" => Repository::parse(rest).map(Self::HuggingFace).map_err(wrong),
             "http" | "https" => WebFile::parse(text).map(Self::Web).map_err(wrong),
             scheme if buckets::SCHEMES.contains(&scheme) && rest.starts_with("//") => {
-                Ok(Self::Bucket(format!("{scheme}:{}", rest.trim_end_matches('/'))))
+                match has_credentials(text) {
+                    true => Err(wrong(
+                        "has credentials in it; those of buckets come from the environment".to_owned(),
+                    )),
+                    false => Ok(Self::Bucket(format!("{scheme}:{}", rest.trim_end_matches('/')))),
+                }
             }
             _ => Err(wrong(format!("is no source; {FORMS}"))),
         }
     }
 
-    /// Asks what the source points to now, by one or two small requests.
-    pub async fn newest(&self, access: &Access) -> Result<Found, SourceError> {
-        let asked = async {
-            match self {
-                Self::Mlflow(registered) => registered.newest(&access.mlflow()?).await,
-                Self::HuggingFace(repository) => repository.newest(&access.hugging_face()?).await,
-                Self::Bucket(address) => buckets::newest(address, access.buckets()?).await,
-                Self::Web(file) => file.newest(&access.web(file.url())).await,
-            }
-        };
-        let late = |_| SourceError::Away(format!("{self}: no answer within {NEWEST_TIMEOUT:?}"));
-        tokio::time::timeout(NEWEST_TIMEOUT, asked).await.map_err(late)?
+    /// Names the variables that are set for this source's service, and that have no effect here.
+    pub fn warnings(&self, config: &SourceConfig) -> Vec<String> {
+        match self {
+            Self::Mlflow(_) => config.ignored(mlflow_settings::UNSUPPORTED),
+            Self::HuggingFace(_) => config.ignored(hub_settings::UNSUPPORTED),
+            Self::Bucket(_) | Self::Web(_) => Vec::new(),
+        }
     }
 
-    /// Writes what was found into an empty folder. Returns the file or folder that is the model.
-    pub async fn fetch(&self, found: &Found, access: &Access, folder: &Path) -> Result<PathBuf, SourceError> {
-        let fetching = async {
-            match self {
-                Self::Mlflow(registered) => registered.fetch(found, access, folder).await,
+    /// Asks what the source points to now, with a few small requests. The fingerprint of a single file does not
+    /// cover its external data yet; [`Poller`] adds that.
+    pub async fn resolve(&self, config: &SourceConfig) -> Result<ResolvedSource, SourceError> {
+        // The futures of HTTP calls are large.
+        match self {
+            Self::Mlflow(model) => Box::pin(model.resolve(&mlflow_settings::servers(config)?)).await,
+            Self::HuggingFace(repository) => Box::pin(repository.resolve(&hub_settings::hub(config)?)).await,
+            Self::Bucket(address) => buckets::resolve(address, config.buckets()?).await,
+            Self::Web(file) => Box::pin(file.resolve(config)).await,
+        }
+    }
+
+    /// Downloads the model into a folder that is empty, or that [`Poller`] has used for the same model. Returns
+    /// the file or folder that is the model.
+    pub async fn fetch(
+        &self,
+        resolved: &ResolvedSource,
+        config: &SourceConfig,
+        folder: &Path,
+    ) -> Result<PathBuf, SourceError> {
+        let fetching = Box::pin(async {
+            let model = match self {
+                Self::Mlflow(model) => return model.fetch(resolved, config, folder).await,
                 Self::HuggingFace(repository) => {
-                    repository.fetch(found, &access.hugging_face()?, folder).await
+                    return repository.fetch(resolved, &hub_settings::hub(config)?, folder).await;
                 }
-                Self::Bucket(address) => buckets::fetch(address, found, access.buckets()?, folder).await,
-                Self::Web(file) => file.fetch(found, &access.web(file.url()), folder).await,
-            }
-        };
-        let late = |_| SourceError::Away(format!("{self}: it was not there within {FETCH_TIMEOUT:?}"));
+                Self::Bucket(address) => buckets::copy(address, config.buckets()?, folder).await?,
+                Self::Web(file) => file.fetch(resolved, config, folder).await?,
+            };
+            let now =
+                self.with_data_files(self.resolve(config).await?, resolved.data_files(), config).await?;
+            if now.fingerprint == resolved.fingerprint { Ok(model) } else { Err(changed(self)) }
+        });
+        let late =
+            |_| SourceError::Unavailable(format!("{self}: the download took more than {FETCH_TIMEOUT:?}"));
         tokio::time::timeout(FETCH_TIMEOUT, fetching).await.map_err(late)?
+    }
+
+    /// Adds the tags of a graph's external data to its fingerprint.
+    async fn with_data_files(
+        &self,
+        mut resolved: ResolvedSource,
+        names: &[String],
+        config: &SourceConfig,
+    ) -> Result<ResolvedSource, SourceError> {
+        for name in names {
+            let tag = match self {
+                Self::Bucket(address) => {
+                    buckets::resolve(&buckets::beside(address, name), config.buckets()?).await?.pin
+                }
+                Self::Web(file) => Box::pin(file.tag_beside(name, config)).await?,
+                Self::Mlflow(_) | Self::HuggingFace(_) => String::new(),
+            };
+            resolved.fingerprint = identity::fingerprint([&resolved.fingerprint, name, &tag]);
+        }
+        if let FileLayout::File { data_files } = &mut resolved.layout {
+            *data_files = names.to_vec();
+        }
+        Ok(resolved)
     }
 }
 
 /// Writes the source without credentials.
-impl fmt::Display for Source {
+impl fmt::Display for ModelSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Mlflow(registered) => write!(f, "mlflow:{registered}"),
+            Self::Mlflow(model) => write!(f, "mlflow:{model}"),
             Self::HuggingFace(repository) => write!(f, "hf:{repository}"),
             Self::Bucket(address) => f.write_str(address),
             Self::Web(file) => file.fmt(f),
@@ -144,16 +207,71 @@ impl fmt::Display for Source {
     }
 }
 
-impl SourceError {
-    /// Whether the same request may succeed in a while.
-    pub fn may_pass(&self) -> bool {
-        matches!(self, Self::Away(_) | Self::NotWritten(_))
+impl ResolvedSource {
+    fn data_files(&self) -> &[String] {
+        match &self.layout {
+            FileLayout::File { data_files } => data_files,
+            FileLayout::Committed | FileLayout::Folder => &[],
+        }
     }
 }
 
-/// Names a version after a text that changes with the content, such as an ETag.
-fn name_of(kind: &str, tag: &str) -> String {
-    format!("{kind}-{}", &hex::encode(Sha256::digest(tag))[..DIGITS])
+impl SourceError {
+    /// Whether the same request may succeed later.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::RateLimited(..) | Self::NotWritten(_))
+    }
+
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::RateLimited(_, pause) => Some(*pause),
+            _ => None,
+        }
+    }
+}
+
+/// Whether an address has a user, a password, or a parameter such as a signature or a token.
+pub fn has_credentials(address: &str) -> bool {
+    const SECRET_WORDS: [&str; 6] = ["signature", "credential", "token", "secret", "password", "apikey"];
+    const SECRET_NAMES: [&str; 7] = ["sig", "key", "accesskey", "auth", "authorization", "code", "jwt"];
+    let Some((scheme, rest)) = address.split_once("://") else { return false };
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    // Azure writes the container where other schemes have the user.
+    let is_azure = ["abfs", "abfss", "az", "azure", "wasbs"].contains(&scheme.to_ascii_lowercase().as_str());
+    let has_user = authority.rsplit_once('@').is_some_and(|(user, _)| !is_azure || user.contains(':'));
+    let query = rest.split_once('?').map_or("", |(_, query)| query);
+    let has_secret = url::form_urlencoded::parse(query.as_bytes()).any(|(name, _)| {
+        let name = name.to_ascii_lowercase().replace(['-', '_'], "");
+        SECRET_NAMES.contains(&name.as_str()) || SECRET_WORDS.iter().any(|word| name.contains(word))
+    });
+    has_user || has_password(rest) || has_secret
+}
+
+/// A password with a slash or a question mark ends the authority early, and looks like an invalid port.
+fn has_password(after_scheme: &str) -> bool {
+    let authority = after_scheme.split(['/', '?', '#']).next().unwrap_or_default();
+    let is_no_port = |(_, port): (&str, &str)| !port.ends_with(']') && port.parse::<u16>().is_err();
+    after_scheme.contains('@') && authority.rsplit_once(':').is_some_and(is_no_port)
+}
+
+/// Removes the user, the password and the parameters from a text that may be an address, even an invalid one.
+pub fn without_secrets(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let place = rest.split('?').next().unwrap_or_default();
+    let has_login = has_credentials(&format!("{scheme}://{place}"));
+    // A password may contain a question mark, too.
+    let has_open_login =
+        rest.split_once('@').is_some_and(|(login, _)| login.contains('?') && has_password(rest));
+    let place = match rest.rsplit_once('@') {
+        Some((_, host)) if has_open_login => host.split('?').next().unwrap_or_default(),
+        _ if has_login => place.rsplit('@').next().unwrap_or_default(),
+        _ => place,
+    };
+    format!("{scheme}://{place}")
+}
+
+fn changed(source: &dyn fmt::Display) -> SourceError {
+    SourceError::Unavailable(format!("{source} has changed meanwhile; try again"))
 }
 
 /// Converts a name that a server gave to a path below the model's folder. `None` if it leads elsewhere.
@@ -165,12 +283,15 @@ fn inner_path(name: &str) -> Option<PathBuf> {
 
 /// Returns the names of the files in which an ONNX file keeps its weights. A file of another format has none;
 /// the push says what is wrong with it.
-async fn data_of(model: &Path) -> Result<Vec<String>, SourceError> {
+async fn external_data(model: &Path) -> Result<Vec<String>, SourceError> {
     let model = model.to_owned();
     let read = tokio::task::spawn_blocking(move || bundle::external_data(&model)).await;
     let named = read.map_err(|error| SourceError::NotWritten(error.to_string()))?.unwrap_or_default();
     if let Some(name) = named.keys().find(|name| inner_path(name).is_none()) {
         return Err(SourceError::Refused(format!("the model keeps data in '{name}', outside its folder")));
+    }
+    if named.len() > FILES_MAX {
+        return Err(SourceError::Refused(format!("the model keeps data in more than {FILES_MAX} files")));
     }
     Ok(named.into_keys().collect())
 }

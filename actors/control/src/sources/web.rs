@@ -1,81 +1,108 @@
-//! A file of a web server, known by its ETag or its date.
+//! A file of a web server, identified by its address and its ETag or date.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use hyper::Uri;
 use url::Url;
 
-use super::server::{Server, shown};
-use super::{Found, SourceError, data_of, name_of};
-use crate::outward::is_loopback;
+use super::endpoint::SourceServer;
+use super::identity::{fingerprint, label_from_tag};
+use super::{FileLayout, ResolvedSource, SourceConfig, SourceError, changed, external_data};
+use crate::http::{is_loopback, redacted};
 
-/// Name of a file whose address ends with `/`.
+/// The name of a file whose address ends with `/`.
 const NAMELESS: &str = "model.onnx";
 
 /// The address of a file, which may have credentials.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct WebFile(Url);
 
 impl WebFile {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|error| format!("is no address: {error}"))?;
-        let is_here = url.as_str().parse::<Uri>().is_ok_and(|uri| is_loopback(&uri));
-        match url.scheme() == "https" || is_here {
+        match url.scheme() == "https" || is_loopback(&url) {
             true => Ok(Self(url)),
             false => Err("must begin with https://, or the model could be changed on its way".to_owned()),
         }
     }
 
-    pub(super) fn url(&self) -> &Url {
-        &self.0
+    pub(super) fn name(&self) -> &str {
+        let name = self.0.path_segments().and_then(|mut path| path.next_back());
+        name.filter(|name| !name.is_empty()).unwrap_or(NAMELESS)
     }
 
-    pub(super) async fn newest(&self, server: &Server) -> Result<Found, SourceError> {
-        let tag = server.tag(&self.0).await?.ok_or_else(|| {
+    pub(super) async fn resolve(&self, config: &SourceConfig) -> Result<ResolvedSource, SourceError> {
+        let server = self.server(config);
+        let tag = server.tag(&server.base).await?.ok_or_else(|| {
             let reason = "gives neither an ETag nor a date, which would tell a new model from an old one; download it, and push the file";
             SourceError::Refused(format!("{self} {reason}"))
         })?;
-        Ok(Found {
-            version_name: name_of(self.0.scheme(), &tag),
+        Ok(ResolvedSource {
+            default_label: label_from_tag(self.0.scheme(), &tag),
+            fingerprint: fingerprint([server.base.as_str(), tag.as_str()]),
             source: self.to_string(),
-            run: None,
-            digest: None,
             pin: tag,
+            layout: FileLayout::File { data_files: Vec::new() },
+            ..ResolvedSource::default()
         })
+    }
+
+    /// Downloads the file without its external data.
+    pub(super) async fn fetch_graph(
+        &self,
+        resolved: &ResolvedSource,
+        config: &SourceConfig,
+        folder: &Path,
+    ) -> Result<PathBuf, SourceError> {
+        let (server, model) = (self.server(config), folder.join(self.name()));
+        let (_, tag) = server.download(&server.base, &model).await?;
+        if tag.as_ref() == Some(&resolved.pin) { Ok(model) } else { Err(changed(self)) }
     }
 
     pub(super) async fn fetch(
         &self,
-        found: &Found,
-        server: &Server,
+        resolved: &ResolvedSource,
+        config: &SourceConfig,
         folder: &Path,
     ) -> Result<PathBuf, SourceError> {
-        let name = self.0.path_segments().and_then(|mut path| path.next_back()).unwrap_or_default();
-        let model = folder.join(if name.is_empty() { NAMELESS } else { name });
-        let (_, tag) = server.download(&self.0, &model).await?;
-        if tag.as_ref() != Some(&found.pin) {
-            return Err(SourceError::Away(format!("{self} has changed meanwhile; try again")));
+        let (server, model) = (self.server(config), folder.join(self.name()));
+        if !model.is_file() {
+            self.fetch_graph(resolved, config, folder).await?;
         }
-        for name in data_of(&model).await? {
-            let mut beside = self.0.clone();
-            if let Ok(mut path) = beside.path_segments_mut() {
-                path.pop().extend(name.split('/'));
-            }
-            server.download(&beside, &folder.join(&name)).await?;
+        for name in external_data(&model).await? {
+            server.download(&beside(&server, &name), &folder.join(&name)).await?;
         }
         Ok(model)
     }
+
+    /// Returns the tag of a file in the same folder; empty if it has none.
+    pub(super) async fn tag_beside(&self, name: &str, config: &SourceConfig) -> Result<String, SourceError> {
+        let server = self.server(config);
+        Ok(server.tag(&beside(&server, name)).await?.unwrap_or_default())
+    }
+
+    fn server(&self, config: &SourceConfig) -> SourceServer {
+        SourceServer::new(config.client.clone(), &self.0, None)
+    }
+}
+
+fn beside(server: &SourceServer, name: &str) -> Url {
+    let mut url = server.base.clone();
+    if let Ok(mut path) = url.path_segments_mut() {
+        path.pop().extend(name.split('/'));
+    }
+    url
 }
 
 /// Writes the address without credentials and parameters.
 impl fmt::Display for WebFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&shown(&self.0))
+        f.write_str(&redacted(&self.0))
     }
 }
 
-/// Removes credentials from a text that may be an address.
-pub(super) fn without_secrets(text: &str) -> String {
-    Url::parse(text).map_or_else(|_| text.to_owned(), |url| shown(&url))
+impl fmt::Debug for WebFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_control::automations::Automation;
-use starling_control::automations::run::{PAUSED, Pause, Run, begun, pause_of, runs_of};
-use starling_control::jobs::run::{in_words, update};
+use starling_control::automations::run::{
+    AutomationPause, AutomationRun, PAUSED, begin_run, pause_of, runs_of,
+};
+use starling_control::automations::webhook::WebhookCall;
+use starling_control::jobs::run::{format_time, set_detail};
 use starling_control::resources::Kind;
+use starling_control::resources::document::spec_of;
 use starling_domain::resources::DetailUpdate;
 use starling_domain::{Command, LogIndex, Resource, ResourceCommand};
 use starling_proto::admin::{
@@ -15,10 +19,10 @@ use starling_proto::admin::{
 };
 use tonic::{Request, Response, Status};
 
-use super::writes::{self, Write};
-use super::{AdminService, Caller, lists, resource_rights, resources};
+use super::writes::{self, AdminWrite};
+use super::{AdminService, Caller, lists, resource_permissions, resources};
 use crate::servers::Node;
-use crate::servers::asker::Asker;
+use crate::servers::auth_context::AuthContext;
 
 /// A run goes on, and one more may wait for its end.
 const RUNS_OPEN_MAX: usize = 2;
@@ -34,56 +38,67 @@ pub(super) async fn steer(
     let applied = lists::state(running, false, caller.timeout / 2).await?;
     let key = resources::key(Automation::NAME, &request.name)?;
     let automation = resources::find(&applied.state, &key)?;
-    resource_rights::check_automation(&caller.models, automation)?;
+    resource_permissions::check_automation(&caller.models, automation)?;
     let (run, detail) = match request.action() {
         Action::Run if request.dry_run => {
-            let says = running.resources.automations.forecast(automation).await;
+            let says = running.resources.automations.forecast(automation, caller.timeout / 2).await;
             let says = says.map_err(Status::failed_precondition)?;
             return Ok(SteerAutomationResponse { says, ..SteerAutomationResponse::default() });
         }
         Action::Run => {
             let (cause, after) = (caller.principal.as_str().to_owned(), applied.index.get());
-            start(automation, Run { cause, after, again: true, ..Run::default() })?
+            start(automation, AutomationRun { cause, after, again: true, ..AutomationRun::default() })?
         }
         Action::Pause => (String::new(), pause(automation, &caller)),
         Action::Resume => (String::new(), resume(automation)),
     };
-    let log_index = write(node, &caller, &request.request_id, &request.name, detail).await?;
+    let log_index = write(node, &caller, &request.request_id, &request.name, Vec::from_iter(detail)).await?;
     Ok(SteerAutomationResponse { run, log_index, says: String::new() })
 }
 
 impl AdminService {
-    /// Starts a run for a webhook. Returns its id. `path` names the automations that have led to the call.
+    /// Starts a run for a webhook. Returns its id, or the reason why the call is ignored. `path` names the automations that have led to the call.
     pub(in crate::servers) async fn start_by_webhook(
         &self,
-        asker: &Asker,
+        auth: &AuthContext,
         name: String,
+        call: WebhookCall,
         cause: String,
         path: Vec<String>,
-    ) -> Result<String, Status> {
+    ) -> Result<Result<String, &'static str>, Status> {
         let mut request = Request::new(());
-        request.extensions_mut().insert(asker.clone());
+        request.extensions_mut().insert(auth.clone());
         let (node, caller) = (self.node.clone(), self.caller(&request)?);
         let started = self.on_control(caller.timeout, async move {
             let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
             let automation = resources::find(&applied.state, &resources::key(Automation::NAME, &name)?)?;
-            resource_rights::check_automation(&caller.models, automation)?;
+            resource_permissions::check_automation(&caller.models, automation)?;
             if path.contains(&name) || path.len() > PATH_MAX {
                 let path = path.join(" → ");
                 let why = format!("automations would start each other without end: {path} → {name}");
                 return Err(Status::failed_precondition(why));
             }
+            let trigger = spec_of::<Automation>(automation).and_then(|spec| spec.when.webhook);
+            if let Some(reason) = call.reason_to_ignore(automation, trigger.as_ref()) {
+                return Ok(Err(reason));
+            }
             let after = applied.index.get();
-            let (id, detail) = start(automation, Run { cause, after, path, ..Run::default() })?;
-            write(&node, &caller, "", &name, detail).await?;
-            Ok(id)
+            let (id, detail) =
+                start(automation, AutomationRun { cause, after, path, ..AutomationRun::default() })?;
+            // If two calls join a waiting run at once, it does no harm that only one id is kept.
+            let has_joined = detail.is_none();
+            let details = detail.into_iter().chain(call.remember(automation)).collect();
+            match write(&node, &caller, "", &name, details).await {
+                Err(status) if !has_joined => Err(status),
+                _ => Ok(Ok(id)),
+            }
         });
         started.await.map(Response::into_inner)
     }
 }
 
 /// Begins a run, unless one waits already, which will do the same.
-fn start(automation: &Arc<Resource>, run: Run) -> Result<(String, Option<DetailUpdate>), Status> {
+fn start(automation: &Arc<Resource>, run: AutomationRun) -> Result<(String, Option<DetailUpdate>), Status> {
     let name = &automation.key.name;
     if let Some(pause) = pause_of(automation) {
         let by = pause.by;
@@ -96,22 +111,22 @@ fn start(automation: &Arc<Resource>, run: Run) -> Result<(String, Option<DetailU
     if let Some(waiting) = waiting {
         return Ok((waiting.id.clone(), None));
     }
-    let (id, begun) = begun(automation, &runs, run, Timestamp::now());
-    Ok((id, Some(begun)))
+    let (id, update) = begin_run(automation, &runs, run, Timestamp::now());
+    Ok((id, Some(update)))
 }
 
 /// Returns nothing if it is paused already.
 fn pause(automation: &Arc<Resource>, caller: &Caller) -> Option<DetailUpdate> {
-    let (by, since) = (caller.principal.as_str().to_owned(), in_words(Timestamp::now()));
-    let pause = Pause { state: "paused".to_owned(), by, since };
+    let (by, since) = (caller.principal.as_str().to_owned(), format_time(Timestamp::now()));
+    let pause = AutomationPause { state: "paused".to_owned(), by, since };
     let is_paused = automation.details.contains_key(PAUSED);
-    (!is_paused).then(|| update(automation, PAUSED.to_owned(), LogIndex::default(), &pause))
+    (!is_paused).then(|| set_detail(automation, PAUSED.to_owned(), LogIndex::default(), &pause))
 }
 
 /// Returns nothing if it is not paused.
 fn resume(automation: &Arc<Resource>) -> Option<DetailUpdate> {
     let paused = automation.details.get(PAUSED)?;
-    let resumed = update(automation, PAUSED.to_owned(), paused.index, &json!({ "state": "resumed" }));
+    let resumed = set_detail(automation, PAUSED.to_owned(), paused.index, &json!({ "state": "resumed" }));
     Some(DetailUpdate { is_last: true, ..resumed })
 }
 
@@ -121,11 +136,13 @@ async fn write(
     caller: &Caller,
     request_id: &str,
     name: &str,
-    detail: Option<DetailUpdate>,
+    details: Vec<DetailUpdate>,
 ) -> Result<u64, Status> {
-    let Some(detail) = detail else { return Ok(0) };
-    let command = Command::Resource(ResourceCommand::SetDetails { details: vec![detail] });
-    let accepted = writes::submit(node, caller, Write::new(request_id, command)?).await?;
+    if details.is_empty() {
+        return Ok(0);
+    }
+    let command = Command::Resource(ResourceCommand::SetDetails { details });
+    let accepted = writes::submit(node, caller, AdminWrite::new(request_id, command)?).await?;
     if !accepted.changed {
         return Err(Status::aborted(format!("automation '{name}' has changed meanwhile; try again")));
     }

@@ -3,32 +3,37 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use starling_control::automations::{Deploy, NewVersion, Refused};
-use starling_control::manifest::rollout::Wanted;
-use starling_control::sources::Buckets;
+use sha2::{Digest, Sha256};
+use starling_control::automations::{Deploy, NewVersion, PushOutcome, StepError};
+use starling_control::manifest::rollout::VersionChoice;
+use starling_control::sources::{Buckets, identity};
 use starling_control::tokens::Role;
+use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::{Principal, RolloutName};
+use starling_domain::{Ordinal, Phase, Principal, RolloutName, Version};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::rollouts_server::Rollouts;
-use starling_proto::admin::{Origin, PushVersionRequest, StartRolloutRequest};
-use starling_serving::engine::bundle::{self, BundleError, Contents};
+use starling_proto::admin::{PushVersionRequest, StartRolloutRequest};
+use starling_raft::artefacts::ArtefactStore;
+use starling_serving::engine::bundle::{self, BundleError, Contents, ModelKind};
 use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 
-use super::lists::settings_wire;
-use super::{AdminService, Caller, push};
+use super::live_options::{LiveOptions, OPTIONS_FILE};
+use super::{AdminService, Caller, push, pushed_kind};
 use crate::model_sources;
 use crate::rollout_wire::spec_to_wire;
 use crate::servers::Node;
-use crate::servers::asker::Asker;
-use crate::servers::code_right::NoCode;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::code_permission::CodeForbidden;
+use crate::version_settings::from_stored;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
@@ -43,28 +48,92 @@ impl Deployer {
         Self(Arc::downgrade(node))
     }
 
-    fn node(&self) -> Result<Arc<Node>, Refused> {
-        let stopping = || Refused { why: "this node is stopping".to_owned(), may_pass: true };
-        self.0.upgrade().ok_or_else(stopping)
+    fn node(&self) -> Result<Arc<Node>, StepError> {
+        self.0.upgrade().ok_or_else(|| StepError::transient("this node is stopping"))
     }
 }
 
+/// The files of a new version, as they are uploaded.
+struct Package {
+    path: PathBuf,
+    /// `None` if the path is a file that is sent as it is.
+    contents: Option<Contents>,
+    /// `None` for a tar.
+    kind: Option<ModelKind>,
+    sha256: String,
+    has_additions: bool,
+}
+
 impl Deploy for Deployer {
-    fn push<'a>(&'a self, by: &'a str, version: NewVersion<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+    fn push<'a>(
+        &'a self,
+        by: &'a str,
+        version: NewVersion<'a>,
+    ) -> BoxFuture<'a, Result<PushOutcome, StepError>> {
         let push = async move {
             let node = self.node()?;
             let timeout = node.settings.admin_timeout.max(node.settings.load_timeout);
-            let header = header(&node, version).map_err(refused)?;
+            let running = node.running().map_err(|starting| step_error(starting.into()))?;
+            let state = running.consensus.applied().state;
+            let live =
+                state.models.get(version.model.as_str()).and_then(|model| state.favoured_version(model));
+            let options = match &live {
+                Some(live) => options_of(live, &running.artefacts, timeout).await?,
+                None => None,
+            };
+            let (files, scratch) = (version.files.to_owned(), version.scratch.to_owned());
+            let package = tokio::task::spawn_blocking(move || pack(&files, &scratch, options.as_ref())).await;
+            let package = package.map_err(StepError::permanent)??;
+
+            let (state, settings) =
+                (running.consensus.applied().state, live.map(|live| live.settings).unwrap_or_default());
+            // The push replaces or retries a version that could not be loaded.
+            let versions: Vec<&Arc<Version>> = match state.models.get(version.model.as_str()) {
+                Some(model) => {
+                    model.versions.values().filter(|one| !matches!(one.phase, Phase::Failed(_))).collect()
+                }
+                None => Vec::new(),
+            };
+            let is_same =
+                |one: &Version| one.digest.to_string() == package.sha256 && one.settings == settings;
+            let taken: Vec<(&str, bool)> =
+                versions.iter().map(|one| (one.label.as_str(), is_same(one))).collect();
+            let label = version.source.label_for(&package.sha256, &taken);
+            if let Some(existing) = versions.iter().find(|one| one.label.as_str() == label) {
+                return Ok(PushOutcome { label, ordinal: Some(existing.ordinal) });
+            }
+            let code = if version.code { Ok(()) } else { Err(CodeForbidden::OfAutomation) };
+            if let Some(kind) = &package.kind {
+                pushed_kind::check(kind, &settings, code, FEATURE_LEVEL_SUPPORTED).map_err(step_error)?;
+            }
+            if version.dry_run {
+                return Ok(PushOutcome { label, ordinal: None });
+            }
+
+            let header = Header {
+                model: version.model.to_string(),
+                label,
+                settings: Some(from_stored(&settings)),
+                sha256: package.sha256.clone(),
+                origin: Some(model_sources::origin(version.source, package.has_additions)),
+                ..Header::default()
+            };
             let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
-            let files = version.files.to_owned();
-            tokio::task::spawn_blocking(move || send(&files, header, &sender));
-            let caller = AdminService::new(node.clone()).caller(&asked_by(by, ())).map_err(refused)?;
-            let code = if version.code { Ok(()) } else { Err(NoCode::OfAutomation) };
-            let caller = Caller { timeout, code, ..caller };
-            let pushed = push::push(node, caller, ReceiverStream::new(receiver));
+            tokio::task::spawn_blocking(move || send(&package, header, &sender));
+            let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
+            let pushed =
+                push::push(node.clone(), Caller { timeout, code, ..caller }, ReceiverStream::new(receiver));
             let late = |_| Status::deadline_exceeded(format!("it was not pushed within {timeout:?}"));
-            let pushed = tokio::time::timeout(timeout, pushed).await.map_err(late).flatten();
-            pushed.map(drop).map_err(refused)
+            match tokio::time::timeout(timeout, pushed).await.map_err(late).flatten() {
+                Ok(pushed) => {
+                    Ok(PushOutcome { label: pushed.label, ordinal: Some(Ordinal::new(pushed.ordinal)) })
+                }
+                // Somebody has taken the label meanwhile. The next try chooses another one.
+                Err(status) if status.code() == Code::AlreadyExists => {
+                    Err(StepError::transient(status.message()))
+                }
+                Err(status) => Err(step_error(status)),
+            }
         };
         push.boxed()
     }
@@ -73,16 +142,17 @@ impl Deploy for Deployer {
         &'a self,
         by: &'a str,
         name: &'a RolloutName,
-        plan: &'a RolloutSpec<Wanted>,
+        plan: &'a RolloutSpec<VersionChoice>,
         again: bool,
-    ) -> BoxFuture<'a, Result<(), Refused>> {
+    ) -> BoxFuture<'a, Result<(), StepError>> {
         let start = async move {
-            let version = |version: &Wanted| version.as_ref().map(ToString::to_string).unwrap_or_default();
+            let version =
+                |version: &VersionChoice| version.as_ref().map(ToString::to_string).unwrap_or_default();
             let (name, spec) = (name.to_string(), Some(spec_to_wire(plan, version)));
             let request = StartRolloutRequest { name, spec, again, request_id: String::new() };
             let service = AdminService::new(self.node()?);
-            let started = Rollouts::start_rollout(&service, asked_by(by, request)).await;
-            started.map(drop).map_err(refused)
+            let started = Rollouts::start_rollout(&service, request_by(by, request)).await;
+            started.map(drop).map_err(step_error)
         };
         start.boxed()
     }
@@ -92,56 +162,89 @@ impl Deploy for Deployer {
     }
 }
 
-fn asked_by<T>(automation: &str, question: T) -> Request<T> {
+fn request_by<T>(automation: &str, message: T) -> Request<T> {
     let principal = Principal::named(&format!("automation:{automation}"));
-    let mut request = Request::new(question);
-    request.extensions_mut().insert(Asker { role: Role::Deployer, ..Asker::everywhere(principal) });
+    let mut request = Request::new(message);
+    request
+        .extensions_mut()
+        .insert(AuthContext { role: Role::Deployer, ..AuthContext::everywhere(principal) });
     request
 }
 
-/// The new version gets the settings of the one that has most of the traffic.
-fn header(node: &Node, version: NewVersion<'_>) -> Result<Header, Status> {
-    let (state, found) = (node.running()?.consensus.applied().state, version.found);
-    let favoured = state.models.get(version.model.as_str()).and_then(|model| state.favoured_version(model));
-    Ok(Header {
-        model: version.model.to_string(),
-        label: version.label.to_string(),
-        settings: favoured.map(|favoured| settings_wire(&favoured.settings)),
-        origin: Some(Origin { source: found.source.clone(), run: found.run.clone().unwrap_or_default() }),
-        ..Header::default()
-    })
+async fn options_of(
+    live: &Version,
+    artefacts: &ArtefactStore,
+    timeout: Duration,
+) -> Result<Option<LiveOptions>, StepError> {
+    let unreadable = |error: String| {
+        StepError::transient(format!("the options of {} cannot be read: {error}", live.label))
+    };
+    let file = artefacts.ensure_local(live.digest, live.size_bytes, timeout).await;
+    let file = file.map_err(|error| unreadable(error.to_string()))?;
+    let is_from_source =
+        live.origin.as_ref().is_some_and(|origin| identity::is_unmodified(origin.fingerprint()));
+    let read =
+        tokio::task::spawn_blocking(move || match bundle::is_bundle(&file).map_err(io::Error::other)? {
+            true => LiveOptions::read(&file, is_from_source),
+            false => Ok(None),
+        });
+    read.await.map_err(io::Error::other).flatten().map_err(|error| unreadable(error.to_string()))
 }
 
-fn refused(status: Status) -> Refused {
-    let may_pass = !matches!(
+/// Unpacks the fetched files if need be, adds the options, and hashes the result. Blocking.
+fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result<Package, StepError> {
+    let mut path = model_sources::unpack_compressed(fetched, scratch)?;
+    let mut is_tar = path.is_file() && bundle::is_bundle(&path).map_err(StepError::permanent)?;
+    if is_tar && options.is_some() {
+        bundle::unpack(&path, scratch).map_err(StepError::permanent)?;
+        (path, is_tar) = (scratch.to_owned(), false);
+    }
+    // The options of a folder decide which of its files are packed.
+    let options_folder = if path.is_dir() { path.as_path() } else { scratch };
+    let written = options.map(|options| options.write_to(options_folder)).transpose();
+    let written = written.map_err(|error| StepError::permanent(format!("{OPTIONS_FILE}: {error}")))?;
+    let kind =
+        (!is_tar).then(|| ModelKind::running(&path, None, true)).transpose().map_err(StepError::permanent)?;
+    let mut contents =
+        (!is_tar).then(|| Contents::of(&path, &[])).transpose().map_err(StepError::permanent)?;
+    let has_additions = written == Some(true);
+    if let Some(contents) = contents.as_mut().filter(|_| has_additions) {
+        contents.add(OPTIONS_FILE, &options_folder.join(OPTIONS_FILE));
+    }
+    let contents = contents.filter(|contents| contents.single_file() != Some(path.as_path()));
+    let (package, mut hasher) =
+        (Package { path, contents, kind, sha256: String::new(), has_additions }, Sha256::new());
+    write(&package, &mut hasher).map_err(StepError::permanent)?;
+    Ok(Package { sha256: hex::encode(hasher.finalize()), ..package })
+}
+
+fn step_error(status: Status) -> StepError {
+    let is_transient = !matches!(
         status.code(),
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::PermissionDenied
     );
-    Refused { why: status.message().to_owned(), may_pass }
+    StepError { is_transient, ..StepError::permanent(status.message()) }
 }
 
 /// Sends a file as it is, and anything else as a tar. Blocks.
-fn send(files: &Path, header: Header, sender: &Sender<Sent>) {
+fn send(package: &Package, header: Header, sender: &Sender<Sent>) {
     if sender.blocking_send(Ok(PushVersionRequest { part: Some(Part::Header(header)) })).is_err() {
         return;
     }
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, Chunks(sender));
-    if let Err(error) =
-        write(files, &mut out).and_then(|()| out.flush().map_err(|error| io_error(files, error)))
-    {
-        // If the push has ended early, nobody hears this.
+    let written = write(package, &mut out);
+    if let Err(error) = written.and_then(|()| out.flush().map_err(|error| io_error(&package.path, error))) {
+        // If the push has ended early, the receiver is gone.
         let _ = sender.blocking_send(Err(Status::invalid_argument(error.to_string())));
     }
 }
 
-fn write(files: &Path, out: &mut impl Write) -> Result<(), BundleError> {
-    let is_packed = files.is_file() && bundle::is_bundle(files)?;
-    let contents = if is_packed { None } else { Some(Contents::of(files, &[])?) };
-    match contents.filter(|contents| contents.single_file() != Some(files)) {
+fn write(package: &Package, out: &mut impl Write) -> Result<(), BundleError> {
+    match &package.contents {
         Some(contents) => contents.write(out),
         None => {
-            let copied = File::open(files).and_then(|mut file| io::copy(&mut file, out));
-            copied.map(drop).map_err(|error| io_error(files, error))
+            let copied = File::open(&package.path).and_then(|mut file| io::copy(&mut file, out));
+            copied.map(drop).map_err(|error| io_error(&package.path, error))
         }
     }
 }

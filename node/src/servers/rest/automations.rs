@@ -1,4 +1,4 @@
-//! `POST /v1/automations/NAME` starts a run of an automation. The caller shows a token, or GitHub's signature over the
+//! `POST /v1/automations/NAME` starts a run of an automation. The caller shows a token, or a signature of GitHub or MLflow over the
 //! body.
 
 use std::sync::Arc;
@@ -9,25 +9,24 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use http::{HeaderMap, StatusCode};
 use serde_json::json;
-use starling_control::automations::hook;
+use starling_control::automations::webhook::{self, GITHUB_EVENT, WebhookCall};
 use starling_domain::ResourceName;
 use tonic::{Code, Status};
 
 use super::error::RestError;
 use super::json_response;
-use crate::servers::asker::Asker;
-use crate::servers::limits::Limit;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::limits::BodyLimit;
 use crate::servers::{AdminService, Node, Peer, limits, signed};
 
-const BODY_MAX: Limit = Limit::Fixed(1024 * 1024);
-const EVENT: &str = "x-github-event";
+const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 /// Event that GitHub sends when a webhook is set up.
 const PING: &str = "ping";
 const EVENT_CHARACTERS_MAX: usize = 64;
 
 pub(super) async fn start(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
+    Extension(auth): Extension<AuthContext>,
     Extension(peer): Extension<Peer>,
     Path(name): Path<String>,
     headers: HeaderMap,
@@ -35,19 +34,22 @@ pub(super) async fn start(
 ) -> Result<Response, RestError> {
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, node.settings.header_read_timeout).await?;
-    let asker = signed::admit(&node, &peer, asker, &name, &headers, &body).await?;
+    let auth = signed::admit(&node, &peer, auth, &name, &headers, &body).await?;
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let event = text(EVENT).unwrap_or_default();
+    let event = text(GITHUB_EVENT).unwrap_or_default();
     if event == PING {
         return Ok(json_response(StatusCode::OK, &json!({ "run": null })));
     }
     let event: String = event.chars().take(EVENT_CHARACTERS_MAX).collect();
-    let cause = format!("webhook of {} {event}", asker.principal.as_str()).trim_end().to_owned();
-    let path = text(hook::PATH).unwrap_or_default().split(',').filter(|name| is_name(name));
+    let cause = format!("webhook of {} {event}", auth.principal.as_str()).trim_end().to_owned();
+    let path = text(webhook::PATH).unwrap_or_default().split(',').filter(|name| is_name(name));
     let path = path.map(str::to_owned).collect();
-    let started = AdminService::new(node).start_by_webhook(&asker, name, cause, path).await;
-    let run = started.map_err(|status| refused(&status))?;
-    Ok(json_response(StatusCode::ACCEPTED, &json!({ "run": run })))
+    let call = WebhookCall::read(&headers, &body);
+    let started = AdminService::new(node).start_by_webhook(&auth, name, call, cause, path).await;
+    Ok(match started.map_err(|status| refused(&status))? {
+        Ok(run) => json_response(StatusCode::ACCEPTED, &json!({ "run": run })),
+        Err(reason) => json_response(StatusCode::OK, &json!({ "run": null, "reason": reason })),
+    })
 }
 
 fn is_name(name: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Builds the messages about automations that fail, and that work again. Pure.
+//! Builds the messages about automations that fail, and that work again.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use starling_domain::{Event, ResourceEvent};
 use starling_raft::log::history::HistoryRecord;
 
 use super::Automation;
-use super::run::Tell;
-use crate::contacts::message::{Condition, Message, Severity};
+use super::run::RunNotification;
+use crate::contacts::message::{Message, Severity, SubjectState};
 use crate::contacts::outbox::CONTACT;
 use crate::resources::Kind;
 
 /// The fields for messages that runs and sources have in common.
 #[derive(Debug, Deserialize)]
-struct Told {
-    tell: Tell,
+struct NotifyingDetail {
+    tell: RunNotification,
     #[serde(default)]
     notify: Vec<String>,
     #[serde(default)]
@@ -40,16 +40,16 @@ fn of_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Mess
     let is_run = update.about.starts_with("run ");
     let thread = if is_run { "run" } else { "source" };
     if is_run && update.is_last {
-        // An old run is removed, with the text that was told when it ended.
+        // An old run is removed, with the notification that was sent when it ended.
         return Vec::new();
     }
-    let Ok(Told { tell, notify, why, version }) = serde_json::from_str(&update.text) else {
+    let Ok(NotifyingDetail { tell, notify, why, version }) = serde_json::from_str(&update.text) else {
         return Vec::new();
     };
     let name = update.key.name.as_str();
     let (event, title, condition) = match tell {
-        Tell::Fails => ("failed", format!("Automation {name} has failed"), Condition::Problem),
-        Tell::Works => ("works", format!("Automation {name} works again"), Condition::Over),
+        RunNotification::Fails => ("failed", format!("Automation {name} has failed"), SubjectState::Problem),
+        RunNotification::Works => ("works", format!("Automation {name} works again"), SubjectState::Over),
     };
     let text = if why.is_empty() { title.clone() } else { format!("{title}: {why}") };
     let message = Message {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
-use starling_raft::artefacts::check_room;
+use starling_raft::artefacts::check_space;
 use tokio::fs::{self, File};
 use tokio::io::{AsyncWriteExt, BufWriter};
 
@@ -12,18 +12,18 @@ use super::SourceError;
 const BUFFER_BYTES: usize = 1 << 20;
 /// Number of bytes after which the free space is checked again. Other programs write too, and not every
 /// server says how large its file is.
-const LOOK_AFTER_BYTES: usize = 64 << 20;
+const CHECK_INTERVAL_BYTES: usize = 64 << 20;
 
-pub(super) struct Writing {
+pub(super) struct DownloadFile {
     path: PathBuf,
     file: BufWriter<File>,
     hasher: Sha256,
     unchecked_bytes: usize,
 }
 
-impl Writing {
+impl DownloadFile {
     /// `expected_bytes` is 0 if the size is not known.
-    pub(super) async fn begin(path: &Path, expected_bytes: u64) -> Result<Self, SourceError> {
+    pub(super) async fn create(path: &Path, expected_bytes: u64) -> Result<Self, SourceError> {
         let wrong = |error: std::io::Error| not_written(path, &error);
         let folder = path.parent().unwrap_or(path);
         fs::create_dir_all(folder).await.map_err(wrong)?;
@@ -34,7 +34,7 @@ impl Writing {
 
     pub(super) async fn write(&mut self, piece: &[u8]) -> Result<(), SourceError> {
         self.unchecked_bytes += piece.len();
-        if self.unchecked_bytes > LOOK_AFTER_BYTES {
+        if self.unchecked_bytes > CHECK_INTERVAL_BYTES {
             require_room(self.path.parent().unwrap_or(&self.path), 0)?;
             self.unchecked_bytes = 0;
         }
@@ -43,14 +43,14 @@ impl Writing {
     }
 
     /// Returns the SHA-256 of the file in hexadecimal digits.
-    pub(super) async fn end(mut self) -> Result<String, SourceError> {
+    pub(super) async fn finish(mut self) -> Result<String, SourceError> {
         self.file.flush().await.map_err(|error| not_written(&self.path, &error))?;
         Ok(hex::encode(self.hasher.finalize()))
     }
 }
 
 fn require_room(folder: &Path, bytes: u64) -> Result<(), SourceError> {
-    let room = check_room(folder, bytes).map_err(|error| not_written(folder, &error))?;
+    let room = check_space(folder, bytes).map_err(|error| not_written(folder, &error))?;
     room.map_err(|full| {
         let (free, needed) = (full.free_bytes >> 20, full.needed_bytes >> 20);
         SourceError::NotWritten(format!(

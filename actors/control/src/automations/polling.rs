@@ -1,0 +1,173 @@
+//! Handles the result of a poll: begins a run for a new model, or notifies contacts if the source keeps failing.
+
+use serde::{Deserialize, Serialize};
+use starling_domain::Resource;
+use starling_domain::resources::DetailUpdate;
+
+use super::next::{AutomationState, CHANGED, RunOutcome, StepTime, end_run};
+use super::run::{AutomationRun, PushedVersion, RunNotification, RunRecord, RunState, begin_run, update_run};
+use crate::contacts::message::shortened;
+use crate::jobs::run::{format_time, set_detail};
+use crate::sources::ResolvedSource;
+
+/// Name of the detail that says why a source cannot be polled.
+const SOURCE: &str = "source";
+/// Number of failures in a row after which contacts are notified.
+const FAILURES_BEFORE_NOTIFYING: u32 = 3;
+const WHY_CHARACTERS_MAX: usize = 600;
+/// The reason of a lasting failure is rewritten at most this often, because it may differ with each poll.
+const REASON_AGE_MAX_MICROS: u64 = 600_000_000;
+
+/// A source that cannot be polled.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PollFailure {
+    /// Always `failing`, for lists.
+    state: String,
+    /// Time of the first failure, in RFC 3339.
+    pub since: String,
+    pub why: String,
+    failures: u32,
+    /// The message that this log entry sends to the contacts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tell: Option<RunNotification>,
+    /// Contacts that were notified, or will be.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    notify: Vec<String>,
+}
+
+impl PollFailure {
+    pub fn of(automation: &Resource) -> Option<Self> {
+        serde_json::from_str(&automation.details.get(SOURCE)?.text).ok()
+    }
+}
+
+/// Begins a run if the source has a new model, or if the automation was changed. An open run continues with this
+/// model, or ends if it is not new.
+pub(super) fn on_resolved(
+    one: &AutomationState,
+    resolved: &ResolvedSource,
+    now: StepTime,
+) -> Option<DetailUpdate> {
+    let (version, fingerprint) = (resolved.default_label.clone(), resolved.fingerprint.clone());
+    let Some(open) = one.open() else {
+        let mut cause = format!("{} is {version}", one.automation.shown_source());
+        match one.runs.last() {
+            Some(last) if one.has_changed_since(&last.run) => cause = CHANGED.to_owned(),
+            Some(last) if last.run.fingerprint == fingerprint => return None,
+            // An earlier release has handled this model, and an upgrade must not start anything.
+            Some(last) if last.run.fingerprint.is_empty() && last.run.version == version => {
+                let run = AutomationRun {
+                    fingerprint,
+                    spec: one.spec.clone(),
+                    notification: None,
+                    ..last.run.clone()
+                };
+                return Some(update_run(&one.resource, last, &run));
+            }
+            _ => {}
+        }
+        let run =
+            AutomationRun { cause, version, fingerprint, after: now.index.get(), ..AutomationRun::default() };
+        return Some(begin_run(&one.resource, &one.runs, run, now.wall).1);
+    };
+    let last =
+        repeatable(one, open).filter(|last| open.run.version.is_empty() && last.fingerprint == fingerprint);
+    if let Some(last) = last {
+        let run = AutomationRun {
+            version: last.version.clone(),
+            fingerprint,
+            pushed: last.pushed.clone(),
+            ..open.run.clone()
+        };
+        return Some(end_like(one, &RunRecord { run, ..open.clone() }, last, now));
+    }
+    let is_new = open.run.fingerprint != fingerprint;
+    is_new.then(|| {
+        update_run(
+            &one.resource,
+            open,
+            &AutomationRun { version, fingerprint, pushed: None, ..open.run.clone() },
+        )
+    })
+}
+
+/// Notes which version has the content of the source. The run ends if the one before has dealt with that version.
+pub(super) fn on_pushed(
+    one: &AutomationState,
+    open: &RunRecord,
+    label: &str,
+    pushed: PushedVersion,
+    now: StepTime,
+) -> DetailUpdate {
+    let is_same = |last: &&AutomationRun| {
+        last.version == label && last.pushed.as_ref().is_none_or(|known| *known == pushed)
+    };
+    let last = repeatable(one, open).filter(is_same);
+    // The pause that a server has requested is over.
+    let run = AutomationRun {
+        version: label.to_owned(),
+        pushed: Some(pushed),
+        retry_after_seconds: 0,
+        ..open.run.clone()
+    };
+    match last {
+        Some(last) => end_like(one, &RunRecord { run, ..open.clone() }, last, now),
+        None => update_run(&one.resource, open, &run),
+    }
+}
+
+/// Returns the run before this one, if its result would stand for the same model. A failed push is tried again.
+fn repeatable<'a>(one: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
+    let last = &one.before(open).next()?.run;
+    let is_settled = last.state == RunState::Done || !last.rollout.is_empty();
+    (is_settled && !open.run.again && !one.has_changed_since(last)).then_some(last)
+}
+
+fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: StepTime) -> DetailUpdate {
+    let why = match last.state {
+        RunState::Failed => last.why.clone(),
+        _ => format!("nothing new: {} is still {}", one.automation.shown_source(), last.version),
+    };
+    end_run(
+        one,
+        open,
+        RunOutcome { stage: last.state, why, rollout: last.rollout.clone(), is_reported: true },
+        now,
+    )
+}
+
+/// Notes a failed poll. After the contacts were notified, only a new reason is written to the log.
+pub(super) fn on_failure(one: &AutomationState, why: &str, now: StepTime) -> Option<DetailUpdate> {
+    let (known, why) =
+        (PollFailure::of(&one.resource).unwrap_or_default(), shortened(why, WHY_CHARACTERS_MAX));
+    if known.failures >= FAILURES_BEFORE_NOTIFYING {
+        let detail = one.resource.details.get(SOURCE).filter(|_| why != known.why)?;
+        let is_old = now.log_micros.saturating_sub(detail.at.as_micros()) > REASON_AGE_MAX_MICROS;
+        let is_outdated = is_old || detail.index < one.resource.revision;
+        return is_outdated.then(|| update_failure(one, &PollFailure { why, tell: None, ..known }));
+    }
+    let failures = known.failures + 1;
+    let notifies = failures == FAILURES_BEFORE_NOTIFYING;
+    let failure = PollFailure {
+        state: "failing".to_owned(),
+        since: if known.since.is_empty() { format_time(now.wall) } else { known.since },
+        why,
+        failures,
+        tell: notifies.then_some(RunNotification::Fails),
+        notify: if notifies { one.automation.notify.clone() } else { Vec::new() },
+    };
+    Some(update_failure(one, &failure))
+}
+
+/// Notes that a source can be polled again.
+pub(super) fn on_recovery(one: &AutomationState) -> Option<DetailUpdate> {
+    let known = PollFailure::of(&one.resource)?;
+    let tell = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
+    let failure = PollFailure { state: "ok".to_owned(), why: String::new(), tell, ..known };
+    Some(DetailUpdate { is_last: true, ..update_failure(one, &failure) })
+}
+
+fn update_failure(one: &AutomationState, failure: &PollFailure) -> DetailUpdate {
+    let after = one.resource.details.get(SOURCE).map(|detail| detail.index).unwrap_or_default();
+    set_detail(&one.resource, SOURCE.to_owned(), after, failure)
+}

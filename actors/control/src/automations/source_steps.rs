@@ -1,0 +1,145 @@
+//! The steps of an automation that reach its source: polls, downloads and pushes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use starling_domain::{LogIndex, ModelName, Phase, State};
+use starling_raft::artefacts::{ArtefactStore, ScratchFolder};
+
+use super::next::{AutomationState, RETRY_AFTER_MAX};
+use super::{Deploy, NewVersion, PushOutcome, StepError, secrets};
+use crate::resources::SecretError;
+use crate::sources::{ModelSource, Poller, ResolvedSource, SourceConfig, SourceVariables};
+
+/// A model of several files must stay the same for one polling interval, within these limits.
+const QUIET_MIN: Duration = Duration::from_secs(10);
+const QUIET_MAX: Duration = Duration::from_mins(1);
+
+pub(super) struct SourceSteps {
+    artefacts: ArtefactStore,
+    deploy: Arc<dyn Deploy>,
+    /// By the revision of the automation's document. The next leader begins without them.
+    polls: Mutex<BTreeMap<LogIndex, PollState>>,
+}
+
+#[derive(Default)]
+struct PollState {
+    poller: Poller,
+    next_poll: Option<Instant>,
+    has_warned: bool,
+}
+
+impl SourceSteps {
+    pub(super) fn new(artefacts: ArtefactStore, deploy: Arc<dyn Deploy>) -> Self {
+        Self { artefacts, deploy, polls: Mutex::default() }
+    }
+
+    fn polls(&self) -> MutexGuard<'_, BTreeMap<LogIndex, PollState>> {
+        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets the documents that were changed or deleted.
+    pub(super) fn retain(&self, all: &[AutomationState]) {
+        let revisions: BTreeSet<LogIndex> = all.iter().map(|one| one.resource.revision).collect();
+        self.polls().retain(|revision, _| revisions.contains(revision));
+    }
+
+    /// Returns whether a poll is due, and if so schedules the one after it.
+    pub(super) fn take_turn(&self, one: &AutomationState) -> bool {
+        let (mut polls, now) = (self.polls(), Instant::now());
+        let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
+        let is_due = next_poll.is_none_or(|next| next <= now);
+        if is_due {
+            *next_poll = Some(now + one.automation.every().min(Duration::from_hours(24 * 365)));
+        }
+        is_due
+    }
+
+    /// Delays the next poll for as long as the source has requested.
+    pub(super) fn back_off(&self, one: &AutomationState, pause: Duration) {
+        let mut polls = self.polls();
+        let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
+        *next_poll = (*next_poll).max(Some(Instant::now() + pause.min(RETRY_AFTER_MAX)));
+    }
+
+    /// Returns what the source has at this moment, even if an upload is under way.
+    pub(super) async fn resolve(&self, one: &AutomationState) -> Result<ResolvedSource, StepError> {
+        let (source, config) = self.source(one).await?;
+        Ok(source.resolve(&config).await?)
+    }
+
+    /// Returns what the source has, once it has stopped changing.
+    pub(super) async fn resolve_stable(&self, one: &AutomationState) -> Result<ResolvedSource, StepError> {
+        let (source, config) = self.source(one).await?;
+        let first = source.resolve(&config).await?;
+        if !Poller::is_needed_for(&first) {
+            return Ok(first);
+        }
+        let known =
+            one.runs.iter().rev().map(|known| known.run.fingerprint.as_str()).find(|known| !known.is_empty());
+        let stability = (known.unwrap_or_default(), one.automation.every().clamp(QUIET_MIN, QUIET_MAX));
+        let (folder, revision) = (self.scratch_folder().await?, one.resource.revision);
+        let mut poller = self.polls().entry(revision).or_default().poller.clone();
+        let stable = Box::pin(poller.stable(&source, first, &config, folder.path(), stability)).await;
+        self.polls().entry(revision).or_default().poller = poller;
+        Ok(stable?)
+    }
+
+    /// Downloads the model and pushes it, unless the live version was made from it.
+    pub(super) async fn push(
+        &self,
+        one: &AutomationState,
+        resolved: &ResolvedSource,
+        state: &State,
+        dry_run: bool,
+    ) -> Result<PushOutcome, StepError> {
+        let push =
+            one.automation.action.push.as_ref().ok_or_else(|| StepError::permanent("there is no push"))?;
+        let live = state.models.get(&push.model).and_then(|model| state.favoured_version(model));
+        if let Some(live) = live.filter(|live| !matches!(live.phase, Phase::Failed(_)))
+            && live.origin.as_ref().is_some_and(|origin| resolved.is_origin_of(origin.fingerprint()))
+        {
+            return Ok(PushOutcome { label: live.label.to_string(), ordinal: Some(live.ordinal) });
+        }
+        let (source, config) = self.source(one).await?;
+        let (folder, scratch) = (self.scratch_folder().await?, self.scratch_folder().await?);
+        let files = source.fetch(resolved, &config, folder.path()).await?;
+        let model = push.model.parse::<ModelName>().map_err(StepError::permanent)?;
+        let (files, scratch, code) = (files.as_path(), scratch.path(), push.code);
+        let version = NewVersion { model: &model, files, scratch, source: resolved, code, dry_run };
+        self.deploy.push(one.name(), version).await.map_err(|error| {
+            // The temporary files are gone when somebody reads the reason.
+            StepError { why: error.why.replace(&*files.to_string_lossy(), &resolved.source), ..error }
+        })
+    }
+
+    async fn scratch_folder(&self) -> Result<ScratchFolder, StepError> {
+        let artefacts = self.artefacts.clone();
+        let folder = tokio::task::spawn_blocking(move || artefacts.scratch_folder(0)).await;
+        let folder = folder.map_err(std::io::Error::other).flatten();
+        folder.map_err(|error| {
+            StepError::transient(format!("there is no folder for the model's files: {error}"))
+        })
+    }
+
+    /// Returns the source with the secrets to reach it.
+    async fn source(&self, one: &AutomationState) -> Result<(ModelSource, SourceConfig), StepError> {
+        let source = ModelSource::parse(&one.automation.source().unwrap_or_default())?;
+        let declared = one.automation.secrets.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            let read = declared.into_iter().map(|(name, secret)| secret.read().map(|secret| (name, secret)));
+            read.collect::<Result<SourceVariables, SecretError>>()
+        });
+        // A secret may be given to the node later.
+        let read = read.await.map_err(StepError::permanent)?.map_err(StepError::transient)?;
+        let config =
+            SourceConfig::new(secrets::merge(read, SourceConfig::environment()), self.deploy.buckets());
+        if !std::mem::replace(&mut self.polls().entry(one.resource.revision).or_default().has_warned, true) {
+            for warning in source.warnings(&config) {
+                tracing::warn!(automation = one.name(), "{warning}");
+            }
+        }
+        Ok((source, config))
+    }
+}

@@ -1,0 +1,95 @@
+//! Carries the options of the live version, such as its pooling and prompts, over to a version that an automation
+//! pushes. They are the file `starling.json` among the version's files.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+
+use serde_json::{Map, Value};
+
+pub(super) const OPTIONS_FILE: &str = "starling.json";
+const OPTIONS_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) struct LiveOptions {
+    /// Kept as it is, so that the same files make the same artefact again.
+    text: String,
+    /// Whether the file came with the model, and not from flags. Then a newer file of the source overrides it.
+    is_from_source: bool,
+}
+
+impl LiveOptions {
+    /// Reads the options from the tar of a version; `None` if it has none. Blocking.
+    pub(super) fn read(bundle: &Path, is_from_source: bool) -> io::Result<Option<Self>> {
+        let mut archive = tar::Archive::new(File::open(bundle)?);
+        for member in archive.entries_with_seek()? {
+            let member = member?;
+            if member
+                .path()?
+                .components()
+                .filter(|part| part.as_os_str() != ".")
+                .eq(Path::new(OPTIONS_FILE).components())
+            {
+                let text = io::read_to_string(member.take(OPTIONS_BYTES_MAX))?;
+                return Ok(Some(Self { text, is_from_source }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds the options to the model in this folder. Returns whether that has changed it. Blocking.
+    pub(super) fn write_to(&self, folder: &Path) -> io::Result<bool> {
+        let path = folder.join(OPTIONS_FILE);
+        let own = if path.exists() {
+            io::read_to_string(File::open(&path)?.take(OPTIONS_BYTES_MAX))?
+        } else {
+            "{}".to_owned()
+        };
+        let (own, live) = (parse(&own)?, parse(&self.text)?);
+        let merged = if self.is_from_source { merge(&live, &own) } else { merge(&own, &live) };
+        if merged == own {
+            return Ok(false);
+        }
+        let text = if merged == live { self.text.clone() } else { Value::Object(merged).to_string() };
+        fs::write(path, text).map(|()| true)
+    }
+}
+
+fn parse(text: &str) -> io::Result<Map<String, Value>> {
+    Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?)
+}
+
+/// Prompts are merged by name, as the flags of a push do it.
+fn merge(defaults: &Map<String, Value>, overrides: &Map<String, Value>) -> Map<String, Value> {
+    let mut merged = defaults.clone();
+    for (key, value) in overrides {
+        let value = match (defaults.get(key), value) {
+            (Some(Value::Object(default)), Value::Object(value)) => Value::Object(merge(default, value)),
+            _ => value.clone(),
+        };
+        merged.insert(key.clone(), value);
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn options_from_flags_stay_and_those_of_the_source_follow_the_source() {
+        let live = json!({ "pooling": "cls", "max_tokens": 128, "prompts": { "query": "q: " } });
+        let own = json!({ "pooling": "mean", "prompts": { "passage": "p: " } });
+        for (is_from_source, pooling) in [(false, "cls"), (true, "mean")] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join(OPTIONS_FILE);
+            fs::write(&path, own.to_string()).unwrap();
+            assert!(LiveOptions { text: live.to_string(), is_from_source }.write_to(folder.path()).unwrap());
+            let written: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+            let prompts = json!({ "query": "q: ", "passage": "p: " });
+            assert_eq!(written, json!({ "pooling": pooling, "max_tokens": 128, "prompts": prompts }));
+        }
+    }
+}
