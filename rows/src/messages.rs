@@ -1,6 +1,6 @@
 //! Converts messages that are JSON objects to inputs of a model, and its answers back to JSON objects.
 
-mod answers;
+mod output;
 mod plain;
 
 use std::collections::BTreeMap;
@@ -10,11 +10,11 @@ use datafusion::arrow::array::{BooleanArray, RecordBatch};
 use datafusion::arrow::compute::filter_record_batch;
 use serde_json::value::RawValue;
 
-pub use self::answers::write;
+pub use self::output::write;
 use self::plain::Fields;
 use crate::RowsError;
-use crate::mapping::{self, Feed, Mapping, Wishes, plan, to_tensors};
-use crate::model::{Tensor, TensorSpec};
+use crate::mapping::{self, InputColumns, MapOptions, Mapping, plan, to_tensors};
+use crate::model::{ColumnSpec, Tensor};
 use crate::quarantine::Quarantine;
 use crate::source::{Source, as_json};
 
@@ -25,7 +25,7 @@ const BYTES_AT_ONCE: usize = 512 << 10;
 type Object = BTreeMap<String, Box<RawValue>>;
 
 /// The request in one message.
-pub struct Question {
+pub struct RowRequest {
     /// Tensors for the inputs of the model.
     pub tensors: Vec<Tensor>,
     /// Fields that are copied to the answer.
@@ -37,8 +37,7 @@ pub struct Question {
 pub fn row<'a>(message: &'a [u8], path: &str) -> Result<Option<&'a [u8]>, String> {
     let mut part = message;
     for name in path.split('.') {
-        let fields: Fields<'a> =
-            serde_json::from_slice(part).map_err(|error| format!("it is no JSON object: {error}"))?;
+        let fields: Fields<'a> = serde_json::from_slice(part).map_err(|error| not_an_object(part, &error))?;
         let found = fields.get(name).ok_or_else(|| format!("there is no '{path}' in it"))?;
         part = found.get().as_bytes();
         if part == b"null" {
@@ -48,18 +47,26 @@ pub fn row<'a>(message: &'a [u8], path: &str) -> Result<Option<&'a [u8]>, String
     Ok(Some(part))
 }
 
-/// Returns a question for each message, or the reason why it cannot be answered.
+fn not_an_object(message: &[u8], error: &serde_json::Error) -> String {
+    match message {
+        // Confluent's serializers write a magic byte and the id of the schema first.
+        [0 | 1, _, _, _, _, ..] => "it is no JSON object, and seems to begin with the id of a schema; for Avro, Protobuf or JSON Schema, set schema.registry.url in the Kafka properties".to_owned(),
+        _ => format!("it is no JSON object: {error}"),
+    }
+}
+
+/// Returns a request for each message, or the reason why it cannot be answered.
 pub async fn read(
     messages: &[&[u8]],
-    inputs: &[TensorSpec],
-    wishes: &Wishes,
-) -> Result<Vec<Result<Question, String>>, RowsError> {
+    inputs: &[ColumnSpec],
+    options: &MapOptions,
+) -> Result<Vec<Result<RowRequest, String>>, RowsError> {
     let mut read = Vec::with_capacity(messages.len());
     let (mut begin, mut bytes) = (0, 0);
     for (place, message) in messages.iter().enumerate() {
         bytes += message.len();
         if bytes >= BYTES_AT_ONCE || place + 1 == messages.len() {
-            read.extend(read_some(&messages[begin..=place], inputs, wishes).await?);
+            read.extend(read_some(&messages[begin..=place], inputs, options).await?);
             (begin, bytes) = (place + 1, 0);
         }
     }
@@ -68,10 +75,10 @@ pub async fn read(
 
 async fn read_some(
     messages: &[&[u8]],
-    inputs: &[TensorSpec],
-    wishes: &Wishes,
-) -> Result<Vec<Result<Question, String>>, RowsError> {
-    let mut read: Vec<Result<Question, String>> = Vec::with_capacity(messages.len());
+    inputs: &[ColumnSpec],
+    options: &MapOptions,
+) -> Result<Vec<Result<RowRequest, String>>, RowsError> {
+    let mut read: Vec<Result<RowRequest, String>> = Vec::with_capacity(messages.len());
     let (mut lines, mut places, mut objects) = (Vec::new(), Vec::new(), Vec::new());
     for (place, message) in messages.iter().enumerate() {
         let written;
@@ -86,16 +93,17 @@ async fn read_some(
         let fields = match fields {
             Ok(fields) => fields,
             Err(error) => {
-                read.push(Err(format!("it is no JSON object: {error}")));
+                read.push(Err(not_an_object(message, &error)));
                 continue;
             }
         };
-        if wishes.maps.is_empty()
+        if options.maps.is_empty()
             && let Some(tensors) = plain::tensors(&fields, inputs)
         {
-            let is_kept =
-                |name: &str| wishes.keep.as_ref().is_none_or(|keep| keep.iter().any(|wanted| wanted == name));
-            read.push(Ok(Question { tensors, kept: copied(fields, is_kept) }));
+            let is_kept = |name: &str| {
+                options.keep.as_ref().is_none_or(|keep| keep.iter().any(|wanted| wanted == name))
+            };
+            read.push(Ok(RowRequest { tensors, kept: copied(fields, is_kept) }));
             continue;
         }
         read.push(Err("it does not fit the other messages".to_owned()));
@@ -108,28 +116,28 @@ async fn read_some(
     if places.is_empty() {
         return Ok(read);
     }
-    match by_columns(lines, inputs, wishes).await {
+    match by_columns(lines, inputs, options).await {
         Ok((mapping, asked)) => {
-            let needed: Vec<&String> = mapping.feeds.iter().flat_map(Feed::columns).collect();
+            let needed: Vec<&String> = mapping.feeds.iter().flat_map(InputColumns::columns).collect();
             for (line, tensors) in asked {
                 let mut object = std::mem::take(&mut objects[line]);
                 // A field that only other messages have is missing here. It must not be read as null.
                 if needed.iter().all(|name| object.contains_key(*name)) {
                     object.retain(|name, _| mapping.kept.contains(name));
-                    read[places[line]] = tensors.map(|tensors| Question { tensors, kept: object });
+                    read[places[line]] = tensors.map(|tensors| RowRequest { tensors, kept: object });
                 }
             }
             // A refused message may fit alone, because the other messages influenced the types of its fields.
             for place in places.iter().copied().filter(|_| places.len() > 1) {
                 if read[place].is_err() {
-                    read[place] = Box::pin(read_some(&[messages[place]], inputs, wishes)).await?.remove(0);
+                    read[place] = Box::pin(read_some(&[messages[place]], inputs, options)).await?.remove(0);
                 }
             }
         }
         // An odd field in one message must not affect the others.
         Err(_) if places.len() > 1 => {
             for place in places {
-                read[place] = Box::pin(read_some(&[messages[place]], inputs, wishes)).await?.remove(0);
+                read[place] = Box::pin(read_some(&[messages[place]], inputs, options)).await?.remove(0);
             }
         }
         Err(error) => read[places[0]] = Err(error.to_string()),
@@ -145,12 +153,12 @@ fn copied(fields: Fields<'_>, is_wanted: impl Fn(&str) -> bool) -> Object {
 /// Reads the lines as a table. Returns the mapping of its columns, and the inputs from each line.
 async fn by_columns(
     lines: Vec<u8>,
-    inputs: &[TensorSpec],
-    wishes: &Wishes,
-) -> Result<(Mapping, Asked), RowsError> {
+    inputs: &[ColumnSpec],
+    options: &MapOptions,
+) -> Result<(Mapping, ConvertedLines), RowsError> {
     let nobody = Arc::new(Quarantine::new(None, u64::MAX));
-    let source = Source::lines(lines, plan::texts(inputs, wishes), nobody).await?;
-    let mapping = plan::plan(&source.columns(), inputs, wishes, mapping::Rows::OfMessages)?;
+    let source = Source::lines(lines, plan::texts(inputs, options), nobody).await?;
+    let mapping = plan::plan(&source.columns(), inputs, options, mapping::RowSource::OfMessages)?;
     let mut rows = source.read(&mapping.fed(inputs), &[]).await?;
     let mut asked = Vec::new();
     while let Some(batch) = rows.next().await {
@@ -161,14 +169,14 @@ async fn by_columns(
     Ok((mapping, asked))
 }
 
-type Asked = Vec<(usize, Result<Vec<Tensor>, String>)>;
+type ConvertedLines = Vec<(usize, Result<Vec<Tensor>, String>)>;
 
 fn ask(
     mut rows: RecordBatch,
     mut lines: Vec<usize>,
-    inputs: &[TensorSpec],
+    inputs: &[ColumnSpec],
     mapping: &Mapping,
-) -> Result<Asked, RowsError> {
+) -> Result<ConvertedLines, RowsError> {
     let mut asked = Vec::with_capacity(lines.len());
     loop {
         match to_tensors::convert(&rows, inputs, &mapping.feeds, &mut 0)? {
@@ -197,11 +205,17 @@ mod tests {
     use super::*;
     use crate::model::Element;
 
-    fn spec(name: &str, element: Element, shape: &[i64]) -> TensorSpec {
-        TensorSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional: false }
+    fn spec(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
+        ColumnSpec {
+            name: name.to_owned(),
+            element,
+            shape: shape.to_vec(),
+            optional: false,
+            takes_gaps: false,
+        }
     }
 
-    fn answer(question: &Question, output: &Tensor) -> String {
+    fn answer(question: &RowRequest, output: &Tensor) -> String {
         let mut answers = write(&[question], std::slice::from_ref(output)).unwrap();
         String::from_utf8(answers.remove(0)).unwrap()
     }
@@ -216,8 +230,8 @@ mod tests {
             b"{\"x\":\n null}",
             b"{\"id\": 4}",
         ];
-        let wishes = Wishes { maps: Vec::new(), keep: Some(vec!["id".to_owned()]) };
-        let read = read(&messages, &inputs, &wishes).await.unwrap();
+        let options = MapOptions { maps: Vec::new(), keep: Some(vec!["id".to_owned()]) };
+        let read = read(&messages, &inputs, &options).await.unwrap();
         let asked: Vec<Option<f32>> = read
             .iter()
             .map(|one| Some(f32::from_le_bytes(one.as_ref().ok()?.tensors[0].raw[..4].try_into().unwrap())))
@@ -244,10 +258,20 @@ mod tests {
             (r#"{"far": 1E400, "x": 2}"#, r#"{"far":1E400,"x":2,"y":2.0}"#),
             (r#"{"gap": NaN, "x": 2}"#, r#"{"gap":null,"x":2,"y":2.0}"#),
         ] {
-            let question = read(&[message.as_bytes()], &inputs, &Wishes::default()).await.unwrap().remove(0);
+            let question =
+                read(&[message.as_bytes()], &inputs, &MapOptions::default()).await.unwrap().remove(0);
             let question = question.unwrap();
             let output = Tensor { name: "y".to_owned(), ..question.tensors[0].clone() };
             assert_eq!(answer(&question, &output), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_value_with_a_schema_id_points_to_the_registry() {
+        let message = b"\0\0\0\0\x07\x06p-1";
+        let refused = read(&[message], &[], &MapOptions::default()).await.unwrap().remove(0);
+        for why in [refused.err().unwrap(), row(message, "after").unwrap_err()] {
+            assert!(why.contains("set schema.registry.url"), "{why}");
         }
     }
 
@@ -263,21 +287,22 @@ mod tests {
     async fn no_answer_depends_on_the_messages_beside_it() {
         let matrix = [spec("x", Element::Fp32, &[-1, 2])];
         let messages: [&[u8]; 2] = [b"{\"a\": 1, \"b\": 2}", b"{\"b\": 3, \"a\": 4}"];
-        for one in read(&messages, &matrix, &Wishes::default()).await.unwrap() {
+        for one in read(&messages, &matrix, &MapOptions::default()).await.unwrap() {
             assert!(one.err().unwrap().contains("--map COLUMN=x says what feeds an input"));
         }
-        let map = Wishes { maps: vec![(vec!["a".to_owned(), "b".to_owned()], "x".to_owned())], keep: None };
+        let map =
+            MapOptions { maps: vec![(vec!["a".to_owned(), "b".to_owned()], "x".to_owned())], keep: None };
         let second = read(&messages, &matrix, &map).await.unwrap().remove(1).unwrap();
         assert_eq!(second.tensors[0].raw[..], [4_f32.to_le_bytes(), 3_f32.to_le_bytes()].concat());
         // A field that only another message has is missing.
         let one = [spec("x", Element::Fp32, &[-1, 1])];
-        let keep = Wishes { maps: Vec::new(), keep: Some(vec!["id".to_owned()]) };
+        let keep = MapOptions { maps: Vec::new(), keep: Some(vec!["id".to_owned()]) };
         let messages: [&[u8]; 3] = [b"{\"x\": 1}", b"{\"id\": 1}", b"{\"id\": 2, \"x\": \"5\"}"];
         let asked = read(&messages, &one, &keep).await.unwrap();
         assert_eq!(asked.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true]);
         // Beside a text, `1.0` counts as a whole number.
         let whole = [spec("x", Element::Int64, &[-1, 1])];
-        let said = Wishes { maps: vec![(vec!["x".to_owned()], "x".to_owned())], keep: None };
+        let said = MapOptions { maps: vec![(vec!["x".to_owned()], "x".to_owned())], keep: None };
         let beside: [&[u8]; 2] = [b"{\"x\": 1.0}", b"{\"x\": \"5\"}"];
         let asked = read(&beside, &whole, &said).await.unwrap();
         assert!(asked.iter().all(Result::is_ok));
@@ -299,13 +324,13 @@ mod tests {
             (input("BYTES", &[-1, 1]), &text),
         ];
         // If the user maps the columns, the message takes the general conversion.
-        let said = Wishes { maps: vec![(vec!["x".to_owned()], "x".to_owned())], keep: None };
+        let said = MapOptions { maps: vec![(vec!["x".to_owned()], "x".to_owned())], keep: None };
         for (inputs, values) in cases {
             for value in values {
                 let message = format!("{{\"x\": {value}, \"id\": 1.50}}");
                 let mut answers = Vec::new();
-                for wishes in [&Wishes::default(), &said] {
-                    let question = read(&[message.as_bytes()], &inputs, wishes).await.unwrap().remove(0);
+                for options in [&MapOptions::default(), &said] {
+                    let question = read(&[message.as_bytes()], &inputs, options).await.unwrap().remove(0);
                     let kept = |kept: Object| serde_json::to_string(&kept).unwrap();
                     answers.push(question.map(|question| (question.tensors, kept(question.kept))).ok());
                 }

@@ -33,6 +33,13 @@ def identity(tensors, operator="Identity", opset=17):
     return model(graph, opset)
 
 
+def copies(input_name, output_names, shape):
+    """A model with one FP32 input, which each output repeats."""
+    graph = b"".join(message(1, text(1, input_name) + text(2, name) + text(4, "Identity")) for name in output_names)
+    graph += text(2, "copies") + message(11, value(input_name, "FP32", shape))
+    return model(graph + b"".join(message(12, value(name, "FP32", shape)) for name in output_names))
+
+
 def zeros():
     """A model whose answers are large although its requests are small: `count` zeros."""
     graph = message(1, text(1, "count") + text(2, "zeros") + text(4, "ConstantOfShape")) + text(2, "zeros")

@@ -7,14 +7,14 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 RECORDED = json.loads(Path(__file__).with_name("schema-registry.json").read_text())
 MESSAGES = {message["what"]: bytes.fromhex(message["hex"]) for message in RECORDED["messages"]}
 
 
 class Registry(ThreadingHTTPServer):
-    """`path` stands before all others, `login` is USER:PASSWORD, `certificate` a file with a certificate and its key."""
+    """`path` stands before all others, `login` is USER:PASSWORD or a token, `certificate` a file with a certificate and its key."""
 
     daemon_threads = True
     request_queue_size = 50
@@ -34,6 +34,11 @@ class Registry(ThreadingHTTPServer):
         # seconds).
         self.asked = []
         self.troubles = {}
+        # Schemas whose text contains one of these words are incompatible.
+        self.refused_words = []
+        self.queries = {}
+        # By subject, the id of the newest schema.
+        self.latest = {}
         if certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(certificate)
@@ -58,9 +63,18 @@ class Registry(ThreadingHTTPServer):
         parts = path.strip("/").split("/")
         if method == "POST":
             known = next((number for number, other in self.schemas.items() if other == body), None)
+            is_refused = not known and any(word in body["schema"] for word in self.refused_words)
+            if parts[0] == "compatibility":
+                return 200, {"is_compatible": not is_refused, "messages": ["a refused word"] * is_refused}
+            if parts[-1] == "versions" and is_refused:
+                return 409, {"error_code": 409, "message": "a refused word"}
             if parts[-1] == "versions" or known:
+                if not known:
+                    self.latest[parts[1]] = self.register(body)
                 return 200, {"id": self.register(body)}
             return 404, {"error_code": 40403, "message": "Schema not found"}
+        if parts[-1] == "latest" and parts[1] in self.latest:
+            return 200, {"id": self.latest[parts[1]], **self.schemas[self.latest[parts[1]]]}
         if parts[:2] == ["schemas", "ids"] and int(parts[2]) in self.schemas:
             return 200, self.schemas[int(parts[2])]
         return self.answers.get(path, (404, {"error_code": 40403, "message": f"{path} not found"}))
@@ -70,13 +84,16 @@ class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def _handle(self):
-        server, path = self.server, unquote(self.path)
+        server, path = self.server, unquote(urlsplit(self.path).path)
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length") or 0)) or "null")
         if not path.startswith(f"{server.path}/"):
             return self._answer(404, "<h1>Not found</h1>")
         path = path.removeprefix(server.path)
         server.asked.append(path)
+        server.queries[path] = urlsplit(self.path).query
         login = server.login and "Basic " + base64.b64encode(server.login.encode()).decode()
+        if server.login and ":" not in server.login:
+            login = f"Bearer {server.login}"
         if self.headers["Authorization"] != login:
             return self._answer(401, {"error_code": 401, "message": "Unauthorized"})
         if server.troubles.get(path):

@@ -19,7 +19,7 @@ import jsonschema
 import onnx_file
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory, timestamp_pb2
 
-from node import BINARY, FETCHED_RUNTIME
+from node import BINARY, FETCHED_RUNTIME, Node, eventually
 from schema_registry import MESSAGES, Registry
 from stores import Kafka, free_port
 
@@ -125,6 +125,8 @@ class SchemaRegistry(unittest.TestCase):
         asked = collections.Counter(registry.asked)
         self.assertEqual(asked.pop("/subjects/payments-scores-value/versions"), 5)
         self.assertEqual(set(asked.values()), {1}, asked)
+        # The subject selects the context in which the id is looked up.
+        self.assertEqual(registry.queries["/schemas/ids/1"], "subject=payments-value")
 
     def test_a_registry_that_lags_or_has_too_much_to_do_is_asked_again(self):
         registry = self.registry()
@@ -175,6 +177,56 @@ class SchemaRegistry(unittest.TestCase):
             secure.register(json.loads(said["policy"].split("policy-scores-value: ")[1]))
             for name in "away", "slow", "policy":
                 self.assertEqual(len(kafka.read(f"{name}-scores", 1)), 1)
+
+    def test_a_rollout_is_checked_with_the_registry_and_a_refused_schema_costs_only_its_messages(self):
+        registry = self.registry(login="a-static-token")
+        # A closed schema must declare each output.
+        closed = {"properties": {"payment_id": {"type": "string"}, "features": {"type": "array"}}, "additionalProperties": False}
+        registry.schemas[2] = {"schemaType": "JSON", "schema": json.dumps(closed)}
+        (folder / "node.properties").write_text(f"schema.registry.url={registry.url}\nbearer.auth.token=a-static-token\n")
+        worker = Node("--job-places", f"kafka://{kafka.address}", "--kafka-properties", folder / "node.properties")
+        self.addCleanup(worker.stop)
+        # The node that gets the commands has no access to the registry.
+        node = Node("--join", worker.peer)
+        self.addCleanup(node.stop)
+        for label, outputs in {"v1": ["scores"], "v2": ["scores", "margin"], "v3": ["scores", "spread"]}.items():
+            (folder / "risk.onnx").write_bytes(onnx_file.copies("features", outputs, [-1, -1]))
+            node.run("model", "push", "risk", folder / "risk.onnx", "--label", label)
+            node.wait_until_ready("risk", label)
+        kafka.topic("risks.dead-letters")
+        node.run("run", "risk", "--from", kafka.topic("orders"), "--to", kafka.topic("risks"), "--keep", "payment_id", "--on-cluster")
+        kafka.write("orders", [("a", JSON[:5] + b'{"payment_id": "p-1", "features": %s}' % one, {}) for one in (b"[1]", b"[1, 2]")])
+        first, second = (message.value() for message in kafka.read("risks", 2))
+        self.assertEqual(by_schema(registry, first), ("JSON", {"payment_id": "p-1", "scores": [1]}))
+        self.assertEqual(first[:5], second[:5])
+
+        def roll_out(version):
+            steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]
+            spec = {"model": "risk", "to": version, "strategy": {"canary": {"steps": steps}}, "gates": [{"errorRate": {"max": "1%"}}]}
+            manifest = {"apiVersion": "starling/v1", "kind": "Rollout", "metadata": {"name": f"to-{version}"}, "spec": spec}
+            (folder / "rollout.json").write_text(json.dumps(manifest))
+            node.run("apply", "-f", folder / "rollout.json")
+
+        registry.refused_words, registered = ["margin"], dict(registry.schemas)
+        with self.assertRaisesRegex(AssertionError, "version 'v2': the schema registry rejects .* risks-value: .*a refused word"):
+            roll_out("v2")
+        registry.troubles["/schemas/ids/2"] = [(503, {"message": "no backend for a-static-token"}, 0)]
+        with self.assertRaisesRegex(AssertionError, r"could not be checked: .*503 .*no backend for \[redacted\]"):
+            roll_out("v3")
+        self.assertNotIn("to-v", node.run("get", "rollouts"))
+        roll_out("v3")
+        self.assertEqual(registry.schemas, registered)
+
+        # The registry changes its mind after the check.
+        registry.refused_words = ["spread"]
+        eventually("the canary has traffic", lambda: "v3" in node.run("get", "routes") and "50" in node.run("get", "routes"))
+        kafka.write("orders", [(f"customer-{number}", JSON[:5] + b'{"payment_id": "p-2", "features": [1]}', {}) for number in range(60)])
+        dead = kafka.read("risks.dead-letters", 1)
+        scored = kafka.read("risks", 3)
+        eventually("all are handled", lambda: len(kafka.read("risks", 3)) + len(kafka.read("risks.dead-letters", 1)) == 62)
+        self.assertEqual({dict(message.headers())["starling-version"] for message in scored}, {b"v1"})
+        self.assertIn(b"rejects the output schema", dict(dead[0].headers())["starling-error"])
+        eventually("the status says why", lambda: "go to the dead-letter topic" in node.run("status"))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 Central, on Java 17 or later."""
 
 import base64
+import contextlib
+import json
 import os
 import subprocess
 import tarfile
@@ -10,7 +12,7 @@ import unittest
 import urllib.request
 from pathlib import Path
 
-from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient, topic_record_subject_name_strategy
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
@@ -18,7 +20,7 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 import onnx_file
-from node import BINARY, FETCHED_RUNTIME, eventually
+from node import BINARY, FETCHED_RUNTIME, Node, eventually
 from stores import Kafka, free_port
 
 VERSION = "3.0.9"
@@ -127,6 +129,120 @@ class RealRegistry(unittest.TestCase):
         scored = message_type(written, f"{written.package}.Payment")
         read = ProtobufDeserializer(scored, {}, self.client)(*answer)
         self.assertEqual((read.payment_id, list(read.features), list(read.scores)), ("p-1", [0.5, -1.0], [0.5, -1.0]))
+
+
+def record(name, **fields):
+    fields = {"features": {"type": "array", "items": "float"}, **fields}
+    return {"type": "record", "name": name, "namespace": "shop", "fields": [{"name": name, "type": kind} for name, kind in fields.items()]}
+
+
+def context(topic):
+    return SerializationContext(topic, MessageField.VALUE)
+
+
+class OutputSchemas(unittest.TestCase):
+    """The registry enforces backward compatibility, as Confluent's does by default."""
+
+    def setUp(self):
+        self.client = SchemaRegistryClient({"url": registry.url})
+        self.client.set_compatibility(level="BACKWARD")
+
+    def topics(self, name, properties=""):
+        (folder / name).write_text(f"schema.registry.url={registry.url}\n{properties}")
+        kafka.topic(f"{name}-scores.dead-letters")
+        return "--from", kafka.topic(name), "--to", kafka.topic(f"{name}-scores")
+
+    @contextlib.contextmanager
+    def stream(self, name, properties=""):
+        command = [BINARY, "run", folder / "twice.onnx", *self.topics(name, properties)]
+        environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ, "STARLING_KAFKA_PROPERTIES": str(folder / name)}
+        with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as process:
+            try:
+                yield
+            finally:
+                process.kill()
+
+    def test_each_kind_of_event_gets_a_subject_with_a_record_name_strategy(self):
+        events = {"Paid": {"features": [1.0, 2.0], "card": "visa"}, "Refunded": {"features": [3.0, 4.0], "reason": "late"}}
+        by_record = {"subject.name.strategy": topic_record_subject_name_strategy}
+        with self.stream("kinds", "value.subject.name.strategy=TopicRecordNameStrategy\n"):
+            for name, event in events.items():
+                schema = json.dumps(record(name, **{list(event)[1]: "string"}))
+                kafka.write("kinds", [("a", AvroSerializer(self.client, schema, conf=by_record)(event, context("kinds")), {})])
+            scored = [AvroDeserializer(self.client)(one.value(), context("kinds-scores")) for one in kafka.read("kinds-scores", 2)]
+        self.assertEqual(scored, [event | {"scores": event["features"]} for event in events.values()])
+        self.assertLessEqual({f"kinds-scores-shop.kinds_scores_{name}" for name in events}, set(self.client.get_subjects()))
+
+    def test_the_records_of_a_union_share_a_subject(self):
+        union = json.dumps([record("Paid", card="string"), record("Refunded", reason="string")])
+        paid, refunded = {"features": [1.0, 2.0], "card": "visa"}, {"features": [3.0, 4.0], "reason": "late"}
+        serialize = AvroSerializer(self.client, Schema(union, "AVRO"))
+        with self.stream("union"):
+            kafka.write("union", [("a", serialize(event, context("union")), {}) for event in (paid, refunded, paid)])
+            scored = [AvroDeserializer(self.client)(one.value(), context("union-scores")) for one in kafka.read("union-scores", 3)]
+        self.assertEqual(scored, [event | {"scores": event["features"]} for event in (paid, refunded, paid)])
+
+    def test_json_that_breaks_its_schema_is_a_dead_letter(self):
+        valid = JSONSerializer(JSON, self.client)(PAYMENT, context("checked"))
+        invalid = valid[:5] + json.dumps(PAYMENT | {"payment_id": 7}).encode()
+        with self.stream("checked"):
+            kafka.write("checked", [("a", invalid, {}), ("a", valid, {})])
+            self.assertEqual(len(kafka.read("checked-scores", 1)), 1)
+            (dead,) = kafka.read("checked-scores.dead-letters", 1)
+        self.assertIn(b"/payment_id", dict(dead.headers())["starling-error"])
+
+    def test_a_canary_with_another_output_is_scored_or_refused_before_it_starts(self):
+        payment = message_type(payment_file(), "shop.Payment")
+        closed = json.dumps(json.loads(JSON) | {"additionalProperties": False})
+        formats = {
+            "canary-avro": (AvroSerializer(self.client, AVRO), PAYMENT),
+            "canary-open": (JSONSerializer(JSON, self.client), PAYMENT),
+            "canary-closed": (JSONSerializer(closed, self.client), PAYMENT),
+            "canary-protobuf": (ProtobufSerializer(payment, self.client), payment(**PAYMENT)),
+        }
+        topics = {name: self.topics(name) for name in formats}
+        node = Node("--job-places", f"kafka://{kafka.address}", "--kafka-properties", folder / "canary-avro")
+        self.addCleanup(node.stop)
+        for label, outputs in {"v1": ["scores"], "v2": ["scores", "margin"]}.items():
+            (folder / "risk.onnx").write_bytes(onnx_file.copies("features", outputs, [-1, 2]))
+            node.run("model", "push", "risk", folder / "risk.onnx", "--label", label)
+            node.wait_until_ready("risk", label)
+
+        def apply(kind, name, spec):
+            manifest = {"apiVersion": "starling/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+            (folder / "manifest.json").write_text(json.dumps(manifest))
+            node.run("apply", "-f", folder / "manifest.json")
+
+        values = {name: serialize(value, context(name)) for name, (serialize, value) in formats.items()}
+        for name, (_, source, _, target) in topics.items():
+            apply("Job", name, {"model": "risk", "from": source, "to": target})
+            kafka.write(name, [("first", values[name], {})])
+        for name in formats:
+            self.assertEqual(len(kafka.read(f"{name}-scores", 1)), 1)
+
+        steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]
+        canary = {"model": "risk", "to": "v2", "strategy": {"canary": {"steps": steps}}, "gates": [{"errorRate": {"max": "1%"}}]}
+        # Consumers with the old, closed schema could not read another property.
+        self.client.set_compatibility("canary-closed-scores-value", "FORWARD")
+        with self.assertRaisesRegex(AssertionError, "job 'canary-closed' .* rejects the output schema"):
+            apply("Rollout", "second", canary)
+        self.client.set_compatibility("canary-closed-scores-value", "BACKWARD")
+        with self.assertRaisesRegex(AssertionError, "job 'canary-protobuf' .* cannot compare compiled Protobuf schemas"):
+            apply("Rollout", "second", canary)
+        self.client.set_compatibility("canary-protobuf-scores-value", "NONE")
+        apply("Rollout", "second", canary)
+        self.assertEqual({len(self.client.get_versions(f"{name}-scores-value")) for name in formats}, {1})
+
+        eventually("the canary has traffic", lambda: "v2" in node.run("get", "routes") and "50" in node.run("get", "routes"))
+        for name in formats:
+            kafka.write(name, [(f"customer-{number}", values[name], {}) for number in range(40)])
+        for name in formats:
+            with self.subTest(name):
+                scored = kafka.read(f"{name}-scores", 41)
+                self.assertEqual(len(scored), 41)
+                self.assertEqual({dict(one.headers())["starling-version"] for one in scored}, {b"v1", b"v2"})
+                # The open schema allows the new output without declaring it.
+                self.assertEqual(len(self.client.get_versions(f"{name}-scores-value")), 1 if name == "canary-open" else 2)
 
 
 if __name__ == "__main__":

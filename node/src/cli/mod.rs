@@ -10,7 +10,6 @@ mod apply;
 mod artefact;
 mod automation;
 mod bars;
-mod behind_fence;
 mod bench;
 mod captured_names;
 mod cluster;
@@ -20,11 +19,14 @@ mod contact;
 mod credentials;
 mod decisions;
 mod describe;
+mod enum_arg;
 mod events;
 mod explain;
+mod export_onnx;
 mod factors;
 mod failure;
 mod feedback;
+mod fenced_write;
 mod get;
 mod golden;
 mod help_groups;
@@ -60,14 +62,11 @@ mod status;
 #[cfg(feature = "tables")]
 pub mod table_request;
 mod text_input;
-mod text_settings;
 mod token;
 mod ui;
-mod version_settings;
 mod wait_ready;
 #[cfg(not(feature = "tables"))]
 mod without_tables;
-mod word;
 
 use std::process::ExitCode;
 
@@ -77,7 +76,7 @@ use starling_control::duration;
 use crate::allocator;
 #[cfg(feature = "tables")]
 use crate::worker;
-use starling_node::{percent, route_words, serve};
+use starling_node::{percent, route_text, serve, version_settings};
 
 #[cfg(not(feature = "tables"))]
 use without_tables::{run, table_request, worker};
@@ -123,7 +122,7 @@ enum CliCommand {
     Serve(Box<serve::ServeArgs>),
     /// Push, pull, import and delete model versions
     #[command(subcommand)]
-    Model(model::ModelCommand),
+    Model(model::ModelSubcommand),
     /// Send one inference request to a model
     Predict(predict::PredictArgs),
     /// Run batch inference on files, databases or Kafka topics
@@ -137,6 +136,9 @@ enum CliCommand {
     /// The same, to explain recorded answers
     #[command(hide = true)]
     ExplainWork,
+    /// The same, to check the output schemas of a stream
+    #[command(hide = true)]
+    SchemaCheckWork,
     /// Query the inference log with SQL
     Query(query::QueryArgs),
     /// Replay logged requests on two versions and compare them
@@ -171,10 +173,10 @@ enum CliCommand {
     Feedback(feedback::FeedbackArgs),
     /// Set or show the traffic split between a model's versions
     #[command(subcommand)]
-    Route(route::RouteCommand),
+    Route(route::RouteSubcommand),
     /// Manage canary, blue/green, shadow, A/B and bandit rollouts
     #[command(subcommand, after_help = rollout::EXAMPLES)]
-    Rollout(Box<rollout::RolloutCommand>),
+    Rollout(Box<rollout::RolloutSubcommand>),
     /// Show the current problems of the cluster
     Status(status::StatusArgs),
     /// Open the web UI in a browser, signed in
@@ -186,7 +188,7 @@ enum CliCommand {
     Node(node::NodeCommand),
     /// Show the Raft status, verify or back up the cluster
     #[command(subcommand)]
-    Cluster(cluster::ClusterCommand),
+    Cluster(cluster::ClusterSubcommand),
     /// Show the audit log: who changed what, and when
     Events(events::EventsArgs),
     /// Explain a prediction: its routing, or its SHAP values
@@ -212,11 +214,11 @@ enum CliCommand {
 impl Cli {
     /// Parses the command line. Ends the process if it is invalid.
     pub fn typed() -> Self {
-        let words = listing::with_kind_and_name_apart(std::env::args_os().collect());
+        let words = listing::split_kind_and_name(std::env::args_os().collect());
         let matches = help_groups::with_groups(Self::command()).try_get_matches_from(words);
         matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_else(|error| {
             let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-            other_tools::with_ours(error, &Self::command(), typed).exit()
+            other_tools::with_suggestion(error, &Self::command(), typed).exit()
         })
     }
 
@@ -225,7 +227,7 @@ impl Cli {
         let server = self.server.unwrap_or_else(credentials::default_server);
         let outcome = match self.command {
             CliCommand::Serve(args) => {
-                allocator::give_back_soon();
+                allocator::purge_soon();
                 return serve::run(*args);
             }
             CliCommand::Completions(args) => completions::run(&args),
@@ -235,6 +237,7 @@ impl Cli {
             CliCommand::Work => worker::jobs::run(),
             CliCommand::RecordWork => worker::record::run(),
             CliCommand::ExplainWork => worker::explain::run(),
+            CliCommand::SchemaCheckWork => worker::schema_check::run(),
             CliCommand::Query(args) => on_runtime(query::run(&server, args)),
             CliCommand::Compare(args) => run::compare::run(&server, args),
             CliCommand::Ci(args) => run::ci::run(&server, *args),

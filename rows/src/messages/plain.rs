@@ -8,7 +8,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::model::{Element, Tensor, TensorSpec};
+use crate::model::{ColumnSpec, Element, Tensor};
 
 /// Larger numbers may become infinite as FP32.
 const SINGLES_MAX: f64 = 1e38;
@@ -17,8 +17,8 @@ const SINGLES_MAX: f64 = 1e38;
 pub(super) type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 
 /// Returns `None` if a field is missing, does not fit or needs a conversion.
-pub(super) fn tensors(fields: &Fields<'_>, inputs: &[TensorSpec]) -> Option<Vec<Tensor>> {
-    let tensor = |input: &TensorSpec| {
+pub(super) fn tensors(fields: &Fields<'_>, inputs: &[ColumnSpec]) -> Option<Vec<Tensor>> {
+    let tensor = |input: &ColumnSpec| {
         let axes = input.row_axes();
         let values =
             axes.iter().try_fold(1, |all, length| (*length >= 0).then_some(all * *length as usize))?;

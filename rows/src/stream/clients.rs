@@ -10,12 +10,12 @@ use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::{DefaultClientContext, OAuthToken};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::DeliveryResult;
+use rdkafka::message::{DeliveryResult, OwnedMessage};
 use rdkafka::producer::{BaseProducer, Producer, ProducerContext};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
-use super::tokens::{self, Tokens};
-use super::watchdog::Watchdog;
+use super::tokens::{self, TokenProvider};
+use super::watchdog::ClientWatchdog;
 use super::{Start, Stream, registry, retention};
 use crate::RowsError;
 
@@ -41,12 +41,17 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// repeats the request until then.
 const HEAR_TIMEOUT: Duration = Duration::from_millis(200);
 const COMMITTED_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time for reading the newest messages of a topic.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Number of newest messages that are read from all partitions together.
+const SAMPLE_MESSAGES: usize = 1_000;
+const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) type Reader = BaseConsumer<Revoked>;
 pub(super) type Writer = BaseProducer<Reports>;
 
 /// Collects the partitions that were revoked while messages were gathered.
-pub(super) struct Revoked(Arc<Tokens>, Mutex<Vec<(String, i32)>>);
+pub(super) struct Revoked(Arc<TokenProvider>, Mutex<Vec<(String, i32)>>);
 
 impl ClientContext for Revoked {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
@@ -75,7 +80,7 @@ impl Revoked {
 type Report = (usize, Result<(), KafkaError>);
 
 /// Collects the delivery reports of the writer.
-pub(super) struct Reports(Arc<Tokens>, Mutex<Vec<Report>>);
+pub(super) struct Reports(Arc<TokenProvider>, Mutex<Vec<Report>>);
 
 impl ClientContext for Reports {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
@@ -113,7 +118,7 @@ const MESSAGE_BYTES_MAX: &str = "104857600";
 /// Settings for the clients of a stream.
 pub(super) struct Setup<'a> {
     stream: &'a Stream,
-    tokens: Arc<Tokens>,
+    tokens: Arc<TokenProvider>,
     properties: BTreeMap<String, String>,
     /// Whether a schema registry describes the values.
     pub(super) has_schemas: bool,
@@ -122,14 +127,14 @@ pub(super) struct Setup<'a> {
 impl<'a> Setup<'a> {
     /// Fails if the properties ask for something that is not supported.
     pub(super) fn of(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
-        let (tokens, mut properties) = Tokens::take(&stream.properties)?;
+        let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
         properties.retain(|name, _| !registry::is_of_registry(name));
         Ok(Self { stream, tokens, properties, has_schemas })
     }
 
     /// Extra time that calls of these clients may take, because they may fetch a token.
     pub(super) fn besides(&self) -> Duration {
-        if self.tokens.are_asked_for() { tokens::TIMEOUT } else { Duration::ZERO }
+        if self.tokens.are_configured() { tokens::TIMEOUT } else { Duration::ZERO }
     }
 
     fn config(&self, brokers: &str) -> ClientConfig {
@@ -150,7 +155,7 @@ impl<'a> Setup<'a> {
         &self,
         brokers: &str,
         topic: &str,
-        watchdog: &Watchdog,
+        watchdog: &ClientWatchdog,
     ) -> Result<Reader, KafkaError> {
         let reader = self.member(brokers, self.group(brokers, topic, watchdog)?)?;
         if self.stream.start != Start::Earliest {
@@ -183,9 +188,49 @@ impl<'a> Setup<'a> {
         config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))
     }
 
+    /// Reads the last messages of each partition, without joining a group or committing an offset.
+    pub(super) fn newest_messages(
+        &self,
+        brokers: &str,
+        topic: &str,
+    ) -> Result<Vec<OwnedMessage>, KafkaError> {
+        let deadline = Instant::now() + SAMPLE_TIMEOUT;
+        let mut config = self.config(brokers);
+        config
+            .set(GROUP, &self.stream.group)
+            .set("enable.auto.commit", "false")
+            .set("enable.partition.eof", "true")
+            .set("auto.offset.reset", "earliest");
+        let reader: Reader =
+            config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))?;
+        // Closing a client can block for long if the brokers are down.
+        let reader = std::mem::ManuallyDrop::new(reader);
+        if self.tokens.are_configured() {
+            drop(reader.poll(TOKEN_TIMEOUT));
+        }
+        let mut partitions = partitions(&reader, topic, SAMPLE_TIMEOUT / 2)?;
+        let mut unfinished = partitions.count();
+        // The last offset of a partition may be a transaction marker.
+        let each = (SAMPLE_MESSAGES / unfinished.max(1)).max(4);
+        partitions.set_all_offsets(Offset::OffsetTail(each as i64))?;
+        reader.assign(&partitions)?;
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        while unfinished > 0 && bytes < SAMPLE_BYTES_MAX && Instant::now() < deadline {
+            match reader.poll(HEAR_TIMEOUT) {
+                Some(Ok(message)) => {
+                    bytes += message.payload_len() + message.key_len();
+                    messages.push(message.detach());
+                }
+                Some(Err(KafkaError::PartitionEOF(_))) => unfinished -= 1,
+                _ => {}
+            }
+        }
+        Ok(messages)
+    }
+
     /// The group that the properties name. If the stream has already committed under its own name, it keeps
     /// that: otherwise all messages would be answered again.
-    fn group(&self, brokers: &str, topic: &str, watchdog: &Watchdog) -> Result<&str, KafkaError> {
+    fn group(&self, brokers: &str, topic: &str, watchdog: &ClientWatchdog) -> Result<&str, KafkaError> {
         let own = self.stream.group.as_str();
         let named = self.properties.get(GROUP).map_or(own, String::as_str);
         if named == own || has_committed(&self.member(brokers, own)?, topic, watchdog)? {
@@ -195,7 +240,7 @@ impl<'a> Setup<'a> {
     }
 
     /// Opens the writer. This ends a transaction that an earlier writer of the same name left open.
-    pub(super) fn writer(&self, brokers: &str, watchdog: &Watchdog) -> Result<Writer, KafkaError> {
+    pub(super) fn writer(&self, brokers: &str, watchdog: &ClientWatchdog) -> Result<Writer, KafkaError> {
         let mut config = self.config(brokers);
         config
             .set("enable.idempotence", "true")
@@ -221,12 +266,12 @@ impl<'a> Setup<'a> {
     }
 
     /// Polls a client, so that it fetches a token. Without a token, waiting for the brokers is useless.
-    fn fetch_token(&self, watchdog: &Watchdog, poll: impl FnOnce()) -> Result<(), KafkaError> {
-        if !self.tokens.are_asked_for() {
+    fn fetch_token(&self, watchdog: &ClientWatchdog, poll: impl FnOnce()) -> Result<(), KafkaError> {
+        if !self.tokens.are_configured() {
             return Ok(());
         }
         watchdog.watch(poll);
-        match self.tokens.trouble() {
+        match self.tokens.last_error() {
             None => Ok(()),
             Some(_) => Err(KafkaError::Global(RDKafkaErrorCode::Authentication)),
         }
@@ -235,7 +280,7 @@ impl<'a> Setup<'a> {
     /// Milliseconds that a topic keeps an answer, counted from the time of its message. `None` if that time
     /// does not matter or is unknown.
     pub(super) fn kept_ms(&self, brokers: &str, topic: &str) -> Option<i64> {
-        if self.tokens.are_asked_for() {
+        if self.tokens.are_configured() {
             // The client that reads settings cannot be given a token.
             return None;
         }
@@ -248,8 +293,8 @@ impl<'a> Setup<'a> {
     }
 
     /// Describes the error. If a token could not be fetched, returns the reason for that instead.
-    pub(super) fn in_words(&self, error: &KafkaError) -> String {
-        self.tokens.trouble().unwrap_or_else(|| in_words(error))
+    pub(super) fn describe(&self, error: &KafkaError) -> String {
+        self.tokens.last_error().unwrap_or_else(|| describe_error(error))
     }
 }
 
@@ -262,8 +307,8 @@ fn trusts_the_machine(properties: &BTreeMap<String, String>, is_set: impl Fn(&st
         && !["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| is_set(name))
 }
 
-fn partitions(reader: &Reader, topic: &str) -> Result<TopicPartitionList, KafkaError> {
-    let metadata = reader.fetch_metadata(Some(topic), BROKER_TIMEOUT)?;
+fn partitions(reader: &Reader, topic: &str, timeout: Duration) -> Result<TopicPartitionList, KafkaError> {
+    let metadata = reader.fetch_metadata(Some(topic), timeout)?;
     let mut partitions = TopicPartitionList::new();
     for found in metadata.topics() {
         if let Some(error) = found.error() {
@@ -282,7 +327,7 @@ fn is_begun(committed: &TopicPartitionList) -> bool {
 
 /// Whether the reader's group has committed an offset in the topic. If the brokers refuse access to the
 /// group, it has not.
-fn has_committed(reader: &Reader, topic: &str, watchdog: &Watchdog) -> Result<bool, KafkaError> {
+fn has_committed(reader: &Reader, topic: &str, watchdog: &ClientWatchdog) -> Result<bool, KafkaError> {
     let asked = Instant::now();
     loop {
         // Polling also fetches a token.
@@ -291,7 +336,7 @@ fn has_committed(reader: &Reader, topic: &str, watchdog: &Watchdog) -> Result<bo
         if heard.is_some_and(|heard| heard.is_err_and(|error| error.rdkafka_error_code() == refused)) {
             return Ok(false);
         }
-        let partitions = watchdog.watch(|| partitions(reader, topic))?;
+        let partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
         match watchdog.watch(|| reader.committed_offsets(partitions, COMMITTED_TIMEOUT)) {
             Ok(committed) => return Ok(is_begun(&committed)),
             Err(error) if error.rdkafka_error_code() == refused => return Ok(false),
@@ -303,8 +348,8 @@ fn has_committed(reader: &Reader, topic: &str, watchdog: &Watchdog) -> Result<bo
 
 /// Commits the start position for a group that has not read anything yet. If another member was faster, its
 /// offsets are kept.
-fn begin(reader: &Reader, topic: &str, start: Start, watchdog: &Watchdog) -> Result<(), KafkaError> {
-    let mut partitions = watchdog.watch(|| partitions(reader, topic))?;
+fn begin(reader: &Reader, topic: &str, start: Start, watchdog: &ClientWatchdog) -> Result<(), KafkaError> {
+    let mut partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
     let known = watchdog.watch(|| reader.committed_offsets(partitions.clone(), BROKER_TIMEOUT))?;
     if is_begun(&known) {
         return Ok(());
@@ -333,9 +378,11 @@ fn begin(reader: &Reader, topic: &str, start: Start, watchdog: &Watchdog) -> Res
     }
 }
 
-pub(super) fn in_words(error: &KafkaError) -> String {
+pub(super) fn describe_error(error: &KafkaError) -> String {
     match error {
         KafkaError::Transaction(error) => error.string(),
+        // The library's text contains the value, which may be a secret.
+        KafkaError::ClientConfig(_, _, name, _) => format!("Kafka's client refuses the property {name}"),
         other => other.rdkafka_error_code().map_or_else(|| other.to_string(), |code| code.to_string()),
     }
 }

@@ -1,4 +1,4 @@
-//! Passes messages from the reader of a stream to the answerer, and the answers to the writer, in one
+//! Passes messages from the reader of a stream to the scorer, and the answers to the writer, in one
 //! transaction.
 
 use std::any::Any;
@@ -13,10 +13,10 @@ use rdkafka::message::{Header, Message, OwnedMessage, Timestamp};
 use rdkafka::producer::{BaseRecord, Producer, PurgeConfig};
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::clients::{BROKER_TIMEOUT, Reader, Setup, Writer, in_words};
+use super::clients::{BROKER_TIMEOUT, Reader, Setup, Writer, describe_error};
 use super::retention::Retention;
-use super::watchdog::Watchdog;
-use super::{Answerer, Incoming, Outgoing, Stream, StreamStatus, registry, topic};
+use super::watchdog::ClientWatchdog;
+use super::{Incoming, MessageScorer, Outgoing, Stream, StreamStatus, registry, topic};
 
 /// Most messages in a transaction. A transaction costs the same whatever its size.
 const MESSAGES_MAX: usize = 5_000;
@@ -36,13 +36,13 @@ const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 const TRIED_MAX: usize = 20 * MESSAGES_MAX;
 
 /// Reasons why a batch was not answered.
-pub(super) enum Trouble {
+pub(super) enum BatchError {
     /// The messages are read again at once: the ones at fault are known now.
-    Found,
+    RetryNow,
     /// The messages are read again after a pause, by these clients or by the next owner of their partitions.
-    Later(String),
+    RetryLater(String),
     /// The outcome of the transaction is unknown, or a client is unusable. The stream needs new clients.
-    Anew(String),
+    Reconnect(String),
 }
 
 pub(super) struct Exchange<'a> {
@@ -50,18 +50,18 @@ pub(super) struct Exchange<'a> {
     setup: &'a Setup<'a>,
     from: &'a str,
     to: &'a str,
-    watchdog: &'a Watchdog,
+    watchdog: &'a ClientWatchdog,
     reader: Reader,
     writer: Writer,
     at_once: usize,
-    tried: &'a mut Tried,
+    tried: &'a mut SendAttempts,
     retention: Retention,
     /// Topics that the brokers were found to have, since the last failed write.
     existing_topics: Vec<&'a str>,
 }
 
 /// Messages whose answers were sent but not committed, by partition and offset.
-pub(super) type Tried = HashMap<(i32, i64), Sent>;
+pub(super) type SendAttempts = HashMap<(i32, i64), Sent>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sent {
@@ -89,17 +89,17 @@ impl<'a> Exchange<'a> {
     pub(super) fn open(
         stream: &'a Stream,
         setup: &'a Setup<'a>,
-        watchdog: &'a Watchdog,
-        tried: &'a mut Tried,
+        watchdog: &'a ClientWatchdog,
+        tried: &'a mut SendAttempts,
     ) -> Result<Self, String> {
         let (brokers, from) = topic(&stream.from).map_err(|error| error.to_string())?;
         let (brokers_of_answers, to) = topic(&stream.to).map_err(|error| error.to_string())?;
         // The writer is opened first. This ends a transaction that was left open, so the offsets are settled
         // before they are read.
         let writer = watchdog.watch(|| setup.writer(brokers_of_answers, watchdog));
-        let writer = writer.map_err(|error| setup.in_words(&error))?;
+        let writer = writer.map_err(|error| setup.describe(&error))?;
         let reader = watchdog.watch(|| setup.reader(brokers, from, watchdog));
-        let reader = reader.map_err(|error| setup.in_words(&error))?;
+        let reader = reader.map_err(|error| setup.describe(&error))?;
         let (at_once, retention) = (MESSAGES_AT_FIRST, Retention::default());
         let existing_topics = Vec::new();
         Ok(Self {
@@ -120,9 +120,9 @@ impl<'a> Exchange<'a> {
     /// Answers the messages that are available now. Returns after a moment if there are none.
     pub(super) fn next(
         &mut self,
-        answerer: &mut dyn Answerer,
+        scorer: &mut dyn MessageScorer,
         status: &mut StreamStatus,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), BatchError> {
         let messages = self.gather(status)?;
         // The writer may need a new token, which it fetches when polled.
         self.writer.poll(Duration::ZERO);
@@ -142,7 +142,7 @@ impl<'a> Exchange<'a> {
         };
         let asked: Vec<&OwnedMessage> = asked.iter().map(AsRef::as_ref).collect();
         let begun = Instant::now();
-        let answers = match answer(answerer, &asked) {
+        let answers = match answer(scorer, &asked) {
             Ok(answers) => answers,
             Err(why) => return Err(self.go_back(&messages, why)),
         };
@@ -167,7 +167,7 @@ impl<'a> Exchange<'a> {
             return Err(self.undo(&messages, &error));
         }
         if !asked.is_empty() {
-            answerer.are_kept();
+            scorer.on_commit();
         }
         status.latency_ms = age_ms().max(0).cast_unsigned();
         for message in &messages {
@@ -179,7 +179,7 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    fn gather(&self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, Trouble> {
+    fn gather(&self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
         let (mut messages, mut bytes) = (Vec::new(), 0);
         while messages.len() < self.at_once && bytes < BYTES_MAX {
             let patience = if messages.is_empty() { IDLE } else { GATHER };
@@ -199,11 +199,11 @@ impl<'a> Exchange<'a> {
                     messages.push(message.detach());
                 }
                 Some(Err(error @ KafkaError::MessageConsumptionFatal(_))) => {
-                    return Err(Trouble::Anew(in_words(&error)));
+                    return Err(BatchError::Reconnect(describe_error(&error)));
                 }
                 // The client recovers by itself.
                 Some(Err(error)) => {
-                    status.why = in_words(&error);
+                    status.why = describe_error(&error);
                     break;
                 }
             }
@@ -232,7 +232,7 @@ impl<'a> Exchange<'a> {
             if is_suspect {
                 self.watchdog.watch(|| self.flush())?;
             }
-            let has_schema = self.setup.has_schemas && matches!(answer, Some(Outgoing::Answer(..)));
+            let has_schema = self.setup.has_schemas && matches!(answer, Some(Outgoing::Message(..)));
             let letter = letter(message, answer, self.to, &self.stream.dead_letters);
             let message = match has_schema {
                 true => registry::without_id_in_headers(message),
@@ -276,7 +276,7 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    fn undo(&mut self, messages: &[OwnedMessage], error: &KafkaError) -> Trouble {
+    fn undo(&mut self, messages: &[OwnedMessage], error: &KafkaError) -> BatchError {
         let is_exactly_once = self.stream.is_exactly_once;
         let missing = self.missing_topic(error);
         let has_unsent = !is_exactly_once && self.writer.flush(Duration::ZERO).is_err();
@@ -287,7 +287,7 @@ impl<'a> Exchange<'a> {
         }
         let spoiled = if is_exactly_once { None } else { self.writer.client().fatal_error() };
         let is_spoiled = has_unsent || spoiled.is_some();
-        let why = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or_else(|| in_words(error));
+        let why = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or_else(|| describe_error(error));
         if self.tried.len() > TRIED_MAX {
             self.tried.clear();
         }
@@ -317,9 +317,9 @@ impl<'a> Exchange<'a> {
             false => !is_spoiled,
         };
         match is_undone {
-            false => Trouble::Anew(why),
+            false => BatchError::Reconnect(why),
             true => match self.go_back(messages, why) {
-                Trouble::Later(_) if has_found => Trouble::Found,
+                BatchError::RetryLater(_) if has_found => BatchError::RetryNow,
                 trouble => trouble,
             },
         }
@@ -365,7 +365,7 @@ impl<'a> Exchange<'a> {
         self.tried.get(&(message.partition(), message.offset())).copied()
     }
 
-    fn go_back(&self, messages: &[OwnedMessage], why: String) -> Trouble {
+    fn go_back(&self, messages: &[OwnedMessage], why: String) -> BatchError {
         let mut first = HashMap::new();
         for message in messages {
             first.entry((message.topic(), message.partition())).or_insert_with(|| message.offset());
@@ -375,13 +375,13 @@ impl<'a> Exchange<'a> {
             sought.elements().iter().try_for_each(|one| one.error())
         });
         match sought {
-            Ok(()) => Trouble::Later(why),
-            Err(_) => Trouble::Anew(why),
+            Ok(()) => BatchError::RetryLater(why),
+            Err(_) => BatchError::Reconnect(why),
         }
     }
 
     /// Updates lag and partitions in the status, and clears a problem that is gone.
-    pub(super) fn look(&self, status: &mut StreamStatus) {
+    pub(super) fn update_status(&self, status: &mut StreamStatus) {
         let Ok(position) = self.reader.position() else { return };
         // A partition has no position before its first message.
         let has_all = position.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_)));
@@ -440,16 +440,18 @@ fn behind(position: Offset, committed: Option<Offset>, ends: (i64, i64)) -> u64 
     end.saturating_sub(at).max(0).cast_unsigned()
 }
 
-/// Answers the messages. A message that makes the answerer panic is refused by itself.
-fn answer(answerer: &mut dyn Answerer, messages: &[&OwnedMessage]) -> Result<Vec<Outgoing>, String> {
+/// Answers the messages. A message that makes the scorer panic is refused by itself.
+fn answer(scorer: &mut dyn MessageScorer, messages: &[&OwnedMessage]) -> Result<Vec<Outgoing>, String> {
     if messages.is_empty() {
         return Ok(Vec::new());
     }
-    let asked = messages
-        .iter()
-        .map(|message| Incoming { key: message.key(), value: message.payload().unwrap_or_default() });
+    let asked = messages.iter().map(|message| Incoming {
+        key: message.key(),
+        value: message.payload().unwrap_or_default(),
+        is_decoded: false,
+    });
     let asked: Vec<Incoming<'_>> = asked.collect();
-    let answered = catch_unwind(AssertUnwindSafe(|| answerer.answer(&asked)));
+    let answered = catch_unwind(AssertUnwindSafe(|| scorer.score(&asked)));
     match (answered, messages) {
         (Ok(answers), _) => answers,
         (Err(panic), [message]) => {
@@ -458,8 +460,8 @@ fn answer(answerer: &mut dyn Answerer, messages: &[&OwnedMessage]) -> Result<Vec
         }
         (Err(_), _) => {
             let (first, second) = messages.split_at(messages.len() / 2);
-            let mut answers = answer(answerer, first)?;
-            answers.extend(answer(answerer, second)?);
+            let mut answers = answer(scorer, first)?;
+            answers.extend(answer(scorer, second)?);
             Ok(answers)
         }
     }
@@ -485,11 +487,17 @@ fn letter<'a>(
 ) -> Letter<'a> {
     match answer {
         None | Some(Outgoing::Deletion) => Letter { topic: to, value: None, headers: Vec::new() },
-        Some(Outgoing::Answer(value, headers)) => Letter { topic: to, value: Some(value), headers },
+        Some(Outgoing::Message(value, headers)) => Letter { topic: to, value: Some(value), headers },
         Some(Outgoing::Refused(why)) => {
             let value = message.payload().map(<[u8]>::to_vec);
             Letter { topic: dead_letters, value, headers: vec![("starling-error", why)] }
         }
+        Some(Outgoing::Outputs(_)) => letter(
+            message,
+            Some(Outgoing::Refused("its outputs were not encoded".to_owned())),
+            to,
+            dead_letters,
+        ),
         Some(Outgoing::TooLarge) => {
             let why = format!(
                 "the brokers refuse the answer: it is larger than the topic allows, has a time that is too far off, or no key where one has to be; {}",
@@ -590,24 +598,24 @@ mod tests {
     /// Repeats each message, and panics at "bad".
     struct Fragile;
 
-    impl Answerer for Fragile {
-        fn answer(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    impl MessageScorer for Fragile {
+        fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
             assert!(messages.iter().all(|message| message.value != b"bad"), "a bad one");
-            Ok(messages.iter().map(|message| Outgoing::Answer(message.value.to_vec(), vec![])).collect())
+            Ok(messages.iter().map(|message| Outgoing::Message(message.value.to_vec(), vec![])).collect())
         }
 
-        fn are_kept(&mut self) {}
+        fn on_commit(&mut self) {}
     }
 
     #[test]
-    fn a_message_that_makes_the_answerer_panic_is_refused_alone() {
+    fn a_message_that_makes_the_scorer_panic_is_refused_alone() {
         let values: [&[u8]; 5] = [b"0", b"1", b"bad", b"3", b"4"];
         let messages: Vec<_> = (0..).zip(values).map(|(at, value)| message(at, Some(value))).collect();
         let answers = answer(&mut Fragile, &messages.iter().collect::<Vec<_>>()).unwrap_or_default();
         let said = answers.into_iter().map(|answer| match answer {
-            Outgoing::Answer(value, _) => String::from_utf8_lossy(&value).into_owned(),
+            Outgoing::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
             Outgoing::Refused(why) => why,
-            Outgoing::Deletion | Outgoing::TooLarge => String::new(),
+            Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
         });
         let refused = "it cannot be answered: a bad one; the message is at payments, partition 2, offset 2";
         assert_eq!(said.collect::<Vec<_>>(), ["0", "1", refused, "3", "4"]);

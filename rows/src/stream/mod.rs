@@ -3,21 +3,30 @@
 
 mod clients;
 mod exchange;
+mod properties;
 mod registry;
 mod retention;
+mod schema_check;
 mod tokens;
 mod watchdog;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::clients::Setup;
-use self::exchange::{Exchange, Tried, Trouble};
-pub use self::registry::RowParts;
-use self::registry::{Settings, Translator};
-use self::watchdog::Watchdog;
+use self::exchange::{BatchError, Exchange, SendAttempts};
+pub use self::properties::parse_properties;
+pub use self::registry::{OutputRanks, RowParts, SchemaCheck};
+use self::registry::{RegistrySettings, Translator};
+pub use self::schema_check::check_output_schemas;
+use self::watchdog::ClientWatchdog;
 use crate::RowsError;
+use crate::model::Tensor;
+
+/// The beginning of [`StreamStatus::why`] while the stream continues without the messages of a refused schema.
+pub const REFUSED_SCHEMA_WARNING: &str = "some predictions go to the dead-letter topic";
 
 const SCHEME: &str = "kafka://";
 const SAY_EVERY: Duration = Duration::from_secs(2);
@@ -79,12 +88,29 @@ pub struct Incoming<'a> {
     pub key: Option<&'a [u8]>,
     /// Input for the model.
     pub value: &'a [u8],
+    /// Whether the value is a row that was decoded by a schema. Its result is then [`Outgoing::Outputs`].
+    pub is_decoded: bool,
+}
+
+/// The outputs of a model for one row, before they are encoded.
+#[derive(Debug, Clone, Default)]
+pub struct RowOutputs {
+    /// Label or ordinal of the version.
+    pub version: String,
+    pub tensors: Vec<Tensor>,
+    /// 1, or 0 for tensors that only describe the outputs.
+    pub rows: usize,
+    pub ranks: Arc<OutputRanks>,
+    /// Headers that are added to those of the message.
+    pub headers: Vec<(&'static str, String)>,
 }
 
 /// The result for a message.
 pub enum Outgoing {
-    /// An answer, with headers that are added to those of the message.
-    Answer(Vec<u8>, Vec<(&'static str, String)>),
+    /// An output message, with headers that are added to those of the input.
+    Message(Vec<u8>, Vec<(&'static str, String)>),
+    /// The outputs for a decoded row, which are still to be encoded.
+    Outputs(RowOutputs),
     /// The row was deleted, so the message is passed on without a value.
     Deletion,
     /// The message cannot be answered, for this reason. Another attempt would not help.
@@ -94,14 +120,24 @@ pub enum Outgoing {
     TooLarge,
 }
 
-/// Answers messages in their order. After an error, the same messages are tried again later. Messages without
+/// Scores messages in their order. After an error, the same messages are tried again later. Messages without
 /// a value are deletions, which are passed on without being answered.
-pub trait Answerer {
+pub trait MessageScorer {
     /// Returns one result for each message. Blocks the thread.
-    fn answer(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String>;
+    fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String>;
 
     /// Called when the last answers are committed, so that their messages will not come again.
-    fn are_kept(&mut self);
+    fn on_commit(&mut self);
+
+    /// Names of the message fields that feed the model.
+    fn input_fields(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// A problem that affects some messages and does not hold the stream up.
+    fn warning(&self) -> Option<String> {
+        None
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -126,27 +162,27 @@ pub struct StreamStatus {
 pub fn run(
     stream: &Stream,
     parts: Option<&RowParts>,
-    answerer: &mut dyn Answerer,
+    scorer: &mut dyn MessageScorer,
     say: &mut dyn FnMut(&StreamStatus),
     hangs: fn() -> !,
 ) -> Result<(), RowsError> {
-    let (brokers, _) = topic(&stream.from)?;
+    let (brokers, from) = topic(&stream.from)?;
     if stream.is_exactly_once && topic(&stream.to)?.0 != brokers {
         let why = "answers come exactly once only if both topics have the same brokers";
         return Err(RowsError::file(&stream.to, why));
     }
-    let registry = Settings::of(&stream.properties)?.zip(parts);
+    let registry = RegistrySettings::of(&stream.properties)?.zip(parts);
     let setup = Setup::of(stream, registry.is_some())?;
     let mut translator;
-    let answerer: &mut dyn Answerer = match registry {
+    let scorer: &mut dyn MessageScorer = match registry {
         Some((settings, parts)) => {
-            translator = Translator::new(answerer, settings, topic(&stream.to)?.1, parts)?;
+            translator = Translator::connect(scorer, settings, (from, topic(&stream.to)?.1), parts)?;
             &mut translator
         }
-        None => answerer,
+        None => scorer,
     };
-    let watchdog = Watchdog::start(hangs, setup.besides());
-    let (mut status, mut tried) = (StreamStatus::default(), Tried::new());
+    let watchdog = ClientWatchdog::start(hangs, setup.besides());
+    let (mut status, mut tried) = (StreamStatus::default(), SendAttempts::new());
     let (mut pause, mut said) = (TRY_AGAIN_MIN, Instant::now());
     say(&status);
     loop {
@@ -158,19 +194,22 @@ pub fn run(
             }
         };
         loop {
-            match exchange.next(answerer, &mut status) {
+            match exchange.next(scorer, &mut status) {
                 Ok(()) => pause = TRY_AGAIN_MIN,
-                Err(Trouble::Found) => {}
-                Err(Trouble::Later(why)) => wait(stream, &mut status, why, &mut pause, say),
-                Err(Trouble::Anew(why)) => {
+                Err(BatchError::RetryNow) => {}
+                Err(BatchError::RetryLater(why)) => wait(stream, &mut status, why, &mut pause, say),
+                Err(BatchError::Reconnect(why)) => {
                     wait(stream, &mut status, why, &mut pause, say);
                     break;
                 }
             }
             if said.elapsed() >= SAY_EVERY / stream.speedup.get() {
-                exchange.look(&mut status);
+                exchange.update_status(&mut status);
                 said = Instant::now();
-                say(&status);
+                match scorer.warning().filter(|_| status.why.is_empty()) {
+                    Some(why) => say(&StreamStatus { why, ..status.clone() }),
+                    None => say(&status),
+                }
             }
         }
         watchdog.watch(|| drop(exchange));

@@ -1,18 +1,21 @@
-//! Fetches tokens for brokers (SASL OAUTHBEARER) from an identity provider, because this build of Kafka's
-//! client cannot.
+//! Fetches OAuth tokens for brokers and schema registries from an identity provider. This build of Kafka's client
+//! cannot do that.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use rdkafka::client::OAuthToken;
 use rdkafka::message::Timestamp;
 use serde::Deserialize;
 
+use super::properties::redacted;
 use crate::RowsError;
 
-const PREFIX: &str = "sasl.oauthbearer.";
+pub(super) const PREFIX: &str = "sasl.oauthbearer.";
 /// The Rust binding of Kafka's client cannot pass extensions on with a token.
 const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
 /// Longest wait for a token.
@@ -22,19 +25,32 @@ const REFUSAL_CHARACTERS_MAX: usize = 200;
 
 /// Source of tokens, configured by the properties that librdkafka has for it.
 #[derive(Default)]
-pub(super) struct Tokens {
+pub(super) struct TokenProvider {
     properties: BTreeMap<String, String>,
     /// Error of the last attempt to fetch a token.
     why: Mutex<Option<String>>,
 }
 
 #[derive(Deserialize)]
-struct Answer {
+struct TokenResponse {
     access_token: String,
     expires_in: Option<u64>,
 }
 
-impl Tokens {
+impl TokenProvider {
+    pub(super) fn new(endpoint: &str, client_id: &str, secret: &str, scope: Option<&str>) -> Self {
+        let given = [("token.endpoint.url", endpoint), ("client.id", client_id), ("client.secret", secret)];
+        let given = given.into_iter().chain(scope.map(|scope| ("scope", scope)));
+        Self::of_brokers(&given.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned())).collect())
+    }
+
+    /// Uses the identity provider that the properties name for the brokers.
+    pub(super) fn of_brokers(properties: &BTreeMap<String, String>) -> Self {
+        let mut properties = properties.clone();
+        properties.retain(|name, _| name.starts_with(PREFIX));
+        Self { properties, why: Mutex::default() }
+    }
+
     /// Takes the properties for tokens, and also returns those that are left for the client. Fails if the
     /// brokers need something that cannot be sent.
     pub(super) fn take(
@@ -48,17 +64,17 @@ impl Tokens {
             );
             return Err(RowsError::Refused(why));
         }
-        let (ours, others) =
-            properties.clone().into_iter().partition(|(name, _): &(String, String)| name.starts_with(PREFIX));
-        Ok((Arc::new(Self { properties: ours, why: Mutex::default() }), others))
+        let mut others = properties.clone();
+        others.retain(|name, _| !name.starts_with(PREFIX));
+        Ok((Arc::new(Self::of_brokers(properties)), others))
     }
 
-    pub(super) fn are_asked_for(&self) -> bool {
+    pub(super) fn are_configured(&self) -> bool {
         !self.properties.is_empty()
     }
 
     /// Reason why the last token could not be fetched.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn last_error(&self) -> Option<String> {
         self.why.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -72,7 +88,7 @@ impl Tokens {
     fn ask(&self) -> Result<OAuthToken, Box<dyn Error>> {
         let property = |name: &str| self.properties.get(&format!("{PREFIX}{name}")).map(String::as_str);
         let needed = |name: &str| property(name).ok_or_else(|| format!("{PREFIX}{name} is not set"));
-        let id = needed("client.id")?;
+        let (id, secret) = (needed("client.id")?, needed("client.secret")?);
         let mut form = vec![("grant_type", "client_credentials")];
         form.extend(property("scope").map(|scope| ("scope", scope)));
         let client = reqwest::blocking::Client::builder()
@@ -81,15 +97,19 @@ impl Tokens {
             .build()?;
         let asked = client
             .post(needed("token.endpoint.url")?)
-            .basic_auth(id, Some(needed("client.secret")?))
+            .basic_auth(id, Some(secret))
             .form(&form)
-            .send()?;
-        let (status, text) = (asked.status(), asked.text()?);
+            .send()
+            // The address may contain credentials.
+            .map_err(reqwest::Error::without_url)?;
+        let (status, text) = (asked.status(), asked.text().map_err(reqwest::Error::without_url)?);
         if !status.is_success() {
-            let said: String = text.chars().take(REFUSAL_CHARACTERS_MAX).collect();
+            let secrets = [secret.to_owned(), STANDARD.encode(format!("{id}:{secret}"))];
+            let said: String = redacted(&text, &secrets).chars().take(REFUSAL_CHARACTERS_MAX).collect();
             return Err(format!("it answered with {status}: {said}").into());
         }
-        let answer: Answer = serde_json::from_str(&text)?;
+        // The parser's error may quote the token.
+        let answer: TokenResponse = serde_json::from_str(&text).map_err(|_| "its response is not a token")?;
         let lasts = answer.expires_in.map_or(LASTS, Duration::from_secs);
         let now = Timestamp::now().to_millis().unwrap_or_default();
         Ok(OAuthToken {
@@ -111,9 +131,9 @@ mod tests {
             let pairs = [("sasl.mechanism", mechanism), (EXTENSIONS, "logicalCluster=lkc-1")];
             pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
         };
-        let refused = Tokens::take(&set("OAUTHBEARER")).err().unwrap().to_string();
+        let refused = TokenProvider::take(&set("OAUTHBEARER")).err().unwrap().to_string();
         assert!(refused.starts_with("sasl.oauthbearer.extensions is set"), "{refused}");
-        let (_, others) = Tokens::take(&set("PLAIN")).unwrap();
+        let (_, others) = TokenProvider::take(&set("PLAIN")).unwrap();
         assert_eq!(others.into_keys().collect::<Vec<_>>(), ["sasl.mechanism"]);
     }
 }

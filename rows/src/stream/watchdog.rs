@@ -11,9 +11,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Start of the current call; `None` between calls.
 #[derive(Clone, Default)]
-pub(super) struct Watchdog(Arc<Mutex<Option<Instant>>>);
+pub(super) struct ClientWatchdog(Arc<Mutex<Option<Instant>>>);
 
-impl Watchdog {
+impl ClientWatchdog {
     /// Starts the watchdog. `hangs` is called if a call does not return: the only way out is to end the
     /// process. `besides` is the time that a call may spend on something other than the brokers.
     pub(super) fn start(hangs: fn() -> !, besides: Duration) -> Self {
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn each_call_within_another_begins_the_time_again() {
-        let watchdog = Watchdog::default();
+        let watchdog = ClientWatchdog::default();
         let since = || *watchdog.0.lock().unwrap_or_else(PoisonError::into_inner);
         watchdog.watch(|| {
             let begun = since();

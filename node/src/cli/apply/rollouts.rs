@@ -10,12 +10,12 @@ use starling_proto::admin::{
 };
 
 use super::super::connection::{admin, new_request_id, rollouts};
-use super::super::rollout::{dry_run_lines, ending_words};
+use super::super::rollout::{dry_run_lines, outcome_name, warn_of};
 use super::super::route::set_fence;
 use super::super::wait_ready::wait_until_ready;
 use super::super::{CliError, output};
 use super::manifest::ModelManifest;
-use super::rollout::{RolloutManifest, Wanted};
+use super::rollout::{RolloutManifest, VersionChoice};
 use crate::cli::connection::Channel;
 use starling_node::rollout_wire::spec_to_wire;
 
@@ -51,7 +51,7 @@ async fn known(client: &mut RolloutsClient<Channel>, name: &str) -> Result<Optio
 /// Finds a rollout in the same manifests that moves, or has moved, the traffic away from the only version in
 /// the model's route. The model's manifest names the version before the rollout, the rollout's manifest the
 /// version after it. Setting the route again would undo the rollout.
-pub async fn that_moves_on(
+pub async fn superseding(
     server: &str,
     manifests: &[RolloutManifest],
     model: &ModelManifest,
@@ -81,11 +81,7 @@ fn has_plan(known: &Rollout, plan: RolloutSpec) -> bool {
 }
 
 /// Starts each rollout as soon as its versions are ready.
-pub async fn carry_out(
-    server: &str,
-    manifests: &[RolloutManifest],
-    timeout: Duration,
-) -> Result<(), CliError> {
+pub async fn apply(server: &str, manifests: &[RolloutManifest], timeout: Duration) -> Result<(), CliError> {
     for manifest in manifests {
         wait_for_versions(server, manifest, timeout).await?;
         start(server, manifest, false).await?;
@@ -115,7 +111,6 @@ async fn wait_for_versions(
 /// Longest time until every node knows of a fence.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Starts a rollout and prints the result.
 pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Result<(), CliError> {
     let name = manifest.name.to_string();
     let mut client = rollouts(server).await?;
@@ -132,6 +127,7 @@ pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Res
         request_id: new_request_id(),
     };
     let answer = client.start_rollout(request).await?.into_inner();
+    warn_of(&name, &answer);
     if answer.changed {
         return output::print_done(&format!(
             "rollout {name}: started (log index {}); `starling rollout watch {name}` shows it",
@@ -162,12 +158,12 @@ fn unchanged_line(known: &Rollout, nothing: &str) -> String {
     }
     format!(
         "rollout {name}: {nothing}, it has finished ({}); to run it again, rename it or use `starling rollout start -f FILE --again`",
-        ending_words(known.ending())
+        outcome_name(known.ending())
     )
 }
 
 fn spec(manifest: &RolloutManifest) -> RolloutSpec {
-    let name = |version: &Wanted| version.as_ref().map(ToString::to_string).unwrap_or_default();
+    let name = |version: &VersionChoice| version.as_ref().map(ToString::to_string).unwrap_or_default();
     spec_to_wire(&manifest.spec, name)
 }
 

@@ -13,7 +13,7 @@ mod view;
 mod watch;
 
 use clap::{Args, Subcommand};
-use starling_node::rollout_words as words;
+use starling_node::rollout_text as words;
 use starling_proto::admin::{ListRolloutsRequest, Rollout};
 
 use super::connection::rollouts;
@@ -21,7 +21,8 @@ use super::output::{self, OutputFormat};
 use super::{CliError, get};
 
 pub(super) use dry_run::dry_run_lines;
-pub(super) use words::ending_words;
+pub(super) use status::wait_for_outcome;
+pub(super) use words::outcome_name;
 
 /// The commands that people need first.
 pub const EXAMPLES: &str = "\
@@ -34,11 +35,11 @@ Examples:
   starling rollout undo digits-v2";
 
 #[derive(Debug, Subcommand)]
-pub enum RolloutCommand {
+pub enum RolloutSubcommand {
     /// Start a rollout from a manifest, or repeat a finished one
     Start(start::StartArgs),
     /// Show the stage, traffic and gates (checks) of a rollout
-    Status(status::StatusArgs),
+    Status(status::RolloutStatusArgs),
     /// Follow a rollout until it finishes
     Watch(watch::WatchArgs),
     /// Pause a rollout. A failed gate still rolls it back
@@ -82,23 +83,23 @@ pub struct ListArgs {
     stale: bool,
 }
 
-pub async fn run(server: &str, command: RolloutCommand) -> Result<(), CliError> {
+pub async fn run(server: &str, command: RolloutSubcommand) -> Result<(), CliError> {
     match command {
-        RolloutCommand::Start(args) => start::run(server, args).await,
-        RolloutCommand::Status(args) => status::run(server, args).await,
-        RolloutCommand::Watch(args) => watch::run(server, args).await,
-        RolloutCommand::Pause(args) => steer::pause(server, args.name).await,
-        RolloutCommand::Resume(args) => steer::resume(server, args.name).await,
-        RolloutCommand::Promote(args) => steer::promote(server, args).await,
-        RolloutCommand::Abort(args) => steer::abort(server, args).await,
-        RolloutCommand::Undo(args) => steer::undo(server, args.name).await,
-        RolloutCommand::History(args) => history::run(server, args).await,
-        RolloutCommand::Examples(args) => examples::run(server, args).await,
-        RolloutCommand::List(args) => {
+        RolloutSubcommand::Start(args) => start::run(server, args).await,
+        RolloutSubcommand::Status(args) => status::run(server, args).await,
+        RolloutSubcommand::Watch(args) => watch::run(server, args).await,
+        RolloutSubcommand::Pause(args) => steer::pause(server, args.name).await,
+        RolloutSubcommand::Resume(args) => steer::resume(server, args.name).await,
+        RolloutSubcommand::Promote(args) => steer::promote(server, args).await,
+        RolloutSubcommand::Abort(args) => steer::abort(server, args).await,
+        RolloutSubcommand::Undo(args) => steer::undo(server, args.name).await,
+        RolloutSubcommand::History(args) => history::run(server, args).await,
+        RolloutSubcommand::Examples(args) => examples::run(server, args).await,
+        RolloutSubcommand::List(args) => {
             list(server, args.output, args.model.unwrap_or_default(), args.stale).await
         }
-        RolloutCommand::Arms(command) => steer::arms(server, command).await,
-        RolloutCommand::DropLearning(args) => learning::run(server, args).await,
+        RolloutSubcommand::Arms(command) => steer::arms(server, command).await,
+        RolloutSubcommand::DropLearning(args) => learning::run(server, args).await,
     }
 }
 
@@ -136,4 +137,11 @@ fn row(rollout: &Rollout, columns: usize) -> Vec<String> {
     ];
     row.truncate(columns);
     row
+}
+
+/// Prints the warning that came with a change of a rollout, if there is one.
+pub(super) fn warn_of(name: &str, response: &starling_proto::admin::WriteResponse) {
+    if !response.notice.is_empty() {
+        super::output::remark(&format!("warning: rollout {name}: {}", response.notice));
+    }
 }

@@ -64,6 +64,7 @@ async fn start_known(server: &str, name: String, dry_run: bool) -> Result<(), Cl
     }
     let request = StartRolloutRequest { name: name.clone(), spec, again: true, request_id: new_request_id() };
     let answer = client.start_rollout(request).await?.into_inner();
+    super::warn_of(&name, &answer);
     let what = if answer.changed { "started again" } else { "is under way already" };
     output::print_done(&format!("rollout {name} {what} (log index {})", answer.log_index))
 }

@@ -140,6 +140,7 @@ pub(super) async fn arms(server: &str, command: ArmsCommand) -> Result<(), CliEr
 }
 
 fn say(name: &str, answer: WriteResponse, done: &str, already: &str) -> Result<(), CliError> {
+    super::warn_of(name, &answer);
     let what = if answer.changed { done } else { already };
     output::print_done(&format!("rollout {name} {what} (log index {})", answer.log_index))
 }

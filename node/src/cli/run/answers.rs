@@ -13,14 +13,14 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_rows::mapping::Wishes;
-use starling_rows::messages::{self, Question};
-use starling_rows::model::{Model, TensorSpec};
-use starling_rows::stream::{Answerer, Incoming, Outgoing};
+use starling_rows::mapping::MapOptions;
+use starling_rows::messages::{self, RowRequest};
+use starling_rows::model::{ColumnSpec, RowModel};
+use starling_rows::stream::{Incoming, MessageScorer, Outgoing, OutputRanks, RowOutputs};
 use tokio::runtime::Handle;
 
 use super::super::{CliError, table_request};
-use super::by_cluster::{Answer, Cluster};
+use super::by_cluster::{ClusterScorer, MessageResult};
 use super::scored_by::ScoredBy;
 use starling_node::servers::rest::decode::{OutputForm, decode, decode_raw};
 use starling_node::servers::rest::encode::encode;
@@ -32,20 +32,19 @@ const HEADERS: [(&str, &str); 3] = [
     ("starling_epoch", "starling-epoch"),
 ];
 
-/// Where the model runs.
-pub enum By {
+pub enum ModelLocation {
     /// Any node, with the version that the route chooses.
-    Cluster(Box<Cluster>),
+    Cluster(Box<ClusterScorer>),
     /// This process.
     Here(Arc<ScoredBy>),
 }
 
-impl By {
+impl ModelLocation {
     pub async fn cluster(server: &str, model: &str, version: &str) -> Result<Self, CliError> {
-        Ok(Self::Cluster(Box::new(Cluster::connect(server, model, version).await?)))
+        Ok(Self::Cluster(Box::new(ClusterScorer::connect(server, model, version).await?)))
     }
 
-    fn inputs(&self) -> &[TensorSpec] {
+    fn inputs(&self) -> &[ColumnSpec] {
         match self {
             Self::Cluster(cluster) => cluster.inputs(),
             Self::Here(model) => model.inputs(),
@@ -56,37 +55,39 @@ impl By {
 /// Blocks on `runtime`, which other threads drive.
 pub struct MessageAnswers {
     pub runtime: Handle,
-    pub by: By,
-    pub wishes: Wishes,
+    pub by: ModelLocation,
+    pub options: MapOptions,
     pub values: Values,
     /// Field of a message that holds the row, such as `after`; `None` for the whole message.
     pub part: Option<String>,
 }
 
 /// The request for one message, and the form of its answer.
-struct Asked {
+struct MessageRequest {
     request: ModelInferRequest,
     form: Form,
 }
 
 enum Form {
     /// The fields of the message, with the answer.
-    Row(Question),
+    Row(RowRequest),
+    /// The output tensors, for a row that a schema describes.
+    Decoded,
     /// An answer of the Open Inference Protocol.
     Protocol,
     /// Only the contents of the outputs.
     Tensors,
 }
 
-impl Answerer for MessageAnswers {
-    fn answer(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+impl MessageScorer for MessageAnswers {
+    fn score(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         let Some(path) = self.part.clone() else { return self.answer_all(incoming) };
         let mut rows = Vec::with_capacity(incoming.len());
         let parts: Vec<Result<(), Outgoing>> = incoming
             .iter()
-            .map(|message| match messages::row(message.value, &path) {
+            .map(|message| match row(message, &path) {
                 Ok(Some(value)) => {
-                    rows.push(Incoming { key: message.key, value });
+                    rows.push(Incoming { value, ..*message });
                     Ok(())
                 }
                 Ok(None) => Err(Outgoing::Deletion),
@@ -101,8 +102,15 @@ impl Answerer for MessageAnswers {
             .collect())
     }
 
-    fn are_kept(&mut self) {
-        if let By::Cluster(cluster) = &mut self.by {
+    fn input_fields(&self) -> Vec<String> {
+        let maps = &self.options.maps;
+        let inputs = self.by.inputs().iter().map(|input| &input.name);
+        let unmapped = inputs.filter(|input| !maps.iter().any(|(_, mapped)| mapped == *input));
+        maps.iter().flat_map(|(fields, _)| fields).chain(unmapped).cloned().collect()
+    }
+
+    fn on_commit(&mut self) {
+        if let ModelLocation::Cluster(cluster) = &mut self.by {
             self.runtime.block_on(cluster.count_group());
         }
     }
@@ -110,7 +118,7 @@ impl Answerer for MessageAnswers {
 
 impl MessageAnswers {
     fn answer_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        if let By::Cluster(cluster) = &mut self.by {
+        if let ModelLocation::Cluster(cluster) = &mut self.by {
             cluster.begin_group();
         }
         let answers = self.answer_in_parts(incoming);
@@ -119,17 +127,34 @@ impl MessageAnswers {
         // The route may lead to a new version with other inputs by now.
         let has_other_inputs = answers.as_ref().is_ok_and(was_refused)
             && match &mut self.by {
-                By::Cluster(cluster) => self.runtime.block_on(cluster.learn_inputs()),
-                By::Here(_) => false,
+                ModelLocation::Cluster(cluster) => self.runtime.block_on(cluster.refresh_inputs()),
+                ModelLocation::Here(_) => false,
             };
-        if has_other_inputs { self.answer_all(incoming) } else { answers }
+        if has_other_inputs { self.answer_all(incoming) } else { self.with_ranks(answers?) }
+    }
+
+    /// Adds what the signature of each version says about the outputs of decoded rows.
+    fn with_ranks(&mut self, mut results: Vec<Outgoing>) -> Result<Vec<Outgoing>, String> {
+        let mut of_file = None;
+        for result in &mut results {
+            let Outgoing::Outputs(outputs) = result else { continue };
+            outputs.ranks = match &mut self.by {
+                ModelLocation::Cluster(cluster) => {
+                    self.runtime.block_on(cluster.output_ranks(&outputs.version))?
+                }
+                ModelLocation::Here(model) => Arc::clone(
+                    of_file.get_or_insert_with(|| Arc::new(OutputRanks::of(model.inputs(), model.outputs()))),
+                ),
+            };
+        }
+        Ok(results)
     }
 
     /// Uses all cores, here or of the node.
     fn answer_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         let parts = match &self.by {
-            By::Cluster(cluster) => cluster.parts(),
-            By::Here(_) => std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
+            ModelLocation::Cluster(cluster) => cluster.parts(),
+            ModelLocation::Here(_) => std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
         };
         let for_each = incoming.len().div_ceil(parts).max(1);
         std::thread::scope(|scope| {
@@ -148,8 +173,8 @@ impl MessageAnswers {
     fn answer_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         let (mut requests, mut forms) = (Vec::with_capacity(incoming.len()), Vec::new());
         for (asked, message) in self.runtime.block_on(self.read(incoming))?.into_iter().zip(incoming) {
-            forms.push(asked.map(|Asked { mut request, form }| {
-                if let By::Cluster(cluster) = &self.by {
+            forms.push(asked.map(|MessageRequest { mut request, form }| {
+                if let ModelLocation::Cluster(cluster) = &self.by {
                     cluster.address(&mut request, message.key);
                 }
                 requests.push(request);
@@ -157,8 +182,8 @@ impl MessageAnswers {
             }));
         }
         let answers = match &self.by {
-            By::Cluster(cluster) => self.runtime.block_on(cluster.answer(part, requests))?,
-            By::Here(model) => {
+            ModelLocation::Cluster(cluster) => self.runtime.block_on(cluster.answer(part, requests))?,
+            ModelLocation::Here(model) => {
                 let answers = model.infer_all(requests).into_iter();
                 answers.map(|answer| answer.map_err(|failure| failure.to_string())).collect()
             }
@@ -166,9 +191,9 @@ impl MessageAnswers {
         Ok(write(forms, answers))
     }
 
-    async fn read(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Result<Asked, String>>, String> {
+    async fn read(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Result<MessageRequest, String>>, String> {
         if self.values == Values::Tensors {
-            let input = |input: &TensorSpec| TensorMetadata {
+            let input = |input: &ColumnSpec| TensorMetadata {
                 name: input.name.clone(),
                 datatype: input.element.name().to_owned(),
                 shape: input.shape.clone(),
@@ -177,27 +202,34 @@ impl MessageAnswers {
             let read = |message: &Incoming<'_>| {
                 let decoded = decode_raw(Bytes::copy_from_slice(message.value), &inputs);
                 let decoded = decoded.map_err(|error| error.text().to_owned())?;
-                Ok(Asked { request: decoded.request, form: Form::Tensors })
+                Ok(MessageRequest { request: decoded.request, form: Form::Tensors })
             };
             return Ok(incoming.iter().map(read).collect());
         }
-        let is_row: Vec<bool> = incoming.iter().map(|message| !is_of_protocol(message.value)).collect();
+        let is_row: Vec<bool> =
+            incoming.iter().map(|message| message.is_decoded || !is_of_protocol(message.value)).collect();
         let rows = incoming.iter().zip(&is_row).filter(|(_, is_row)| **is_row);
         let rows: Vec<&[u8]> = rows.map(|(message, _)| message.value).collect();
-        let questions = messages::read(&rows, self.by.inputs(), &self.wishes).await;
+        let questions = messages::read(&rows, self.by.inputs(), &self.options).await;
         let mut questions = questions.map_err(|error| error.to_string())?.into_iter();
         let read = |(message, is_row): (&Incoming<'_>, bool)| {
             if is_row {
                 let mut question = questions.next().unwrap_or_else(|| Err("it was not read".to_owned()))?;
                 let request = table_request::request(std::mem::take(&mut question.tensors));
-                return Ok(Asked { request, form: Form::Row(question) });
+                let form = if message.is_decoded { Form::Decoded } else { Form::Row(question) };
+                return Ok(MessageRequest { request, form });
             }
             let decoded = decode(&Bytes::copy_from_slice(message.value), None);
             let decoded = decoded.map_err(|error| error.text().to_owned())?;
-            Ok(Asked { request: decoded.request, form: Form::Protocol })
+            Ok(MessageRequest { request: decoded.request, form: Form::Protocol })
         };
         Ok(incoming.iter().zip(is_row).map(read).collect())
     }
+}
+
+/// The part of a message that holds the row; `None` if the row was deleted.
+fn row<'a>(message: &Incoming<'a>, path: &str) -> Result<Option<&'a [u8]>, String> {
+    if message.is_decoded { Ok(Some(message.value)) } else { messages::row(message.value, path) }
 }
 
 /// Whether the message is a request as REST clients send it, and not a row.
@@ -219,11 +251,11 @@ fn is_of_protocol(value: &[u8]) -> bool {
 }
 
 /// A row of a message, with the answer to it.
-type Row = (Question, ModelInferResponse);
+type Row = (RowRequest, ModelInferResponse);
 
 /// Writes the answer to each message, or the reason why it has none. `answers` are those to the messages that
 /// could be read.
-fn write(forms: Vec<Result<Form, String>>, answers: Vec<Answer>) -> Vec<Outgoing> {
+fn write(forms: Vec<Result<Form, String>>, answers: Vec<MessageResult>) -> Vec<Outgoing> {
     let (mut answers, mut rows) = (answers.into_iter(), Vec::with_capacity(forms.len()));
     let mut settle = |form: Result<Form, String>| {
         let answer = form.and_then(|form| Ok((form, answers.next().ok_or("it was not asked")??)));
@@ -232,6 +264,7 @@ fn write(forms: Vec<Result<Form, String>>, answers: Vec<Answer>) -> Vec<Outgoing
                 rows.push((question, answer));
                 None
             }
+            Ok((Form::Decoded, answer)) => Some(as_outputs(answer)),
             Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
             Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
             Err(why) => Some(Outgoing::Refused(why)),
@@ -253,7 +286,7 @@ fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
 }
 
 fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
-    let questions: Vec<&Question> = rows.iter().map(|(question, _)| question).collect();
+    let questions: Vec<&RowRequest> = rows.iter().map(|(question, _)| question).collect();
     let outputs = table_request::outputs(joined(rows));
     match outputs.and_then(|outputs| messages::write(&questions, &outputs)) {
         Ok(answers) => answers.into_iter().map(Ok).collect(),
@@ -287,6 +320,16 @@ fn joined(rows: &[Row]) -> ModelInferResponse {
     }
 }
 
+fn as_outputs(response: ModelInferResponse) -> Outgoing {
+    let (version, headers) = (response.model_version.clone(), headers(&response));
+    match table_request::outputs(response) {
+        Ok(tensors) => {
+            Outgoing::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })
+        }
+        Err(why) => Outgoing::Refused(why),
+    }
+}
+
 fn in_protocol(answer: &ModelInferResponse) -> Outgoing {
     let value = encode(answer, &[], &OutputForm::default()).map(|encoded| encoded.body);
     outgoing(value, headers(answer))
@@ -298,12 +341,12 @@ fn in_tensors(answer: &ModelInferResponse) -> Outgoing {
     });
     let mut headers = headers(answer);
     headers.push(("starling-outputs", output.collect::<serde_json::Value>().to_string()));
-    Outgoing::Answer(answer.raw_output_contents.concat(), headers)
+    Outgoing::Message(answer.raw_output_contents.concat(), headers)
 }
 
 fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>) -> Outgoing {
     match value {
-        Ok(value) => Outgoing::Answer(value, headers),
+        Ok(value) => Outgoing::Message(value, headers),
         Err(why) => Outgoing::Refused(why),
     }
 }
@@ -330,7 +373,7 @@ mod tests {
     use super::*;
 
     /// The answer of a version that has this one output.
-    fn answer(version: &str, output: &str, values: &[f32]) -> Answer {
+    fn answer(version: &str, output: &str, values: &[f32]) -> MessageResult {
         let parameter_choice = Some(ParameterChoice::StringParam(version.to_owned()));
         let output = InferOutputTensor {
             name: output.to_owned(),
@@ -349,8 +392,13 @@ mod tests {
 
     #[tokio::test]
     async fn each_message_has_its_own_answer_whatever_those_beside_it_get() {
-        let input =
-            TensorSpec { name: "x".to_owned(), element: Element::Fp32, shape: vec![-1, 1], optional: false };
+        let input = ColumnSpec {
+            name: "x".to_owned(),
+            element: Element::Fp32,
+            shape: vec![-1, 1],
+            optional: false,
+            takes_gaps: false,
+        };
         let messages: [&[u8]; 6] = [
             br#"{"id": 1, "x": 1}"#,
             br#"{"id": 2, "x": 1}"#,
@@ -359,7 +407,7 @@ mod tests {
             br#"{"id": 4, "x": 1}"#,
             br#"{"x": 1}"#,
         ];
-        let questions = messages::read(&messages, &[input], &Wishes::default()).await.unwrap();
+        let questions = messages::read(&messages, &[input], &MapOptions::default()).await.unwrap();
         let forms = questions.into_iter().map(|question| question.map(Form::Row)).collect();
         let answers = vec![
             answer("v1", "y", &[0.5]),
@@ -369,11 +417,11 @@ mod tests {
             answer("v1", "y", &[2.5]),
         ];
         let written = write(forms, answers).into_iter().map(|outgoing| match outgoing {
-            Outgoing::Answer(value, headers) => {
+            Outgoing::Message(value, headers) => {
                 format!("{}: {}", headers[0].1, String::from_utf8_lossy(&value))
             }
             Outgoing::Refused(why) => why.chars().take(20).collect(),
-            Outgoing::Deletion | Outgoing::TooLarge => String::new(),
+            Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
         });
         assert_eq!(
             written.collect::<Vec<_>>(),

@@ -1,6 +1,8 @@
 //! Has a cluster answer the requests in messages, many in one call. It routes each by the key of its message.
 
+use std::collections::HashMap;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt};
@@ -15,7 +17,8 @@ use starling_proto::inference::{
 };
 use starling_proto::messages::InferAllRequest;
 use starling_proto::messages::messages_client::MessagesClient;
-use starling_rows::model::TensorSpec;
+use starling_rows::model::ColumnSpec;
+use starling_rows::stream::OutputRanks;
 use starling_serving::COUNT_WITH;
 use tonic::Code;
 
@@ -33,25 +36,28 @@ const ASKED_AT_ONCE: usize = 32;
 /// Most bytes of a request in a call besides its own: the number of its field, and its length.
 const FIELD_BYTES: usize = 8;
 const _: () = assert!(CALL_BYTES <= CALL_BYTES_MAX);
+/// Most versions whose signatures are remembered.
+const SIGNATURES_MAX: usize = 64;
 const ROUTING_KEY_BYTES_MAX: usize = 1_024;
 /// After this time without an answer, the messages are given back and read again.
 const PATIENCE: Duration = Duration::from_secs(20);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
-/// An answer, or the reason why there will never be one.
-pub(super) type Answer = Result<ModelInferResponse, String>;
+pub(super) type MessageResult = Result<ModelInferResponse, String>;
 
-pub struct Cluster {
+pub struct ClusterScorer {
     /// A node gives each of its connections to another core in turn.
     connections: Vec<Channel>,
     model: String,
     version: String,
-    inputs: Vec<TensorSpec>,
+    inputs: Vec<ColumnSpec>,
+    /// By the ordinal of a version.
+    ranks: HashMap<String, Arc<OutputRanks>>,
     /// Requests of one group are counted together, once their answers are written.
     group: String,
 }
 
-impl Cluster {
+impl ClusterScorer {
     pub(super) async fn connect(servers: &str, model: &str, version: &str) -> Result<Self, CliError> {
         let (server, first) = connection::connect_to_any(servers).await?;
         let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
@@ -60,8 +66,15 @@ impl Cluster {
             connections.push(connection::connect(&server).await?);
         }
         let (model, version) = (model.to_owned(), version.to_owned());
-        let mut cluster = Self { connections, model, version, inputs: Vec::new(), group: String::new() };
-        cluster.inputs = cluster.inputs_now().await?;
+        let mut cluster = Self {
+            connections,
+            model,
+            version,
+            inputs: Vec::new(),
+            ranks: HashMap::new(),
+            group: String::new(),
+        };
+        (cluster.inputs, _) = cluster.signature(&cluster.version).await?;
         Ok(cluster)
     }
 
@@ -70,23 +83,38 @@ impl Cluster {
         self.connections.len()
     }
 
-    pub(super) fn inputs(&self) -> &[TensorSpec] {
+    pub(super) fn inputs(&self) -> &[ColumnSpec] {
         &self.inputs
     }
 
-    async fn inputs_now(&self) -> Result<Vec<TensorSpec>, CliError> {
-        let request = ModelMetadataRequest { name: self.model.clone(), version: self.version.clone() };
+    /// Fetches the inputs and the outputs of a version; of the one with the most traffic if `version` is empty.
+    async fn signature(&self, version: &str) -> Result<(Vec<ColumnSpec>, Vec<ColumnSpec>), CliError> {
+        let request = ModelMetadataRequest { name: self.model.clone(), version: version.to_owned() };
         let mut client = GrpcInferenceServiceClient::new(self.connections[0].clone());
         let metadata = client.model_metadata(request).await?.into_inner();
-        let spec = metadata.inputs.iter().map(|input| {
-            table_request::spec(&input.name, &input.datatype, &input.shape, false).map_err(CliError::Local)
-        });
-        spec.collect()
+        let specs = |tensors: &[_]| -> Result<Vec<ColumnSpec>, CliError> {
+            tensors.iter().map(|tensor| table_request::remote_spec(tensor).map_err(CliError::Local)).collect()
+        };
+        Ok((specs(&metadata.inputs)?, specs(&metadata.outputs)?))
     }
 
-    /// Reads the model's inputs. Returns whether they have changed.
-    pub(super) async fn learn_inputs(&mut self) -> bool {
-        let Ok(inputs) = self.inputs_now().await else { return false };
+    /// Returns the ranks of a version's outputs. Its signature is fetched once.
+    pub(super) async fn output_ranks(&mut self, ordinal: &str) -> Result<Arc<OutputRanks>, String> {
+        if let Some(ranks) = self.ranks.get(ordinal) {
+            return Ok(Arc::clone(ranks));
+        }
+        let (inputs, outputs) = self.signature(ordinal).await.map_err(|error| error.to_string())?;
+        if self.ranks.len() >= SIGNATURES_MAX {
+            self.ranks.clear();
+        }
+        let ranks = Arc::new(OutputRanks::of(&inputs, &outputs));
+        self.ranks.insert(ordinal.to_owned(), Arc::clone(&ranks));
+        Ok(ranks)
+    }
+
+    /// Fetches the model's inputs again. Returns whether they have changed.
+    pub(super) async fn refresh_inputs(&mut self) -> bool {
+        let Ok((inputs, _)) = self.signature(&self.version).await else { return false };
         let has_changed = inputs != self.inputs;
         self.inputs = inputs;
         has_changed
@@ -132,7 +160,7 @@ impl Cluster {
         &self,
         part: usize,
         requests: Vec<ModelInferRequest>,
-    ) -> Result<Vec<Answer>, String> {
+    ) -> Result<Vec<MessageResult>, String> {
         let connection = &self.connections[part % self.connections.len()];
         let mut answers = Vec::with_capacity(requests.len());
         let calls = calls(requests.iter().map(Message::encoded_len));
@@ -162,7 +190,7 @@ fn calls(sizes: impl Iterator<Item = usize>) -> Vec<usize> {
     calls
 }
 
-async fn call(connection: &Channel, requests: Vec<ModelInferRequest>) -> Result<Vec<Answer>, String> {
+async fn call(connection: &Channel, requests: Vec<ModelInferRequest>) -> Result<Vec<MessageResult>, String> {
     // A request that is alone may be too large for a call with others.
     let mut answers = match requests.len() {
         1 => Vec::new(),
@@ -181,7 +209,7 @@ async fn call(connection: &Channel, requests: Vec<ModelInferRequest>) -> Result<
 
 /// Sends the requests in one call. `None` stands for a request that may get an answer later, or from another
 /// node. Nodes with an earlier version of Starling answer none.
-async fn ask_together(connection: &Channel, requests: Vec<ModelInferRequest>) -> Vec<Option<Answer>> {
+async fn ask_together(connection: &Channel, requests: Vec<ModelInferRequest>) -> Vec<Option<MessageResult>> {
     let mut answers = Vec::with_capacity(requests.len());
     let mut client =
         MessagesClient::new(connection.clone()).max_decoding_message_size(connection::MESSAGE_BYTES_MAX);
@@ -194,7 +222,7 @@ async fn ask_together(connection: &Channel, requests: Vec<ModelInferRequest>) ->
     answers
 }
 
-fn answer_of(answer: ModelStreamInferResponse) -> Option<Answer> {
+fn answer_of(answer: ModelStreamInferResponse) -> Option<MessageResult> {
     let ModelStreamInferResponse { error_message, infer_response } = answer;
     let response = infer_response.unwrap_or_default();
     if error_message.is_empty() {
@@ -223,7 +251,11 @@ fn is_its_own_fault(code: Code) -> bool {
 }
 
 /// Sends one request again and again until `until`.
-async fn ask(connection: &Channel, request: ModelInferRequest, until: Instant) -> Result<Answer, String> {
+async fn ask(
+    connection: &Channel,
+    request: ModelInferRequest,
+    until: Instant,
+) -> Result<MessageResult, String> {
     let mut client = GrpcInferenceServiceClient::new(connection.clone());
     loop {
         let status = match client.model_infer(request.clone()).await {

@@ -6,9 +6,12 @@ use std::path::Path;
 use std::time::Instant;
 
 use starling_control::jobs::Values;
-use starling_control::jobs::order::StreamReport;
+use starling_control::jobs::protocol::StreamReport;
 use starling_rows::RowsError;
-use starling_rows::stream::{Answerer, Incoming, Outgoing, RowParts, Start, Stream, StreamStatus};
+use starling_rows::stream::{
+    Incoming, MessageScorer, Outgoing, REFUSED_SCHEMA_WARNING, RowParts, Start, Stream, StreamStatus,
+    parse_properties,
+};
 use tokio::sync::mpsc;
 
 use super::super::{CliError, output};
@@ -34,7 +37,7 @@ pub async fn run(
             let (partitions, why) = (partitions.clone(), why.clone());
             say(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why });
         };
-        let parts = RowParts { part: answers.part.clone(), keep: answers.wishes.keep.clone() };
+        let parts = RowParts { part: answers.part.clone(), keep: answers.options.keep.clone() };
         let parts = Some(&parts).filter(|_| answers.values == Values::Json);
         starling_rows::stream::run(&stream, parts, &mut answers, &mut say, hangs)
     };
@@ -62,19 +65,21 @@ pub(super) async fn answer_lines(mut answers: MessageAnswers) -> Result<(), CliE
             let numbered = (number + 1..).zip(&read).filter(|(_, line)| !line.trim_ascii().is_empty());
             let numbered: Vec<(usize, &Vec<u8>)> = numbered.collect();
             number += read.len();
-            let asked: Vec<Incoming<'_>> =
-                numbered.iter().map(|(_, line)| Incoming { key: None, value: line }).collect();
-            let answered = answers.answer(&asked).map_err(CliError::Local)?;
+            let asked: Vec<Incoming<'_>> = numbered
+                .iter()
+                .map(|(_, line)| Incoming { key: None, value: line, is_decoded: false })
+                .collect();
+            let answered = answers.score(&asked).map_err(CliError::Local)?;
             let mut text = Vec::new();
             for ((number, _), answer) in numbered.iter().zip(answered) {
                 match answer {
-                    Outgoing::Answer(value, _) => text.extend(value.into_iter().chain([b'\n'])),
+                    Outgoing::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
                     Outgoing::Refused(why) => output::remark(&format!("line {number}: {why}")),
-                    Outgoing::Deletion | Outgoing::TooLarge => {}
+                    Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => {}
                 }
             }
             output::print_text(&String::from_utf8_lossy(&text))?;
-            answers.are_kept();
+            answers.on_commit();
         }
         Ok(())
     };
@@ -93,28 +98,24 @@ pub fn start(text: Option<&str>) -> Start {
     }
 }
 
-/// Reads `name=value` on each line, the format of Kafka's own tools. Returns no properties without a file.
+/// Reads and checks a file with Kafka and registry properties. Returns no properties without a file.
 pub fn properties(file: Option<&Path>) -> Result<BTreeMap<String, String>, CliError> {
     let Some(file) = file else { return Ok(BTreeMap::new()) };
     let wrong = |why: &dyn std::fmt::Display| CliError::Local(format!("{}: {why}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let pair = |line: &str| {
-        let (name, value) =
-            line.split_once('=').ok_or_else(|| wrong(&format!("'{line}' is no name=value")))?;
-        Ok((name.trim().to_owned(), value.trim().to_owned()))
-    };
-    lines.map(pair).collect()
+    parse_properties(&text).map_err(|error| wrong(&error))
 }
 
 /// Describes the progress of a stream in one line.
-pub(super) fn in_words(report: &StreamReport) -> String {
+pub(super) fn progress_line(report: &StreamReport) -> String {
     let StreamReport { messages, dead, per_second, lag, latency_ms, why, .. } = report;
     let mut said = format!("{messages} messages, {per_second} per second, {lag} behind, {latency_ms} ms old");
     if *dead > 0 {
         said += &format!(", {dead} dead letters");
     }
-    if !why.is_empty() {
+    if why.starts_with(REFUSED_SCHEMA_WARNING) {
+        said += &format!("; {why}");
+    } else if !why.is_empty() {
         said += &format!("; waits: {why}");
     }
     said

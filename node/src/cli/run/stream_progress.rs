@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use starling_control::jobs::order::StreamReport;
-use starling_rows::stream::Stream;
+use starling_control::jobs::protocol::StreamReport;
+use starling_rows::stream::{REFUSED_SCHEMA_WARNING, Stream};
 
 use super::super::output;
-use super::stream::in_words;
+use super::stream::progress_line;
 
 /// Shortest time between two lines. Changes within it are reported together.
 const LINES_EVERY: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ impl StreamProgress {
 
     pub(super) fn show(&mut self, report: &StreamReport) {
         if !self.bar.is_hidden() {
-            self.bar.set_message(in_words(report));
+            self.bar.set_message(progress_line(report));
             self.bar.tick();
         } else if let Some(line) = self.told.next(&report.why, Instant::now()) {
             output::remark(&line);
@@ -52,7 +52,11 @@ impl Told {
             return None;
         }
         *self = Self { waits_for: why.to_owned(), at: now };
-        Some(if why.is_empty() { "goes on".to_owned() } else { format!("waits, and tries again: {why}") })
+        Some(match why {
+            "" => "goes on".to_owned(),
+            _ if why.starts_with(REFUSED_SCHEMA_WARNING) => why.to_owned(),
+            _ => format!("waits, and tries again: {why}"),
+        })
     }
 }
 

@@ -6,13 +6,14 @@ mod backup;
 mod cluster;
 mod decisions;
 mod deployer;
-mod event_words;
+mod event_text;
 mod events;
 mod explain;
 mod factors;
 mod fences;
 mod jobs;
 mod lists;
+mod live_options;
 mod logs;
 mod model_sample;
 mod open_page;
@@ -26,19 +27,19 @@ mod pushed_kind;
 mod query;
 mod rates;
 mod recall;
+mod recent_changes;
 mod request_errors;
-mod resource_rights;
+mod resource_permissions;
 mod resources;
 mod rollouts;
 pub(crate) mod route_in;
 pub mod route_out;
 mod series;
 mod shadows;
-mod signature_words;
-mod stand_in;
+mod signature_compatibility;
+mod stream_schemas;
 mod streams;
 mod visible;
-mod what_changed;
 mod writes;
 
 use std::future::Future;
@@ -54,19 +55,19 @@ use starling_proto::admin::*;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::asker::{Asker, ModelPatterns};
-use super::code_right::CodeRight;
+use super::auth_context::{AuthContext, ModelPatterns};
+use super::code_permission::CodePermission;
 use super::errors::infer_status;
-use super::grpc::asker;
+use super::grpc::auth;
 use super::grpc_calls::grpc_calls;
 use super::{Node, starling_headers};
 
 pub(crate) use deployer::Deployer;
-pub(crate) use event_words::CONTROLLER_NOTES;
+pub(crate) use event_text::CONTROLLER_NOTES;
 pub(crate) use other_nodes::PeerAdminService;
-pub(super) use pages::{Of, page};
+pub(super) use pages::{EventFilter, page};
+pub(super) use recent_changes::ChangeCache;
 pub(crate) use rollouts::PeerRolloutService;
-pub(super) use what_changed::KnownChanges;
 
 /// Time for a check of all files, which reads them at reduced speed.
 const DEEP_CHECK_MAX: Duration = Duration::from_secs(60 * 60);
@@ -82,7 +83,7 @@ struct Caller {
     principal: Principal,
     models: ModelPatterns,
     role: Role,
-    code: CodeRight,
+    code: CodePermission,
     /// Time until the caller's deadline, or else the default timeout.
     timeout: Duration,
 }
@@ -96,7 +97,7 @@ impl AdminService {
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let ours = self.node.settings.admin_timeout;
-        let Asker { principal, models, role, code } = asker(request.extensions())?.clone();
+        let AuthContext { principal, models, role, code } = auth(request.extensions())?.clone();
         Ok(Caller { principal, models, role, code, timeout: asked.map_or(ours, |asked| asked.min(ours)) })
     }
 

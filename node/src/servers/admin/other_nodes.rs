@@ -12,14 +12,15 @@ use starling_proto::admin::{
 };
 use starling_proto::peer::peer_admin_client::PeerAdminClient;
 use starling_proto::peer::peer_admin_server::{PeerAdmin, PeerAdminServer};
+use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
 use starling_raft::peers::PeerChannel;
 use tonic::{Code, Request, Response, Status};
 
-use super::{LogStream, decisions, logs, model_sample, request_errors, shadows};
+use super::{LogStream, decisions, logs, model_sample, request_errors, shadows, stream_schemas};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 /// Longest wait for another node.
 pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,8 +29,8 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 pub(super) type OtherNode = PeerAdminClient<PeerChannel>;
 
 /// Returns the answers of the nodes that a request is for: all of them, one, or this one if the id is 0.
-pub(super) async fn ask_those<T, F>(
-    running: &Running,
+pub(super) async fn query_selected<T, F>(
+    running: &RunningNode,
     timeout: Duration,
     (node_id, all_nodes): (u64, bool),
     own: impl FnOnce() -> Result<T, Status>,
@@ -39,7 +40,7 @@ where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     if all_nodes {
-        return Ok(ask_all(running, timeout, own()?, ask).await);
+        return Ok(query_all(running, timeout, own()?, ask).await);
     }
     let answer = match another(running, node_id) {
         None => own()?,
@@ -54,15 +55,15 @@ where
 }
 
 /// Returns the node that a request names, unless it is this one.
-pub(super) fn another(running: &Running, node_id: u64) -> Option<NodeId> {
+pub(super) fn another(running: &RunningNode, node_id: u64) -> Option<NodeId> {
     let named = NodeId::new(node_id);
     (node_id != 0 && named != running.consensus.node_id()).then_some(named)
 }
 
 /// Returns the answers of all nodes. `own` is the answer of this node, `ask` gets that of another one within
 /// half of the caller's time.
-pub(super) async fn ask_all<T, F>(
-    running: &Running,
+pub(super) async fn query_all<T, F>(
+    running: &RunningNode,
     timeout: Duration,
     own: T,
     ask: impl Fn(OtherNode) -> F,
@@ -84,7 +85,7 @@ where
 }
 
 async fn ask_one<T, F>(
-    running: &Running,
+    running: &RunningNode,
     node_id: NodeId,
     timeout: Duration,
     ask: &impl Fn(OtherNode) -> F,
@@ -100,13 +101,13 @@ where
 }
 
 /// All members but this node.
-pub(super) fn others(running: &Running) -> Vec<NodeId> {
+pub(super) fn others(running: &RunningNode) -> Vec<NodeId> {
     let this = running.consensus.node_id();
     let state = running.consensus.applied().state;
     state.members.iter().map(|member| member.node_id).filter(|node_id| *node_id != this).collect()
 }
 
-pub(super) fn client(running: &Running, node_id: NodeId) -> Result<OtherNode, Status> {
+pub(super) fn client(running: &RunningNode, node_id: NodeId) -> Result<OtherNode, Status> {
     if !running.peers.live().borrow().contains_key(&node_id) {
         return Err(Status::unavailable("nothing is heard of it"));
     }
@@ -144,6 +145,7 @@ grpc_calls! {
         fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn logs(LogsRequest) -> LogStream;
+        fn check_stream_schemas(CheckStreamSchemasRequest) -> CheckStreamSchemasResponse;
     }
 }
 
@@ -175,6 +177,13 @@ impl PeerAdminService {
         request: Request<ShadowExamplesRequest>,
     ) -> Result<Response<ShadowExamplesResponse>, Status> {
         shadows::own(self.node.running()?, request.get_ref()).map(Response::new)
+    }
+
+    async fn check_stream_schemas(
+        &self,
+        request: Request<CheckStreamSchemasRequest>,
+    ) -> Result<Response<CheckStreamSchemasResponse>, Status> {
+        stream_schemas::check_here(&self.node, request.get_ref()).await.map(Response::new)
     }
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<LogStream>, Status> {

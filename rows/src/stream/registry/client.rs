@@ -1,9 +1,15 @@
-//! Asks a schema registry for schemas, and registers those of answers.
+//! The client for Confluent's schema registry API.
 
+use std::cell::RefCell;
 use std::error::Error;
 use std::io::Read;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
+use rdkafka::client::OAuthToken;
+use rdkafka::message::Timestamp;
 use reqwest::StatusCode;
 use reqwest::blocking::Client;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
@@ -13,24 +19,22 @@ use serde_json::{Value, json};
 use url::Url;
 
 use super::frame::SchemaId;
-use super::settings::Settings;
+use super::settings::{Bearer, RegistrySettings, SubjectNames};
 use crate::RowsError;
+use crate::stream::properties::redacted;
 
-/// Longest wait for an answer.
+/// Longest wait for a response.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
-const MESSAGE_CHARACTERS_MAX: usize = 300;
-/// Longer schemas are left out of errors.
-const SCHEMA_SHOWN_BYTES_MAX: usize = 16 << 10;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
+const MESSAGE_CHARACTERS_MAX: usize = 400;
 const REFERENCES_MAX: usize = 200;
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
-/// Codes in answers with status 404: no such subject, version or schema. Without one, the address is wrong.
+/// Codes in responses with status 404: no such subject, version or schema. Without one, the address is wrong.
 const MISSING: [u32; 3] = [40401, 40402, 40403];
-
-pub(super) struct Registry {
-    http: Client,
-    settings: Settings,
-}
+/// Code of a registry that is read-only for the moment. It says nothing about the schema.
+const READ_ONLY: u32 = 42205;
+/// A token is replaced this long before it expires.
+const TOKEN_MARGIN_MS: i64 = 30_000;
 
 /// A schema, with all those that it refers to.
 #[derive(Debug, Clone, Default)]
@@ -46,10 +50,11 @@ pub(super) struct Schema {
 pub(super) struct Reference {
     pub name: String,
     pub subject: String,
-    pub version: u32,
+    /// -1 for the latest version.
+    pub version: i32,
 }
 
-/// The schema of some answers.
+/// An output schema.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NewSchema {
     /// Full name of the record, which may be part of the subject.
@@ -59,19 +64,67 @@ pub(super) struct NewSchema {
     pub references: Vec<Reference>,
 }
 
-/// Reasons why the registry gives no answer.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
-    /// It does not have the schema.
+impl NewSchema {
+    /// The body of the request that registers the schema.
+    pub(super) fn request(&self) -> Value {
+        let mut body = json!({ "schema": self.text });
+        if self.kind != "AVRO" {
+            body["schemaType"] = json!(self.kind);
+        }
+        if !self.references.is_empty() {
+            body["references"] = json!(self.references);
+        }
+        body
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RegistryError {
+    /// The registry does not have the subject or the schema.
+    #[error("{0}")]
     Missing(String),
-    /// It does not accept the schema.
+    /// The registry does not accept the schema.
+    #[error("{0}")]
     Rejected(String),
-    /// It is away, or set wrongly.
-    Away(String),
+    /// The registry is down or configured wrongly, or its response cannot be used.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The calls that streams make to a registry.
+pub(super) trait Registry {
+    /// Fetches a schema and all those that it refers to.
+    fn schema(&self, id: &SchemaId) -> Result<Schema, RegistryError>;
+
+    /// Fetches the latest schema of a subject, with its id and without its references.
+    fn latest(&self, subject: &str) -> Result<(u32, Schema), RegistryError>;
+
+    fn register(&self, subject: &str, schema: &NewSchema) -> Result<u32, RegistryError>;
+
+    /// Returns the id of a schema that is registered under the subject.
+    fn look_up(&self, subject: &str, schema: &NewSchema) -> Result<u32, RegistryError>;
+
+    /// Fails with [`RegistryError::Rejected`] if the schema may not follow those of the subject.
+    fn test_compatibility(&self, subject: &str, schema: &NewSchema) -> Result<(), RegistryError>;
+
+    /// Whether JSON values are validated against their schemas.
+    fn validates_json(&self) -> bool;
+}
+
+pub(super) struct RegistryClient {
+    http: Client,
+    settings: RegistrySettings,
+    /// The subject of the input topic, if it is known. Ids are unique only within a context of the registry, and
+    /// the subject selects the context.
+    input_subject: Option<String>,
+    token: RefCell<Option<OAuthToken>>,
 }
 
 #[derive(Deserialize)]
-struct Registered {
+struct SchemaResponse {
+    #[serde(default)]
+    id: u32,
+    subject: Option<String>,
     schema: String,
     #[serde(rename = "schemaType")]
     kind: Option<String>,
@@ -79,18 +132,109 @@ struct Registered {
 }
 
 #[derive(Deserialize)]
-struct Numbered {
+struct IdResponse {
     id: u32,
 }
 
+#[derive(Deserialize)]
+struct CompatibilityResponse {
+    is_compatible: bool,
+    #[serde(alias = "reason")]
+    messages: Option<Value>,
+}
+
 #[derive(Default, Deserialize)]
-struct Complaint {
+struct ErrorResponse {
     error_code: Option<u32>,
     message: Option<String>,
 }
 
-impl Registry {
-    pub(super) fn new(settings: Settings) -> Result<Self, RowsError> {
+type Query<'a> = &'a [(&'a str, &'a str)];
+
+impl Registry for RegistryClient {
+    fn schema(&self, id: &SchemaId) -> Result<Schema, RegistryError> {
+        let number = id.to_string();
+        let path = ["schemas", if matches!(id, SchemaId::Number(_)) { "ids" } else { "guids" }, &number];
+        let found = match self.input_subject.as_deref().filter(|_| matches!(id, SchemaId::Number(_))) {
+            Some(subject) => match self.call(&path, &[("subject", subject)], None) {
+                // The producer may name its subjects differently.
+                Err(RegistryError::Missing(_)) => self.call(&path, &[], None),
+                found => found,
+            },
+            None => self.call(&path, &[], None),
+        };
+        let SchemaResponse { subject, schema, kind, references, .. } = found?;
+        // References are relative to the context of the schema, which precedes its subject as in `:.staging:`.
+        let context = subject.as_deref().and_then(|subject| subject.strip_prefix(":.")?.split_once(':'));
+        let mut wanted = references.unwrap_or_default();
+        let mut references: Vec<(Reference, String)> = Vec::new();
+        while let Some(mut next) = wanted.pop() {
+            if references.len() >= REFERENCES_MAX
+                || references.iter().any(|(known, _)| known.name == next.name)
+            {
+                continue;
+            }
+            if let Some((context, _)) = context.filter(|_| !next.subject.starts_with(":.")) {
+                next.subject = format!(":.{context}:{}", next.subject);
+            }
+            let version = next.version.to_string();
+            let found = self.call(&["subjects", &next.subject, "versions", &version], &[], None);
+            let found: SchemaResponse = found.map_err(|error| {
+                RegistryError::Unavailable(format!(
+                    "schema {id} refers to the subject {}: {error}",
+                    next.subject
+                ))
+            })?;
+            wanted.extend(found.references.unwrap_or_default());
+            references.push((next, found.schema));
+        }
+        Ok(Schema { text: schema, kind: kind.unwrap_or_else(|| "AVRO".to_owned()), references })
+    }
+
+    fn latest(&self, subject: &str) -> Result<(u32, Schema), RegistryError> {
+        let SchemaResponse { id, schema, kind, .. } =
+            self.call(&["subjects", subject, "versions", "latest"], &[], None)?;
+        Ok((
+            id,
+            Schema { text: schema, kind: kind.unwrap_or_else(|| "AVRO".to_owned()), references: Vec::new() },
+        ))
+    }
+
+    fn register(&self, subject: &str, schema: &NewSchema) -> Result<u32, RegistryError> {
+        self.post(&["subjects", subject, "versions"], &[], schema).map(|IdResponse { id }| id)
+    }
+
+    fn look_up(&self, subject: &str, schema: &NewSchema) -> Result<u32, RegistryError> {
+        self.post(&["subjects", subject], &[], schema).map(|IdResponse { id }| id)
+    }
+
+    fn test_compatibility(&self, subject: &str, schema: &NewSchema) -> Result<(), RegistryError> {
+        let test = |path: &[&str]| match self.post(path, &[("verbose", "true")], schema) {
+            Ok(CompatibilityResponse { is_compatible: false, messages }) => {
+                let messages = messages.map_or_else(String::new, |messages| format!(": {messages}"));
+                Err(RegistryError::Rejected(self.quoted(&format!("it is incompatible{messages}"))))
+            }
+            // The first schema of a subject is always accepted.
+            Ok(_) | Err(RegistryError::Missing(_)) => Ok(()),
+            Err(error) => Err(error),
+        };
+        test(&["compatibility", "subjects", subject, "versions", "latest"])?;
+        // This call also applies transitive compatibility levels, but not every registry has it.
+        match test(&["compatibility", "subjects", subject, "versions"]) {
+            Err(RegistryError::Unavailable(_)) => Ok(()),
+            tested => tested,
+        }
+    }
+
+    fn validates_json(&self) -> bool {
+        self.settings.validates_json
+    }
+}
+
+impl RegistryClient {
+    /// `from` is the name of the input topic.
+    pub(super) fn new(settings: RegistrySettings, from: &str) -> Result<Self, RowsError> {
+        // Without redirects, credentials go only to the configured addresses.
         let mut builder = Client::builder().timeout(TIMEOUT).redirect(reqwest::redirect::Policy::none());
         if let Some(path) = &settings.trusted {
             let wrong = |error: &dyn Error| RowsError::file(path.display(), innermost(error));
@@ -109,125 +253,132 @@ impl Registry {
             builder = builder.identity(reqwest::Identity::from_pem(&text).map_err(|error| wrong(&error))?);
         }
         let http = builder.build().map_err(|error| RowsError::Refused(innermost(&error)))?;
-        Ok(Self { http, settings })
+        let is_known = settings.subject_names == SubjectNames::Topic && !from.starts_with('^');
+        let input_subject = is_known.then(|| format!("{from}-value"));
+        Ok(Self { http, settings, input_subject, token: RefCell::default() })
     }
 
-    /// Fetches a schema and all those that it refers to.
-    pub(super) fn schema(&self, id: &SchemaId) -> Result<Schema, Refusal> {
-        let (family, id) = match id {
-            SchemaId::Number(number) => ("ids", number.to_string()),
-            SchemaId::Guid(guid) => ("guids", guid.clone()),
-        };
-        let Registered { schema, kind, references } = self.ask(&["schemas", family, &id], None)?;
-        let mut wanted = references.unwrap_or_default();
-        let mut references: Vec<(Reference, String)> = Vec::new();
-        while let Some(next) = wanted.pop() {
-            if references.len() >= REFERENCES_MAX
-                || references.iter().any(|(known, _)| known.name == next.name)
-            {
-                continue;
-            }
-            let version = next.version.to_string();
-            let found: Registered = self.ask(&["subjects", &next.subject, "versions", &version], None)?;
-            wanted.extend(found.references.unwrap_or_default());
-            references.push((next, found.schema));
-        }
-        Ok(Schema { text: schema, kind: kind.unwrap_or_else(|| "AVRO".to_owned()), references })
-    }
-
-    /// Returns the id of a schema for the answers in `topic`. Registers it, unless the settings forbid that.
-    /// The error says what to do.
-    pub(super) fn id_of(&self, new: &NewSchema, topic: &str) -> Result<u32, String> {
-        let NewSchema { name, kind, text, references } = new;
-        let subject = self.settings.subject_names.subject(topic, name);
-        let mut body = json!({ "schema": text });
-        if *kind != "AVRO" {
-            body["schemaType"] = json!(kind);
-        }
-        if !references.is_empty() {
-            body["references"] = json!(references);
-        }
-        let mut path = vec!["subjects", subject.as_str()];
-        if self.settings.registers {
-            path.push("versions");
-        }
-        let shown = if body.to_string().len() > SCHEMA_SHOWN_BYTES_MAX {
-            "a schema that is too long to be shown".to_owned()
-        } else {
-            body.to_string()
-        };
-        let numbered: Result<Numbered, Refusal> = self.ask(&path, Some(&body));
-        numbered.map(|Numbered { id }| id).map_err(|refusal| match refusal {
-            Refusal::Away(why) => why,
-            Refusal::Missing(_) => format!(
-                "the schema of the answers is not registered, and auto.register.schemas is false. Register it under the subject {subject}: {shown}"
-            ),
-            Refusal::Rejected(why) => {
-                format!("the schema registry rejects the schema of the answers for the subject {subject}: {why}. It is {shown}")
-            }
-        })
-    }
-
-    /// Asks each address of the registry until one answers.
-    fn ask<T: DeserializeOwned>(&self, path: &[&str], body: Option<&Value>) -> Result<T, Refusal> {
-        let mut refusal = Refusal::Away("schema.registry.url is empty".to_owned());
-        for url in &self.settings.urls {
-            match self.ask_at(url, path, body) {
-                Err(away @ Refusal::Away(_)) => refusal = away,
-                answered => return answered,
-            }
-        }
-        Err(refusal)
-    }
-
-    fn ask_at<T: DeserializeOwned>(
+    fn post<T: DeserializeOwned>(
         &self,
-        url: &Url,
         path: &[&str],
+        query: Query<'_>,
+        schema: &NewSchema,
+    ) -> Result<T, RegistryError> {
+        let mut query = query.to_vec();
+        query.extend(self.settings.normalizes.then_some(("normalize", "true")));
+        self.call(path, &query, Some(&schema.request()))
+    }
+
+    /// Tries each address of the registry until one responds.
+    fn call<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: Query<'_>,
         body: Option<&Value>,
-    ) -> Result<T, Refusal> {
-        let mut address = url.clone();
-        if let Ok(mut segments) = address.path_segments_mut() {
-            segments.pop_if_empty().extend(path);
-        }
-        let mut request = match body {
-            None => self.http.get(address.clone()),
-            Some(body) => {
-                self.http.post(address.clone()).header(CONTENT_TYPE, MEDIA_TYPE).body(body.to_string())
+    ) -> Result<T, RegistryError> {
+        let mut error = RegistryError::Unavailable("schema.registry.url is empty".to_owned());
+        for url in &self.settings.urls {
+            let mut url = url.clone();
+            if let Ok(mut segments) = url.path_segments_mut() {
+                segments.pop_if_empty().extend(path);
             }
+            if !query.is_empty() {
+                url.query_pairs_mut().extend_pairs(query);
+            }
+            match self.call_at(url, body) {
+                Err(unavailable @ RegistryError::Unavailable(_)) => error = unavailable,
+                result => return result,
+            }
+        }
+        Err(error)
+    }
+
+    fn call_at<T: DeserializeOwned>(&self, url: Url, body: Option<&Value>) -> Result<T, RegistryError> {
+        let place = format!("{}{}", url.origin().ascii_serialization(), url.path());
+        let unavailable =
+            |why: String| RegistryError::Unavailable(format!("the schema registry at {place}: {why}"));
+        let mut request = match body {
+            None => self.http.get(url),
+            Some(body) => self.http.post(url).header(CONTENT_TYPE, MEDIA_TYPE).body(body.to_string()),
         };
         if let Some((user, password)) = &self.settings.login {
             request = request.basic_auth(user, Some(password));
         }
-        let place = format!("{}{}", url.origin().ascii_serialization(), address.path());
-        let away = |why: String| Refusal::Away(format!("the schema registry at {place}: {why}"));
-        let answer = request.header(ACCEPT, MEDIA_TYPE).send().map_err(|error| away(innermost(&error)))?;
-        let (status, mut text) = (answer.status(), Vec::new());
-        answer.take(ANSWER_BYTES_MAX).read_to_end(&mut text).map_err(|error| away(innermost(&error)))?;
+        if let Some(token) = self.bearer_token().map_err(unavailable)? {
+            request = request.bearer_auth(token);
+        }
+        for (name, value) in &self.settings.headers {
+            request = request.header(*name, value);
+        }
+        let response = request.header(ACCEPT, MEDIA_TYPE).send();
+        let response = response.map_err(|error| unavailable(innermost(&error.without_url())))?;
+        let (status, mut text) = (response.status(), Vec::new());
+        response
+            .take(RESPONSE_BYTES_MAX)
+            .read_to_end(&mut text)
+            .map_err(|error| unavailable(innermost(&error)))?;
         if status.is_success() {
             return serde_json::from_slice(&text)
-                .map_err(|_| away("it answers, but not as a registry".to_owned()));
+                .map_err(|_| unavailable("it answers, but not as a registry".to_owned()));
         }
-        let Complaint { error_code, message } = serde_json::from_slice(&text).unwrap_or_default();
-        let said: String = message.unwrap_or_default().chars().take(MESSAGE_CHARACTERS_MAX).collect();
+        let ErrorResponse { error_code, message } = serde_json::from_slice(&text).unwrap_or_default();
+        let message = self.quoted(&message.unwrap_or_default());
         Err(match status {
             StatusCode::NOT_FOUND if error_code.is_some_and(|code| MISSING.contains(&code)) => {
-                Refusal::Missing(said)
+                RegistryError::Missing(message)
             }
-            StatusCode::NOT_FOUND => away(
+            StatusCode::NOT_FOUND => unavailable(
                 "404, there is no registry; perhaps schema.registry.url lacks a path, such as /apis/ccompat/v7"
                     .to_owned(),
             ),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                away(format!("{status}, it refuses the login; basic.auth.user.info=USER:PASSWORD says another one"))
+                self.token.take();
+                unavailable(format!("{status}, it refuses the login; check basic.auth.user.info or bearer.auth.*"))
             }
-            StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY => Refusal::Rejected(said),
-            _ => away(format!("{status} {said}")),
+            StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY if error_code != Some(READ_ONLY) => {
+                RegistryError::Rejected(message)
+            }
+            // Apicurio 3.0 stores compiled Protobuf schemas, but fails whenever it compares one. Retrying is useless.
+            StatusCode::INTERNAL_SERVER_ERROR if body.is_some() && message.starts_with("Syntax error in") => {
+                let why = "it cannot compare compiled Protobuf schemas; set the subject's compatibility to NONE";
+                RegistryError::Rejected(why.to_owned())
+            }
+            _ => unavailable(format!("{status} {message}")),
         })
+    }
+
+    fn bearer_token(&self) -> Result<Option<String>, String> {
+        let provider = match &self.settings.bearer {
+            None => return Ok(None),
+            Some(Bearer::Static(token)) => return Ok(Some(token.clone())),
+            Some(Bearer::OAuth(provider)) => provider,
+        };
+        let now = Timestamp::now().to_millis().unwrap_or_default();
+        let mut token = self.token.borrow_mut();
+        if token.as_ref().is_none_or(|token| token.lifetime_ms < now + TOKEN_MARGIN_MS) {
+            *token = Some(provider.fetch().map_err(|error| error.to_string())?);
+        }
+        Ok(token.as_ref().map(|token| token.token.clone()))
+    }
+
+    /// Shortens a text from the registry, and removes all credentials from it.
+    fn quoted(&self, text: &str) -> String {
+        let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let in_urls = self.settings.urls.iter();
+        let in_urls = in_urls.filter_map(|url| Some((decoded(url.username()), decoded(url.password()?))));
+        let mut secrets = Vec::new();
+        for (user, password) in in_urls.chain(self.settings.login.clone()) {
+            secrets.extend([STANDARD.encode(format!("{user}:{password}")), password]);
+        }
+        if let Some(Bearer::Static(token)) = &self.settings.bearer {
+            secrets.push(token.clone());
+        }
+        secrets.extend(self.token.borrow().as_ref().map(|token| token.token.clone()));
+        redacted(text, &secrets).chars().take(MESSAGE_CHARACTERS_MAX).collect()
     }
 }
 
-/// The cause at the bottom of an error. Those above it say only that the request failed.
+/// The cause at the bottom of an error. The errors above it say only that the request failed.
 fn innermost(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

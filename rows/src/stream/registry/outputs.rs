@@ -1,112 +1,127 @@
-//! Tells the types of a model's outputs by the JSON of an answer. Pure.
+//! Derives the names and types of the output fields from a model's signature.
 
 use std::collections::BTreeMap;
 
+use datafusion::arrow::datatypes::DataType;
+use datafusion::arrow::json::writer::{EncoderOptions, make_encoder};
 use serde_json::Value;
 
-/// Type of an output.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Kind {
-    Flag,
-    Whole,
+use crate::mapping::from_tensors;
+use crate::model::{ColumnSpec, Element};
+use crate::stream::RowOutputs;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum ScalarType {
+    Boolean,
+    Integer,
     Number,
-    Text,
-    /// `None` while all lists were empty.
-    List(Option<Box<Kind>>),
+    String,
 }
 
-/// Types of all outputs, by name.
-pub(super) type Kinds = BTreeMap<String, Kind>;
+/// A scalar within `rank` nested lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct FieldType {
+    pub scalar: ScalarType,
+    pub rank: usize,
+}
 
-impl Kind {
-    /// The error says what is wrong with the value.
-    pub(super) fn of(value: &Value) -> Result<Self, String> {
-        Ok(match value {
-            // Only floating-point numbers can be missing: JSON has no NaN.
-            Value::Null => Self::Number,
-            Value::Bool(_) => Self::Flag,
-            Value::Number(number) if number.is_f64() => Self::Number,
-            Value::Number(number) if number.is_i64() => Self::Whole,
-            Value::Number(number) => return Err(format!("{number} does not fit into 64 bits with a sign")),
-            Value::String(_) => Self::Text,
-            Value::Array(items) => {
-                let mut kind: Option<Self> = None;
-                for item in items {
-                    let item = Self::of(item)?;
-                    kind = match kind {
-                        None => Some(item),
-                        Some(kind) => Some(kind.joined(item).ok_or("its values have several types")?),
-                    };
-                }
-                Self::List(kind.map(Box::new))
-            }
-            Value::Object(_) => return Err("it is an object".to_owned()),
-        })
-    }
+/// Types of the output fields, by name.
+pub(super) type OutputFields = BTreeMap<String, FieldType>;
 
-    /// A type that holds the values of both.
-    fn joined(self, other: Self) -> Option<Self> {
-        match (self, other) {
-            (one, other) if one == other => Some(one),
-            (Self::Whole, Self::Number) | (Self::Number, Self::Whole) => Some(Self::Number),
-            (Self::List(Some(one)), Self::List(Some(other))) => {
-                Some(Self::List(Some(Box::new(one.joined(*other)?))))
-            }
-            (Self::List(one), Self::List(other)) => Some(Self::List(one.or(other))),
-            _ => None,
-        }
-    }
+/// The number of nested lists for each output that has an axis of variable length. Such an output is a list even
+/// in a prediction that has a single value for it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct OutputRanks(BTreeMap<String, usize>);
 
-    /// Takes the type of empty lists from an earlier answer. Without one, they are lists of numbers.
-    pub(super) fn completed(self, earlier: Option<&Self>) -> Self {
-        match (self, earlier) {
-            (Self::List(None), Some(Self::List(Some(item)))) => Self::List(Some(item.clone())),
-            (Self::List(None), _) => Self::List(Some(Box::new(Self::Number))),
-            (Self::List(Some(item)), earlier) => {
-                let earlier = match earlier {
-                    Some(Self::List(item)) => item.as_deref(),
-                    _ => None,
-                };
-                Self::List(Some(Box::new(item.completed(earlier))))
-            }
-            (plain, _) => plain,
-        }
+impl OutputRanks {
+    /// Reads the ranks from a signature.
+    pub fn of(inputs: &[ColumnSpec], outputs: &[ColumnSpec]) -> Self {
+        let is_first_variable = |spec: &ColumnSpec| spec.shape.first() == Some(&-1);
+        let has_batch_axis = inputs.iter().any(is_first_variable);
+        let rank = |output: &ColumnSpec| {
+            // Without a batch axis in the inputs, a variable first axis counts something else, such as boxes.
+            let counts_rows = has_batch_axis || !is_first_variable(output);
+            let axes = if counts_rows { output.row_axes() } else { &output.shape[..] };
+            axes.contains(&-1).then(|| (output.name.clone(), axes.len()))
+        };
+        Self(outputs.iter().filter_map(rank).collect())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
+/// The name and the rank of an output field.
+pub(super) type Placement = (String, usize);
 
-    use super::*;
+/// One output field of a prediction.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct OutputField {
+    pub scalar: ScalarType,
+    /// Follows from the signature and the declared kept fields, so it is the same for all messages.
+    pub declared: Placement,
+    /// Follows from this message alone, as in plain JSON. Earlier releases registered their schemas by it.
+    pub observed: Placement,
+}
 
-    fn list(item: Kind) -> Kind {
-        Kind::List(Some(Box::new(item)))
-    }
-
-    #[test]
-    fn types_follow_from_the_values() {
-        for (value, expected) in [
-            (json!(null), Ok(Kind::Number)),
-            (json!(2.0), Ok(Kind::Number)),
-            (json!(2), Ok(Kind::Whole)),
-            (json!("a"), Ok(Kind::Text)),
-            (json!([0.5, null]), Ok(list(Kind::Number))),
-            (json!([[], [1]]), Ok(list(list(Kind::Whole)))),
-            (json!([]), Ok(Kind::List(None))),
-            (json!(u64::MAX), Err("18446744073709551615 does not fit into 64 bits with a sign".to_owned())),
-            (json!([1, "a"]), Err("its values have several types".to_owned())),
-            (json!({}), Err("it is an object".to_owned())),
-        ] {
-            assert_eq!(Kind::of(&value), expected, "{value}");
+/// Returns the fields of a prediction, and their values in the observed ranks. `declared` and `present` are the
+/// names of the kept fields in the schema and in the message. Tensors without rows give null values.
+pub(super) fn output_fields(
+    outputs: &RowOutputs,
+    declared: &[String],
+    present: &[String],
+) -> Result<(Vec<OutputField>, Vec<Value>), String> {
+    let (mut fields, mut values): (Vec<OutputField>, _) = (Vec::new(), Vec::new());
+    let options = EncoderOptions::default();
+    for tensor in &outputs.tensors {
+        let columns = from_tensors::columns(std::slice::from_ref(tensor), outputs.rows, &[], &[])?;
+        for (column, array) in &columns {
+            let (mut rank, mut data_type) = (0, column.data_type());
+            while let DataType::List(item) = data_type {
+                (rank, data_type) = (rank + 1, item.data_type());
+            }
+            // The columns of classes have names of their own, and are never lists.
+            let declared_rank = outputs.ranks.0.get(&tensor.name).filter(|_| *column.name() == tensor.name);
+            let declared_name = free_name(column.name(), |name| {
+                let mut kept = declared.iter().chain(present);
+                kept.any(|kept| kept == name) || fields.iter().any(|field| field.declared.0 == name)
+            });
+            let observed_name = free_name(column.name(), |name| {
+                present.iter().any(|kept| kept == name) || fields.iter().any(|field| field.observed.0 == name)
+            });
+            fields.push(OutputField {
+                scalar: scalar_type(tensor.element),
+                declared: (declared_name, declared_rank.map_or(rank, |declared| rank.max(*declared))),
+                observed: (observed_name, rank),
+            });
+            // The detour through JSON gives an FP32 value its shortest decimal form: 0.1, not 0.10000000149.
+            let mut text = Vec::new();
+            if outputs.rows > 0 {
+                make_encoder(column, array, &options)
+                    .map_err(|error| error.to_string())?
+                    .encode(0, &mut text);
+            }
+            values.push(serde_json::from_slice(&text).unwrap_or(Value::Null));
         }
     }
+    Ok((fields, values))
+}
 
-    #[test]
-    fn an_empty_list_has_the_type_of_earlier_ones() {
-        assert_eq!(Kind::List(None).completed(Some(&list(Kind::Text))), list(Kind::Text));
-        assert_eq!(Kind::List(None).completed(None), list(Kind::Number));
-        let nested = list(Kind::List(None));
-        assert_eq!(nested.completed(Some(&list(list(Kind::Whole)))), list(list(Kind::Whole)));
+fn free_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let mut name = name.to_owned();
+    while is_taken(&name) {
+        name.insert_str(0, "predicted_");
     }
+    name
+}
+
+fn scalar_type(element: Element) -> ScalarType {
+    match element {
+        Element::Bool => ScalarType::Boolean,
+        Element::Bytes => ScalarType::String,
+        other if other.is_float() => ScalarType::Number,
+        _ => ScalarType::Integer,
+    }
+}
+
+/// The value of an integer output, for formats whose integers have a sign.
+pub(super) fn signed(value: &Value) -> Result<i64, String> {
+    value.as_i64().ok_or_else(|| format!("{value} does not fit into a signed 64-bit integer"))
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use url::Url;
 
 use crate::RowsError;
+use crate::stream::tokens::TokenProvider;
 
 const PREFIX: &str = "schema.registry.";
 const URL: &str = "schema.registry.url";
@@ -19,12 +20,39 @@ const TRUSTSTORE_TYPE: &str = "schema.registry.ssl.truststore.type";
 const KEYSTORE: &str = "schema.registry.ssl.keystore.location";
 const KEYSTORE_TYPE: &str = "schema.registry.ssl.keystore.type";
 const KNOWN: [&str; 5] = [URL, TRUSTSTORE, TRUSTSTORE_TYPE, KEYSTORE, KEYSTORE_TYPE];
+const NORMALIZES: &str = "normalize.schemas";
+const USES_LATEST: &str = "use.latest.version";
+const VALIDATES: &str = "json.fail.invalid.schema";
+const TOKEN_FROM: &str = "bearer.auth.credentials.source";
+const TOKEN: &str = "bearer.auth.token";
+const ISSUER: &str = "bearer.auth.issuer.endpoint.url";
+const CLIENT_ID: &str = "bearer.auth.client.id";
+const CLIENT_SECRET: &str = "bearer.auth.client.secret";
+const SCOPE: &str = "bearer.auth.scope";
+const CLUSTER: &str = "bearer.auth.logical.cluster";
+const POOL: &str = "bearer.auth.identity.pool.id";
 /// Names that are also accepted with the prefix in front.
-const SHORT: [&str; 4] = [LOGIN_FROM, LOGIN, REGISTERS, STRATEGY];
+const SHORT: [&str; 15] = [
+    LOGIN_FROM,
+    LOGIN,
+    REGISTERS,
+    STRATEGY,
+    NORMALIZES,
+    USES_LATEST,
+    VALIDATES,
+    TOKEN_FROM,
+    TOKEN,
+    ISSUER,
+    CLIENT_ID,
+    CLIENT_SECRET,
+    SCOPE,
+    CLUSTER,
+    POOL,
+];
 /// Certificates that also prove the brokers.
 const CERTIFICATES_OF_BROKERS: &str = "ssl.ca.location";
 
-/// Name of the subject under which the schema of an answer is registered.
+/// Name of the subject under which an output schema is registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SubjectNames {
     /// `TOPIC-value`
@@ -45,11 +73,24 @@ impl SubjectNames {
     }
 }
 
-pub(in crate::stream) struct Settings {
+/// The source of bearer tokens.
+pub(super) enum Bearer {
+    Static(String),
+    /// An identity provider, with OAuth's client credentials flow.
+    OAuth(TokenProvider),
+}
+
+pub(in crate::stream) struct RegistrySettings {
     /// Addresses of one registry. If one cannot be reached, the next is asked.
     pub(super) urls: Vec<Url>,
     /// User and password.
     pub(super) login: Option<(String, String)>,
+    pub(super) bearer: Option<Bearer>,
+    /// Headers that Confluent Cloud requires beside a token.
+    pub(super) headers: Vec<(&'static str, String)>,
+    /// Whether the registry is asked to normalize output schemas.
+    pub(super) normalizes: bool,
+    pub(super) validates_json: bool,
     /// Whether new schemas are registered. If not, a user must register them first.
     pub(super) registers: bool,
     pub(super) subject_names: SubjectNames,
@@ -61,22 +102,23 @@ pub(in crate::stream) struct Settings {
 
 /// Whether the property belongs to the registry. The client of the brokers refuses names that it does not know.
 pub(in crate::stream) fn is_of_registry(name: &str) -> bool {
-    name.starts_with(PREFIX) || SHORT.contains(&name)
+    name.starts_with(PREFIX) || name.starts_with("bearer.auth.") || SHORT.contains(&name)
 }
 
-impl Settings {
+/// Refuses a registry property that Starling does not have. The text of the error follows the name.
+pub(in crate::stream) fn check_name(name: &str) -> Result<(), String> {
+    match KNOWN.contains(&name) || SHORT.contains(&name.strip_prefix(PREFIX).unwrap_or(name)) {
+        true => Ok(()),
+        false => Err(format!("is not known; there are {} and {}", KNOWN.join(", "), SHORT.join(", "))),
+    }
+}
+
+impl RegistrySettings {
     /// `None` if the properties name no registry.
     pub(in crate::stream) fn of(properties: &BTreeMap<String, String>) -> Result<Option<Self>, RowsError> {
         let Some(urls) = properties.get(URL) else { return Ok(None) };
-        let is_unknown = |name: &&String| {
-            let short = name.strip_prefix(PREFIX).unwrap_or_default();
-            name.starts_with(PREFIX) && !KNOWN.contains(&name.as_str()) && !SHORT.contains(&short)
-        };
-        if let Some(name) = properties.keys().find(is_unknown) {
-            return Err(refused(
-                name,
-                &format!("is not known; there are {} and {}", KNOWN.join(", "), SHORT.join(", ")),
-            ));
+        for name in properties.keys().filter(|name| is_of_registry(name)) {
+            check_name(name).map_err(|why| refused(name, &why))?;
         }
         let get = |name: &str| properties.get(name).or_else(|| properties.get(&format!("{PREFIX}{name}")));
         for (name, wanted) in [(TRUSTSTORE_TYPE, TRUSTSTORE), (KEYSTORE_TYPE, KEYSTORE)] {
@@ -103,11 +145,20 @@ impl Settings {
             }
             Some(_) => return Err(refused(LOGIN_FROM, "must be USER_INFO, URL or SASL_INHERIT")),
         };
-        let registers = match get(REGISTERS).map(String::as_str) {
-            None | Some("true") => true,
-            Some("false") => false,
-            Some(_) => return Err(refused(REGISTERS, "must be true or false")),
+        let bearer = bearer(properties, &get)?;
+        if login.is_some() && bearer.is_some() {
+            return Err(refused("basic.auth.*", "and bearer.auth.* are both set; remove one of them"));
+        }
+        let headers = [("target-sr-cluster", CLUSTER), ("Confluent-Identity-Pool-Id", POOL)];
+        let headers = headers.into_iter().filter_map(|(header, name)| Some((header, get(name)?.clone())));
+        let flag = |name: &str, default: bool| match get(name) {
+            None => Ok(default),
+            Some(value) => value.parse::<bool>().map_err(|_| refused(name, "must be true or false")),
         };
+        if flag(USES_LATEST, false)? {
+            let why = "must be false, because the output schema follows from the model's signature";
+            return Err(refused(USES_LATEST, why));
+        }
         // Java users write the whole name of a class.
         let strategy = get(STRATEGY).map(|name| name.rsplit('.').next().unwrap_or_default());
         let subject_names = match strategy {
@@ -126,7 +177,11 @@ impl Settings {
         Ok(Some(Self {
             urls: urls.split(',').map(|url| address(url.trim())).collect::<Result<_, _>>()?,
             login,
-            registers,
+            bearer,
+            headers: headers.collect(),
+            normalizes: flag(NORMALIZES, false)?,
+            validates_json: flag(VALIDATES, true)?,
+            registers: flag(REGISTERS, true)?,
             subject_names,
             trusted: get(TRUSTSTORE).map(PathBuf::from).or(of_brokers),
             identity: get(KEYSTORE).map(PathBuf::from),
@@ -136,7 +191,33 @@ impl Settings {
 
 fn address(url: &str) -> Result<Url, RowsError> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    parsed.ok_or_else(|| refused(URL, "must begin with http:// or https://"))
+    let parsed = parsed.ok_or_else(|| refused(URL, "must begin with http:// or https://"))?;
+    // Such a password would be taken for the path, which errors show.
+    match parsed[url::Position::BeforePath..].contains('@') {
+        true => Err(refused(URL, &format!("has a password with /, ? or # in it; put the login in {LOGIN}"))),
+        false => Ok(parsed),
+    }
+}
+
+/// `get` finds a registry property, with or without the prefix.
+fn bearer<'a>(
+    properties: &BTreeMap<String, String>,
+    get: &dyn Fn(&str) -> Option<&'a String>,
+) -> Result<Option<Bearer>, RowsError> {
+    let required = |name: &str| get(name).ok_or_else(|| refused(name, "is not set"));
+    let implied = get(TOKEN).map(|_| "STATIC_TOKEN").or_else(|| get(ISSUER).map(|_| "OAUTHBEARER"));
+    Ok(Some(match get(TOKEN_FROM).map(String::as_str).or(implied) {
+        None => return Ok(None),
+        Some("STATIC_TOKEN") => Bearer::Static(required(TOKEN)?.clone()),
+        Some("OAUTHBEARER") => {
+            let (issuer, id, secret) = (required(ISSUER)?, required(CLIENT_ID)?, required(CLIENT_SECRET)?);
+            Bearer::OAuth(TokenProvider::new(issuer, id, secret, get(SCOPE).map(String::as_str)))
+        }
+        Some("SASL_OAUTHBEARER_INHERIT") => Bearer::OAuth(TokenProvider::of_brokers(properties)),
+        Some(_) => {
+            return Err(refused(TOKEN_FROM, "must be STATIC_TOKEN, OAUTHBEARER or SASL_OAUTHBEARER_INHERIT"));
+        }
+    }))
 }
 
 fn pair(login: &str) -> Result<(String, String), RowsError> {
@@ -153,9 +234,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn of(lines: &[(&str, &str)]) -> Result<Option<Settings>, String> {
+    fn of(lines: &[(&str, &str)]) -> Result<Option<RegistrySettings>, String> {
         let owned = lines.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        Settings::of(&owned.collect()).map_err(|error| error.to_string())
+        RegistrySettings::of(&owned.collect()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -8,7 +8,7 @@ use starling_domain::{Command, ModelName, PartsPerMillion, Rejection, RolloutNam
 use starling_proto::admin::{RolloutSpec as SpecWire, SetRolloutArmsRequest, StartRolloutRequest};
 use tonic::Status;
 
-use super::super::writes::Write;
+use super::super::writes::AdminWrite;
 use super::super::{Caller, invalid, lists};
 use super::{plan_checks, unknown};
 use crate::rollout_wire::{arms_from_wire, spec_from_wire};
@@ -19,11 +19,11 @@ pub(super) async fn start(
     node: &Arc<Node>,
     caller: &Caller,
     request: StartRolloutRequest,
-) -> Result<Write, Status> {
+) -> Result<AdminWrite, Status> {
     let StartRolloutRequest { name, spec, again, request_id } = request;
     let (name, spec) = resolved(node, caller, &name, spec.as_ref(), again).await?;
     let command = RolloutCommand::Start { name, spec: Box::new(spec), again };
-    Write::new(&request_id, Command::Rollout(command))
+    AdminWrite::new(&request_id, Command::Rollout(command))
 }
 
 /// Returns the plan with a version in every place.
@@ -96,9 +96,10 @@ pub(super) async fn set_arms(
     node: &Arc<Node>,
     caller: &Caller,
     request: SetRolloutArmsRequest,
-) -> Result<Write, Status> {
+) -> Result<AdminWrite, Status> {
     let applied = lists::state(node.running()?, false, caller.timeout).await?;
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
+    caller.models.check(rollout.spec.model.as_str())?;
     let model = applied.state.models.get(rollout.spec.model.as_str());
     let read = arms_from_wire("arms", &request.arms).map_err(Status::invalid_argument)?;
     let mut arms = Vec::with_capacity(read.len());
@@ -110,5 +111,5 @@ pub(super) async fn set_arms(
         arms.push(Arm { name: known.cloned().unwrap_or(arm.name), version, weight: arm.weight });
     }
     let command = RolloutCommand::SetArms { name: rollout.name.clone(), arms };
-    Write::new(&request.request_id, Command::Rollout(command))
+    AdminWrite::new(&request.request_id, Command::Rollout(command))
 }

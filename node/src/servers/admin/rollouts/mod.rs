@@ -7,8 +7,8 @@ mod gate_history;
 mod history;
 mod log_times;
 mod plan_checks;
-mod shown;
 mod soundness;
+mod to_wire;
 mod watch;
 
 use std::pin::Pin;
@@ -23,8 +23,9 @@ use starling_proto::admin::*;
 use tonic::{Request, Response, Status};
 
 use self::log_times::Window;
-use super::writes::{self, Write};
-use super::{AdminService, Caller, invalid, lists};
+use super::signature_compatibility::with_rollout_warning;
+use super::writes::{self, AdminWrite};
+use super::{AdminService, Caller, invalid, lists, stream_schemas};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
@@ -42,7 +43,7 @@ impl AdminService {
         request_id: &str,
         command: RolloutCommand,
     ) -> Result<Response<WriteResponse>, Status> {
-        let write = Write::new(request_id, Command::Rollout(command))?;
+        let write = AdminWrite::new(request_id, Command::Rollout(command))?;
         self.write(caller, write).await
     }
 
@@ -96,7 +97,7 @@ impl AdminService {
         let (node, request) = (self.node.clone(), request.into_inner());
         self.on_control(self.time_to_write(&caller), async move {
             let write = commands::start(&node, &caller, request).await?;
-            Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
+            propose_new_versions(&node, &caller, write).await
         })
         .await
     }
@@ -198,7 +199,7 @@ impl AdminService {
         let (node, request) = (self.node.clone(), request.into_inner());
         self.on_control(self.time_to_write(&caller), async move {
             let write = commands::set_arms(&node, &caller, request).await?;
-            Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
+            propose_new_versions(&node, &caller, write).await
         })
         .await
     }
@@ -214,7 +215,7 @@ impl AdminService {
                 log_times::of_window(&node, &caller, &request).await?;
             let name = request.name.parse().map_err(invalid)?;
             let command = Command::Rollout(RolloutCommand::DropLearning { name, from, to });
-            let write = Write::new(&request.request_id, command)?;
+            let write = AdminWrite::new(&request.request_id, command)?;
             let accepted = writes::propose(&node, &caller, write).await?;
             Ok(DropRolloutLearningResponse {
                 log_index: accepted.log_index.get(),
@@ -238,14 +239,34 @@ impl AdminService {
             // Makes the checks of a start on this node, because a leader of an earlier release may lack them.
             let DryRunRolloutRequest { name, spec, again } = request.clone();
             let start = StartRolloutRequest { name, spec, again, request_id: String::new() };
-            let Write { command, .. } = commands::start(&node, &caller, start).await?;
+            let AdminWrite { command, .. } = commands::start(&node, &caller, start).await?;
             let running = node.running()?;
             let readable = running.consensus.require_feature_level(&command, caller.timeout / 2).await;
             readable.map_err(|error| propose_status(&error))?;
-            ask_leader::dry_run(running, request, caller.timeout).await
+            let notice = stream_schemas::check(&node, &command, caller.timeout).await?;
+            let notice = with_rollout_warning(notice, &running.consensus.applied().state, &command);
+            Ok(DryRunRolloutResponse {
+                notice,
+                ..ask_leader::dry_run(running, request, caller.timeout).await?
+            })
         })
         .await
     }
+}
+
+/// Proposes a command that gives traffic to further versions, unless that would break a stream of the model.
+async fn propose_new_versions(
+    node: &Node,
+    caller: &Caller,
+    write: AdminWrite,
+) -> Result<WriteResponse, Status> {
+    let notice = stream_schemas::check(node, &write.command, caller.timeout).await?;
+    let notice = with_rollout_warning(notice, &node.running()?.consensus.applied().state, &write.command);
+    let accepted = writes::propose(node, caller, write).await?;
+    if !notice.is_empty() {
+        tracing::warn!(notice, "a rollout has a warning");
+    }
+    Ok(WriteResponse { notice, ..writes::answer(&accepted) })
 }
 
 pub(super) fn unknown(name: &str) -> Status {
@@ -261,11 +282,11 @@ async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Res
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     models.check(rollout.spec.model.as_str())?;
     if request.stale {
-        return Ok(shown::rollout(&applied.state, rollout));
+        return Ok(to_wire::rollout(&applied.state, rollout));
     }
     // The leader gets half of the time, so that the state from the log can still be returned.
     let report = ask_leader::report(running, &request.name, timeout / 2).await;
-    Ok(report.unwrap_or_else(|problem| Rollout { problem, ..shown::rollout(&applied.state, rollout) }))
+    Ok(report.unwrap_or_else(|problem| Rollout { problem, ..to_wire::rollout(&applied.state, rollout) }))
 }
 
 async fn list(
@@ -276,6 +297,6 @@ async fn list(
     let applied = lists::state(node.running()?, request.stale, timeout).await?;
     let asked = |model: &str| (request.model.is_empty() || request.model == model) && models.have(model);
     let rollouts = applied.state.rollouts.iter().filter(|rollout| asked(rollout.spec.model.as_str()));
-    let rollouts = rollouts.map(|rollout| shown::rollout(&applied.state, rollout)).collect();
+    let rollouts = rollouts.map(|rollout| to_wire::rollout(&applied.state, rollout)).collect();
     Ok(ListRolloutsResponse { rollouts, applied_index: applied.index.get() })
 }

@@ -1,29 +1,22 @@
-//! Values in Avro.
+//! The codec for Avro. Only the input fields are decoded; kept fields are copied as bytes.
 
 mod json;
 mod schema;
+mod wire;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use arrow_avro::reader::{Decoder, ReaderBuilder};
-use arrow_avro::schema::{
-    AvroSchema, Fingerprint, FingerprintAlgorithm, FingerprintStrategy, SCHEMA_METADATA_KEY, SchemaStore,
-};
-use arrow_avro::writer::format::AvroSoeFormat;
-use arrow_avro::writer::{Encoder, WriterBuilder};
-use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, ListArray, RecordBatch, StringArray,
-};
-use datafusion::arrow::buffer::OffsetBuffer;
-use datafusion::arrow::datatypes::{Field, FieldRef, Schema};
-use serde_json::Value;
+use arrow_avro::schema::{AvroSchema, Fingerprint, FingerprintAlgorithm, SchemaStore};
+use serde_json::{Value, json};
 
-use self::schema::{Definition, Definitions};
-use super::client::{self, NewSchema};
-use super::outputs::{Kind, Kinds};
-use super::{Answer, Codec, Fault, Register, RowParts};
+use self::schema::{Definition, Definitions, Recoding};
+use self::wire::{Types, mismatch, read_index, write_long};
+use super::client::{NewSchema, Schema};
+use super::codec::{Codec, DecodeResult, DecodedRow, Encoder, SchemaVariant};
+use super::outputs::{FieldType, OutputFields, ScalarType, signed};
+use super::selection::{FieldSelection, with_placeholders};
 use crate::identifiers::{identifier, identifiers};
 use crate::source::turn_uuids_into_texts;
 
@@ -31,195 +24,264 @@ use crate::source::turn_uuids_into_texts;
 const FRAME: [u8; 5] = [0; 5];
 
 pub(super) struct Avro {
-    parts: Rc<RowParts>,
-    topic: String,
+    selection: Rc<FieldSelection>,
     known: Definitions,
-    /// The record of the rows. `None` if the message has no such field.
-    row: Option<Definition>,
-    decoded_by: AvroSchema,
-    /// The batch and the index of each value that was read last. `None` for those that could not be read.
-    last: Vec<Option<(Arc<RecordBatch>, usize)>>,
-    /// One for each set of outputs that the model has had.
-    encoders: Vec<(Kinds, Encoder)>,
+    types: Types,
+    root: usize,
+    /// The records that a row can have, by their indexes in `types`. There are several in a union.
+    records: BTreeMap<usize, Record>,
 }
 
-/// A value as JSON, and where its row is.
-type Decoded = (Vec<u8>, Arc<RecordBatch>, usize);
+/// How the fields of one record are used.
+struct Record {
+    definition: Definition,
+    /// Indexes of the fields that feed the model.
+    inputs: Vec<usize>,
+    /// A record of only those fields.
+    input_schema: AvroSchema,
+    placeholders: Vec<u8>,
+    /// Indexes of the kept fields.
+    kept: Vec<usize>,
+    kept_names: Rc<[String]>,
+}
 
 impl Avro {
     /// The error says why values with this schema cannot be read.
-    pub(super) fn new(schema: &client::Schema, topic: &str, parts: Rc<RowParts>) -> Result<Self, String> {
-        let parse = |text: &str| serde_json::from_str::<Value>(text).map_err(said);
+    pub(super) fn new(schema: &Schema, selection: Rc<FieldSelection>) -> Result<Self, String> {
+        let parse = |text: &str| serde_json::from_str::<Value>(text).map_err(message_of);
         let mut known = Definitions::new();
         for (_, text) in &schema.references {
             schema::define(&parse(text)?, "", &mut known);
         }
         let root = parse(&schema.text)?;
         schema::define(&root, "", &mut known);
-        let row = schema::row(&root, parts.path(), &known).cloned();
-        let mut spelled_out = schema::spelled_out(&root, "", &known, &mut BTreeSet::new());
-        turn_uuids_into_texts(&mut spelled_out);
-        let decoded_by = AvroSchema::new(spelled_out.to_string());
-        let (topic, last, encoders) = (topic.to_owned(), Vec::new(), Vec::new());
-        let avro = Self { parts, topic, known, row, decoded_by, last, encoders };
-        avro.decoder(1)?;
-        Ok(avro)
+        let mut types = Types::default();
+        let root = types.add(&root, "", &known)?;
+        let mut records = BTreeMap::new();
+        for (index, name) in types.rows(root, &selection.path) {
+            let definition = known.get(name).ok_or_else(|| format!("the type {name} is not defined"))?;
+            records.insert(index, Record::new(definition, &known, &selection)?);
+        }
+        Ok(Self { selection, known, types, root, records })
+    }
+
+    /// Returns the row with its input fields still in Avro.
+    fn split(&self, mut value: &[u8]) -> DecodeResult {
+        let row = self.types.split(self.root, &self.selection.path, &mut value)?;
+        if !value.is_empty() {
+            return Err(mismatch());
+        }
+        let Some((index, fields)) = row else { return Ok(None) };
+        let record = self.records.get(&index).ok_or_else(mismatch)?;
+        if !record.kept.iter().all(|field| self.types.has_valid_strings(index, *field, fields[*field])) {
+            return Err(format!("{}: a string is not UTF-8", mismatch()));
+        }
+        Ok(Some(DecodedRow {
+            record: index,
+            inputs: record.inputs.iter().map(|field| fields[*field]).collect::<Vec<_>>().concat(),
+            kept_names: Rc::clone(&record.kept_names),
+            kept: record.kept.iter().map(|field| fields[*field].to_vec()).collect(),
+        }))
+    }
+}
+
+impl Record {
+    fn new(definition: &Definition, known: &Definitions, selection: &FieldSelection) -> Result<Self, String> {
+        let fields: Vec<&Value> = schema::fields(definition).collect();
+        let names: Vec<&str> = fields.iter().map(|field| schema::field_name(field)).collect();
+        let inputs: Vec<usize> = (0..names.len()).filter(|field| selection.is_input(names[*field])).collect();
+        let kept: Vec<usize> = (0..names.len()).filter(|field| selection.keeps(names[*field])).collect();
+        let (namespace, mut done) = (schema::namespace_of(definition), BTreeSet::new());
+        let input = |field: &usize| {
+            let field_type = schema::spelled_out(&fields[*field]["type"], namespace, known, &mut done);
+            json!({ "name": names[*field], "type": field_type })
+        };
+        let input_fields: Vec<Value> = inputs.iter().map(input).collect();
+        let mut input_schema = json!({ "type": "record", "name": "starling_inputs", "fields": input_fields });
+        turn_uuids_into_texts(&mut input_schema);
+        let record = Self {
+            definition: definition.clone(),
+            inputs,
+            input_schema: AvroSchema::new(input_schema.to_string()),
+            placeholders: selection.placeholders(&names),
+            kept_names: kept.iter().map(|field| names[*field].to_owned()).collect(),
+            kept,
+        };
+        if !record.inputs.is_empty() {
+            record
+                .decoder(1)
+                .map_err(|why| format!("a field that feeds the model cannot be decoded: {why}"))?;
+        }
+        Ok(record)
     }
 
     fn decoder(&self, values: usize) -> Result<Decoder, String> {
         let mut store = SchemaStore::new_with_type(FingerprintAlgorithm::Id);
-        store.set(Fingerprint::Id(0), self.decoded_by.clone()).map_err(said)?;
+        store.set(Fingerprint::Id(0), self.input_schema.clone()).map_err(message_of)?;
         let builder = ReaderBuilder::new().with_writer_schema_store(store).with_batch_size(values);
-        builder.build_decoder().map_err(said)
+        builder.build_decoder().map_err(message_of)
     }
 
     /// A broken value leaves a part of its row in the decoder, so each attempt has a new one.
-    fn decode(&self, values: &[&[u8]]) -> Result<RecordBatch, String> {
-        let broken = || "it does not fit its Avro schema".to_owned();
+    fn inputs_as_json(&self, values: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
+        if self.inputs.is_empty() {
+            return Ok(vec![b"{}".to_vec(); values.len()]);
+        }
         let mut decoder = self.decoder(values.len())?;
         for value in values {
             let is_whole = !value.is_empty()
-                && decoder.decode(&FRAME).map_err(said)? == FRAME.len()
-                && decoder.decode(value).map_err(said)? == value.len();
+                && decoder.decode(&FRAME).map_err(message_of)? == FRAME.len()
+                && decoder.decode(value).map_err(message_of)? == value.len();
             if !is_whole {
-                return Err(broken());
+                return Err(mismatch());
             }
         }
-        let batch = decoder.flush().map_err(said)?;
-        batch.filter(|batch| batch.num_rows() == values.len()).ok_or_else(broken)
+        let batch = decoder.flush().map_err(message_of)?.filter(|batch| batch.num_rows() == values.len());
+        json::rows(&batch.ok_or_else(mismatch)?).map_err(message_of)
     }
 
     /// Decodes the values together. If that fails, looks for the broken one by halves.
-    fn decode_each(&self, values: &[&[u8]]) -> Vec<Result<Decoded, String>> {
-        let decoded =
-            self.decode(values).and_then(|batch| Ok((json::rows(&batch).map_err(said)?, Arc::new(batch))));
-        match decoded {
-            Ok((rows, batch)) => {
-                let decoded = |(place, row)| Ok((row, Arc::clone(&batch), place));
-                rows.into_iter().enumerate().map(decoded).collect()
-            }
+    fn each_as_json(&self, values: &[&[u8]]) -> Vec<Result<Vec<u8>, String>> {
+        match self.inputs_as_json(values) {
+            Ok(rows) => rows.into_iter().map(|row| Ok(with_placeholders(row, &self.placeholders))).collect(),
             Err(why) if values.len() < 2 => values.iter().map(|_| Err(why.clone())).collect(),
             Err(_) => {
                 let (first, second) = values.split_at(values.len() / 2);
-                let mut decoded = self.decode_each(first);
-                decoded.extend(self.decode_each(second));
-                decoded
+                [self.each_as_json(first), self.each_as_json(second)].concat()
             }
         }
-    }
-
-    /// The row of a value that was read last, as a batch of its own.
-    fn row(&self, place: usize) -> Option<RecordBatch> {
-        let (batch, row) = self.last.get(place)?.as_ref()?;
-        let mut row = batch.slice(*row, 1);
-        for name in self.parts.path() {
-            let part = row.column_by_name(name)?.as_struct_opt()?.clone();
-            if part.null_count() > 0 {
-                return None;
-            }
-            row = RecordBatch::from(part);
-        }
-        Some(row)
-    }
-
-    /// Registers the schema of answers with these columns, and returns an encoder for them.
-    fn encoder(
-        &self,
-        columns: &Schema,
-        outputs: &[(&String, &Kind)],
-        register: Register<'_>,
-    ) -> Result<Encoder, Fault> {
-        let row = self.row.as_ref().ok_or_else(|| Fault::Message("its row has no schema".to_owned()))?;
-        let name = identifier(&self.topic);
-        let answers = schema::of_answers(&name, row, &self.known, |name| self.parts.keeps(name), outputs);
-        let text = answers.to_string();
-        let namespace = schema::namespace_of(row);
-        let name = if namespace.is_empty() { name } else { format!("{namespace}.{name}") };
-        let metadata = HashMap::from([(SCHEMA_METADATA_KEY.to_owned(), text.clone())]);
-        let columns = Schema::new_with_metadata(columns.fields().clone(), metadata);
-        let with_id = |id: u32| {
-            let builder = WriterBuilder::new(columns.clone());
-            let encoder = builder
-                .with_fingerprint_strategy(FingerprintStrategy::Id(id))
-                .build_encoder::<AvroSoeFormat>();
-            encoder.map_err(|error| Fault::Message(format!("the answer does not fit into Avro: {error}")))
-        };
-        // Nothing is registered that cannot be written.
-        with_id(0)?;
-        let new = NewSchema { name, kind: "AVRO", text, references: Vec::new() };
-        with_id(register(&new).map_err(Fault::Registry)?)
     }
 }
 
 impl Codec for Avro {
-    fn read(&mut self, values: &[&[u8]]) -> Vec<Result<Vec<u8>, String>> {
-        let decoded = self.decode_each(values);
-        self.last.clear();
-        let mut rows = Vec::with_capacity(decoded.len());
-        for one in decoded {
-            self.last.push(one.as_ref().ok().map(|(_, batch, place)| (Arc::clone(batch), *place)));
-            rows.push(one.map(|(row, _, _)| row));
+    fn decode(&mut self, values: &[&[u8]]) -> Vec<DecodeResult> {
+        let mut rows: Vec<DecodeResult> = values.iter().map(|value| self.split(value)).collect();
+        for (index, record) in &self.records {
+            let of_record = rows.iter().enumerate().filter_map(|(place, row)| match row {
+                Ok(Some(row)) if row.record == *index => Some((place, row.inputs.as_slice())),
+                _ => None,
+            });
+            let (places, encoded): (Vec<usize>, Vec<&[u8]>) = of_record.unzip();
+            if places.is_empty() {
+                continue;
+            }
+            for (place, json) in places.into_iter().zip(record.each_as_json(&encoded)) {
+                match (json, &mut rows[place]) {
+                    (Ok(json), Ok(Some(row))) => row.inputs = json,
+                    (Ok(_), _) => {}
+                    (Err(why), row) => *row = Err(why),
+                }
+            }
         }
         rows
     }
 
-    fn has_field(&self, _place: usize, name: &str) -> bool {
-        let mut fields = self.row.iter().flat_map(schema::fields);
-        fields.any(|field| field.get("name").is_some_and(|known| known == name))
+    fn expected_records(&mut self) -> Vec<usize> {
+        self.records.keys().copied().collect()
     }
 
-    fn write(&mut self, place: usize, answer: &Answer<'_>, register: Register<'_>) -> Result<Vec<u8>, Fault> {
-        let wrong = |error: String| Fault::Message(format!("the answer does not fit into Avro: {error}"));
-        let row = self.row(place).ok_or_else(|| wrong("its row is missing".to_owned()))?;
-        let kept = row.schema_ref().fields().iter().zip(row.columns());
-        let kept = kept.filter(|(field, _)| self.parts.keeps(field.name()));
-        let (mut fields, mut columns): (Vec<FieldRef>, Vec<ArrayRef>) =
-            kept.map(|(field, column)| (Arc::clone(field), Arc::clone(column))).unzip();
-        let taken: Vec<&str> = fields.iter().map(|field| field.name().as_str()).collect();
-        let names = identifiers(answer.kinds.keys(), &taken);
-        for ((value, kind), name) in answer.outputs.values().zip(answer.kinds.values()).zip(&names) {
-            let column = column(&[value], kind);
-            fields.push(Arc::new(Field::new(name, column.data_type().clone(), true)));
-            columns.push(column);
+    fn declared_fields(&self, record: usize) -> Rc<[String]> {
+        self.records.get(&record).map(|record| Rc::clone(&record.kept_names)).unwrap_or_default()
+    }
+
+    fn output_schema(
+        &self,
+        record: usize,
+        outputs: &OutputFields,
+        variant: SchemaVariant<'_>,
+    ) -> Result<(NewSchema, Encoder), String> {
+        let Record { definition, kept, kept_names, .. } = self.records.get(&record).ok_or_else(mismatch)?;
+        let (namespace, mut done) = (schema::namespace_of(definition), BTreeSet::new());
+        let (mut fields, mut recodings) = (Vec::new(), Vec::new());
+        for (_, field) in schema::fields(definition).enumerate().filter(|(index, _)| kept.contains(index)) {
+            let mut field = field.clone();
+            field["type"] = schema::spelled_out(&field["type"], namespace, &self.known, &mut done);
+            // A field with a default may follow a schema that lacks it, such as that of another kind of event.
+            let is_relaxed = variant.relaxed_for.is_some();
+            recodings.push(if is_relaxed { schema::give_default(&mut field) } else { Recoding::Unchanged });
+            fields.push(field);
         }
-        let schema = Arc::new(Schema::new(fields));
-        let known = self.encoders.iter().position(|(kinds, _)| kinds == answer.kinds);
-        let known = match known {
-            Some(place) => place,
-            None => {
-                let outputs: Vec<(&String, &Kind)> = names.iter().zip(answer.kinds.values()).collect();
-                let encoder = self.encoder(&schema, &outputs, register)?;
-                self.encoders.push((answer.kinds.clone(), encoder));
-                self.encoders.len() - 1
+        let taken: Vec<&str> = kept_names.iter().map(String::as_str).collect();
+        let names = identifiers(outputs.keys(), &taken);
+        fields.extend(
+            names.iter().zip(outputs.values()).map(|(name, output)| schema::output_field(name, *output)),
+        );
+
+        let mut name = identifier(variant.topic);
+        if variant.is_named_after_record {
+            name = format!("{name}_{}", definition.get("name").and_then(Value::as_str).unwrap_or_default());
+        }
+        let text =
+            json!({ "type": "record", "name": name, "namespace": namespace, "fields": fields }).to_string();
+        let name = schema::full_name(namespace, &name);
+        let types: Vec<FieldType> = outputs.values().copied().collect();
+        let encode = move |row: &DecodedRow, values: &[Value]| {
+            let mut out = Vec::new();
+            for (field, recoding) in row.kept.iter().zip(&recodings) {
+                write_kept(field, recoding, &mut out).ok_or_else(mismatch)?;
             }
+            for (value, field_type) in values.iter().zip(&types) {
+                write_nullable(value, *field_type, &mut out)?;
+            }
+            Ok(out)
         };
-        let answers = RecordBatch::try_new(schema, columns).map_err(|error| wrong(error.to_string()))?;
-        let (_, encoder) = &mut self.encoders[known];
-        encoder.encode(&answers).map_err(|error| wrong(error.to_string()))?;
-        Ok(encoder.flush().bytes().to_vec())
+        Ok((NewSchema { name, kind: "AVRO", text, references: Vec::new() }, Box::new(encode)))
+    }
+
+    fn registered_rank(&self, registered: &Schema, output: &str) -> Option<usize> {
+        let registered: Value = serde_json::from_str(&registered.text).ok()?;
+        let name = identifier(output);
+        let field =
+            schema::fields(registered.as_object()?).find(|field| schema::field_name(field) == name)?;
+        Some(field["type"].to_string().matches("\"array\"").count())
     }
 }
 
-/// The values of an output in several rows. Those of another type than `kind` are missing.
-fn column(values: &[&Value], kind: &Kind) -> ArrayRef {
-    let values = values.iter();
-    match kind {
-        Kind::Flag => Arc::new(values.map(|value| value.as_bool()).collect::<BooleanArray>()),
-        Kind::Whole => Arc::new(values.map(|value| value.as_i64()).collect::<Int64Array>()),
-        Kind::Number => Arc::new(values.map(|value| value.as_f64()).collect::<Float64Array>()),
-        Kind::Text => Arc::new(values.map(|value| value.as_str()).collect::<StringArray>()),
-        Kind::List(item) => {
-            let lists: Vec<&[Value]> =
-                values.map(|value| value.as_array().map_or(&[][..], Vec::as_slice)).collect();
-            let offsets = OffsetBuffer::from_lengths(lists.iter().map(|list| list.len()));
-            let items: Vec<&Value> = lists.into_iter().flatten().collect();
-            let items = column(&items, item.as_deref().unwrap_or(&Kind::Number));
-            let field = Arc::new(Field::new_list_field(items.data_type().clone(), true));
-            Arc::new(ListArray::new(field, offsets, items, None))
+fn write_kept(mut field: &[u8], recoding: &Recoding, out: &mut Vec<u8>) -> Option<()> {
+    match recoding {
+        Recoding::Unchanged => {}
+        Recoding::Wrapped => write_long(1, out),
+        Recoding::Reordered(branches) => write_long(branches[read_index(&mut field, branches.len())?], out),
+    }
+    out.extend_from_slice(field);
+    Some(())
+}
+
+/// Writes a value of the union of null and this type.
+fn write_nullable(value: &Value, field_type: FieldType, out: &mut Vec<u8>) -> Result<(), String> {
+    write_long(i64::from(!value.is_null()), out);
+    if value.is_null() { Ok(()) } else { write_value(value, field_type, out) }
+}
+
+fn write_value(
+    value: &Value,
+    FieldType { scalar, rank }: FieldType,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    if let Some(rank) = rank.checked_sub(1) {
+        let items = value.as_array().map_or(&[][..], Vec::as_slice);
+        if !items.is_empty() {
+            write_long(items.len() as i64, out);
+        }
+        let is_nullable = rank == 0 && scalar == ScalarType::Number;
+        let write = if is_nullable { write_nullable } else { write_value };
+        items.iter().try_for_each(|item| write(item, FieldType { scalar, rank }, out))?;
+        write_long(0, out);
+        return Ok(());
+    }
+    match scalar {
+        ScalarType::Boolean => out.push(u8::from(value.as_bool() == Some(true))),
+        ScalarType::Integer => write_long(signed(value)?, out),
+        ScalarType::Number => out.extend(value.as_f64().unwrap_or(f64::NAN).to_le_bytes()),
+        ScalarType::String => {
+            let text = value.as_str().unwrap_or_default();
+            write_long(text.len() as i64, out);
+            out.extend_from_slice(text.as_bytes());
         }
     }
+    Ok(())
 }
 
-fn said(error: impl ToString) -> String {
+fn message_of(error: impl ToString) -> String {
     error.to_string()
 }

@@ -1,10 +1,10 @@
-//! Rewrites Avro schemas as JSON: spells out their named types, and makes the schema of answers. Pure.
+//! Rewrites Avro schemas as JSON: spells out their named types, and builds the fields of output schemas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::stream::registry::outputs::Kind;
+use crate::stream::registry::outputs::{FieldType, ScalarType};
 
 pub(super) type Definition = Map<String, Value>;
 /// Named types by their full names, each with its namespace.
@@ -49,7 +49,7 @@ impl Name<'_> {
     }
 }
 
-fn full_name(namespace: &str, name: &str) -> String {
+pub(super) fn full_name(namespace: &str, name: &str) -> String {
     if namespace.is_empty() { name.to_owned() } else { format!("{namespace}.{name}") }
 }
 
@@ -64,6 +64,10 @@ fn name_of<'a>(one: &'a Definition, around: &'a str) -> Option<Name<'a>> {
 
 pub(super) fn fields(record: &Definition) -> impl Iterator<Item = &Value> {
     record.get("fields").and_then(Value::as_array).into_iter().flatten()
+}
+
+pub(super) fn field_name(field: &Value) -> &str {
+    field["name"].as_str().unwrap_or_default()
 }
 
 pub(super) fn namespace_of(record: &Definition) -> &str {
@@ -128,72 +132,75 @@ pub(super) fn spelled_out(
     }
 }
 
-/// The record of the rows: that of the whole message, or of the field to which `path` leads.
-pub(super) fn row<'a, 'b>(
+/// The full name and the definition of the record, enum or fixed type that a schema names or defines.
+pub(super) fn named<'a>(
     schema: &Value,
-    path: impl Iterator<Item = &'b str>,
+    namespace: &str,
     known: &'a Definitions,
-) -> Option<&'a Definition> {
-    let mut record = record_in(schema, "", known)?;
-    for name in path {
-        let field = fields(record).find(|field| field.get("name").is_some_and(|known| known == name))?;
-        record = record_in(field.get("type")?, namespace_of(record), known)?;
-    }
-    Some(record)
-}
-
-/// The record that a schema names or defines, also as a branch of a union.
-fn record_in<'a>(schema: &Value, namespace: &str, known: &'a Definitions) -> Option<&'a Definition> {
+) -> Option<(String, &'a Definition)> {
     let name = match schema {
-        Value::Array(branches) => {
-            return branches.iter().find_map(|branch| record_in(branch, namespace, known));
-        }
-        Value::String(name) => resolved(name, namespace, known),
-        Value::Object(one) => match name_of(one, namespace) {
-            Some(name) => name.full(),
-            None => return record_in(one.get("type")?, namespace, known),
-        },
+        Value::String(name) if !WORDS.contains(&name.as_str()) => resolved(name, namespace, known),
+        Value::Object(one) => name_of(one, namespace)?.full(),
         _ => return None,
     };
-    known.get(&name).filter(|one| one.contains_key("fields"))
+    let definition = known.get(&name)?;
+    Some((name, definition))
 }
 
-/// The schema of answers: the fields of the row that `keeps` accepts, and the outputs.
-pub(super) fn of_answers(
-    name: &str,
-    row: &Definition,
-    known: &Definitions,
-    keeps: impl Fn(&str) -> bool,
-    outputs: &[(&String, &Kind)],
-) -> Value {
-    let (namespace, mut done) = (namespace_of(row), BTreeSet::new());
-    let is_kept = |field: &&Value| field.get("name").and_then(Value::as_str).is_some_and(&keeps);
-    let mut all: Vec<Value> = fields(row).filter(is_kept).cloned().collect();
-    for kind in all.iter_mut().filter_map(|field| field.get_mut("type")) {
-        *kind = spelled_out(kind, namespace, known, &mut done);
-    }
-    let output = |(name, kind): &(&String, &Kind)| json!({ "name": name, "type": ["null", type_of(kind)], "default": null });
-    all.extend(outputs.iter().map(output));
-    json!({ "type": "record", "name": name, "namespace": namespace, "fields": all })
+/// How the bytes of a kept field change when it is copied.
+pub(super) enum Recoding {
+    Unchanged,
+    /// The value becomes the second branch of a union.
+    Wrapped,
+    /// The value is a union. Each of its branches gets this new index.
+    Reordered(Vec<i64>),
 }
 
-fn type_of(kind: &Kind) -> Value {
-    match kind {
-        Kind::Flag => json!("boolean"),
-        Kind::Whole => json!("long"),
-        Kind::Number => json!("double"),
-        Kind::Text => json!("string"),
-        Kind::List(item) => match item.as_deref() {
-            // Numbers may be missing within a list too.
-            None | Some(Kind::Number) => json!({ "type": "array", "items": ["null", "double"] }),
-            Some(item) => json!({ "type": "array", "items": type_of(item) }),
-        },
+/// Gives a field without a default the default null. Avro requires null to be the first branch of its type then.
+pub(super) fn give_default(field: &mut Value) -> Recoding {
+    if field.get("default").is_some() {
+        return Recoding::Unchanged;
     }
+    field["default"] = Value::Null;
+    let is_null = |schema: &Value| schema == "null" || schema["type"] == "null";
+    let mut nullable = vec![json!("null")];
+    let recoding = match &field["type"] {
+        Value::Array(branches) => {
+            let new_index = |branch: &Value| match is_null(branch) {
+                true => 0,
+                false => {
+                    nullable.push(branch.clone());
+                    nullable.len() as i64 - 1
+                }
+            };
+            Recoding::Reordered(branches.iter().map(new_index).collect())
+        }
+        single if is_null(single) => return Recoding::Unchanged,
+        single => {
+            nullable.push(single.clone());
+            Recoding::Wrapped
+        }
+    };
+    field["type"] = Value::Array(nullable);
+    recoding
+}
+
+/// The field for an output. It has a default, so that it can be added to a schema.
+pub(super) fn output_field(name: &str, FieldType { scalar, rank }: FieldType) -> Value {
+    let scalar = match scalar {
+        ScalarType::Boolean => json!("boolean"),
+        ScalarType::Integer => json!("long"),
+        // NaN is written as null within a list too.
+        ScalarType::Number if rank > 0 => json!(["null", "double"]),
+        ScalarType::Number => json!("double"),
+        ScalarType::String => json!("string"),
+    };
+    let field_type = (0..rank).fold(scalar, |items, _| json!({ "type": "array", "items": items }));
+    json!({ "name": name, "type": ["null", field_type], "default": null })
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn payment() -> Value {
@@ -222,40 +229,5 @@ mod tests {
             "fields": [{ "name": "land", "type": land }] });
         assert_eq!(spelled["fields"][1]["type"], address);
         assert_eq!(spelled["fields"][2]["type"], json!(["null", "shop.Address"]));
-    }
-
-    #[test]
-    fn answers_have_the_fields_that_are_kept_as_they_were_and_all_outputs() {
-        let known = known();
-        let row = row(&payment(), std::iter::empty(), &known).unwrap();
-        let list = Kind::List(Some(Box::new(Kind::Number)));
-        let outputs = [("label", Kind::Text), ("scores", list)].map(|(name, kind)| (name.to_owned(), kind));
-        let outputs: Vec<(&String, &Kind)> = outputs.iter().map(|(name, kind)| (name, kind)).collect();
-        let answers = of_answers("scored", row, &known, |name| name == "id", &outputs);
-        assert_eq!(
-            answers,
-            json!({ "type": "record", "name": "scored", "namespace": "shop", "fields": [
-                { "name": "id", "type": "string", "doc": "unique" },
-                { "name": "label", "type": ["null", "string"], "default": null },
-                { "name": "scores", "type": ["null", { "type": "array", "items": ["null", "double"] }], "default": null },
-            ] })
-        );
-        // A type that is defined in a field left out is defined again.
-        let answers = of_answers("scored", row, &known, |name| name == "sent", &[]);
-        assert_eq!(answers["fields"][0]["type"][1]["name"], "Address");
-    }
-
-    #[test]
-    fn the_row_may_be_a_field_of_the_message() {
-        let change = json!({ "type": "record", "name": "Envelope", "namespace": "db", "fields": [
-            { "name": "before", "type": ["null", { "type": "record", "name": "Value", "fields": [
-                { "name": "id", "type": "long" }] }] },
-            { "name": "after", "type": ["null", "Value"] },
-        ] });
-        let mut known = Definitions::new();
-        define(&change, "", &mut known);
-        let row = |path: &'static str| row(&change, path.split('.'), &known);
-        assert_eq!(row("after").unwrap()["fields"][0]["name"], "id");
-        assert!(row("op").is_none() && row("after.id").is_none());
     }
 }

@@ -1,55 +1,65 @@
-//! Values in Protobuf.
+//! The codec for Protobuf. Fields that neither feed the model nor are kept are skipped.
 
+mod editions;
 mod schema;
+mod wire;
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost_reflect::prost::Message;
-use prost_reflect::prost_types::FileDescriptorProto;
+use prost_reflect::prost::encoding::WireType;
+use prost_reflect::prost_types::field_descriptor_proto::Label;
+use prost_reflect::prost_types::{DescriptorProto, FileDescriptorProto};
 use prost_reflect::{
-    DynamicMessage, FileDescriptor, MessageDescriptor, ReflectMessage, SerializeOptions, Value as Dynamic,
+    DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, SerializeOptions,
+    Value as Dynamic,
 };
 use protox::Compiler;
 use protox::file::{File, FileResolver, GoogleFileResolver};
 use serde_json::{Map, Value};
 
-use super::client::{self, NewSchema, Reference};
-use super::outputs::{Kind, Kinds};
-use super::{Answer, Codec, Fault, Register, RowParts, frame};
+use self::wire::WireField;
+use super::client::{NewSchema, Reference, Schema};
+use super::codec::{Codec, DecodeResult, DecodedRow, Encoder, SchemaVariant};
+use super::frame;
+use super::outputs::{FieldType, OutputFields, ScalarType, signed};
+use super::selection::{FieldSelection, with_placeholders};
 use crate::identifiers::identifier;
 
 /// Name of the file with the types of the messages. Others have the names by which they are imported.
 const ROOT: &str = "message.proto";
-/// Types with a JSON form of their own, such as times.
-const WELL_KNOWN: &str = "google.protobuf.";
 const AS_JSON: SerializeOptions = SerializeOptions::new()
     .stringify_64_bit_integers(false)
     .skip_default_fields(false)
     .use_proto_field_name(true);
 
 pub(super) struct Protobuf {
-    parts: Rc<RowParts>,
-    topic: String,
+    selection: Rc<FieldSelection>,
     file: FileDescriptor,
     references: Vec<Reference>,
-    /// The values that were read last. `None` for those that could not be read.
-    last: Vec<Option<DynamicMessage>>,
-    answers: Vec<AnswersTo>,
+    /// Whether message indexes count the entry types of maps. Java's clients count the types that the source text
+    /// declares, and clients that register compiled files count all.
+    counts_map_entries: bool,
+    /// Full names of the fields of editions that count as zero if they are not set.
+    implicit: HashSet<String>,
+    /// The types of the rows that have occurred.
+    records: Vec<Record>,
 }
 
-/// The form of the answers to rows of one type.
-struct AnswersTo {
-    row: String,
-    kinds: Kinds,
-    /// The bytes before each answer.
-    frame: Vec<u8>,
+/// How the fields of one message type are used.
+struct Record {
     descriptor: MessageDescriptor,
-    /// Names of the fields for the outputs, in the order of `kinds`.
-    outputs: Vec<String>,
+    inputs: Vec<FieldDescriptor>,
+    input_numbers: HashSet<u32>,
+    /// The inputs that have their default if they are not set. The others are null then.
+    defaulted: Vec<FieldDescriptor>,
+    placeholders: Vec<u8>,
+    kept_numbers: HashSet<u32>,
+    kept_names: Rc<[String]>,
 }
 
 /// The files of a schema, and those that come with Protobuf.
@@ -65,171 +75,263 @@ impl FileResolver for Files {
 }
 
 /// Parses a file. Clients in Java register its text, those in Python its compiled form.
-fn parsed(name: &str, schema: &str) -> Result<File, String> {
-    let mut file = match STANDARD.decode(schema.trim()) {
-        Ok(compiled) => FileDescriptorProto::decode(compiled.as_slice()).map_err(said)?,
-        Err(_) => File::from_source(name, schema).map_err(said)?.into(),
+fn parse(name: &str, schema: &str, implicit: &mut HashSet<String>) -> Result<FileDescriptorProto, String> {
+    let from_source = |source: &str| File::from_source(name, source).map(FileDescriptorProto::from);
+    let compiled = STANDARD.decode(schema.trim()).ok();
+    let (mut file, is_edition) = match &compiled {
+        Some(compiled) => {
+            let file = FileDescriptorProto::decode(compiled.as_slice()).map_err(message_of)?;
+            let is_edition = file.syntax() == "editions";
+            (file, is_edition)
+        }
+        None => match (from_source(schema), editions::as_proto3_source(schema)) {
+            (Err(_), Some(source)) => (from_source(&source).map_err(message_of)?, true),
+            (file, _) => (file.map_err(message_of)?, false),
+        },
     };
+    if is_edition {
+        editions::to_proto2(&mut file, &compiled.unwrap_or_default(), implicit)?;
+    }
     file.name = Some(name.to_owned());
-    Ok(File::from_file_descriptor_proto(file))
+    Ok(file)
 }
 
 impl Protobuf {
     /// The error says why values with this schema cannot be read.
-    pub(super) fn new(schema: &client::Schema, topic: &str, parts: Rc<RowParts>) -> Result<Self, String> {
-        let mut files = HashMap::from([(ROOT.to_owned(), parsed(ROOT, &schema.text)?)]);
-        for (Reference { name, .. }, text) in &schema.references {
-            files.insert(name.clone(), parsed(name, text)?);
+    pub(super) fn new(schema: &Schema, selection: Rc<FieldSelection>) -> Result<Self, String> {
+        let (mut files, mut implicit) = (HashMap::new(), HashSet::new());
+        let imported = schema.references.iter().map(|(reference, text)| (reference.name.as_str(), text));
+        for (name, text) in imported.chain([(ROOT, &schema.text)]) {
+            files
+                .insert(name.to_owned(), File::from_file_descriptor_proto(parse(name, text, &mut implicit)?));
         }
         let mut compiler = Compiler::with_file_resolver(Files(files));
-        compiler.open_file(ROOT).map_err(said)?;
+        compiler.open_file(ROOT).map_err(message_of)?;
         let file = compiler.descriptor_pool().get_file_by_name(ROOT).ok_or("it is empty")?;
         let references = schema.references.iter().map(|(reference, _)| reference.clone()).collect();
-        let (topic, last, answers) = (identifier(topic), Vec::new(), Vec::new());
-        Ok(Self { parts, topic, file, references, last, answers })
+        let is_compiled = STANDARD.decode(schema.text.trim()).is_ok();
+        let counts_map_entries = is_compiled || schema.text.contains("map_entry");
+        Ok(Self { selection, file, references, counts_map_entries, implicit, records: Vec::new() })
     }
 
-    fn decode(&self, value: &[u8]) -> Result<(Vec<u8>, DynamicMessage), String> {
-        let (place, value) = frame::split_type(value).ok_or("it does not say which message it is")?;
-        let (first, inner) = place.split_first().ok_or("it does not say which message it is")?;
-        let mut kind = self.file.messages().nth(*first);
-        for index in inner {
-            kind = kind.and_then(|kind| kind.child_messages().nth(*index));
+    /// Finds the type that message indexes name. A registry may convert between source and compiled form, so the
+    /// other way of counting is used if only its type matches the fields.
+    fn message_type(&self, indexes: &[usize], fields: &[WireField<'_>]) -> Option<MessageDescriptor> {
+        let (first, nested) = indexes.split_first()?;
+        let find = |counts_entries: bool| {
+            let found = nested.iter().try_fold(self.file.messages().nth(*first)?, |around, index| {
+                around.child_messages().filter(|inner| counts_entries || !inner.is_map_entry()).nth(*index)
+            });
+            found.filter(|found| !found.is_map_entry())
+        };
+        let matches = |descriptor: &MessageDescriptor| {
+            fields.iter().all(|wire| {
+                descriptor.get_field(wire.number).is_some_and(|field| is_encoded_as(&field, wire))
+            })
+        };
+        match (find(self.counts_map_entries), find(!self.counts_map_entries)) {
+            (Some(usual), Some(other)) if usual != other && !matches(&usual) && matches(&other) => {
+                Some(other)
+            }
+            (usual, other) => usual.or(other),
         }
-        let kind = kind.ok_or_else(|| format!("its schema has no message {place:?}"))?;
-        let message = DynamicMessage::decode(kind, value).map_err(said)?;
-        let mut json =
-            message.serialize_with_options(serde_json::value::Serializer, &AS_JSON).map_err(said)?;
-        if let Value::Object(fields) = &mut json {
-            complete(&message, fields);
-        }
-        Ok((json.to_string().into_bytes(), message))
     }
 
-    /// The row of a value that was read last.
-    fn row(&self, place: usize) -> Option<Cow<'_, DynamicMessage>> {
-        let mut row = Cow::Borrowed(self.last.get(place)?.as_ref()?);
-        for name in self.parts.path() {
-            let part = row.get_field_by_name(name)?.as_message()?.clone();
-            row = Cow::Owned(part);
+    /// The field that leads one step towards the row, and its type.
+    fn step(around: &MessageDescriptor, name: &str) -> Result<(u32, MessageDescriptor), String> {
+        let field = around.get_field_by_name(name).ok_or_else(|| format!("there is no '{name}' in it"))?;
+        match field.kind() {
+            Kind::Message(inner) if !(field.is_list() || field.is_map() || field.is_group()) => {
+                Ok((field.number(), inner))
+            }
+            _ => Err(format!("'{name}' is not a message")),
         }
-        Some(row)
     }
 
-    /// Registers the schema of answers to rows of this type.
-    fn answers_to(
-        &self,
-        row: &MessageDescriptor,
-        kinds: &Kinds,
-        register: Register<'_>,
-    ) -> Result<AnswersTo, Fault> {
-        let answers = schema::of_answers(row, &self.topic, |name| self.parts.keeps(name), kinds);
-        let schema::AnswerType { file, name, outputs } =
-            answers.ok_or_else(|| wrong("an output has lists within lists"))?;
-        let mut pool = row.parent_pool().clone();
-        pool.add_file_descriptor_proto(file.clone()).map_err(wrong)?;
-        let descriptor = pool.get_message_by_name(&name).ok_or_else(|| wrong("its type is missing"))?;
-        let is_imported = |reference: &&Reference| file.dependency.contains(&reference.name);
-        let references = self.references.iter().filter(is_imported).cloned().collect();
-        let text = STANDARD.encode(file.encode_to_vec());
-        let id =
-            register(&NewSchema { name, kind: "PROTOBUF", text, references }).map_err(Fault::Registry)?;
-        let place: Vec<usize> =
-            descriptor.path().iter().skip(1).step_by(2).map(|index| *index as usize).collect();
-        let frame = [frame::of(id), frame::of_type(&place)].concat();
-        Ok(AnswersTo { row: row.full_name().to_owned(), kinds: kinds.clone(), frame, descriptor, outputs })
+    fn record_of(&mut self, descriptor: MessageDescriptor) -> usize {
+        if let Some(index) = self.records.iter().position(|record| record.descriptor == descriptor) {
+            return index;
+        }
+        let fields: Vec<FieldDescriptor> = descriptor.fields().collect();
+        let names: Vec<&str> = fields.iter().map(FieldDescriptor::name).collect();
+        let inputs: Vec<FieldDescriptor> =
+            fields.iter().filter(|field| self.selection.is_input(field.name())).cloned().collect();
+        let kept = fields.iter().filter(|field| self.selection.keeps(field.name()));
+        let has_default = |field: &&FieldDescriptor| {
+            let is_implicit =
+                self.implicit.contains(field.full_name()) && field.kind().as_message().is_none();
+            (is_implicit || field.field_descriptor_proto().default_value.is_some())
+                && field.containing_oneof().is_none()
+        };
+        let record = Record {
+            descriptor,
+            input_numbers: inputs.iter().map(FieldDescriptor::number).collect(),
+            defaulted: inputs.iter().filter(has_default).cloned().collect(),
+            placeholders: self.selection.placeholders(&names),
+            kept_numbers: kept.clone().map(FieldDescriptor::number).collect(),
+            kept_names: kept.map(|field| field.name().to_owned()).collect(),
+            inputs,
+        };
+        self.records.push(record);
+        self.records.len() - 1
+    }
+
+    fn decode_one(&mut self, value: &[u8]) -> DecodeResult {
+        let (indexes, value) = frame::split_type(value).ok_or("it does not say which message it is")?;
+        let descriptor = self.message_type(&indexes, &wire::split(value)?);
+        let mut descriptor = descriptor.ok_or_else(|| format!("its schema has no message {indexes:?}"))?;
+        let mut row = Cow::Borrowed(value);
+        for name in &self.selection.path {
+            let (number, inner) = Self::step(&descriptor, name)?;
+            // A message that occurs several times is the concatenation of its parts.
+            let parts: Vec<&[u8]> = wire::split(&row)?
+                .iter()
+                .filter(|field| field.number == number)
+                .map(|field| field.value)
+                .collect();
+            if parts.is_empty() {
+                return Ok(None);
+            }
+            (row, descriptor) = (Cow::Owned(parts.concat()), inner);
+        }
+        let index = self.record_of(descriptor);
+        let (record, fields) = (&self.records[index], wire::split(&row)?);
+        let only = |numbers: &HashSet<u32>| {
+            let wanted = fields.iter().filter(|field| numbers.contains(&field.number));
+            wanted.map(|field| field.encoded).collect::<Vec<_>>().concat()
+        };
+        let kept = only(&record.kept_numbers);
+        // Consumers must be able to parse the copy.
+        DynamicMessage::decode(record.descriptor.clone(), kept.as_slice()).map_err(message_of)?;
+        let inputs = record.inputs_as_json(&only(&record.input_numbers))?;
+        Ok(Some(DecodedRow {
+            record: index,
+            inputs,
+            kept_names: Rc::clone(&record.kept_names),
+            kept: vec![kept],
+        }))
+    }
+}
+
+impl Record {
+    fn inputs_as_json(&self, encoded: &[u8]) -> Result<Vec<u8>, String> {
+        let mut message = DynamicMessage::decode(self.descriptor.clone(), encoded).map_err(message_of)?;
+        for field in &self.defaulted {
+            if !message.has_field(field) {
+                message.try_set_field(field, Dynamic::default_value_for_field(field)).map_err(message_of)?;
+            }
+        }
+        let mut all =
+            message.serialize_with_options(serde_json::value::Serializer, &AS_JSON).map_err(message_of)?;
+        let mut inputs = Map::new();
+        for field in &self.inputs {
+            let mut value = all.get_mut(field.name()).map(Value::take).unwrap_or_default();
+            if !value.is_null() {
+                bytes_as_numbers(&message.get_field(field), &mut value);
+            }
+            inputs.insert(field.name().to_owned(), value);
+        }
+        Ok(with_placeholders(Value::Object(inputs).to_string().into_bytes(), &self.placeholders))
     }
 }
 
 impl Codec for Protobuf {
-    fn read(&mut self, values: &[&[u8]]) -> Vec<Result<Vec<u8>, String>> {
-        self.last.clear();
-        let mut rows = Vec::with_capacity(values.len());
-        for value in values {
-            let (row, message) = match self.decode(value) {
-                Ok((row, message)) => (Ok(row), Some(message)),
-                Err(why) => (Err(format!("it does not fit its Protobuf schema: {why}")), None),
-            };
-            self.last.push(message);
-            rows.push(row);
-        }
-        rows
+    fn decode(&mut self, values: &[&[u8]]) -> Vec<DecodeResult> {
+        let mismatch = |why: String| format!("it does not fit its Protobuf schema: {why}");
+        values.iter().map(|value| self.decode_one(value).map_err(mismatch)).collect()
     }
 
-    fn has_field(&self, place: usize, name: &str) -> bool {
-        self.row(place).is_some_and(|row| row.descriptor().get_field_by_name(name).is_some())
+    fn expected_records(&mut self) -> Vec<usize> {
+        let first = self.file.messages().next();
+        let step = |around: MessageDescriptor, name: &String| Some(Self::step(&around, name).ok()?.1);
+        let row = first.and_then(|first| self.selection.path.iter().try_fold(first, step));
+        row.map(|row| self.record_of(row)).into_iter().collect()
     }
 
-    fn write(&mut self, place: usize, answer: &Answer<'_>, register: Register<'_>) -> Result<Vec<u8>, Fault> {
-        let row = self.row(place).map(|row| (row.descriptor(), row.encode_to_vec()));
-        let (kind, value) = row.ok_or_else(|| wrong("its row is missing"))?;
-        let is_it = |known: &AnswersTo| known.row == kind.full_name() && known.kinds == *answer.kinds;
-        let known = match self.answers.iter().position(is_it) {
-            Some(place) => place,
-            None => {
-                let answers = self.answers_to(&kind, answer.kinds, register)?;
-                self.answers.push(answers);
-                self.answers.len() - 1
+    fn declared_fields(&self, record: usize) -> Rc<[String]> {
+        self.records.get(record).map(|record| Rc::clone(&record.kept_names)).unwrap_or_default()
+    }
+
+    /// All variants are the same: the name includes that of the record, and all fields can be added or removed.
+    fn output_schema(
+        &self,
+        record: usize,
+        outputs: &OutputFields,
+        variant: SchemaVariant<'_>,
+    ) -> Result<(NewSchema, Encoder), String> {
+        let unfit = |why: String| format!("the outputs do not fit into Protobuf: {why}");
+        let row = &self.records.get(record).ok_or("the type of the row is unknown")?.descriptor;
+        let keeps = |name: &str| self.selection.keeps(name);
+        let output_type = schema::output_type(row, &identifier(variant.topic), keeps, outputs);
+        let schema::OutputType { file, name, outputs: names } =
+            output_type.ok_or_else(|| unfit("an output has lists within lists".to_owned()))?;
+        let mut pool = row.parent_pool().clone();
+        pool.add_file_descriptor_proto(file.clone()).map_err(|error| unfit(error.to_string()))?;
+        let descriptor =
+            pool.get_message_by_name(&name).ok_or_else(|| unfit("its type is missing".to_owned()))?;
+        let is_imported = |reference: &&Reference| file.dependency.contains(&reference.name);
+        let references = self.references.iter().filter(is_imported).cloned().collect();
+        let text = STANDARD.encode(file.encode_to_vec());
+
+        let indexes: Vec<usize> =
+            descriptor.path().iter().skip(1).step_by(2).map(|index| *index as usize).collect();
+        let indexes = frame::of_type(&indexes);
+        let fields: Vec<(String, FieldType)> = names.into_iter().zip(outputs.values().copied()).collect();
+        let encode = move |row: &DecodedRow, values: &[Value]| {
+            let mut message = DynamicMessage::new(descriptor.clone());
+            for ((name, field_type), value) in fields.iter().zip(values).filter(|(_, value)| !value.is_null())
+            {
+                message
+                    .try_set_field_by_name(name, dynamic(value, field_type.scalar)?)
+                    .map_err(message_of)?;
             }
+            Ok([indexes.as_slice(), &row.kept.concat(), &message.encode_to_vec()].concat())
         };
-        let AnswersTo { frame, descriptor, outputs, .. } = &self.answers[known];
-        let mut written = DynamicMessage::decode(descriptor.clone(), value.as_slice()).map_err(wrong)?;
-        // These are the fields of the row that are not kept.
-        written.take_unknown_fields().for_each(drop);
-        for ((value, kind), name) in answer.outputs.values().zip(answer.kinds.values()).zip(outputs) {
-            if let Some(value) = dynamic(value, kind) {
-                written.try_set_field_by_name(name, value).map_err(wrong)?;
-            }
+        Ok((NewSchema { name, kind: "PROTOBUF", text, references }, Box::new(encode)))
+    }
+
+    fn registered_rank(&self, registered: &Schema, output: &str) -> Option<usize> {
+        fn rank(messages: &[DescriptorProto], name: &str) -> Option<usize> {
+            messages.iter().find_map(|message| {
+                let field =
+                    message.field.iter().find(|field| field.name() == name && schema::is_output(field));
+                let own = field.map(|field| usize::from(field.label() == Label::Repeated));
+                own.or_else(|| rank(&message.nested_type, name))
+            })
         }
-        Ok([frame.as_slice(), &written.encode_to_vec()].concat())
+        rank(&parse(ROOT, &registered.text, &mut HashSet::new()).ok()?.message_type, &identifier(output))
     }
 }
 
-/// Adds fields without a value as `null`, and turns bytes into lists of numbers: a model would take Base64 for
-/// a text.
-fn complete(message: &DynamicMessage, json: &mut Map<String, Value>) {
-    if message.descriptor().full_name().starts_with(WELL_KNOWN) {
-        return;
-    }
-    for field in message.descriptor().fields() {
-        let value = json.entry(field.name()).or_insert(Value::Null);
-        if !value.is_null() {
-            convert(&message.get_field(&field), value);
-        }
-    }
+fn is_encoded_as(field: &FieldDescriptor, wire: &WireField<'_>) -> bool {
+    let expected = if field.is_group() { WireType::StartGroup } else { field.kind().wire_type() };
+    wire.wire_type == expected || (field.is_list() && wire.wire_type == WireType::LengthDelimited)
 }
 
-fn convert(value: &Dynamic, json: &mut Value) {
+/// Replaces Base64, which a model would take for a string.
+fn bytes_as_numbers(value: &Dynamic, json: &mut Value) {
     match (value, json) {
         (Dynamic::Bytes(bytes), json) => *json = bytes.iter().copied().collect(),
-        (Dynamic::Message(message), Value::Object(fields)) => complete(message, fields),
         (Dynamic::List(values), Value::Array(all)) => {
-            values.iter().zip(all).for_each(|(value, json)| convert(value, json));
+            values.iter().zip(all).for_each(|(value, json)| bytes_as_numbers(value, json));
         }
         _ => {}
     }
 }
 
-/// The value of an output. `None` if it is missing.
-fn dynamic(value: &Value, kind: &Kind) -> Option<Dynamic> {
-    match kind {
-        Kind::Flag => value.as_bool().map(Dynamic::Bool),
-        Kind::Whole => value.as_i64().map(Dynamic::I64),
-        Kind::Number => value.as_f64().map(Dynamic::F64),
-        Kind::Text => value.as_str().map(|text| Dynamic::String(text.to_owned())),
-        Kind::List(item) => {
-            let kind = item.as_deref().unwrap_or(&Kind::Number);
-            // In a list, only numbers can be missing.
-            let item = |value: &Value| dynamic(value, kind).unwrap_or(Dynamic::F64(f64::NAN));
-            Some(Dynamic::List(value.as_array()?.iter().map(item).collect()))
-        }
+fn dynamic(value: &Value, scalar: ScalarType) -> Result<Dynamic, String> {
+    if let Value::Array(items) = value {
+        return items.iter().map(|item| dynamic(item, scalar)).collect::<Result<_, _>>().map(Dynamic::List);
     }
+    Ok(match scalar {
+        ScalarType::Boolean => Dynamic::Bool(value.as_bool() == Some(true)),
+        ScalarType::Integer => Dynamic::I64(signed(value)?),
+        // A list cannot have gaps.
+        ScalarType::Number => Dynamic::F64(value.as_f64().unwrap_or(f64::NAN)),
+        ScalarType::String => Dynamic::String(value.as_str().unwrap_or_default().to_owned()),
+    })
 }
 
-fn wrong(error: impl ToString) -> Fault {
-    Fault::Message(format!("the answer does not fit into Protobuf: {}", error.to_string()))
-}
-
-fn said(error: impl ToString) -> String {
+fn message_of(error: impl ToString) -> String {
     error.to_string()
 }

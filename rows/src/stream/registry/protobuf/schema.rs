@@ -1,5 +1,5 @@
-//! Makes the Protobuf schema of answers: a copy of the file with the message's type, in which that type has the
-//! fields that are kept and the outputs. Pure.
+//! Builds the Protobuf output schema: a copy of the file with the message's type, in which that type has the
+//! fields that are kept and the outputs.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,13 @@ use prost_reflect::prost_types::{
 };
 
 use crate::identifiers::identifiers;
-use crate::stream::registry::outputs::{Kind, Kinds};
+use crate::stream::registry::outputs::{FieldType, OutputFields, ScalarType};
 
 /// Range for the numbers of outputs. A number follows from its name, so that it stays when a model gets further
 /// outputs.
 const NUMBERS: std::ops::Range<u32> = 2_048..18_000;
 
-pub(super) struct AnswerType {
+pub(super) struct OutputType {
     pub file: FileDescriptorProto,
     /// Full name of the type within the file.
     pub name: String,
@@ -26,12 +26,12 @@ pub(super) struct AnswerType {
 
 /// Copies the file with the type `row` into a package of its own, which ends with `topic`, so that both can be
 /// used in one program. `None` if an output has no form in Protobuf.
-pub(super) fn of_answers(
+pub(super) fn output_type(
     row: &MessageDescriptor,
     topic: &str,
     keeps: impl Fn(&str) -> bool,
-    kinds: &Kinds,
-) -> Option<AnswerType> {
+    fields: &OutputFields,
+) -> Option<OutputType> {
     let mut file = row.parent_file_descriptor_proto().clone();
     let is_proto3 = file.syntax() == "proto3";
     let (old, mut package) = (file.package().to_owned(), file.package().to_owned());
@@ -56,18 +56,15 @@ pub(super) fn of_answers(
     message.reserved_range.clear();
     message.reserved_name.clear();
     let taken: Vec<&str> = message.field.iter().map(FieldDescriptorProto::name).collect();
-    let outputs = identifiers(kinds.keys(), &taken);
+    let outputs = identifiers(fields.keys(), &taken);
     let mut numbers: BTreeSet<i32> = message.field.iter().map(FieldDescriptorProto::number).collect();
-    for (name, kind) in outputs.iter().zip(kinds.values()) {
-        let (kind, label) = match kind {
-            Kind::List(item) => (scalar(item.as_deref().unwrap_or(&Kind::Number))?, Label::Repeated),
-            one => (scalar(one)?, Label::Optional),
-        };
+    for (name, FieldType { scalar, rank }) in outputs.iter().zip(fields.values()) {
+        let label = [Label::Optional, Label::Repeated].into_iter().nth(*rank)?;
         let mut field = FieldDescriptorProto {
             name: Some(name.clone()),
             number: Some(free_number(name, &mut numbers)),
             label: Some(label as i32),
-            r#type: Some(kind as i32),
+            r#type: Some(scalar_type(*scalar) as i32),
             ..FieldDescriptorProto::default()
         };
         if is_proto3 && label == Label::Optional {
@@ -90,7 +87,7 @@ pub(super) fn of_answers(
     // They name packages and classes for other languages, which are those of the messages.
     file.options = None;
     file.source_code_info = None;
-    Some(AnswerType { file, name, outputs })
+    Some(OutputType { file, name, outputs })
 }
 
 /// Renames the types of all fields for which `moved` has a new name.
@@ -127,14 +124,18 @@ fn drop_empty_oneofs(message: &mut DescriptorProto) {
     }
 }
 
-fn scalar(kind: &Kind) -> Option<Type> {
-    match kind {
-        Kind::Flag => Some(Type::Bool),
-        Kind::Whole => Some(Type::Int64),
-        Kind::Number => Some(Type::Double),
-        Kind::Text => Some(Type::String),
-        Kind::List(_) => None,
+fn scalar_type(scalar: ScalarType) -> Type {
+    match scalar {
+        ScalarType::Boolean => Type::Bool,
+        ScalarType::Integer => Type::Int64,
+        ScalarType::Number => Type::Double,
+        ScalarType::String => Type::String,
     }
+}
+
+/// Whether a field of an output schema has the number of an output.
+pub(super) fn is_output(field: &FieldDescriptorProto) -> bool {
+    field.number() >= NUMBERS.start as i32
 }
 
 fn free_number(name: &str, taken: &mut BTreeSet<i32>) -> i32 {

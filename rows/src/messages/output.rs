@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use datafusion::arrow::json::writer::{EncoderOptions, NullableEncoder, make_encoder};
 use serde_json::Value;
 
-use super::Question;
+use super::RowRequest;
 use crate::mapping::from_tensors;
 use crate::model::Tensor;
 
-impl Question {
+impl RowRequest {
     /// Whether the answers to both messages can be written together, because they have the same fields.
     pub fn is_like(&self, other: &Self) -> bool {
         self.kept.keys().eq(other.kept.keys())
@@ -17,7 +17,7 @@ impl Question {
 }
 
 /// Builds the answer message for each question. `outputs` have one row for each, and the questions are alike.
-pub fn write(questions: &[&Question], outputs: &[Tensor]) -> Result<Vec<Vec<u8>>, String> {
+pub fn write(questions: &[&RowRequest], outputs: &[Tensor]) -> Result<Vec<Vec<u8>>, String> {
     let Some(first) = questions.first() else { return Ok(Vec::new()) };
     let taken: Vec<String> = first.kept.keys().cloned().collect();
     let columns = from_tensors::columns(outputs, questions.len(), &taken, &[])?;
@@ -69,8 +69,8 @@ mod tests {
     use super::*;
     use crate::model::Element;
 
-    fn question(kept: &str) -> Question {
-        Question { tensors: Vec::new(), kept: serde_json::from_str(kept).unwrap() }
+    fn question(kept: &str) -> RowRequest {
+        RowRequest { tensors: Vec::new(), kept: serde_json::from_str(kept).unwrap() }
     }
 
     fn singles(name: &str, shape: &[i64], values: &[f32]) -> Tensor {
@@ -78,8 +78,8 @@ mod tests {
         Tensor { name: name.into(), element: Element::Fp32, shape: shape.into(), raw, classes: None }
     }
 
-    fn written(questions: &[Question], outputs: &[Tensor]) -> Vec<String> {
-        let questions: Vec<&Question> = questions.iter().collect();
+    fn written(questions: &[RowRequest], outputs: &[Tensor]) -> Vec<String> {
+        let questions: Vec<&RowRequest> = questions.iter().collect();
         write(&questions, outputs).unwrap().into_iter().map(|one| String::from_utf8(one).unwrap()).collect()
     }
 

@@ -1,0 +1,257 @@
+//! Before a rollout sends messages to a version, asks the schema registry of each of the model's streams whether
+//! it accepts that version's output schemas.
+
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use starling_control::jobs::run::{active_run, runs_of};
+use starling_control::jobs::{Job, Values, covers};
+use starling_control::resources::all_of;
+use starling_control::resources::document::spec_of;
+use starling_control::worker_process;
+use starling_domain::models::TensorSpec;
+use starling_domain::rollouts::spec::Strategy;
+use starling_domain::{Command, Model, Ordinal, Principal, RolloutCommand, State, Version};
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
+use starling_serving::engine::tensor::KEEP_LIST_PARAMETER;
+use starling_serving::engine::tensor::data_type::element_bytes;
+use starling_serving::{COUNT_WITH, RequestContext};
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use super::other_nodes;
+use crate::schema_check::{COMMAND, CheckedTensor, CheckedVersion, SchemaCheckReply, SchemaCheckRequest};
+use crate::servers::Node;
+
+/// Longest time for the checks of all streams.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Most streams that are checked. Each has a process, and all run at the same time.
+const STREAMS_MAX: usize = 16;
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
+const TRIAL_ELEMENTS_MAX: usize = 1 << 20;
+
+/// A running stream whose messages follow the route of its model.
+struct RoutedStream {
+    name: String,
+    job: Job,
+    topics: (String, String),
+}
+
+fn routed_streams(state: &State) -> impl Iterator<Item = RoutedStream> + '_ {
+    all_of::<Job>(state).filter(|resource| !resource.is_terminating).filter_map(|resource| {
+        let job = spec_of::<Job>(resource)
+            .filter(|job| job.is_stream() && job.version.is_none() && job.values == Values::Json)?;
+        let topics = job.topics(&active_run(&runs_of(resource))?.run);
+        Some(RoutedStream { name: resource.key.name.to_string(), job, topics })
+    })
+}
+
+/// Refuses a command that would turn the predictions of a stream into dead letters. Returns warnings for the
+/// caller; empty if there are none. `timeout` is that of the whole call.
+pub(super) async fn check(node: &Node, command: &Command, timeout: Duration) -> Result<String, Status> {
+    let state = node.running()?.consensus.applied().state;
+    let Some((model, versions)) = versions_to_check(&state, command) else { return Ok(String::new()) };
+    let streams = routed_streams(&state).filter(|stream| stream.job.model == model.name.as_str());
+    let streams: Vec<RoutedStream> = streams.collect();
+    let timeout = CHECK_TIMEOUT.min(timeout * 2 / 3);
+    let checks = streams.iter().take(STREAMS_MAX).map(|stream| {
+        let request = CheckStreamSchemasRequest {
+            job: stream.name.clone(),
+            ordinals: versions.iter().map(|version| version.ordinal.get()).collect(),
+            timeout_ms: timeout.as_millis() as u64,
+        };
+        async move {
+            let failed =
+                |failure| CheckStreamSchemasResponse { failure, ..CheckStreamSchemasResponse::default() };
+            let checked = tokio::time::timeout(timeout, check_on_any_node(node, request)).await;
+            checked
+                .unwrap_or_else(|_| failed(format!("the schema registry gave no verdict within {timeout:?}")))
+        }
+    });
+    let has_same_outputs =
+        versions.windows(2).all(|pair| pair[0].signature.outputs == pair[1].signature.outputs);
+    let mut warnings = Vec::new();
+    for (RoutedStream { name, .. }, checked) in streams.iter().zip(join_all(checks).await) {
+        let CheckStreamSchemasResponse { refusal, failure, warnings: more } = checked;
+        if !refusal.is_empty() {
+            return Err(Status::failed_precondition(format!(
+                "job '{name}' would send predictions to its dead-letter topic. Keep the model's outputs, make the registry accept the new schema, or give the job another output topic. The cause is {refusal}"
+            )));
+        }
+        // A registry that is down does not hold up a version whose schema is the current one.
+        if !failure.is_empty() && !has_same_outputs {
+            return Err(Status::failed_precondition(format!(
+                "the outputs of the model change, and the output schema of job '{name}' could not be checked: {failure}. Try again when the registry is back, or cancel the job"
+            )));
+        }
+        let unchecked =
+            (!failure.is_empty()).then(|| format!("its output schema was not checked: {failure}"));
+        warnings.extend(more.into_iter().chain(unchecked).map(|warning| format!("job '{name}': {warning}")));
+    }
+    if streams.len() > STREAMS_MAX {
+        warnings.push(format!("only {STREAMS_MAX} of the model's {} streams were checked", streams.len()));
+    }
+    Ok(warnings.join("; "))
+}
+
+/// The stable version, followed by those that would begin to get messages. `None` if there are none.
+fn versions_to_check<'a>(state: &'a State, command: &Command) -> Option<(&'a Model, Vec<&'a Version>)> {
+    let (model, stable, named, known) = match command {
+        Command::Rollout(RolloutCommand::Start { name, spec, again }) => {
+            let model = state.models.get(spec.model.as_str())?;
+            // The outputs of a shadow reach no topic.
+            let candidate = spec.candidate().filter(|_| !matches!(spec.strategy, Strategy::Shadow { .. }));
+            let named: Vec<_> =
+                candidate.into_iter().chain(spec.arms().iter().map(|arm| &arm.version)).collect();
+            // Applying a manifest again must not depend on the registry.
+            let known = state.rollouts.get(name.as_str());
+            let known = known.filter(|known| known.spec.model == spec.model && !(*again && known.is_over()));
+            (model, model.version(&spec.from)?.ordinal, named, known)
+        }
+        Command::Rollout(RolloutCommand::SetArms { name, arms }) => {
+            let known = state.rollouts.get(name.as_str())?;
+            let named = arms.iter().map(|arm| &arm.version).collect();
+            (state.models.get(known.spec.model.as_str())?, known.stable(), named, Some(known))
+        }
+        _ => return None,
+    };
+    let is_known = |ordinal: Ordinal| {
+        known.is_some_and(|known| known.spec.candidate() == Some(&ordinal) || known.arm(ordinal).is_some())
+    };
+    let new = named.into_iter().filter_map(|version| model.version(version)).map(|version| version.ordinal);
+    let new = new.filter(|ordinal| *ordinal != stable && !is_known(*ordinal));
+    let ordinals = std::iter::once(stable).chain(new);
+    let versions: Vec<&Version> =
+        ordinals.filter_map(|ordinal| Some(&**model.versions.get(&ordinal)?)).collect();
+    (versions.len() > 1).then_some((model, versions))
+}
+
+/// Only the nodes that may run a stream have its properties, so the check runs on one of them.
+async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> CheckStreamSchemasResponse {
+    let mut reason = match check_here(node, &request).await {
+        Ok(checked) => return checked,
+        Err(status) => status.message().to_owned(),
+    };
+    if let Ok(running) = node.running() {
+        for node_id in other_nodes::others(running) {
+            let Ok(mut other) = other_nodes::client(running, node_id) else { continue };
+            match other.check_stream_schemas(request.clone()).await {
+                Ok(checked) => return checked.into_inner(),
+                Err(status) if status.code() == Code::FailedPrecondition => {}
+                Err(status) => {
+                    reason = format!("node {node_id}: {}", other_nodes::silent_node(node_id, &status).why)
+                }
+            }
+        }
+    }
+    let warnings = vec![format!("its output schema was not checked: {reason}")];
+    CheckStreamSchemasResponse { warnings, ..CheckStreamSchemasResponse::default() }
+}
+
+/// Fails if this node may not run the stream.
+pub(super) async fn check_here(
+    node: &Node,
+    request: &CheckStreamSchemasRequest,
+) -> Result<CheckStreamSchemasResponse, Status> {
+    let state = node.running()?.consensus.applied().state;
+    let unknown = || Status::not_found("the job or a version is not known yet");
+    let stream = routed_streams(&state).find(|stream| stream.name == request.job);
+    let RoutedStream { job, topics, .. } = stream.ok_or_else(unknown)?;
+    let is_allowed = |address: &str| node.settings.job_places.iter().any(|place| covers(place, address));
+    if !(is_allowed(&topics.0) && is_allowed(&topics.1)) {
+        return Err(Status::failed_precondition("no live node has its brokers in job_places"));
+    }
+    let Some(properties) = node.settings.kafka_properties.clone() else {
+        return Ok(CheckStreamSchemasResponse::default());
+    };
+    // Most streams have no registry, and need no process.
+    if tokio::fs::read_to_string(&properties).await.is_ok_and(|text| !text.contains("schema.registry.url")) {
+        return Ok(CheckStreamSchemasResponse::default());
+    }
+    let model = state.models.get(job.model.as_str()).ok_or_else(unknown)?;
+    let versions = request.ordinals.iter().map(|ordinal| model.versions.get(&Ordinal::new(*ordinal)));
+    let versions: Vec<_> = versions.collect::<Option<_>>().ok_or_else(unknown)?;
+    let mut described =
+        join_all(versions.into_iter().map(|version| describe(node, model, version))).await.into_iter();
+    let stable = described.next().ok_or_else(unknown)?;
+    let candidates = described.collect();
+    let work = SchemaCheckRequest { properties, topics, part: job.value, keep: job.keep, stable, candidates };
+
+    let mut reply = None;
+    let on_line = |line: &str| reply = serde_json::from_str::<SchemaCheckReply>(line).ok();
+    let ended =
+        worker_process::run(COMMAND, &work, None, Duration::from_millis(request.timeout_ms), on_line).await;
+    let SchemaCheckReply { refusal, failure, warnings } = reply.unwrap_or_else(|| {
+        let why = ended.err().map_or_else(|| "it reported nothing".to_owned(), |error| error.to_string());
+        SchemaCheckReply { failure: format!("the check has failed: {why}"), ..SchemaCheckReply::default() }
+    });
+    Ok(CheckStreamSchemasResponse { refusal, failure, warnings })
+}
+
+async fn describe(node: &Node, model: &Model, version: &Version) -> CheckedVersion {
+    let trial = trial(node, model, version).await.unwrap_or_default();
+    let tensor = |spec: &TensorSpec| {
+        let tried = trial.outputs.iter().find(|output| output.name == spec.name);
+        let classes = tried.and_then(|tried| match &tried.parameters.get("classes")?.parameter_choice {
+            Some(ParameterChoice::StringParam(classes)) => Some(classes.clone()),
+            _ => None,
+        });
+        CheckedTensor {
+            name: spec.name.clone(),
+            datatype: spec.data_type.name().to_owned(),
+            shape: spec.shape.clone(),
+            trial_shape: tried.map(|tried| tried.shape.clone()),
+            classes,
+            keeps_list: tried.is_some_and(|tried| tried.parameters.contains_key(KEEP_LIST_PARAMETER)),
+        }
+    };
+    CheckedVersion {
+        label: version.label.to_string(),
+        inputs: version.signature.inputs.iter().map(tensor).collect(),
+        outputs: version.signature.outputs.iter().map(tensor).collect(),
+    }
+}
+
+/// Predicts a row of zeros, because only a prediction names the classes that become fields of the output. The
+/// request is neither counted nor logged. `None` if it fails, or if all outputs are single values.
+async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInferResponse> {
+    let signature = &version.signature;
+    if signature.outputs.iter().all(|output| matches!(output.shape[..], [] | [1] | [-1 | 1, 1])) {
+        return None;
+    }
+    let parameter_choice = Some(ParameterChoice::StringParam(Uuid::now_v7().to_string()));
+    let mut request = ModelInferRequest {
+        model_name: model.name.to_string(),
+        model_version: version.ordinal.to_string(),
+        parameters: [(COUNT_WITH.to_owned(), InferParameter { parameter_choice })].into(),
+        ..ModelInferRequest::default()
+    };
+    for input in signature.inputs.iter().filter(|input| !input.optional) {
+        let shape: Vec<i64> =
+            input.shape.iter().map(|length| if *length < 0 { 1 } else { *length }).collect();
+        let elements = shape.iter().try_fold(1_usize, |all, length| all.checked_mul(*length as usize));
+        let elements = elements.filter(|elements| *elements <= TRIAL_ELEMENTS_MAX)?;
+        // A string follows its length.
+        let element =
+            element_bytes(input.data_type).map_or_else(|| b"\x01\0\0\0a".to_vec(), |bytes| vec![0; bytes]);
+        request.raw_input_contents.push(element.repeat(elements).into());
+        let (name, datatype) = (input.name.clone(), input.data_type.name().to_owned());
+        request.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });
+    }
+    let (running, arrived) = (node.running().ok()?, Instant::now());
+    let context = RequestContext {
+        principal: Principal::node(running.consensus.node_id()),
+        deadline: Some(arrived + TRIAL_TIMEOUT),
+        routing_key: None,
+        min_epoch: None,
+        quiet: true,
+        arrived,
+        metadata: None,
+        traced: None,
+    };
+    let predicted = Box::pin(running.inference.predict(Box::new(request), &context));
+    Some(tokio::time::timeout(TRIAL_TIMEOUT, predicted).await.ok()?.ok()?.into_response())
+}

@@ -1,0 +1,106 @@
+//! Runs the choice of output schemas as a dry run, for versions that a rollout would send messages to.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use super::client::{Registry, RegistryClient, RegistryError};
+use super::frame::{self, SchemaId};
+use super::input_schemas::InputSchemas;
+use super::output_schemas::{OutputError, OutputSchemas, Submission};
+use super::outputs::output_fields;
+use super::selection::RowParts;
+use super::settings::RegistrySettings;
+use crate::stream::RowOutputs;
+
+/// The registry's verdict on the output schemas of some versions.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct SchemaCheck {
+    /// The reason why predictions that are written today would become dead letters.
+    pub refusal: Option<String>,
+    /// Findings that do not stand in the way of a rollout.
+    pub warnings: BTreeSet<String>,
+}
+
+/// An input schema, a type of row within it, and the kept fields that such a row has.
+type RowKind = (SchemaId, usize, Rc<[String]>);
+
+/// `values` are recent messages of the input topic. The error says why the registry gave no verdict.
+pub(in crate::stream) fn check_versions(
+    settings: RegistrySettings,
+    (from, to): (&str, &str),
+    parts: &RowParts,
+    values: &[&[u8]],
+    stable: &RowOutputs,
+    candidates: &[RowOutputs],
+) -> Result<SchemaCheck, String> {
+    let submission = if settings.registers { Submission::DryRun } else { Submission::LookUp };
+    let mut outputs = OutputSchemas::new(to, settings.subject_names, submission);
+    let registry = RegistryClient::new(settings, from).map_err(|error| error.to_string())?;
+    let (mut inputs, mut check) = (InputSchemas::new(parts), SchemaCheck::default());
+    let kinds = row_kinds(&registry, &mut inputs, from, values).map_err(|error| error.to_string())?;
+    if kinds.is_empty() && values.is_empty() {
+        let why = format!("no message could be read from {from}, and there is no subject {from}-value");
+        check.warnings.insert(format!("its output schema was not checked, because {why}"));
+    }
+    for (id, record, present) in kinds {
+        let Some(codec) = inputs.codec(&id) else { continue };
+        let mut is_relaxed = |version: &RowOutputs| {
+            let fields = output_fields(version, &codec.declared_fields(record), &present);
+            let (fields, _) = fields.map_err(OutputError::Refused)?;
+            outputs.resolve(&registry, codec, (id.clone(), record, fields)).map(|schema| schema.is_relaxed)
+        };
+        for candidate in candidates {
+            let version = &candidate.version;
+            let finding = match (is_relaxed(candidate), is_relaxed(stable)) {
+                (Err(OutputError::Unavailable(why)), _) | (_, Err(OutputError::Unavailable(why))) => {
+                    return Err(why);
+                }
+                (Err(error), Ok(_)) => {
+                    check.refusal = Some(format!("version '{version}': {}", error.with_schema()));
+                    return Ok(check);
+                }
+                (Err(error), Err(_)) => format!("version '{version}', like the current one: {error}"),
+                (Ok(true), Ok(false)) => format!(
+                    "the registry rejects the exact output schema of version '{version}', so a compatible one with fewer constraints will be used"
+                ),
+                (Ok(_), _) => continue,
+            };
+            check.warnings.insert(finding);
+        }
+    }
+    Ok(check)
+}
+
+/// The kinds of rows in the messages. Without messages, those of the latest schema of the input topic.
+fn row_kinds(
+    registry: &dyn Registry,
+    inputs: &mut InputSchemas,
+    from: &str,
+    values: &[&[u8]],
+) -> Result<BTreeSet<RowKind>, RegistryError> {
+    let mut kinds = BTreeSet::new();
+    if values.is_empty() {
+        let id = match registry.latest(&format!("{from}-value")) {
+            Err(RegistryError::Missing(_)) => return Ok(kinds),
+            latest => SchemaId::Number(latest?.0),
+        };
+        let codec = inputs.load(registry, &id)?;
+        for record in codec.expected_records() {
+            kinds.insert((id.clone(), record, codec.declared_fields(record)));
+        }
+    }
+    let mut missing = BTreeSet::new();
+    for (id, body) in values.iter().filter_map(|value| frame::split(value)) {
+        if missing.contains(&id) {
+            continue;
+        }
+        match inputs.load(registry, &id) {
+            Err(RegistryError::Missing(_)) => drop(missing.insert(id)),
+            codec => {
+                let rows = codec?.decode(&[body]).into_iter().flatten().flatten();
+                kinds.extend(rows.map(|row| (id.clone(), row.record, row.kept_names)));
+            }
+        }
+    }
+    Ok(kinds)
+}

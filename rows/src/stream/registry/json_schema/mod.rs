@@ -1,0 +1,153 @@
+//! The codec for JSON that a JSON Schema describes.
+
+mod schema;
+mod validator;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+
+use self::validator::Validator;
+use super::client::{NewSchema, Reference, Schema};
+use super::codec::{Codec, DecodeResult, DecodedRow, Encoder, SchemaVariant};
+use super::outputs::OutputFields;
+use super::selection::{FieldSelection, with_placeholders};
+use crate::messages;
+use crate::source::as_json;
+
+pub(super) struct JsonSchema {
+    selection: Rc<FieldSelection>,
+    document: Value,
+    references: Vec<(Reference, String)>,
+    /// The constraints that the kept fields of every valid row meet.
+    kept: schema::ObjectSchema,
+    kept_names: Rc<[String]>,
+    /// `None` if validation is turned off.
+    validator: Option<Validator>,
+}
+
+impl JsonSchema {
+    /// The error says why values with this schema cannot be read.
+    pub(super) fn new(
+        schema: &Schema,
+        selection: Rc<FieldSelection>,
+        validates: bool,
+    ) -> Result<Self, String> {
+        let document: Value = serde_json::from_str(&schema.text).map_err(|error| error.to_string())?;
+        let validator = validates.then(|| Validator::new(&document, &schema.references)).transpose();
+        let validator =
+            validator.map_err(|why| format!("{why}; json.fail.invalid.schema=false turns validation off"))?;
+        let mut kept = schema::row(&document, &selection.path);
+        kept.retain(|name| selection.keeps(name));
+        let kept_names = kept.properties.keys().cloned().collect();
+        Ok(Self { selection, document, references: schema.references.clone(), kept, kept_names, validator })
+    }
+
+    fn decode_one(&self, value: &[u8]) -> DecodeResult {
+        // Python writes NaN and Infinity, which JSON lacks. They are validated as numbers.
+        let is_json = serde_json::from_slice::<IgnoredAny>(value).is_ok();
+        if let Some(validator) = &self.validator {
+            let finite = || String::from_utf8_lossy(value).replace("NaN", "0").replace("Infinity", "1e308");
+            let validated =
+                if is_json { validator.validate(value) } else { validator.validate(finite().as_bytes()) };
+            validated.map_err(|why| format!("it does not fit its JSON Schema: {why}"))?;
+        }
+        let message = if is_json { Cow::Borrowed(value) } else { Cow::Owned(as_json(value)) };
+        let row = match self.selection.path.is_empty() {
+            true => Some(&*message),
+            false => messages::row(&message, &self.selection.path.join("."))?,
+        };
+        let Some(row) = row else { return Ok(None) };
+        let fields: BTreeMap<String, &RawValue> =
+            serde_json::from_slice(row).map_err(|error| format!("it is no JSON object: {error}"))?;
+        let inputs = fields.iter().filter(|(name, _)| self.selection.is_input(name));
+        let inputs = object(inputs.map(|(name, value)| (name, value.get().as_bytes())));
+        let placeholders =
+            self.selection.placeholders(&fields.keys().map(String::as_str).collect::<Vec<_>>());
+        let kept = fields.into_iter().filter(|(name, _)| self.selection.keeps(name));
+        let (names, kept): (Vec<String>, _) =
+            kept.map(|(name, value)| (name, value.get().as_bytes().to_vec())).unzip();
+        Ok(Some(DecodedRow {
+            record: 0,
+            inputs: with_placeholders(inputs, &placeholders),
+            kept_names: names.into(),
+            kept,
+        }))
+    }
+}
+
+impl Codec for JsonSchema {
+    fn decode(&mut self, values: &[&[u8]]) -> Vec<DecodeResult> {
+        values.iter().map(|value| self.decode_one(value)).collect()
+    }
+
+    fn expected_records(&mut self) -> Vec<usize> {
+        vec![0]
+    }
+
+    fn declared_fields(&self, _record: usize) -> Rc<[String]> {
+        Rc::clone(&self.kept_names)
+    }
+
+    fn output_schema(
+        &self,
+        _record: usize,
+        outputs: &OutputFields,
+        variant: SchemaVariant<'_>,
+    ) -> Result<(NewSchema, Encoder), String> {
+        let name = match self.document["title"].as_str().filter(|_| variant.is_named_after_record) {
+            Some(title) => format!("{}.{title}", variant.topic),
+            None => variant.topic.to_owned(),
+        };
+        let mut described = self.kept.clone().with_outputs(outputs);
+        if let Some(latest) = variant.relaxed_for.and_then(|latest| serde_json::from_str(&latest.text).ok()) {
+            described.relax(&schema::row(&latest, &[]), outputs);
+        }
+        let document = described.into_document(&self.document, &name);
+        // Validating the output too guarantees that no consumer gets a message which breaks its schema.
+        let validator =
+            self.validator.as_ref().map(|_| Validator::new(&document, &self.references)).transpose();
+        let validator = validator.map_err(|why| format!("the output schema is not valid: {why}"))?;
+        let names: Vec<String> = outputs.keys().cloned().collect();
+        let encode = move |row: &DecodedRow, values: &[Value]| {
+            let values: Vec<Vec<u8>> = values.iter().map(|value| value.to_string().into_bytes()).collect();
+            let fields = row.kept_names.iter().zip(&row.kept).chain(names.iter().zip(&values));
+            let fields: BTreeMap<&String, &[u8]> =
+                fields.map(|(name, value)| (name, value.as_slice())).collect();
+            let message = object(fields.into_iter());
+            if let Some(validator) = &validator {
+                validator
+                    .validate(&message)
+                    .map_err(|why| format!("it does not fit the output schema: {why}"))?;
+            }
+            Ok(message)
+        };
+        let references = self.references.iter().map(|(reference, _)| reference.clone()).collect();
+        Ok((NewSchema { name, kind: "JSON", text: document.to_string(), references }, Box::new(encode)))
+    }
+
+    fn registered_rank(&self, registered: &Schema, output: &str) -> Option<usize> {
+        let registered: Map<String, Value> = serde_json::from_str(&registered.text).ok()?;
+        let property = registered.get("properties")?.get(output).filter(|one| one.get("type").is_some())?;
+        Some(std::iter::successors(property.get("items"), |around| around.get("items")).count())
+    }
+}
+
+/// Joins names and JSON texts to an object. Copied numbers keep all their digits.
+fn object<'a>(members: impl Iterator<Item = (&'a String, &'a [u8])>) -> Vec<u8> {
+    let mut text = vec![b'{'];
+    for (name, value) in members {
+        if text.len() > 1 {
+            text.push(b',');
+        }
+        text.extend_from_slice(Value::from(name.as_str()).to_string().as_bytes());
+        text.push(b':');
+        text.extend_from_slice(value);
+    }
+    text.push(b'}');
+    text
+}

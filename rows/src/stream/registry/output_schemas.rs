@@ -1,0 +1,238 @@
+//! Chooses the schema of each kind of prediction, submits it to the registry, and encodes predictions with it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::client::{NewSchema, Registry, RegistryError, Schema};
+use super::codec::{Codec, DecodedRow, Encoder, SchemaVariant};
+use super::frame::{self, SchemaId};
+use super::outputs::{FieldType, OutputField, OutputFields, output_fields};
+use super::settings::SubjectNames;
+use crate::stream::RowOutputs;
+
+/// Time after which a schema is submitted again. A user may have registered it, or changed the subject's rules.
+const RESUBMIT_AFTER: Duration = Duration::from_secs(2);
+/// Most results that are remembered. Beyond this number all are forgotten.
+const REMEMBERED_MAX: usize = 1_000;
+/// Longer schemas are left out of errors.
+const SCHEMA_SHOWN_BYTES_MAX: usize = 16 << 10;
+
+/// How a schema is submitted to the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Submission {
+    Register,
+    /// The schema must be registered already.
+    LookUp,
+    /// The registry only says whether it would register the schema.
+    DryRun,
+}
+
+/// Reasons why a prediction cannot be written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum OutputError {
+    /// The values of this prediction do not fit the schema.
+    #[error("{0}")]
+    Unfit(String),
+    /// The registry refuses the schema, or the format cannot express it.
+    #[error("{0}")]
+    Refused(String),
+    #[error(
+        "the output schema is not registered, and auto.register.schemas is false. Register it under the subject {subject}"
+    )]
+    Unregistered { subject: String, schema: String },
+    /// The registry gives no verdict now.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl OutputError {
+    /// The message for a status. Unlike that in each dead letter, it includes the schema to register.
+    pub(super) fn with_schema(&self) -> String {
+        match self {
+            Self::Unregistered { schema, .. } if schema.len() <= SCHEMA_SHOWN_BYTES_MAX => {
+                format!("{self}: {schema}")
+            }
+            _ => self.to_string(),
+        }
+    }
+}
+
+/// An output schema that the registry has accepted.
+pub(super) struct AcceptedSchema {
+    id: u32,
+    encoder: Encoder,
+    /// For each output in the schema, the index of its value and the number of lists to wrap it in.
+    sources: Vec<(usize, usize)>,
+    /// Whether the registry has refused the exact schema.
+    pub is_relaxed: bool,
+}
+
+/// The input schema, the type of the row within it, and the output fields.
+type Key = (SchemaId, usize, Vec<OutputField>);
+
+pub(super) struct OutputSchemas {
+    topic: String,
+    subject_names: SubjectNames,
+    submission: Submission,
+    accepted: HashMap<Key, Rc<AcceptedSchema>>,
+    refused: HashMap<Key, (OutputError, Instant)>,
+}
+
+impl OutputSchemas {
+    pub(super) fn new(topic: &str, subject_names: SubjectNames, submission: Submission) -> Self {
+        let (accepted, refused) = (HashMap::new(), HashMap::new());
+        Self { topic: topic.to_owned(), subject_names, submission, accepted, refused }
+    }
+
+    /// Returns the output message for a row, beginning with the id of its schema.
+    pub(super) fn encode(
+        &mut self,
+        registry: &dyn Registry,
+        (id, codec): (&SchemaId, &dyn Codec),
+        row: &DecodedRow,
+        outputs: &RowOutputs,
+    ) -> Result<Vec<u8>, OutputError> {
+        let unfit = |why: String| OutputError::Unfit(format!("the prediction cannot be written: {why}"));
+        let declared = codec.declared_fields(row.record);
+        let (fields, mut values) = output_fields(outputs, &declared, &row.kept_names).map_err(unfit)?;
+        let schema = self.resolve(registry, codec, (id.clone(), row.record, fields))?;
+        let wrapped = |(index, lists): &(usize, usize)| {
+            (0..*lists).fold(values[*index].take(), |value, _| Value::Array(vec![value]))
+        };
+        let values: Vec<Value> = schema.sources.iter().map(wrapped).collect();
+        Ok([frame::of(schema.id), (schema.encoder)(row, &values).map_err(unfit)?].concat())
+    }
+
+    /// Returns the schema for these output fields. The registry is asked only about new ones.
+    pub(super) fn resolve(
+        &mut self,
+        registry: &dyn Registry,
+        codec: &dyn Codec,
+        key: Key,
+    ) -> Result<Rc<AcceptedSchema>, OutputError> {
+        if let Some(schema) = self.accepted.get(&key) {
+            return Ok(Rc::clone(schema));
+        }
+        if let Some((error, _)) = self.refused.get(&key).filter(|(_, at)| at.elapsed() < RESUBMIT_AFTER) {
+            return Err(error.clone());
+        }
+        if self.accepted.len() + self.refused.len() >= REMEMBERED_MAX {
+            self.accepted.clear();
+            self.refused.clear();
+        }
+        let resolved = self.negotiate(registry, codec, key.1, &key.2).map(Rc::new);
+        match &resolved {
+            Ok(schema) => drop(self.accepted.insert(key, Rc::clone(schema))),
+            Err(OutputError::Unavailable(_)) => {}
+            Err(error) => drop(self.refused.insert(key, (error.clone(), Instant::now()))),
+        }
+        resolved
+    }
+
+    /// Submits the possible schemas in the order of preference, until the registry accepts one.
+    fn negotiate(
+        &self,
+        registry: &dyn Registry,
+        codec: &dyn Codec,
+        record: usize,
+        fields: &[OutputField],
+    ) -> Result<AcceptedSchema, OutputError> {
+        let (outputs, _) = layout(codec, fields, None);
+        let subject_of = |variant: SchemaVariant<'_>| {
+            let (schema, _) = codec.output_schema(record, &outputs, variant).map_err(OutputError::Refused)?;
+            Ok::<_, OutputError>(self.subject_names.subject(&self.topic, &schema.name))
+        };
+        let latest_of = |subject: &str| match registry.latest(subject) {
+            Ok((_, schema)) => Ok(Some(schema)),
+            Err(RegistryError::Missing(_)) => Ok(None),
+            Err(error) => Err(OutputError::Unavailable(error.to_string())),
+        };
+        let submit = |subject: &str, variant: SchemaVariant<'_>, latest: Option<&Schema>| {
+            let (outputs, sources) = layout(codec, fields, latest);
+            let (schema, encoder) =
+                codec.output_schema(record, &outputs, variant).map_err(OutputError::Refused)?;
+            let id = self.submit(registry, subject, &schema)?;
+            Ok::<_, OutputError>(AcceptedSchema {
+                id,
+                encoder,
+                sources,
+                is_relaxed: variant.relaxed_for.is_some(),
+            })
+        };
+
+        let is_named_after_record = self.subject_names != SubjectNames::Topic;
+        let exact = SchemaVariant { topic: &self.topic, is_named_after_record, relaxed_for: None };
+        let subject = subject_of(exact)?;
+        // Earlier releases named all records after the topic. A stream that has such a subject stays in it for
+        // as long as its records fit, because consumers know them by that name.
+        let shared = SchemaVariant { is_named_after_record: false, ..exact };
+        let shared_subject = subject_of(shared)?;
+        if shared_subject != subject
+            && let Some(latest) = latest_of(&shared_subject)?
+        {
+            match submit(&shared_subject, shared, Some(&latest)) {
+                Err(OutputError::Refused(_) | OutputError::Unregistered { .. }) => {}
+                result => return result,
+            }
+        }
+
+        let is_ambiguous = fields.iter().any(|field| field.declared != field.observed);
+        let latest = if is_ambiguous { latest_of(&subject)? } else { None };
+        let refusal = match submit(&subject, exact, latest.as_ref()) {
+            Err(refusal @ OutputError::Refused(_)) => refusal,
+            result => return result,
+        };
+        let Some(latest) = latest_of(&subject)? else { return Err(refusal) };
+        match submit(&subject, SchemaVariant { relaxed_for: Some(&latest), ..exact }, Some(&latest)) {
+            Err(OutputError::Refused(_)) => Err(refusal),
+            result => result,
+        }
+    }
+
+    /// Returns the id of the schema, or 0 in a dry run.
+    fn submit(&self, registry: &dyn Registry, subject: &str, schema: &NewSchema) -> Result<u32, OutputError> {
+        let submitted = match self.submission {
+            Submission::Register => registry.register(subject, schema),
+            Submission::LookUp => registry.look_up(subject, schema),
+            Submission::DryRun => match registry.test_compatibility(subject, schema) {
+                // A schema that was registered earlier keeps its id, whatever has followed it.
+                Err(rejected @ RegistryError::Rejected(_)) => {
+                    registry.look_up(subject, schema).or(Err(rejected))
+                }
+                tested => tested.map(|()| 0),
+            },
+        };
+        submitted.map_err(|error| match error {
+            RegistryError::Missing(_) if self.submission == Submission::LookUp => OutputError::Unregistered {
+                subject: subject.to_owned(),
+                schema: schema.request().to_string(),
+            },
+            RegistryError::Rejected(why) => OutputError::Refused(format!(
+                "the schema registry rejects the output schema for the subject {subject}: {why}"
+            )),
+            RegistryError::Missing(why) | RegistryError::Unavailable(why) => OutputError::Unavailable(why),
+        })
+    }
+}
+
+/// Names and types the output fields, and says where the value of each comes from. A field keeps its observed
+/// form if the subject's latest schema has it only in that form, so that an upgrade changes no schema.
+fn layout(
+    codec: &dyn Codec,
+    fields: &[OutputField],
+    latest: Option<&Schema>,
+) -> (OutputFields, Vec<(usize, usize)>) {
+    let mut placed = BTreeMap::new();
+    for (index, OutputField { scalar, declared, observed }) in fields.iter().enumerate() {
+        let is_registered = |(name, rank): &(String, usize)| {
+            latest.is_some_and(|latest| codec.registered_rank(latest, name) == Some(*rank))
+        };
+        let keeps_observed = declared != observed && is_registered(observed) && !is_registered(declared);
+        let (name, rank) = if keeps_observed { observed } else { declared };
+        placed.insert(name, (FieldType { scalar: *scalar, rank: *rank }, (index, rank - observed.1)));
+    }
+    placed.into_iter().map(|(name, (field_type, source))| ((name.clone(), field_type), source)).unzip()
+}
