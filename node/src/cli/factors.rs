@@ -7,6 +7,7 @@ use clap::Args;
 use starling_proto::admin::{
     DecisionFactorsRequest, DecisionFactorsResponse, ModelFactorsRequest, ModelFactorsResponse, RowFactors,
 };
+use starling_serving::factors::FactorSign;
 
 use super::CliError;
 use super::connection::admin;
@@ -90,7 +91,7 @@ fn lines(answer: &DecisionFactorsResponse) -> Vec<String> {
 }
 
 fn of_row(row: &RowFactors) -> Vec<String> {
-    let RowFactors { output, scale, base, factors, others, error } = row;
+    let RowFactors { output, scale, base, factors, others, error, class, .. } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
     let on_scale = match scale.as_str() {
         "logOdds" => " (log-odds)",
@@ -101,6 +102,10 @@ fn of_row(row: &RowFactors) -> Vec<String> {
     let beside = [("other inputs", *others), ("base value", *base)];
     let beside = beside.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
     let mut lines = vec![format!("{output}{on_scale} is {sum:.4}")];
+    lines.extend(class.iter().map(|class| format!("explained class: {class}")));
+    if FactorSign::named(&row.direction).is_some_and(|direction| direction != FactorSign::Both) {
+        lines.push(format!("only {} SHAP values are listed", row.direction));
+    }
     lines.extend(output::table_lines(&["input", "shap value"], named.chain(beside).collect()));
     lines.extend(error.map(|error| format!("each is exact to about {error:.4}")));
     lines
@@ -130,6 +135,8 @@ mod tests {
             factors: vec![factor("late_payments", 0.75), factor("debt_ratio", -0.5)],
             others: 0.25,
             error: None,
+            class: Some("leaves".to_owned()),
+            direction: "both".to_owned(),
         };
         let factors =
             AnswerFactors { background: "ab12".to_owned(), without: vec!["ssn".to_owned()], rows: vec![row] };
@@ -143,6 +150,7 @@ mod tests {
             [
                 "model churn: version v2",
                 "probabilities[2] (log-odds) is 0.0000",
+                "explained class: leaves",
                 "INPUT          SHAP VALUE",
                 "late_payments  +0.7500",
                 "debt_ratio     -0.5000",

@@ -6,13 +6,13 @@ use starling_control::factors::Factors;
 use starling_control::resources::Kind;
 use starling_proto::admin::{AnswerFactors, GetResourceRequest, RowFactors};
 
-use super::ask::Ask;
+use super::admin_client::AdminApi;
 use super::recorded::Row;
 
 /// Whether the model declares how its answers are explained.
-pub(super) async fn are_declared(ask: &Ask, model: &str) -> bool {
+pub(super) async fn are_declared(api: &AdminApi, model: &str) -> bool {
     let factors = GetResourceRequest { kind: Factors::NAME.to_owned(), name: model.to_owned(), stale: true };
-    ask.get_resource(factors).await.is_ok()
+    api.get_resource(factors).await.is_ok()
 }
 
 /// `recorded` has the values of the inputs, row by row.
@@ -29,7 +29,7 @@ pub(super) fn show(factors: &AnswerFactors, recorded: &[Row]) -> Markup {
 }
 
 fn of_row(row: &RowFactors, recorded: Option<&Row>) -> Markup {
-    let RowFactors { output, scale, base, factors, others, error } = row;
+    let RowFactors { output, scale, base, factors, others, error, class, direction } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
     let largest = factors.iter().map(|factor| factor.value.abs()).fold(f64::MIN_POSITIVE, f64::max);
     let unit = match scale.as_str() {
@@ -41,6 +41,8 @@ fn of_row(row: &RowFactors, recorded: Option<&Row>) -> Markup {
         p {
             b { (output) } (unit) " is " (format!("{sum:.4}")) ". The base value, its mean over the background data, is "
             (format!("{base:.4}")) "."
+            @if let Some(class) = class { " The explained class is " b { (class) } "." }
+            @if matches!(direction.as_str(), "positive" | "negative") { " Only " (direction) " SHAP values are listed." }
         }
         table {
             thead { tr {
@@ -107,6 +109,8 @@ mod tests {
             factors: vec![factor("late <b>", 1.0), factor("x[2]", -0.5), factor("address", 0.25)],
             others: 0.25,
             error: None,
+            class: Some("leaves".to_owned()),
+            direction: "both".to_owned(),
         };
         let without = vec!["ssn".to_owned()];
         let factors = AnswerFactors { background: "ab12".to_owned(), without, rows: vec![row] };
@@ -120,6 +124,7 @@ mod tests {
             "<rect x=\"25%\" width=\"25%\"></rect></svg>-0.5000",
             "address</th><td class=\"long\"></td>",
             "all others</th><td></td><td class=\"num\">+0.2500",
+            "The explained class is <b>leaves</b>.",
             "ssn has no SHAP value here",
         ] {
             assert!(shown.contains(part), "{part}: {shown}");

@@ -2,51 +2,53 @@
 //! and leaves the cores to requests.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use prost::Message;
-use starling_control::factors::order::{Order, Said};
+use starling_control::factors::worker_protocol::{ExplainReply, ExplainTask};
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::local_model::LocalModel;
 use starling_serving::engine::{preload, text_locale};
-use starling_serving::explaining::{table_inputs, told};
+use starling_serving::explaining::{table_inputs, to_wire};
 use starling_serving::factors::{Background, Explainer};
-use starling_serving::{Equipment, OnnxRuntime};
+use starling_serving::{OnnxRuntime, OrtOptions};
 
-use super::{begin, say};
+use super::{emit, read_request};
 use crate::cli::CliError;
 
 /// Reads an order, carries it out and reports the result.
 pub fn run() -> Result<(), CliError> {
-    // `lend` must be called while the process has a single thread.
+    // `ensure` must be called while the process has a single thread.
     let locale = tempfile::tempdir().map_err(|error| CliError::Local(error.to_string()))?;
-    let _ = text_locale::lend(locale.path());
-    let order: Order = begin(|_| false)?;
-    say(&match carry_out(order) {
-        Ok(()) => Said::Explained,
-        Err(why) => Said::Failed(why),
+    let _ = text_locale::ensure(locale.path());
+    let order: ExplainTask = read_request(|_| false)?;
+    emit(&match execute(order) {
+        Ok(()) => ExplainReply::Explained,
+        Err(why) => ExplainReply::Failed(why),
     });
     Ok(())
 }
 
-fn carry_out(order: Order) -> Result<(), String> {
+fn execute(order: ExplainTask) -> Result<(), String> {
     for library in &order.preload_libraries {
         preload::load_globally(library).map_err(|error| error.to_string())?;
     }
     let runtime = OnnxRuntime::find_and_load().map_err(|error| error.to_string())?;
-    let Order { custom_op_libraries, python, .. } = order;
-    let equipment = Equipment { custom_op_libraries, python, ..Equipment::default() };
-    let runtime = runtime.equip(equipment).map_err(|error| error.to_string())?;
+    let ExplainTask { custom_op_libraries, python, signature, .. } = order;
+    let registered = Some(Arc::new(signature));
+    let equipment = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
+    let runtime = runtime.with_options(equipment).map_err(|error| error.to_string())?;
     let model =
         LocalModel::open(&runtime, &order.model, Device::Cpu, 1).map_err(|error| error.to_string())?;
     let signature = model.signature();
     let background = table_inputs(&read(&order.background)?);
     let background = Background::new(signature, background).map_err(|error| error.to_string())?;
-    let explainer = Explainer::open(&runtime, &order.model, signature, background, &order.groups);
+    let explainer = Explainer::open(&runtime, &order.model, signature, background, &order.options);
     let explainer = explainer.map_err(|error| error.to_string())?;
     let asked = table_inputs(&read(&order.request)?);
-    let factors = model.explain(&explainer, asked, None, order.seed).map_err(|error| error.to_string())?;
-    let factors = told(signature, &explainer, "", factors, order.top);
+    let factors = model.explain(&explainer, asked, order.seed).map_err(|error| error.to_string())?;
+    let factors = to_wire(signature, &explainer, "", factors, order.top);
     std::fs::write(order.out, factors.encode_to_vec()).map_err(|error| error.to_string())
 }
 

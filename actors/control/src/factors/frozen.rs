@@ -18,7 +18,7 @@ const QUERY_BYTES: usize = 8;
 /// The background of one version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Frozen {
+pub struct StoredBackground {
     /// A later version may have the same label.
     pub ordinal: u64,
     /// SHA-256 of the file with the rows.
@@ -28,7 +28,7 @@ pub struct Frozen {
     pub query: String,
 }
 
-impl Frozen {
+impl StoredBackground {
     pub fn new(version: &Version, factors: &Factors, sha256: String, rows: u64) -> Self {
         Self { ordinal: version.ordinal.get(), sha256, rows, query: digest_of_query(factors) }
     }
@@ -44,14 +44,14 @@ impl Frozen {
 }
 
 /// The background of a version; `None` if it is still to be frozen.
-pub fn of_version(declared: &Resource, version: &Version) -> Option<Frozen> {
-    let frozen = Frozen::of(declared.details.get(version.label.as_str())?)?;
+pub fn of_version(declared: &Resource, version: &Version) -> Option<StoredBackground> {
+    let frozen = StoredBackground::of(declared.details.get(version.label.as_str())?)?;
     (frozen.ordinal == version.ordinal.get()).then_some(frozen)
 }
 
 /// The backgrounds of all versions, by ordinal.
-pub fn all(declared: &Resource) -> BTreeMap<Ordinal, Frozen> {
-    let frozen = declared.details.values().filter_map(Frozen::of);
+pub fn all(declared: &Resource) -> BTreeMap<Ordinal, StoredBackground> {
+    let frozen = declared.details.values().filter_map(StoredBackground::of);
     frozen.map(|frozen| (Ordinal::new(frozen.ordinal), frozen)).collect()
 }
 
@@ -128,8 +128,9 @@ mod tests {
             needs: FACTORS_SINCE,
             expected,
         }));
-        let factors =
-            |background: &str| Factors { top: 4, background: background.to_owned(), groups: BTreeMap::new() };
+        let factors = |background: &str| -> Factors {
+            serde_json::from_value(serde_json::json!({ "background": background })).unwrap()
+        };
         let (first, other) = (factors("SELECT * FROM churn"), factors("SELECT * FROM churn WHERE row = 0"));
         let labels = |cluster: &TestState, factors: &Factors| {
             let missing = missing(&declared(cluster), factors, cluster.state.models.get("churn").unwrap());
@@ -139,7 +140,7 @@ mod tests {
 
         let model = Arc::clone(cluster.state.models.get("churn").unwrap());
         let version = &model.versions[&Ordinal::new(1)];
-        let frozen = Frozen::new(version, &first, "ab12".to_owned(), 50);
+        let frozen = StoredBackground::new(version, &first, "ab12".to_owned(), 50);
         let update = frozen.update(version, &declared(&cluster)).unwrap();
         set(&mut cluster, update);
         assert_eq!(of_version(&declared(&cluster), version), Some(frozen.clone()));

@@ -5,17 +5,21 @@
 //! ```
 
 pub mod frozen;
-pub mod order;
+pub mod worker_protocol;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use starling_domain::FeatureLevel;
+use starling_serving::factors::{FactorOptions, FactorSign};
 
 use crate::resources::{FieldError, Kind};
+use crate::signals::{Monitored, Probe, Signal};
 
 pub const FACTORS_SINCE: FeatureLevel = FeatureLevel::new(10);
+/// Older nodes cannot read a document with `output`, `class` or `direction`.
+const TARGET_SINCE: FeatureLevel = FeatureLevel::new(13);
 pub const TOP_MAX: u32 = 100;
 
 /// How answers of a model are explained. It is called like the model.
@@ -31,6 +35,30 @@ pub struct Factors {
     /// Inputs that count as one factor, by its name, such as `address: [zip, city]`.
     #[serde(default)]
     pub groups: BTreeMap<String, Vec<String>>,
+    /// The output to explain, or a column of it such as `quantiles[2]`. The default is the probability output.
+    #[serde(default, deserialize_with = "present")]
+    pub output: Option<String>,
+    /// The class to explain. The default is the second of two classes, or else the most likely one.
+    #[serde(default, deserialize_with = "present")]
+    pub class: Option<ClassLabel>,
+    /// List only factors that raised (`positive`) or lowered (`negative`) the explained number.
+    #[serde(default, deserialize_with = "present")]
+    #[schemars(with = "Option<String>", extend("enum" = ["both", "positive", "negative"]))]
+    pub direction: Option<FactorSign>,
+}
+
+/// A class as the model names it, or its index from 0 if the model names none.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "must be the name or the number of a class")]
+pub enum ClassLabel {
+    Text(String),
+    Number(serde_json::Number),
+    Boolean(bool),
+}
+
+/// Refuses `null`. It would be stored although it sets nothing, and older nodes could not read the document.
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(value).map(Some)
 }
 
 fn usual_top() -> u32 {
@@ -38,6 +66,16 @@ fn usual_top() -> u32 {
 }
 
 impl Factors {
+    pub fn options(&self) -> FactorOptions {
+        let class = self.class.as_ref().map(|class| match class {
+            ClassLabel::Text(text) => text.clone(),
+            ClassLabel::Number(number) => number.to_string(),
+            ClassLabel::Boolean(boolean) => boolean.to_string(),
+        });
+        let (output, groups) = (self.output.clone(), self.groups.clone());
+        FactorOptions { output, class, direction: self.direction.unwrap_or_default(), groups }
+    }
+
     /// Says which member of a group is no input of a model, nor an element of one, such as `x[3]`.
     pub fn unknown_member(&self, inputs: &[&str]) -> Option<String> {
         let is_known = |member: &str| {
@@ -50,6 +88,10 @@ impl Factors {
             Some(format!("the group '{group}' names '{unknown}', which is no input; these are: {known}"))
         })
     }
+}
+
+impl Monitored for Factors {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
 }
 
 impl Kind for Factors {
@@ -82,7 +124,17 @@ impl Kind for Factors {
     }
 
     fn summary(&self) -> String {
-        format!("top {} SHAP values; background data: {}", self.top, self.background)
+        let FactorOptions { output, class, direction, .. } = self.options();
+        let sign =
+            if direction == FactorSign::Both { String::new() } else { format!(" {}", direction.name()) };
+        let output = output.map(|output| format!(" of {output}")).unwrap_or_default();
+        let class = class.map(|class| format!(" for class {class}")).unwrap_or_default();
+        format!("top {}{sign} SHAP values{output}{class}; background data: {}", self.top, self.background)
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        let has_target = self.output.is_some() || self.class.is_some() || self.direction.is_some();
+        if has_target { TARGET_SINCE } else { Self::SINCE }
     }
 }
 
@@ -119,6 +171,20 @@ mod tests {
         ] {
             assert_eq!(read(spec).check().unwrap_err().to_string(), refusal);
         }
+    }
+
+    #[test]
+    fn a_document_that_older_nodes_cannot_read_waits_for_the_upgrade() {
+        let read = |field: &str, value: serde_json::Value| {
+            serde_json::from_value::<Factors>(json!({ "background": "SELECT * FROM churn", field: value }))
+        };
+        assert_eq!(read("top", json!(3)).unwrap().needs(), FACTORS_SINCE);
+        for (field, value) in [("output", json!("risk")), ("class", json!(0)), ("direction", json!("both"))] {
+            assert_eq!(read(field, value).unwrap().needs(), TARGET_SINCE, "{field}");
+            assert!(read(field, json!(null)).is_err(), "{field}");
+        }
+        let summary = read("direction", json!("negative")).unwrap().summary();
+        assert_eq!(summary, "top 4 negative SHAP values; background data: SELECT * FROM churn");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! request with `factors: 4` ──► answer ──► explanation, behind all requests ──► parameters of the answer
 //! ```
 
-mod told;
+mod wire;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use tokio::sync::OnceCell;
 
 use crate::engine::local_model::TableInput;
-use crate::factors::{Background, Explainer, Groups, NoFactors};
-use crate::request::answering::bounded_by;
-use crate::request::decision_parameters::Parameters;
+use crate::factors::{Background, Explainer, ExplainerError, FactorOptions};
+use crate::request::decision_parameters::ParameterMap;
+use crate::request::dispatch::bounded_by;
 use crate::routing::routing_table::VersionId;
 use crate::{InferError, LoadedVersion, message_tensors};
 
-pub use told::told;
+pub use wire::to_wire;
 
 /// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
 const WANTED: &str = "factors";
@@ -41,19 +41,19 @@ const ROWS_MAX: i64 = 100;
 
 /// The background of a version, and the settings for explaining its answers.
 #[derive(Debug)]
-pub struct Basis {
+pub struct ExplanationSetup {
     /// Most factors that an answer names.
     top: usize,
-    groups: Groups,
+    options: FactorOptions,
     /// SHA-256 of the background, which answers repeat.
     digest: String,
     background: Background,
     /// Made for the first answer after the version was loaded.
-    explainer: ArcSwap<OnceCell<Result<Arc<Explainer>, NoFactors>>>,
+    explainer: ArcSwap<OnceCell<Result<Arc<Explainer>, ExplainerError>>>,
 }
 
 /// The bases of all versions whose models declare factors. Without one, the reason is known.
-type Bases = HashMap<VersionId, Result<Arc<Basis>, String>>;
+type Bases = HashMap<VersionId, Result<Arc<ExplanationSetup>, String>>;
 
 #[derive(Default)]
 pub struct Explaining {
@@ -61,28 +61,27 @@ pub struct Explaining {
 }
 
 /// A request whose answer is to be explained.
-pub(crate) struct Pending {
+pub(crate) struct PendingExplanation {
     request: ModelInferRequest,
     /// Number of factors that the request asks for.
     wanted: usize,
 }
 
-impl Basis {
-    pub fn new(top: usize, groups: Groups, digest: String, background: Background) -> Self {
-        Self { top, groups, digest, background, explainer: ArcSwap::default() }
+impl ExplanationSetup {
+    pub fn new(top: usize, options: FactorOptions, digest: String, background: Background) -> Self {
+        Self { top, options, digest, background, explainer: ArcSwap::default() }
     }
 
     async fn explainer(&self, version: &LoadedVersion) -> Result<Arc<Explainer>, String> {
         let open =
-            async || version.explainer(self.background.clone(), self.groups.clone()).await.map(Arc::new);
+            async || version.explainer(self.background.clone(), self.options.clone()).await.map(Arc::new);
         let explainer = self.explainer.load_full();
         explainer.get_or_init(open).await.clone().map_err(|error| error.to_string())
     }
 }
 
 impl Explaining {
-    /// Replaces the bases.
-    pub fn go_by(&self, bases: Bases) {
+    pub fn set_rules(&self, bases: Bases) {
         self.bases.store(Arc::new(bases));
     }
 
@@ -99,13 +98,13 @@ impl Explaining {
         &self,
         request: &ModelInferRequest,
         version: VersionId,
-    ) -> Result<Option<Box<Pending>>, InferError> {
+    ) -> Result<Option<Box<PendingExplanation>>, InferError> {
         if !request.parameters.contains_key(WANTED) {
             return Ok(None);
         }
         match wanted(&request.parameters) {
             Ok(0) => Ok(None),
-            Ok(wanted) => Ok(Some(Box::new(Pending { request: request.clone(), wanted }))),
+            Ok(wanted) => Ok(Some(Box::new(PendingExplanation { request: request.clone(), wanted }))),
             Err(error) if self.bases.load().contains_key(&version) => Err(error),
             Err(_) => Ok(None),
         }
@@ -114,7 +113,7 @@ impl Explaining {
     /// Adds the factors of an answer that was given here. `version` is `None` if it was unloaded since.
     pub(crate) async fn explain(
         &self,
-        pending: Pending,
+        pending: PendingExplanation,
         (id, version): (VersionId, Option<Arc<LoadedVersion>>),
         decision: &Decision,
         deadline: Option<Instant>,
@@ -133,7 +132,7 @@ impl Explaining {
 
     async fn factors(
         &self,
-        Pending { request, wanted }: Pending,
+        PendingExplanation { request, wanted }: PendingExplanation,
         (id, version): (VersionId, Option<Arc<LoadedVersion>>),
         seed: u64,
         until: Instant,
@@ -151,14 +150,14 @@ impl Explaining {
             Ok(explainer) => explainer?,
             Err(_) => return Err("explanations of this version are still being prepared".to_owned()),
         };
-        let explained = version.explain(Arc::clone(&explainer), &request, None, seed, until).await;
+        let explained = version.explain(Arc::clone(&explainer), &request, seed, until).await;
         let factors = explained.map_err(|error| error.to_string())?;
-        Ok(told(&version.signature, &explainer, &basis.digest, factors, basis.top.min(wanted)))
+        Ok(to_wire(&version.signature, &explainer, &basis.digest, factors, basis.top.min(wanted)))
     }
 }
 
 /// Says why an answer of a peer has no factors, if the peer does not say it.
-pub(crate) fn note_if_unheard(response: &mut ModelInferResponse) {
+pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
     if ![FACTORS, MISSING].iter().any(|told| response.parameters.contains_key(*told)) {
         note(MISSING, "the node that answered runs an older release".to_owned(), response);
     }
@@ -172,7 +171,7 @@ pub fn seed_of(decision: &Decision) -> u64 {
 
 /// Inputs with raw contents. Those whose contents do not fit their type are left out.
 pub fn table_inputs(request: &ModelInferRequest) -> Vec<TableInput> {
-    let input = |(name, tensor): (&str, message_tensors::Tensor<'_>)| {
+    let input = |(name, tensor): (&str, message_tensors::MessageTensor<'_>)| {
         Some(TableInput { name: name.to_owned(), shape: tensor.shape.to_vec(), raw: tensor.raw? })
     };
     message_tensors::inputs(request).into_iter().filter_map(input).collect()
@@ -184,7 +183,7 @@ fn note(name: &str, text: String, response: &mut ModelInferResponse) {
 }
 
 /// Number of factors that a request asks for.
-fn wanted(parameters: &Parameters) -> Result<usize, InferError> {
+fn wanted(parameters: &ParameterMap) -> Result<usize, InferError> {
     let number = match parameters.get(WANTED).and_then(|parameter| parameter.parameter_choice.as_ref()) {
         Some(ParameterChoice::BoolParam(wanted)) => Some(if *wanted { usize::MAX } else { 0 }),
         Some(ParameterChoice::Int64Param(number)) => usize::try_from(*number).ok(),
@@ -209,7 +208,7 @@ mod tests {
             VersionId { model_id: 2, ordinal: Ordinal::new(1) },
         );
         let explaining = Explaining::default();
-        explaining.go_by(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
+        explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
         let begun = |version, choice: ParameterChoice| {
             let parameter = InferParameter { parameter_choice: Some(choice) };
             let parameters = HashMap::from([(WANTED.to_owned(), parameter)]);
@@ -236,13 +235,13 @@ mod tests {
     async fn an_answer_without_factors_says_why() {
         let declared = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
         let explaining = Explaining::default();
-        explaining.go_by(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
+        explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
         let other = VersionId { ordinal: Ordinal::new(2), ..declared };
         for (version, expected) in [
             (declared, "it has no background yet"),
             (other, "the model declares no factors: `factors` in its manifest does"),
         ] {
-            let pending = Pending { request: ModelInferRequest::default(), wanted: 4 };
+            let pending = PendingExplanation { request: ModelInferRequest::default(), wanted: 4 };
             let mut response = ModelInferResponse::default();
             let decision = Decision {
                 node: NodeId::new(1_000),

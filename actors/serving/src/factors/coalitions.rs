@@ -232,17 +232,5 @@ mod tests {
             prop_assert!((shared.base + shared.values.iter().sum::<f64>() - whole).abs() < 1e-9);
             prop_assert_eq!(play(&alone, together, &factors, seed), shared);
         }
-
-        #[test]
-        fn the_factor_of_a_group_is_the_sum_of_its_members(
-            alone in proptest::collection::vec(-9.0..9.0, 3..15),
-            seed: u64,
-        ) {
-            let mut factors = each_its_own(alone.len());
-            let apart = play(&alone, 3.0, &factors, seed);
-            factors[2] = 0;
-            let grouped = play(&alone, 3.0, &factors, seed);
-            prop_assert!((grouped.values[0] - apart.values[0] - apart.values[2]).abs() < 1e-9);
-        }
     }
 }

@@ -1,11 +1,11 @@
-//! The names of factors: each element of an input has its own, unless a group adds it up with others. Pure.
+//! The names of factors: each element of an input has its own, unless a group joins it with others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_domain::Signature;
 
 use super::table::Table;
-use super::{Groups, NoFactors};
+use super::{ExplainerError, Groups};
 
 /// The columns of a background, which are the elements of its inputs side by side.
 #[derive(Debug, Default)]
@@ -18,12 +18,16 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    pub(super) fn of(signature: &Signature, background: &Table, groups: &Groups) -> Result<Self, NoFactors> {
+    pub(super) fn of(
+        signature: &Signature,
+        background: &Table,
+        groups: &Groups,
+    ) -> Result<Self, ExplainerError> {
         let mut group_of: BTreeMap<&str, &str> = BTreeMap::new();
         for (group, members) in groups {
             for member in members {
                 if group_of.insert(member, group).is_some() {
-                    return Err(NoFactors::Groups(format!("'{member}' is named twice")));
+                    return Err(ExplainerError::Groups(format!("'{member}' is named twice")));
                 }
             }
         }
@@ -55,13 +59,13 @@ impl Columns {
         }
         if let Some(unknown) = unknown.first() {
             let ungrouped = Self::of(signature, background, &Groups::new())?;
-            return Err(NoFactors::Groups(format!(
+            return Err(ExplainerError::Groups(format!(
                 "'{unknown}' is no input with a factor; these are: {}",
                 ungrouped.names.join(", ")
             )));
         }
         if let Some(taken) = first_repeated(&columns.names) {
-            return Err(NoFactors::Groups(format!(
+            return Err(ExplainerError::Groups(format!(
                 "'{taken}' is also the name of an input outside the group"
             )));
         }

@@ -6,40 +6,93 @@
 //! the mean answer to the background.
 //!
 //! ```text
-//! trees         exactly, from the splits in the ONNX file     trees/
+//! trees         exactly, from the splits in the model's file  trees/
 //! other models  from their answers to mixtures of rows        mixtures.rs, coalitions.rs
 //! ```
 
+mod batch_size;
 mod coalitions;
 mod columns;
 mod mixtures;
 mod shares;
 mod table;
+mod target;
 #[cfg(test)]
 mod tests;
 mod trees;
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
+use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 
 use crate::engine::bundle::ModelKind;
-use crate::engine::oversize::Oversize;
-use crate::engine::tensor::check::{CheckedInput, CheckedRequest};
-use crate::{InferError, OnnxRuntime};
+use crate::engine::oversize::SplitRequest;
+use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::{InferError, OnnxRuntime, message_tensors};
+use batch_size::GrowingBatch;
 use coalitions::Draws;
 use columns::Columns;
 use mixtures::Mixtures;
-pub(crate) use mixtures::Runs;
+pub(crate) use mixtures::ModelRunner;
 pub use table::Background;
 use table::Table;
+pub use target::{OutputChoice, default_output, find_output, is_label};
 use trees::TreesOfModel;
 
-/// Inputs whose factors are added up, by the name of the sum. An input with several elements can be named as a
+/// Inputs that count as one feature, by the name of that feature. An input with several elements can be named as a
 /// whole (`x`) or by an element, counted from 1 (`x[3]`).
 pub type Groups = BTreeMap<String, Vec<String>>;
+
+/// Selects what is explained, and which factors are listed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FactorOptions {
+    /// An output, or a column of it such as `quantiles[2]`; `None` for [`default_output`].
+    pub output: Option<String>,
+    /// The name of a class or, if the output names none, its index from 0.
+    pub class: Option<String>,
+    pub direction: FactorSign,
+    pub groups: Groups,
+}
+
+/// The sign of the factors that an explanation lists.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FactorSign {
+    #[default]
+    Both,
+    /// Factors that raised the explained number.
+    Positive,
+    /// Factors that lowered it.
+    Negative,
+}
+
+impl FactorSign {
+    const ALL: [Self; 3] = [Self::Both, Self::Positive, Self::Negative];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Both => "both",
+            Self::Positive => "positive",
+            Self::Negative => "negative",
+        }
+    }
+
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|direction| direction.name() == name)
+    }
+
+    pub(crate) fn includes(self, value: f64) -> bool {
+        match self {
+            Self::Both => value != 0.0,
+            Self::Positive => value > 0.0,
+            Self::Negative => value < 0.0,
+        }
+    }
+}
 
 /// Explains the answers of one version against one background.
 #[derive(Debug)]
@@ -48,6 +101,15 @@ pub struct Explainer {
     background: Table,
     columns: Columns,
     trees: Option<TreesOfModel>,
+    choice: OutputChoice,
+    class: Option<String>,
+    direction: FactorSign,
+    /// Classes of the explained output, if the model's file names them. For trees, the first call does.
+    classes: OnceLock<Vec<String>>,
+    /// Set for a Python model. Each explanation starts with the size that the last one has found.
+    batch_size: Option<Mutex<GrowingBatch>>,
+    /// Reason why a node no longer runs the model for explanations.
+    pub(crate) halted: Mutex<Option<String>>,
 }
 
 /// The number of an answer that is explained.
@@ -56,6 +118,8 @@ pub struct Target {
     pub output: String,
     /// Place in the row of the output, counted from 0. For probabilities, this is the class.
     pub element: usize,
+    /// Name of that class, if the model names its classes.
+    pub class: Option<String>,
 }
 
 /// The number that the factors of an answer add up to.
@@ -65,7 +129,7 @@ pub enum Scale {
     Answer,
     /// The logarithm of the odds, of which the model makes the probability in the answer.
     LogOdds,
-    /// The score of a class, of which the model makes its probability together with those of the others.
+    /// The raw score of trees before another link function, such as softmax or the exponential of a Poisson model.
     Score,
 }
 
@@ -80,7 +144,7 @@ pub struct Factor {
 
 /// The explanation of one number. `base` and all values add up to it, on its scale.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Factors {
+pub struct Attribution {
     pub target: Target,
     pub scale: Scale,
     /// Mean over the background.
@@ -93,15 +157,17 @@ pub struct Factors {
 
 /// Reason why the answers of a version cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoFactors {
+pub enum ExplainerError {
     #[error("the model reads texts, whose words have no factors yet")]
     Texts,
     #[error(
         "input '{0}' has more than one axis in each row, as images have, whose parts have no factors yet"
     )]
     Images(String),
-    #[error("no output of the model is a floating-point number, so there is nothing to add up to")]
+    #[error("the model has no probability or other floating-point output to explain, apart from labels")]
     NoNumbers,
+    #[error("the output cannot be explained: {0}")]
+    Output(String),
     /// The text names the input.
     #[error("the background cannot be used: {0}")]
     Background(String),
@@ -124,23 +190,50 @@ impl Explainer {
         path: &Path,
         signature: &Signature,
         background: Background,
-        groups: &Groups,
-    ) -> Result<Self, NoFactors> {
-        let kind = ModelKind::of(path).map_err(|error| NoFactors::Model(error.to_string()))?;
+        options: &FactorOptions,
+    ) -> Result<Self, ExplainerError> {
+        let kind = ModelKind::of(path).map_err(|error| ExplainerError::Model(error.to_string()))?;
         if kind == ModelKind::Text {
-            return Err(NoFactors::Texts);
+            return Err(ExplainerError::Texts);
         }
-        usual_output(signature).ok_or(NoFactors::NoNumbers)?;
+        let choice = match &options.output {
+            Some(output) => find_output(&signature.outputs, output).map_err(ExplainerError::Output)?,
+            None => {
+                let output = default_output(&signature.outputs).ok_or(ExplainerError::NoNumbers)?;
+                OutputChoice { output, column: None }
+            }
+        };
+        if choice.column.is_some() && options.class.is_some() {
+            return Err(ExplainerError::Output(
+                "both a column and a class are named; leave one out".to_owned(),
+            ));
+        }
         let Background(background) = background;
-        let columns = Columns::of(signature, &background, groups)?;
-        let trees = match kind {
-            ModelKind::Onnx => TreesOfModel::find(runtime, path, signature, &background),
+        let columns = Columns::of(signature, &background, &options.groups)?;
+        let trees = TreesOfModel::find(runtime, path, signature, &background, choice.output);
+        if trees.is_none() {
+            mixtures::pairs(&columns, &background)?;
+        }
+        let classes = match kind {
+            ModelKind::Onnx => target::classes_in_graph(path, &signature.outputs[choice.output]),
             _ => None,
         };
-        if trees.is_none() {
-            mixtures::pairs(&background)?;
-        }
-        Ok(Self { signature: signature.clone(), background, columns, trees })
+        Ok(Self {
+            signature: signature.clone(),
+            background,
+            columns,
+            trees,
+            choice,
+            class: options.class.clone(),
+            direction: options.direction,
+            classes: classes.map(OnceLock::from).unwrap_or_default(),
+            batch_size: (kind == ModelKind::Python).then(|| Mutex::new(GrowingBatch::FIRST)),
+            halted: Mutex::default(),
+        })
+    }
+
+    pub fn direction(&self) -> FactorSign {
+        self.direction
     }
 
     /// Required inputs that the background lacks. They have no factors, and stay as they are in the row.
@@ -148,19 +241,25 @@ impl Explainer {
         &self.columns.left_out
     }
 
-    /// Explains each row of a request, whose contents must be raw. Without a target, explains the first output
-    /// of floating-point numbers: its only number, that of the second of two classes, or else the largest. The
-    /// same row and `seed` have the same factors; further rows count the seed up.
+    /// Explains each row of a request. The same row and `seed` have the same factors; further rows count the
+    /// seed up.
     pub(crate) fn explain(
         &self,
-        request: CheckedRequest,
-        target: Option<&Target>,
+        mut request: CheckedRequest,
         seed: u64,
-        runs: &mut Runs<'_>,
-    ) -> Result<Vec<Factors>, InferError> {
-        let rows = self.rows_of(request);
+        runner: &mut ModelRunner<'_>,
+    ) -> Result<Vec<Attribution>, InferError> {
+        for (input, spec) in request.inputs.iter_mut().zip(&self.signature.inputs) {
+            if let InputData::Typed(contents) = &input.data {
+                input.data =
+                    InputData::Raw(message_tensors::encode(spec.data_type, contents).unwrap_or_default());
+            }
+        }
+        let parameters = request.inputs.split_off(self.signature.inputs.len());
+        let mut rows = self.rows_of(request);
+        rows.iter_mut().for_each(|row| row.inputs.extend(parameters.iter().map(table::copy_of_raw)));
         let seeds = (0_u64..).map(|row| seed.wrapping_add(row));
-        rows.iter().zip(seeds).map(|(row, seed)| self.explain_row(row, target, seed, runs)).collect()
+        rows.iter().zip(seeds).map(|(row, seed)| self.explain_row(row, seed, runner)).collect()
     }
 
     /// Divides a request into its rows, also where they may not run together.
@@ -174,43 +273,54 @@ impl Explainer {
             return vec![request];
         }
         let request = CheckedRequest { rows, ..request };
-        Oversize::new(&request, &self.signature).parts(1).collect()
+        SplitRequest::new(&request, &self.signature).parts(1).collect()
     }
 
     fn explain_row(
         &self,
         row: &CheckedRequest,
-        target: Option<&Target>,
         seed: u64,
-        runs: &mut Runs<'_>,
-    ) -> Result<Factors, InferError> {
-        let output = self.output_of(target)?;
-        let element = target.map(|target| target.element);
-        let rows = self.background.with_row(&self.signature, row)?;
-        let by_trees = self.trees.as_ref().filter(|trees| trees.output == output);
-        let (element, scale, shared) = match by_trees {
+        runner: &mut ModelRunner<'_>,
+    ) -> Result<Attribution, InferError> {
+        let (signature, output) = (&self.signature, self.choice.output);
+        let rows = self.background.with_row(signature, row)?;
+        let known_size =
+            || self.batch_size.as_ref().map(|size| size.lock().unwrap_or_else(PoisonError::into_inner));
+        let batch_size = known_size().map(|size| *size);
+        let mut mixtures = Mixtures { signature, row, rows: &rows, output, runner, batch_size };
+        let (target, scale, shared) = match &self.trees {
             Some(trees) => {
                 let own = trees.numbers(&rows, |_| self.background.rows);
-                let element = self.element_of(output, element, &trees.answer(&own))?;
-                (element, trees.scale(), trees.share_out(&own, element, &self.columns))
+                let values = trees.answer(&own);
+                if values.len() > 1 && self.classes.get().is_none() {
+                    let _ = self.classes.set(mixtures.predict_row()?.classes);
+                }
+                let target = self.target(&values, &[])?;
+                let shared = trees.share_out(&own, target.element, &self.columns);
+                (target, trees.scale(), shared)
             }
             None => {
-                let pairs = mixtures::pairs(&self.background)
+                let pairs = mixtures::pairs(&self.columns, &self.background)
                     .map_err(|error| InferError::InvalidArgument(error.to_string()))?;
-                let mut mixtures = Mixtures { signature: &self.signature, row, rows: &rows, output, runs };
-                let element = self.element_of(output, element, &mixtures.answer_to_row()?)?;
-                (element, Scale::Answer, mixtures.share_out(element, &self.columns, Draws { pairs, seed })?)
+                let alone = mixtures.predict_row()?;
+                let target = self.target(&alone.values, &alone.classes)?;
+                let shared =
+                    mixtures.share_out(&alone, target.element, &self.columns, Draws { pairs, seed })?;
+                if let Some((mut known, found)) = known_size().zip(mixtures.batch_size) {
+                    *known = found;
+                }
+                (target, Scale::Answer, shared)
             }
         };
-        let output = self.signature.outputs[output].name.clone();
         if !shared.values.iter().chain([&shared.base]).all(|value| value.is_finite()) {
             return Err(InferError::InvalidArgument(format!(
-                "output '{output}' has no factors here, because it is not a finite number for all rows that the explanation needs"
+                "output '{}' has no factors here, because it is not a finite number for all rows that the explanation needs",
+                target.output
             )));
         }
         let factor = |(name, value): (&String, f64)| Factor { input: name.clone(), value };
-        Ok(Factors {
-            target: Target { output, element },
+        Ok(Attribution {
+            target,
             scale,
             base: shared.base,
             values: self.columns.names.iter().zip(shared.values).map(factor).collect(),
@@ -218,56 +328,19 @@ impl Explainer {
         })
     }
 
-    fn output_of(&self, target: Option<&Target>) -> Result<usize, InferError> {
-        let outputs = &self.signature.outputs;
-        let found = match target {
-            None => usual_output(&self.signature),
-            Some(target) => {
-                outputs.iter().position(|spec| spec.name == target.output && is_float(spec.data_type))
-            }
-        };
-        found.ok_or_else(|| {
-            let explained = outputs.iter().filter(|spec| is_float(spec.data_type));
-            let names: Vec<&str> = explained.map(|spec| spec.name.as_str()).collect();
-            let wanted = target.map_or("", |target| target.output.as_str());
-            InferError::InvalidArgument(format!(
-                "output '{wanted}' has no factors; those with floating-point numbers are: {}",
-                names.join(", ")
-            ))
-        })
-    }
-
-    fn element_of(&self, output: usize, wanted: Option<usize>, answer: &[f64]) -> Result<usize, InferError> {
-        let element = wanted.unwrap_or_else(|| usual_element(answer));
-        if element < answer.len() {
-            return Ok(element);
-        }
-        Err(InferError::InvalidArgument(format!(
-            "output '{}' has {} numbers in each row, so number {element}, counted from 0, has no factors",
-            self.signature.outputs[output].name,
-            answer.len()
-        )))
-    }
-}
-
-/// The first output that can be explained: with floating-point numbers, and at most one axis in each row.
-fn usual_output(signature: &Signature) -> Option<usize> {
-    signature.outputs.iter().position(|spec| is_float(spec.data_type) && spec.shape.len() <= 2)
-}
-
-/// The number that people usually ask about: the only one, that of the second of two classes, or else the
-/// largest.
-fn usual_element(answer: &[f64]) -> usize {
-    match answer {
-        [_] => 0,
-        [_, _] => 1,
-        _ => {
-            let largest = answer.iter().enumerate().max_by(|(_, one), (_, other)| one.total_cmp(other));
-            largest.map_or(0, |(element, _)| element)
+    /// Chooses among the `values` of one row. `classes` are those of the response, if there is one.
+    fn target(&self, values: &[f64], classes: &[String]) -> Result<Target, InferError> {
+        let output = self.signature.outputs[self.choice.output].name.clone();
+        let mut lists = [classes].into_iter().chain(self.classes.get().map(Vec::as_slice));
+        let classes = lists.find(|classes| classes.len() == values.len()).unwrap_or_default();
+        match target::choose_column(values, classes, self.choice.column, self.class.as_deref()) {
+            Ok(element) => Ok(Target { output, element, class: classes.get(element).cloned() }),
+            Err(problem) => Err(InferError::InvalidArgument(format!("output '{output}' {problem}"))),
         }
     }
 }
 
-fn is_float(data_type: DataType) -> bool {
+/// Whether the type holds floating-point numbers.
+pub fn is_float(data_type: DataType) -> bool {
     matches!(data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64)
 }

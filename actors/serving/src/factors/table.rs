@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
-use super::NoFactors;
+use super::ExplainerError;
 use crate::InferError;
 use crate::engine::local_model::TableInput;
 use crate::engine::tensor::bytes_elements::{self, LENGTH_BYTES};
@@ -28,10 +28,10 @@ impl Background {
 
     /// Takes inputs of the model, each with a row on its first axis for every row of the sample. A missing
     /// number is NaN. Inputs that the sample lacks have no factors, as have inputs with a default.
-    pub fn new(signature: &Signature, inputs: Vec<TableInput>) -> Result<Self, NoFactors> {
+    pub fn new(signature: &Signature, inputs: Vec<TableInput>) -> Result<Self, ExplainerError> {
         let mut table = Table { rows: 0, inputs: vec![None; signature.inputs.len()] };
         for TableInput { name, shape, raw } in inputs {
-            let refuse = |reason: &str| NoFactors::Background(format!("input '{name}' {reason}"));
+            let refuse = |reason: &str| ExplainerError::Background(format!("input '{name}' {reason}"));
             let Some(place) = signature.inputs.iter().position(|spec| spec.name == name) else {
                 return Err(refuse("is not one of the model's"));
             };
@@ -40,7 +40,7 @@ impl Background {
                 continue;
             }
             if spec.shape.len() > 2 || shape.len() > 2 {
-                return Err(NoFactors::Images(spec.name.clone()));
+                return Err(ExplainerError::Images(spec.name.clone()));
             }
             if !message_tensors::fits(spec.data_type, &shape, &raw) {
                 return Err(refuse("has contents that do not fit its type and shape"));
@@ -65,13 +65,13 @@ impl Background {
             }
             let cells = Cells::new(spec.data_type, width, raw);
             if spec.data_type == DataType::Bytes && cells.longest() > CATEGORY_BYTES_MAX {
-                return Err(NoFactors::Texts);
+                return Err(ExplainerError::Texts);
             }
             table.rows = rows;
             table.inputs[place] = Some(cells);
         }
         match table.columns() {
-            0 => Err(NoFactors::Background("it has none of the model's inputs".to_owned())),
+            0 => Err(ExplainerError::Background("it has none of the model's inputs".to_owned())),
             _ => Ok(Self(table)),
         }
     }
@@ -88,6 +88,7 @@ pub(super) struct Table {
 /// The elements of one input.
 #[derive(Debug, Clone)]
 pub(super) struct Cells {
+    /// FP64 instead of the type of the input if integers or booleans have missing values.
     pub data_type: DataType,
     /// Number of elements in a row.
     pub width: usize,
@@ -118,8 +119,18 @@ impl Cells {
     /// NaN for types that are no numbers.
     fn number(&self, row: usize, element: usize) -> f64 {
         let element = self.get(row, element);
-        let whole = || integer(self.data_type, element).map(|number| number as f64);
+        let whole = || match self.data_type {
+            DataType::Bool => Some(f64::from(element != [0])),
+            _ => integer(self.data_type, element).map(|number| number as f64),
+        };
         float(self.data_type, element).or_else(whole).unwrap_or(f64::NAN)
+    }
+
+    /// The elements of all rows as FP64.
+    fn as_floats(&self) -> Vec<u8> {
+        let rows = self.raw.len() / (self.size * self.width).max(1);
+        let elements = (0..rows).flat_map(|row| (0..self.width).map(move |element| (row, element)));
+        elements.flat_map(|(row, element)| self.number(row, element).to_le_bytes()).collect()
     }
 
     fn longest(&self) -> usize {
@@ -147,8 +158,13 @@ impl Table {
                 inputs.push(None);
                 continue;
             };
-            let raw = match &input.data {
-                InputData::Raw(raw) if input.elements == cells.width => raw,
+            let own = match &input.data {
+                InputData::Raw(raw) if input.elements == cells.width => {
+                    Cells::new(spec.data_type, cells.width, raw.clone())
+                }
+                InputData::Floats(raw) if input.elements == cells.width => {
+                    Cells::new(DataType::Fp64, cells.width, raw.clone())
+                }
                 _ => {
                     return Err(InferError::InvalidArgument(format!(
                         "input '{}' has {} elements, but a row of the background has {}; factors are for one row at a time",
@@ -156,8 +172,11 @@ impl Table {
                     )));
                 }
             };
-            let joined = Bytes::from([&*cells.raw, &**raw].concat());
-            inputs.push(Some(Cells::new(cells.data_type, cells.width, joined)));
+            let (data_type, joined) = match own.data_type == cells.data_type {
+                true => (cells.data_type, [&*cells.raw, &*own.raw].concat()),
+                false => (DataType::Fp64, [cells.as_floats(), own.as_floats()].concat()),
+            };
+            inputs.push(Some(Cells::new(data_type, cells.width, joined.into())));
         }
         Ok(Self { rows: self.rows + 1, inputs })
     }
@@ -184,6 +203,13 @@ impl Table {
         self.elements().enumerate().map(number).collect()
     }
 
+    /// Returns one element with its type. A string comes without its length.
+    pub(super) fn element(&self, row: usize, column: usize) -> Option<(DataType, &[u8])> {
+        let (cells, element) = self.elements().nth(column)?;
+        let length_bytes = if cells.data_type == DataType::Bytes { LENGTH_BYTES } else { 0 };
+        Some((cells.data_type, &cells.get(row, element)[length_bytes..]))
+    }
+
     /// Puts a request together whose columns come from the rows that `pick` returns for each row of the request
     /// and each column. All else is as in the only row of `like`.
     pub(super) fn request(
@@ -207,8 +233,10 @@ impl Table {
                 }
             }
             first_column += cells.width;
-            inputs.push(stacked(given, rows.len(), raw.freeze()));
+            let data = if cells.data_type == spec.data_type { InputData::Raw } else { InputData::Floats };
+            inputs.push(stacked(given, rows.len(), data(raw.freeze())));
         }
+        inputs.extend(like.inputs.iter().skip(signature.inputs.len()).map(copy_of_raw));
         let (rows, concatenable) = (rows.len(), like.concatenable);
         CheckedRequest { id: String::new(), inputs, rows, concatenable, raw: true, wanted: None }
     }
@@ -238,21 +266,25 @@ impl Table {
 /// Gives all rows of a request the same value of an input that has no columns.
 fn for_all_rows(spec: &TensorSpec, given: &CheckedInput, rows: usize) -> CheckedInput {
     match &given.data {
-        // A value that replaces a default applies to the whole run.
-        InputData::Raw(raw) if spec.optional => {
-            let data = InputData::Raw(raw.clone());
-            CheckedInput { shape: given.shape.clone(), elements: given.elements, data }
-        }
-        InputData::Raw(raw) => stacked(given, rows, Bytes::from(raw.repeat(rows))),
+        // A value that replaces a default applies to the whole run, unless it is a column.
+        InputData::Raw(_) if spec.optional && spec.shape.first() != Some(&-1) => copy_of_raw(given),
+        InputData::Raw(raw) => stacked(given, rows, InputData::Raw(raw.repeat(rows).into())),
+        InputData::Floats(raw) => stacked(given, rows, InputData::Floats(raw.repeat(rows).into())),
         InputData::Typed(_) | InputData::Absent => CheckedInput::absent(),
     }
 }
 
+/// Copies an input that applies to a whole run, such as the model's parameters, which follow its inputs.
+pub(super) fn copy_of_raw(given: &CheckedInput) -> CheckedInput {
+    let InputData::Raw(raw) = &given.data else { return CheckedInput::absent() };
+    CheckedInput { shape: given.shape.clone(), elements: given.elements, data: InputData::Raw(raw.clone()) }
+}
+
 /// Gives a request with one row this many. A single row may have no axis for them.
-fn stacked(given: &CheckedInput, rows: usize, raw: Bytes) -> CheckedInput {
+fn stacked(given: &CheckedInput, rows: usize, data: InputData) -> CheckedInput {
     let mut shape = given.shape.clone();
     if let Some(first) = shape.first_mut().filter(|_| rows > 1) {
         *first = rows as i64;
     }
-    CheckedInput { shape, elements: given.elements * rows, data: InputData::Raw(raw) }
+    CheckedInput { shape, elements: given.elements * rows, data }
 }

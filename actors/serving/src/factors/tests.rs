@@ -41,19 +41,19 @@ fn matrix(input: &str, rows: &[Row]) -> Vec<TableInput> {
     vec![TableInput { name: input.to_owned(), shape, raw: fp32_bytes(&values).into() }]
 }
 
-fn open(name: &str, background: Vec<TableInput>, groups: &Groups) -> (LocalModel, Explainer) {
+fn open(name: &str, background: Vec<TableInput>, options: &FactorOptions) -> (LocalModel, Explainer) {
     let path = model_file(name);
     let model = LocalModel::open(&runtime(), &path, Device::Cpu, 1).unwrap();
     let background = Background::new(model.signature(), background).unwrap();
-    let explainer = Explainer::open(&runtime(), &path, model.signature(), background, groups).unwrap();
+    let explainer = Explainer::open(&runtime(), &path, model.signature(), background, options).unwrap();
     (model, explainer)
 }
 
 /// The model of a case with its explainer, which uses the trees only where the case does.
-fn open_case(case: &Case, groups: &Groups) -> (LocalModel, Explainer, String) {
+fn open_case(case: &Case, options: &FactorOptions) -> (LocalModel, Explainer, String) {
     let name = format!("factors/{}", case.model.trim_end_matches(".onnx"));
     let input = if case.model == "lgbm.onnx" { "x" } else { "X" };
-    let (model, mut explainer) = open(&name, matrix(input, &case.background), groups);
+    let (model, mut explainer) = open(&name, matrix(input, &case.background), options);
     assert_eq!(explainer.trees.is_some(), case.model != "mlp.onnx", "{}", case.name);
     if case.name.ends_with("any-model") {
         explainer.trees = None;
@@ -61,7 +61,7 @@ fn open_case(case: &Case, groups: &Groups) -> (LocalModel, Explainer, String) {
     (model, explainer, input.to_owned())
 }
 
-fn values(factors: &Factors) -> Vec<f64> {
+fn values(factors: &Attribution) -> Vec<f64> {
     factors.values.iter().map(|factor| factor.value).collect()
 }
 
@@ -77,8 +77,8 @@ fn factors_are_those_of_shap() {
     let cases = oracle();
     assert_eq!(cases.len(), 5);
     for case in &cases {
-        let (model, explainer, input) = open_case(case, &Groups::new());
-        let explained = model.explain(&explainer, matrix(&input, &case.rows), None, 1).unwrap();
+        let (model, explainer, input) = open_case(case, &FactorOptions::default());
+        let explained = model.explain(&explainer, matrix(&input, &case.rows), 1).unwrap();
         assert_eq!(explained.len(), case.rows.len(), "{}", case.name);
         for ((factors, expected), output) in explained.iter().zip(&case.factors).zip(&case.output) {
             assert_close(&values(factors), expected, 1e-6, &case.name);
@@ -86,7 +86,8 @@ fn factors_are_those_of_shap() {
             let whole = factors.base + values(factors).iter().sum::<f64>();
             assert_close(&[whole], &[*output], 1e-5, &case.name);
             assert_eq!(factors.error, None, "{}", case.name);
-            assert_eq!(factors.target, Target { output: "probabilities".to_owned(), element: 1 });
+            let class = (case.model != "mlp.onnx").then(|| "1".to_owned());
+            assert_eq!(factors.target, Target { output: "probabilities".to_owned(), element: 1, class });
             assert_eq!(factors.values[5].input, format!("{input}[6]"));
             let is_log_odds = ["gb-trees", "lgbm-missing-trees"].contains(&case.name.as_str());
             assert_eq!(factors.scale, if is_log_odds { Scale::LogOdds } else { Scale::Answer });
@@ -95,18 +96,37 @@ fn factors_are_those_of_shap() {
 }
 
 #[test]
-fn a_group_has_the_sum_of_its_inputs() {
-    let member = |element: usize| format!("X[{element}]");
-    let groups = Groups::from([("debts".to_owned(), vec![member(2), member(4)])]);
-    for case in oracle().iter().filter(|case| case.model == "gb.onnx") {
-        let (model, explainer, input) = open_case(case, &groups);
-        let factors = model.explain(&explainer, matrix(&input, &case.rows[..1]), None, 1).unwrap().remove(0);
-        let names: Vec<&str> = factors.values.iter().map(|factor| factor.input.as_str()).collect();
-        assert_eq!(names, ["X[1]", "debts", "X[3]", "X[5]", "X[6]"]);
-        let apart = &case.factors[0];
-        let expected = [apart[0], apart[1] + apart[3], apart[2], apart[4], apart[5]];
-        assert_close(&values(&factors), &expected, 1e-6, &case.name);
-    }
+fn a_group_is_one_player_in_trees_and_in_mixtures() {
+    let members = ["X[1]", "X[2]", "X[4]"].map(str::to_owned).to_vec();
+    let options =
+        FactorOptions { groups: Groups::from([("debts".to_owned(), members)]), ..Default::default() };
+    // The trees of a forest add up to its probability, so both methods explain the same number.
+    let case = oracle().into_iter().find(|case| case.model == "rf.onnx").unwrap();
+    let (model, by_trees) = open("factors/rf", matrix("X", &case.background), &options);
+    assert!(by_trees.trees.is_some());
+    let explain = |explainer: &Explainer| model.explain(explainer, matrix("X", &case.rows[..1]), 1).unwrap();
+    let exact = explain(&by_trees).remove(0);
+    let names: Vec<&str> = exact.values.iter().map(|factor| factor.input.as_str()).collect();
+    assert_eq!(names, ["debts", "X[3]", "X[5]", "X[6]"]);
+    assert_close(&[exact.base + values(&exact).iter().sum::<f64>()], &case.output[..1], 1e-5, "the sum");
+    let by_mixtures = explain(&Explainer { trees: None, ..by_trees }).remove(0);
+    assert_close(&values(&exact), &values(&by_mixtures), 1e-6, "both methods");
+    let apart = &case.factors[0];
+    assert!(
+        (values(&exact)[0] - apart[0] - apart[1] - apart[3]).abs() > 1e-5,
+        "it is not the sum of its members"
+    );
+}
+
+#[test]
+fn the_first_of_two_classes_has_the_opposite_log_odds() {
+    let case = oracle().into_iter().find(|case| case.name == "gb-trees").unwrap();
+    let options = FactorOptions { class: Some("0".to_owned()), ..FactorOptions::default() };
+    let (model, explainer, input) = open_case(&case, &options);
+    let factors = model.explain(&explainer, matrix(&input, &case.rows[..1]), 1).unwrap().remove(0);
+    let opposite: Vec<f64> = case.factors[0].iter().map(|value| -value).collect();
+    assert_close(&values(&factors), &opposite, 1e-6, &case.name);
+    assert_eq!((factors.scale, factors.target.class.as_deref()), (Scale::LogOdds, Some("0")));
 }
 
 /// Columns of `trees_by_name`.
@@ -122,18 +142,17 @@ fn visitors(ages: &[f32], visits: &[i64]) -> Vec<TableInput> {
 
 #[test]
 fn trees_of_the_new_operator_give_each_output_the_factors_that_its_answers_give() {
-    let background = visitors(&[30.0, 50.0, 10.0, f32::NAN], &[3, 7, 1, 0]);
-    let (model, by_trees) = open("trees_by_name", background, &Groups::new());
-    assert!(by_trees.trees.is_some());
-    let target = |element| Target { output: "scores".to_owned(), element };
-    let explain = |explainer: &Explainer, element| {
-        let rows = visitors(&[f32::NAN, 41.0, 20.0], &[5, 4, 2]);
-        model.explain(explainer, rows, Some(&target(element)), 1).unwrap()
+    let explain = |column: usize, by_trees: bool| {
+        let background = visitors(&[30.0, 50.0, 10.0, f32::NAN], &[3, 7, 1, 0]);
+        let options = FactorOptions { output: Some(format!("scores[{column}]")), ..FactorOptions::default() };
+        let (model, mut explainer) = open("trees_by_name", background, &options);
+        assert!(explainer.trees.is_some());
+        explainer.trees.take_if(|_| !by_trees);
+        model.explain(&explainer, visitors(&[f32::NAN, 41.0, 20.0], &[5, 4, 2]), 1)
     };
-    let exact = [explain(&by_trees, 0), explain(&by_trees, 1)];
-    let by_answers = Explainer { trees: None, ..by_trees };
-    for (element, exact) in exact.iter().enumerate() {
-        for (exact, found) in exact.iter().zip(explain(&by_answers, element)) {
+    let exact = [explain(1, true).unwrap(), explain(2, true).unwrap()];
+    for (column, exact) in (1..).zip(&exact) {
+        for (exact, found) in exact.iter().zip(explain(column, false).unwrap()) {
             assert_close(&values(exact), &values(&found), 1e-5, "trees_by_name");
             assert_close(&[exact.base], &[found.base], 1e-5, "trees_by_name");
         }
@@ -141,22 +160,19 @@ fn trees_of_the_new_operator_give_each_output_the_factors_that_its_answers_give(
     // 41 years and 4 visits answer 4 and 96. The mean answer is 9.75 and 74.
     assert_close(&[exact[0][1].base, exact[1][1].base], &[9.75, 74.0], 1e-9, "trees_by_name");
     assert_eq!(exact[0][1].values[0].input, "age");
-    let refused = model.explain(&by_answers, visitors(&[1.0], &[1]), Some(&target(2)), 1).unwrap_err();
-    assert_eq!(
-        refused.to_string(),
-        "output 'scores' has 2 numbers in each row, so number 2, counted from 0, has no factors"
-    );
+    let refused = explain(3, false).unwrap_err();
+    assert_eq!(refused.to_string(), "output 'scores' has 2 columns, so there is no column 3");
 }
 
 #[test]
 fn the_same_question_about_many_inputs_has_the_same_answer() {
     let row = |first: f32| -> Row { (0_u8..64).map(|column| Some(first + f32::from(column))).collect() };
-    let (model, explainer) = open("matmul", matrix("x", &[row(0.0), row(3.0)]), &Groups::new());
-    let ask = |seed| model.explain(&explainer, matrix("x", &[row(9.0)]), None, seed).unwrap().remove(0);
+    let (model, explainer) = open("matmul", matrix("x", &[row(0.0), row(3.0)]), &FactorOptions::default());
+    let ask = |seed| model.explain(&explainer, matrix("x", &[row(9.0)]), seed).unwrap().remove(0);
     let factors = ask(7);
     assert_eq!(factors, ask(7));
     // Each input is 7.5 above the background, and counts an eighth of that in the last output.
-    assert_eq!(factors.target, Target { output: "y".to_owned(), element: 7 });
+    assert_eq!(factors.target, Target { output: "y".to_owned(), element: 7, class: None });
     let error = factors.error.unwrap();
     assert!(error < 1e-2, "{error}");
     assert_close(&values(&factors), &[0.9375; 64], error.max(1e-3), "matmul");

@@ -1,111 +1,208 @@
-//! `starling run --factors`: beside each answer, the inputs that moved it most.
+//! `starling run --factors`: adds to each prediction the inputs that moved it most.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use clap::Args;
+use indicatif::HumanCount;
 use prost::Message;
-use starling_proto::admin::{FactorBackgroundRequest, FactorBackgroundResponse};
+use starling_proto::admin::{FactorBackgroundRequest, RowFactors};
 use starling_proto::inference::ModelInferRequest;
-use starling_rows::few_rows;
-use starling_rows::model::{Element, Model, RunFailure, Tensor, TensorSpec};
-use starling_serving::factors::{Background, Explainer, Groups};
+use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
+use starling_rows::single_request;
+use starling_serving::explaining::table_inputs;
+use starling_serving::factors::{Background, Explainer, FactorOptions, FactorSign};
 
 use super::super::connection::admin;
-use super::super::{CliError, table_request};
-use super::scored_by::ScoredBy;
+use super::super::enum_arg::enum_parser;
+use super::super::{CliError, output};
+use super::scored_by::{ScoredBy, table_input};
 
-/// The rows that answers are compared with.
-pub struct Compared {
+#[derive(Debug, Args)]
+pub struct FactorArgs {
+    /// Add the N largest feature attributions (SHAP values) to each prediction: factor_1, factor_1_value, …
+    #[arg(id = "factors", long = "factors", value_name = "N", conflicts_with = "on_cluster", value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub top: Option<u16>,
+    /// Background data for --factors [default: the rows that the cluster stores for the version]
+    #[arg(long, value_name = "FILE", requires = "factors")]
+    background: Option<PathBuf>,
+    /// The output to explain, or a column of it such as 'quantiles[2]' [default: the probability output]
+    #[arg(long, value_name = "OUTPUT", requires = "factors")]
+    factors_output: Option<String>,
+    /// The class to explain [default: the second of two classes, or else the most likely one]
+    #[arg(long, value_name = "CLASS", requires = "factors", allow_negative_numbers = true)]
+    factors_class: Option<String>,
+    /// List only factors that raised, or only those that lowered, the explained number [default: both]
+    #[arg(long, value_name = "SIGN", requires = "factors", value_parser = enum_parser::<FactorSign>(["both", "positive", "negative"]))]
+    factors_direction: Option<FactorSign>,
+}
+
+/// The settings and the background data with which rows are explained.
+pub struct FactorPlan {
     /// Most inputs that are named.
     top: usize,
-    /// Label of the cluster's version; `None` for a model file.
+    /// Label of the version whose background this is; `None` for a file.
     pub version: Option<String>,
-    groups: Groups,
-    rows: Rows,
+    options: FactorOptions,
+    background: BackgroundRows,
 }
 
-enum Rows {
+enum BackgroundRows {
     File(PathBuf),
-    OfVersion(ModelInferRequest),
+    Stored(ModelInferRequest),
 }
 
-impl Compared {
-    /// Takes the rows of `background`, or else those that the cluster has for the version.
-    pub async fn find(
+impl FactorPlan {
+    /// Takes the rows of `--background`, or else the rows and settings that the cluster has for the `deployed`
+    /// model and version. Flags overrule those settings. `None` without `--factors`.
+    pub async fn of(
+        args: &FactorArgs,
         server: &str,
-        (model, version): (&str, &str),
-        is_file: bool,
-        top: usize,
-        background: Option<PathBuf>,
-    ) -> Result<Self, CliError> {
-        if let Some(file) = background {
-            return Ok(Self { top, version: None, groups: Groups::new(), rows: Rows::File(file) });
+        deployed: Option<(&str, &str)>,
+    ) -> Result<Option<Self>, CliError> {
+        let Some(top) = args.top.map(usize::from) else { return Ok(None) };
+        let mut plan = match (&args.background, deployed) {
+            (Some(file), _) => {
+                let background = BackgroundRows::File(file.clone());
+                Self { top, version: None, options: FactorOptions::default(), background }
+            }
+            (None, Some((model, version))) => Self::stored(server, model, version, top).await?,
+            (None, None) => {
+                let missing =
+                    "--factors compares answers with other rows: name a file with some by --background";
+                return Err(CliError::Local(missing.to_owned()));
+            }
+        };
+        let options = &mut plan.options;
+        // A declared class belongs to the declared output.
+        if args.factors_output.is_some() {
+            (options.output, options.class) = (args.factors_output.clone(), None);
         }
-        if is_file {
-            let missing = "--factors compares answers with other rows: name a file with some by --background";
-            return Err(CliError::Local(missing.to_owned()));
-        }
+        options.class = args.factors_class.clone().or_else(|| options.class.take());
+        options.direction = args.factors_direction.unwrap_or(options.direction);
+        Ok(Some(plan))
+    }
+
+    async fn stored(server: &str, model: &str, version: &str, top: usize) -> Result<Self, CliError> {
         let request = FactorBackgroundRequest { model: model.to_owned(), version: version.to_owned() };
-        let answer = admin(server).await?.factor_background(request).await?.into_inner();
-        let FactorBackgroundResponse { version, top: declared, groups, inputs, .. } = answer;
-        let rows = ModelInferRequest::decode(inputs);
+        let stored = admin(server).await?.factor_background(request).await?.into_inner();
+        let rows = ModelInferRequest::decode(stored.inputs);
         let rows = rows.map_err(|error| CliError::Lost(format!("the background cannot be read: {error}")))?;
         Ok(Self {
-            top: top.min(declared as usize),
-            version: Some(version),
-            groups: groups.into_iter().map(|group| (group.name, group.inputs)).collect(),
-            rows: Rows::OfVersion(rows),
+            top: top.min(stored.top as usize),
+            version: Some(stored.version),
+            options: FactorOptions {
+                output: stored.output,
+                class: stored.class,
+                direction: FactorSign::named(&stored.direction).unwrap_or_default(),
+                groups: stored.groups.into_iter().map(|group| (group.name, group.inputs)).collect(),
+            },
+            background: BackgroundRows::Stored(rows),
         })
     }
 }
 
-/// A model whose answers are explained.
-pub struct Explained {
+/// A model whose predictions are explained.
+pub struct ExplainedModel {
     model: Arc<ScoredBy>,
     explainer: Explainer,
     top: usize,
-    outputs: Vec<TensorSpec>,
+    outputs: Vec<ColumnSpec>,
+    /// Number of rows without an explanation, and the reason for the first of them.
+    failures: (AtomicU64, OnceLock<String>),
 }
 
-impl Explained {
-    pub async fn new(model: Arc<ScoredBy>, compared: Compared) -> Result<Self, CliError> {
-        let Compared { top, groups, rows, .. } = compared;
-        let rows = match rows {
-            Rows::OfVersion(rows) => rows,
-            Rows::File(file) => {
+impl ExplainedModel {
+    pub async fn new(model: Arc<ScoredBy>, plan: FactorPlan) -> Result<Self, CliError> {
+        let FactorPlan { top, options, background, .. } = plan;
+        let (rows, floats) = match background {
+            BackgroundRows::Stored(rows) => (table_inputs(&rows), Vec::new()),
+            BackgroundRows::File(file) => {
                 // A model that takes one row at a time has a background of several all the same.
-                let any_rows = |input: &TensorSpec| match input.shape[..] {
-                    [1, ref inner @ ..] => TensorSpec { shape: [&[-1], inner].concat(), ..input.clone() },
+                let any_rows = |input: &ColumnSpec| match input.shape[..] {
+                    [1, ref inner @ ..] => ColumnSpec { shape: [&[-1], inner].concat(), ..input.clone() },
                     _ => input.clone(),
                 };
-                let inputs: Vec<TensorSpec> = model.inputs().iter().map(any_rows).collect();
-                let rows = few_rows::tensors(&file, &inputs, Background::ROWS_MAX).await;
-                table_request::request(rows.map_err(|error| {
+                let inputs: Vec<ColumnSpec> = model.inputs().iter().map(any_rows).collect();
+                let rows = single_request::tensors(&file, &inputs, Background::ROWS_MAX).await;
+                let rows = rows.map_err(|error| {
                     let most = Background::ROWS_MAX;
                     CliError::Local(format!(
                         "--background takes up to {most} rows, and cannot take these: {error}"
                     ))
-                })?)
+                })?;
+                let floats = rows.iter().filter(|input| input.element == Element::Fp64);
+                let floats: Vec<String> = floats.map(|input| input.name.clone()).collect();
+                (rows.into_iter().map(table_input).collect(), floats)
             }
         };
-        let explainer = tokio::task::block_in_place(|| model.explainer(&rows, &groups))?;
-        let mut outputs = model.outputs().to_vec();
-        for place in 1..=top {
-            let column =
-                |name: String, element| TensorSpec { name, element, shape: vec![-1], optional: false };
-            outputs.push(column(format!("factor_{place}"), Element::Bytes));
-            outputs.push(column(format!("factor_{place}_value"), Element::Fp64));
+        let explainer = tokio::task::block_in_place(|| model.explainer(rows, &floats, &options))?;
+        let spec = |Tensor { name, element, .. }| ColumnSpec {
+            name,
+            element,
+            shape: vec![-1],
+            optional: false,
+            takes_gaps: false,
+        };
+        let added = columns(Ok(&RowFactors::default()), top).into_iter().map(spec);
+        let outputs = model.outputs().iter().cloned().chain(added).collect();
+        Ok(Self { model, explainer, top, outputs, failures: Default::default() })
+    }
+
+    pub fn warn_of_failures(&self) {
+        if let (count, Some(first)) = (&self.failures.0, self.failures.1.get()) {
+            output::remark(&format!(
+                "warning: predictions without an explanation: {}. The column factors_missing has the reasons. The first: {first}",
+                HumanCount(count.load(Ordering::Relaxed))
+            ));
         }
-        Ok(Self { model, explainer, top, outputs })
     }
 }
 
-impl Model for Explained {
-    fn inputs(&self) -> &[TensorSpec] {
+/// Returns the columns for the explanation of one row, or for the reason why it has none.
+fn columns(explained: Result<&RowFactors, &str>, top: usize) -> Vec<Tensor> {
+    let column = |name: &str, element, raw: Vec<u8>| Tensor {
+        name: name.to_owned(),
+        element,
+        shape: vec![1],
+        raw: raw.into(),
+        classes: None,
+    };
+    let text = |name: &str, text: &str| {
+        column(name, Element::Bytes, [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat())
+    };
+    let number = |name: &str, number: f64| {
+        column(name, Element::Fp64, if explained.is_ok() { number } else { f64::NAN }.to_le_bytes().to_vec())
+    };
+    let none = RowFactors::default();
+    let row = explained.unwrap_or(&none);
+    let mut columns = Vec::new();
+    for place in 1..=top {
+        // Where no further input has moved the prediction, the name is empty.
+        let factor = row.factors.get(place - 1).cloned().unwrap_or_default();
+        columns.push(text(&format!("factor_{place}"), &factor.input));
+        columns.push(number(&format!("factor_{place}_value"), factor.value));
+    }
+    columns.extend([
+        text("factors_output", &row.output),
+        text("factors_class", row.class.as_deref().unwrap_or_default()),
+        text("factors_direction", &row.direction),
+        text("factors_scale", &row.scale),
+        number("factors_base", row.base),
+        number("factors_others", row.others),
+        number("factors_error", row.error.unwrap_or_default()),
+        text("factors_missing", explained.err().unwrap_or_default()),
+    ]);
+    columns
+}
+
+impl RowModel for ExplainedModel {
+    fn inputs(&self) -> &[ColumnSpec] {
         self.model.inputs()
     }
 
-    fn outputs(&self) -> &[TensorSpec] {
+    fn outputs(&self) -> &[ColumnSpec] {
         &self.outputs
     }
 
@@ -118,20 +215,24 @@ impl Model for Explained {
         self.model.run_bytes()
     }
 
+    fn keeps_lists(&self) -> bool {
+        self.model.keeps_lists()
+    }
+
+    /// A row keeps its prediction if its explanation fails.
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        let mut answers = self.model.run(inputs.clone())?;
-        let rows = self.model.explain(&self.explainer, inputs, self.top)?.rows;
-        let factors = rows.into_iter().next().map(|row| row.factors).unwrap_or_default();
-        let mut factors = factors.into_iter();
-        for columns in self.outputs[answers.len()..].chunks(2) {
-            // Where no further input has moved the answer, the name is empty.
-            let factor = factors.next().unwrap_or_default();
-            let name = [&(factor.input.len() as u32).to_le_bytes()[..], factor.input.as_bytes()].concat();
-            for (column, raw) in columns.iter().zip([name, factor.value.to_le_bytes().to_vec()]) {
-                let TensorSpec { name, element, .. } = column.clone();
-                answers.push(Tensor { name, element, shape: vec![1], raw: raw.into(), classes: None });
+        let mut outputs = self.model.run(inputs.clone())?;
+        match self.model.explain(&self.explainer, inputs, self.top) {
+            Ok(explained) => {
+                outputs.extend(columns(Ok(&explained.rows.into_iter().next().unwrap_or_default()), self.top));
+            }
+            Err(failure) => {
+                let reason = failure.to_string();
+                outputs.extend(columns(Err(&reason), self.top));
+                self.failures.0.fetch_add(1, Ordering::Relaxed);
+                let _ = self.failures.1.set(reason);
             }
         }
-        Ok(answers)
+        Ok(outputs)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use starling_control::factors::order::{Question, explain};
+use starling_control::factors::worker_protocol::{ExplainInput, explain};
 use starling_control::record::{RecordedRows, VersionBackground, recorded_inputs};
 use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version, VersionRef};
@@ -20,13 +20,14 @@ use starling_serving::PythonSettings;
 use starling_serving::engine::bundle;
 use starling_serving::engine::devices::Device;
 use starling_serving::explaining::seed_of;
+use starling_serving::factors::FactorOptions;
 use tonic::Status;
 
 use super::query::status;
 use super::{Caller, invalid};
 use crate::servers::Node;
 use crate::servers::errors::artefact_status;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 /// Rows of which the mean is taken, drawn by chance from the newest.
 const SAMPLE_ROWS: usize = 100;
@@ -89,7 +90,9 @@ pub(super) async fn of_model(
     };
     let mut compared = Vec::with_capacity(versions.len());
     for version in versions {
-        let background = background_of(running, &state, model, &version).await?;
+        let mut background = background_of(running, &state, model, &version).await?;
+        // The importance of a feature counts its effects in both directions.
+        background.factors.direction = None;
         compared.push((version, background));
     }
     let sql = format!(
@@ -118,12 +121,16 @@ pub(super) async fn background(
     let version = version_of(&state, model, &request.version)?;
     let VersionBackground { factors, sha256, inputs } =
         background_of(running, &state, model, &version).await?;
+    let FactorOptions { output, class, direction, groups } = factors.options();
     Ok(FactorBackgroundResponse {
         version: version.label.to_string(),
         top: factors.top,
-        groups: factors.groups.into_iter().map(|(name, inputs)| Group { name, inputs }).collect(),
+        groups: groups.into_iter().map(|(name, inputs)| Group { name, inputs }).collect(),
         sha256,
         inputs: inputs.encode_to_vec().into(),
+        output,
+        class,
+        direction: direction.name().to_owned(),
     })
 }
 
@@ -144,7 +151,7 @@ fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Ver
 }
 
 async fn background_of(
-    running: &Running,
+    running: &RunningNode,
     state: &State,
     model: &Model,
     version: &Version,
@@ -198,16 +205,17 @@ async fn explained(
         .python()
         .cloned()
         .map(|python| PythonSettings { devices: vec![Device::Cpu], ..python.for_version(&version.settings) });
-    let question = Question {
+    let question = ExplainInput {
         model,
         request,
         background: inputs,
-        groups: factors.groups,
+        options: factors.options(),
         top,
         seed,
         preload_libraries: node.settings.preload_libraries.iter().map(Into::into).collect(),
         custom_op_libraries: node.settings.custom_op_libraries.iter().map(Into::into).collect(),
         python,
+        signature: version.signature.clone(),
     };
     let factors = explain(question).await.map_err(Status::failed_precondition)?;
     Ok(AnswerFactors { background: sha256, ..factors })

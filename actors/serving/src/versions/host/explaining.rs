@@ -1,7 +1,8 @@
 //! Explains answers of a loaded version behind all requests: on threads that run only while no other thread
 //! wants their core, and with runs that begin only while no request waits.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -9,12 +10,11 @@ use tokio::sync::Semaphore;
 
 use super::LoadedVersion;
 use crate::InferError;
-use crate::engine::giving_way::{behind_requests, beside_requests};
-use crate::engine::local_model::TableInput;
-use crate::engine::tensor::check::{CheckedRequest, check_rows};
-use crate::factors::{Background, Explainer, Factors, Groups, NoFactors, Runs, Target};
-use crate::message_tensors;
-use crate::request_terms::RequestTerms;
+use crate::engine::bundle::ModelKind;
+use crate::engine::tensor::check::CheckedRequest;
+use crate::engine::thread_priority::{at_low_priority, in_background};
+use crate::factors::{Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner};
+use crate::queue_policy::QueuePolicy;
 use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, ArrivalKind, COPY_CLASS};
 use crate::versions::served_version::ServedVersion;
@@ -30,36 +30,39 @@ static TURNS: Semaphore = Semaphore::const_new(EXPLAINED_AT_ONCE_MAX);
 
 impl LoadedVersion {
     /// Prepares explanations against a background. Takes as long as opening the model.
-    pub async fn explainer(&self, background: Background, groups: Groups) -> Result<Explainer, NoFactors> {
+    pub async fn explainer(
+        &self,
+        background: Background,
+        options: FactorOptions,
+    ) -> Result<Explainer, ExplainerError> {
         let version = Arc::clone(&self.version);
         let open = move || {
             let plan = &version.plan;
-            Explainer::open(&plan.runtime, &plan.file, &version.effective, background, &groups)
+            Explainer::open(&plan.runtime, &plan.file, &version.effective, background, &options)
         };
-        beside_requests(open).await.unwrap_or_else(|panic| Err(NoFactors::Model(panic.to_string())))
+        in_background(open).await.unwrap_or_else(|panic| Err(ExplainerError::Model(panic.to_string())))
     }
 
-    /// Explains the answer to each row of a request that this version can answer. Without a `target`, explains
-    /// what people usually ask about. The same request and `seed`, which is made of the decision's id, have the
-    /// same factors. Fails with `DeadlineExceeded` if requests leave no time for it until the deadline.
+    /// Explains the answer to each row of a request that this version can answer. The same request and `seed`,
+    /// which is made of the decision's id, have the same factors. Fails with `DeadlineExceeded` if it is not
+    /// finished by the deadline.
     pub async fn explain(
         &self,
         explainer: Arc<Explainer>,
         request: &ModelInferRequest,
-        target: Option<Target>,
         seed: u64,
         deadline: Instant,
-    ) -> Result<Vec<Factors>, InferError> {
-        let request = in_raw(&self.version, request)?;
+    ) -> Result<Vec<Attribution>, InferError> {
+        let request = checked(&self.version, request)?;
         let version = Arc::clone(&self.version);
         let explained = async move {
             // The thread keeps the turn, even if nobody waits for it any more.
             let turn = TURNS.acquire().await;
             let explain = move || {
                 let _turn = turn;
-                explain_here(&version, &explainer, request, target.as_ref(), seed, deadline)
+                explain_here(&version, &explainer, request, seed, deadline)
             };
-            behind_requests(explain).await
+            at_low_priority(explain).await
         };
         match tokio::time::timeout_at(deadline.into(), explained).await {
             Ok(Ok(factors)) => factors,
@@ -72,29 +75,25 @@ impl LoadedVersion {
 }
 
 fn no_time(version: &ServedVersion) -> InferError {
+    let cause = match version.in_flight() {
+        0 => "the model is too slow for the many rows that an explanation needs, or the node is busy",
+        _ => "requests go first",
+    };
     InferError::DeadlineExceeded(format!(
-        "the answer of model '{}' was not explained by the deadline, because requests go first",
+        "the answer of model '{}' was not explained by the deadline, because {cause}",
         version.model()
     ))
 }
 
-fn in_raw(version: &ServedVersion, request: &ModelInferRequest) -> Result<CheckedRequest, InferError> {
-    let input = |(name, tensor): (&str, message_tensors::Tensor<'_>)| match tensor.raw {
-        Some(raw) => Ok(TableInput { name: name.to_owned(), shape: tensor.shape.to_vec(), raw }),
-        None => Err(InferError::InvalidArgument(format!(
-            "input '{name}' for model '{}' has contents that do not fit its type and shape",
-            version.model()
-        ))),
-    };
-    let inputs = message_tensors::inputs(request).into_iter().map(input).collect::<Result<Vec<_>, _>>()?;
-    let rows = inputs.iter().filter_map(|input| input.shape.first()).max();
+fn checked(version: &ServedVersion, request: &ModelInferRequest) -> Result<CheckedRequest, InferError> {
+    let rows = request.inputs.iter().filter_map(|input| input.shape.first()).max();
     if rows.is_some_and(|rows| *rows > EXPLAINED_ROWS_MAX) {
         return Err(InferError::InvalidArgument(format!(
             "the request to model '{}' has more than {EXPLAINED_ROWS_MAX} rows, which is the most that is explained at once",
             version.model()
         )));
     }
-    check_rows(version.model(), &version.effective, inputs)
+    version.plan.input_rules.check(version.model(), &version.effective, request.clone())
 }
 
 /// Blocking. Must be called on a thread that yields to all others.
@@ -102,31 +101,55 @@ fn explain_here(
     version: &ServedVersion,
     explainer: &Explainer,
     request: CheckedRequest,
-    target: Option<&Target>,
     seed: u64,
     deadline: Instant,
-) -> Result<Vec<Factors>, InferError> {
+) -> Result<Vec<Attribution>, InferError> {
     // A version that runs on the cores runs here, with the session for copies.
     core::enter(version.plan.cores);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
         .map_err(|error| InferError::Internal(format!("no answer can be explained: {error}")))?;
-    let mut run = |rows: CheckedRequest| runtime.block_on(run_last(version, rows, deadline));
-    let mut runs = Runs { rows_max: version.batch_limits().max_rows, run: &mut run };
-    explainer.explain(request, target, seed, &mut runs)
+    let run_alone = |rows: CheckedRequest| runtime.block_on(run_last(version, rows, deadline));
+    let mut run = |rows: CheckedRequest| match version.plan.kind {
+        ModelKind::Python => unless_halted(version, explainer, || run_alone(rows)),
+        _ => run_alone(rows),
+    };
+    let (rows_max, call_time_max) = (version.batch_limits().max_rows, version.plan.max_run_time());
+    explainer.explain(request, seed, &mut ModelRunner { rows_max, call_time_max, run: &mut run })
 }
 
-/// Runs rows once no request waits.
+/// Ends explanations for good once one of their runs has cost the model its process. A few more such runs would
+/// make the node give the version up, and predictions would fail. The lock lets one of them run at a time.
+fn unless_halted<T>(
+    version: &ServedVersion,
+    explainer: &Explainer,
+    run: impl FnOnce() -> Result<T, InferError>,
+) -> Result<T, InferError> {
+    let mut halted = explainer.halted.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(reason) = &*halted {
+        return Err(InferError::Internal(reason.clone()));
+    }
+    let fatal_before = version.fatal_runs.load(Relaxed);
+    run().inspect_err(|error| {
+        if matches!(error, InferError::Internal(_)) && version.fatal_runs.load(Relaxed) > fatal_before {
+            *halted = Some(format!(
+                "explanations are off on this node until the version is reloaded or `factors` changes, because one of them ended the model's process: {error}"
+            ));
+        }
+    })
+}
+
+/// Runs rows once no request waits. Also returns the time that the model took.
 async fn run_last(
     version: &ServedVersion,
     rows: CheckedRequest,
     deadline: Instant,
-) -> Result<ModelInferResponse, InferError> {
+) -> Result<(ModelInferResponse, Duration), InferError> {
     let arrival = Arrival {
         request: Arc::new(rows),
         check: Duration::ZERO,
-        terms: RequestTerms { class: COPY_CLASS, timeout: None },
+        terms: QueuePolicy { class: COPY_CLASS, timeout: None },
         deadline: Some(deadline),
         kind: ArrivalKind::Copy,
     };
@@ -138,7 +161,7 @@ async fn run_last(
             Err(InferError::Overloaded { .. } | InferError::DeadlineExceeded(_)) => {
                 return Err(no_time(version));
             }
-            answer => return answer.map(|answer| answer.response),
+            answer => return answer.map(|answer| (answer.response, answer.compute_infer)),
         }
     }
 }

@@ -4,19 +4,19 @@ use starling_domain::models::InstanceMode;
 
 use super::*;
 use crate::engine::local_model::TableInput;
-use crate::factors::{Background, Explainer, Factors, Groups, Scale};
+use crate::factors::{Attribution, Background, Explainer, FactorOptions, Scale};
 use crate::testing::{PATIENCE, host, host_for_a_core, load};
 
 /// Explains requests to `slow_loop` against one that makes 20 trips.
 async fn explainer(version: &LoadedVersion) -> Arc<Explainer> {
     let usual = TableInput { name: "trips".to_owned(), shape: vec![1, 1], raw: int64_bytes(&[20]).into() };
     let background = Background::new(&version.signature, vec![usual]).unwrap();
-    Arc::new(version.explainer(background, Groups::new()).await.unwrap())
+    Arc::new(version.explainer(background, FactorOptions::default()).await.unwrap())
 }
 
-async fn explain(version: &LoadedVersion, trips: i64) -> Result<Vec<Factors>, InferError> {
+async fn explain(version: &LoadedVersion, trips: i64) -> Result<Vec<Attribution>, InferError> {
     let explainer = explainer(version).await;
-    version.explain(explainer, &slow(trips), None, 0, Instant::now() + PATIENCE).await
+    version.explain(explainer, &slow(trips), 0, Instant::now() + PATIENCE).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,7 +44,7 @@ async fn requests_run_before_what_explains_an_answer() {
     until_waiting(&version, 1, 0).await;
     let waiting = spawn_infer(&version, slow(2));
     until_waiting(&version, 2, 1).await;
-    let explained = version.explain(explainer, &slow(30), None, 0, Instant::now() + PATIENCE).await;
+    let explained = version.explain(explainer, &slow(30), 0, Instant::now() + PATIENCE).await;
     assert_eq!(version.statistics().execution_count, 2, "both requests ran before");
     assert!((explained.unwrap()[0].values[0].value - 10.0).abs() < 1e-3);
     for request in [running, waiting] {
@@ -61,7 +61,7 @@ async fn an_explanation_for_which_requests_leave_no_time_says_so() {
     let running = spawn_infer(&version, slow(100_000));
     until_waiting(&version, 1, 0).await;
     let deadline = Instant::now() + Duration::from_millis(20);
-    let refused = version.explain(explainer, &slow(30), None, 0, deadline).await.unwrap_err();
+    let refused = version.explain(explainer, &slow(30), 0, deadline).await.unwrap_err();
     assert_eq!(
         refused.to_string(),
         "the answer of model 'slow_loop' was not explained by the deadline, because requests go first"

@@ -1,29 +1,31 @@
-//! Says factors as answers and commands show them: the strongest first, and the sum of all others. Pure.
+//! Converts factors to the form that responses and commands show: the strongest first, and the sum of all others.
 
 use starling_domain::Signature;
 use starling_proto::admin::{AnswerFactors, Factor as FactorWire, RowFactors};
 
-use crate::factors::{Explainer, Factors, Scale, Target};
+use crate::factors::{Attribution, Explainer, FactorSign, Scale, Target};
 
 /// Names at most `top` factors of each row. `digest` is that of the background.
-pub fn told(
+pub fn to_wire(
     signature: &Signature,
     explainer: &Explainer,
     digest: &str,
-    factors: Vec<Factors>,
+    factors: Vec<Attribution>,
     top: usize,
 ) -> AnswerFactors {
+    let direction = explainer.direction();
     AnswerFactors {
         background: digest.to_owned(),
         without: explainer.left_out().to_vec(),
-        rows: factors.into_iter().map(|factors| row(signature, factors, top)).collect(),
+        rows: factors.into_iter().map(|factors| row(signature, factors, direction, top)).collect(),
     }
 }
 
-fn row(signature: &Signature, factors: Factors, top: usize) -> RowFactors {
-    let Factors { target, scale, base, mut values, error } = factors;
-    values.sort_by(|one, other| other.value.abs().total_cmp(&one.value.abs()));
-    let moving = values.iter().take_while(|factor| factor.value != 0.0).count();
+fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: usize) -> RowFactors {
+    let Attribution { target, scale, base, mut values, error } = factors;
+    let strength = |value: f64| if direction.includes(value) { value.abs() } else { 0.0 };
+    values.sort_by(|one, other| strength(other.value).total_cmp(&strength(one.value)));
+    let moving = values.iter().take_while(|factor| direction.includes(factor.value)).count();
     let others = values.split_off(moving.min(top));
     RowFactors {
         output: named(signature, &target),
@@ -37,6 +39,8 @@ fn row(signature: &Signature, factors: Factors, top: usize) -> RowFactors {
         factors: values.into_iter().map(|one| FactorWire { input: one.input, value: one.value }).collect(),
         others: others.iter().map(|factor| factor.value).sum(),
         error,
+        class: target.class,
+        direction: direction.name().to_owned(),
     }
 }
 
@@ -70,10 +74,10 @@ mod tests {
         let of = |output: &str, element| {
             let values = [("age", 0.0), ("income", 0.25), ("late_payments", 0.75), ("debt_ratio", -0.5)];
             let values = values.map(|(input, value)| Factor { input: input.to_owned(), value }).to_vec();
-            let target = Target { output: output.to_owned(), element };
-            Factors { target, scale: Scale::LogOdds, base: -0.25, values, error: None }
+            let target = Target { output: output.to_owned(), element, class: None };
+            Attribution { target, scale: Scale::LogOdds, base: -0.25, values, error: None }
         };
-        let told = row(&signature, of("probabilities", 1), 2);
+        let told = row(&signature, of("probabilities", 1), FactorSign::Both, 2);
         let named: Vec<(&str, f64)> =
             told.factors.iter().map(|factor| (factor.input.as_str(), factor.value)).collect();
         assert_eq!(named, [("late_payments", 0.75), ("debt_ratio", -0.5)]);
@@ -81,7 +85,15 @@ mod tests {
             (told.output.as_str(), told.scale.as_str(), told.others),
             ("probabilities[2]", "logOdds", 0.25)
         );
-        let all = row(&signature, of("score", 0), 9);
+        let all = row(&signature, of("score", 0), FactorSign::Both, 9);
         assert_eq!((all.output.as_str(), all.factors.len(), all.others), ("score", 3, 0.0));
+        for (direction, inputs, others) in [
+            (FactorSign::Positive, &["late_payments", "income"][..], -0.5),
+            (FactorSign::Negative, &["debt_ratio"], 1.0),
+        ] {
+            let listed = row(&signature, of("score", 0), direction, 2);
+            assert_eq!(listed.factors.iter().map(|factor| factor.input.as_str()).collect::<Vec<_>>(), inputs);
+            assert_eq!((listed.others, listed.direction.as_str()), (others, direction.name()));
+        }
     }
 }
