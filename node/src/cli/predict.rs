@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
 use starling_bench::payload::parameter_json;
-use starling_node::input_tensors;
+use starling_node::{image_request, input_tensors};
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
 };
@@ -21,7 +22,7 @@ use super::{CliError, table_request};
 // `--version` names the model's version here.
 #[command(
     disable_version_flag = true,
-    group(ArgGroup::new("asked").args(["input", "text"]).required(true)),
+    group(ArgGroup::new("asked").args(["input", "text", "image"]).required(true).multiple(true)),
     after_help = "\
 A JSON file holds one of these: an object with a value for each input; a list of
 such objects, or one on each line; an object with a list for each input; nested
@@ -32,7 +33,8 @@ is sent unchanged. A CSV or Parquet file may have up to 1000 rows; use
 Examples:
   echo '{\"tenure\": 12, \"contract\": \"month\"}' | starling predict churn --input -
   echo '[[5.1, 3.5, 1.4, 0.2]]' | starling predict iris --input -
-  starling predict search --text 'where is my order?'"
+  starling predict search --text 'where is my order?'
+  starling predict classifier --image cat.jpg"
 )]
 pub struct PredictArgs {
     /// Name of the model
@@ -41,8 +43,12 @@ pub struct PredictArgs {
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
     /// A string to send to a text model, instead of a file. May be repeated
-    #[arg(long, allow_hyphen_values = true)]
+    #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["input", "image"])]
     text: Vec<String>,
+    /// An image file to send to the model's bytes input. May be repeated. --input can supply other inputs as
+    /// JSON
+    #[arg(long, value_name = "FILE")]
+    image: Vec<PathBuf>,
     /// Use this version, by label or number, instead of the traffic split
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
@@ -57,19 +63,35 @@ pub struct PredictArgs {
 /// Asks for the signature first, because it is needed to read the input.
 pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let file = match &args.input {
-        Some(path) => RequestFile::read(path),
-        None => Ok(RequestFile::of_texts(args.text)),
+        Some(path) => RequestFile::read(path).map(Some),
+        None => Ok(args.image.is_empty().then(|| RequestFile::of_texts(args.text))),
     };
+    let read = |path: &PathBuf| match std::fs::read(path) {
+        Ok(image) => Ok(Bytes::from(image)),
+        Err(error) => Err(CliError::Local(format!("{} cannot be read: {error}", path.display()))),
+    };
+    let images = args.image.iter().map(read).collect::<Result<Vec<_>, _>>()?;
     let mut client = inference(server).await?;
     let metadata_request = ModelMetadataRequest { name: args.model.clone(), version: args.version.clone() };
     let metadata = client.model_metadata(metadata_request).await?.into_inner();
-    let request = match (file, args.input) {
+    let mut request = match (file, args.input) {
         (Err(_), Some(path)) if table_request::is_table(&path) => {
             let request = table_request::read(&path, &metadata.inputs).await?;
             ModelInferRequest { model_name: args.model, model_version: args.version, ..request }
         }
-        (file, _) => file?.request(&args.model, &args.version, &metadata.inputs)?,
+        (file, _) => match file? {
+            Some(file) => file.request(&args.model, &args.version, &metadata.inputs)?,
+            None => ModelInferRequest {
+                model_name: args.model,
+                model_version: args.version,
+                ..Default::default()
+            },
+        },
     };
+    if !images.is_empty() {
+        image_request::add_images(&mut request, &metadata.inputs, &images)
+            .map_err(|reason| CliError::Local(format!("--image: {reason}")))?;
+    }
     let mut request = tonic::Request::new(request);
     if let Some(key) = &args.key {
         let value = MetadataValue::try_from(key.as_str())

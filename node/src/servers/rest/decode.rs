@@ -15,8 +15,9 @@ use starling_serving::python_json;
 
 use super::error::RestError;
 use super::parameters_json::ParametersJson;
+use crate::image_request;
 use crate::servers::unsupported::Unsupported;
-use crate::tensor_json::TensorJson;
+use crate::tensor_json::{TensorJson, null_parameters};
 
 pub(super) const BINARY_DATA_SIZE: &str = "binary_data_size";
 /// Larger than the number of tensors of any model.
@@ -27,7 +28,7 @@ const BINARY_DATA_OUTPUT: &str = "binary_data_output";
 
 /// A request, with the form in which its outputs are wanted.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decoded {
+pub struct DecodedBody {
     pub request: ModelInferRequest,
     pub(crate) form: OutputForm,
 }
@@ -41,7 +42,6 @@ pub struct OutputForm {
 }
 
 impl OutputForm {
-    /// Whether this output is wanted in binary.
     pub(crate) fn is_binary(&self, output: &str) -> bool {
         self.by_output.get(output).copied().unwrap_or(self.default_binary)
     }
@@ -109,7 +109,7 @@ struct OutputJson {
 
 /// Decodes JSON. If `json_bytes` is given, binary tensors follow that many bytes of JSON. The fields for
 /// model name and version stay empty.
-pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<Decoded, RestError> {
+pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, RestError> {
     let json_end = json_bytes.unwrap_or(body.len());
     if json_end > body.len() {
         return Err(RestError::bad_request(format!(
@@ -160,12 +160,12 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<Decoded, RestEr
         raw_input_contents,
         ..ModelInferRequest::default()
     };
-    Ok(Decoded { request, form })
+    Ok(DecodedBody { request, form })
 }
 
 /// Decodes the raw bytes of a model's only input, with a batch size of one. All outputs are returned in
 /// binary.
-pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<Decoded, RestError> {
+pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RestError> {
     let [input] = inputs else {
         return Err(RestError::bad_request(format!(
             "a raw binary request needs a model with one input, this one has {}",
@@ -184,7 +184,14 @@ pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<Decoded, Res
         ..ModelInferRequest::default()
     };
     let form = OutputForm { default_binary: true, by_output: HashMap::new() };
-    Ok(Decoded { request, form })
+    Ok(DecodedBody { request, form })
+}
+
+/// Sends an image file to the model's bytes input. The outputs are returned as JSON.
+pub fn decode_image(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RestError> {
+    let mut request = ModelInferRequest::default();
+    image_request::add_images(&mut request, inputs, &[body]).map_err(RestError::bad_request)?;
+    Ok(DecodedBody { request, form: OutputForm::default() })
 }
 
 /// The first dynamic axis is the batch. The size of the data determines one more dynamic axis.
@@ -243,7 +250,8 @@ struct Binary {
 }
 
 fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTensor, Bytes), RestError> {
-    let InputJson { name, datatype, shape, parameters, data } = input;
+    let InputJson { name, mut datatype, shape, parameters, data } = input;
+    let mut nulls = Vec::new();
     let wrong = |text: String| RestError::bad_request(format!("input '{name}': {text}"));
     let mut parameters = parameters.unwrap_or_default();
     let raw = match (parameters.take_size(BINARY_DATA_SIZE).map_err(wrong)?, data) {
@@ -252,7 +260,10 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
             return Err(Unsupported::SharedMemory.of(&format!("input '{name}'")).into());
         }
         (None, None) => return Err(wrong("has neither data nor binary_data_size".into())),
-        (None, Some(data)) => Bytes::from(data.into_raw(&datatype, &shape).map_err(wrong)?),
+        (None, Some(mut data)) => {
+            nulls = data.fill_nulls(&mut datatype).map_err(wrong)?;
+            Bytes::from(data.into_raw(&datatype, &shape).map_err(wrong)?)
+        }
         (Some(size), None) => {
             // KServe's client sends a tensor without rows in this way, with plain JSON.
             if !binary.allowed && size > 0 {
@@ -269,7 +280,8 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
             binary.rest.split_to(size)
         }
     };
-    let parameters = parameters.into_parameters().map_err(RestError::bad_request)?;
+    let mut parameters = parameters.into_parameters().map_err(RestError::bad_request)?;
+    parameters.extend(null_parameters(&datatype, &nulls));
     Ok((InferInputTensor { name, datatype, shape, parameters, contents: None }, raw))
 }
 
@@ -281,7 +293,7 @@ mod tests {
 
     use super::*;
 
-    fn decode_json(json: &str) -> Result<Decoded, RestError> {
+    fn decode_json(json: &str) -> Result<DecodedBody, RestError> {
         decode(&Bytes::copy_from_slice(json.as_bytes()), None)
     }
 
@@ -355,7 +367,6 @@ mod tests {
                 "input 'x': shared memory is not supported",
             ),
             (input(r#","data":[NaN]"#), "input 'x': NaN is no whole number, UINT8 needs one"),
-            (input(r#","data":[null]"#), "data has a null; a value that is missing is NaN in floats"),
             (r#"{"inputs":[],"parameters":{"k":[1]}}"#.to_owned(), "parameter 'k'"),
             (r#"{"inputs":[],"parameters":{"binary_data_output":1}}"#.to_owned(), "binary_data_output"),
         ];
@@ -382,11 +393,24 @@ mod tests {
     }
 
     #[test]
+    fn a_null_in_data_is_marked_for_the_version_to_take_or_refuse() {
+        let json = r#"{"inputs":[{"name":"n","shape":[2],"datatype":"UINT8","data":[null,7]},
+            {"name":"t","shape":[2],"datatype":"BYTES","data":["a",null]}]}"#;
+        let ModelInferRequest { inputs, raw_input_contents, .. } = decode_json(json).unwrap().request;
+        assert_eq!(inputs[0].datatype, "FP64");
+        assert_eq!(raw_input_contents[0], [f64::NAN.to_le_bytes(), 7_f64.to_le_bytes()].concat());
+        assert_eq!(raw_input_contents[1][..], *b"\x01\0\0\0a\0\0\0\0");
+        assert!(inputs.iter().all(|input| input.parameters.contains_key("starling_null")));
+        let positions = inputs[1].parameters["starling_missing"].parameter_choice.clone();
+        assert_eq!(positions, Some(ParameterChoice::StringParam("1".to_owned())));
+    }
+
+    #[test]
     fn null_is_not_given() {
         let json = r#"{"id":null,"parameters":{"content_type":null,"headers":null,"binary_data_output":null},
             "inputs":[{"name":"x","shape":[1],"datatype":"UINT8","data":[7],"parameters":{"binary_data_size":null}}],
             "outputs":[{"name":"y","parameters":{"classification":null,"binary_data":null}}]}"#;
-        let Decoded { request, form } = decode_json(json).unwrap();
+        let DecodedBody { request, form } = decode_json(json).unwrap();
         assert!(request.parameters.is_empty() && request.outputs[0].parameters.is_empty());
         assert_eq!((request.raw_input_contents, form.is_binary("y")), (vec![Bytes::from(vec![7])], false));
     }

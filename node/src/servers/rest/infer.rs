@@ -15,25 +15,26 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use hyper::body::Body as HttpBody;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::spans::OpenSpan;
-use starling_serving::{Account, InferError, Prediction, RequestContext};
+use starling_serving::{InferError, Prediction, RequestContext, RequestTimer};
 
 use super::compression::negotiate;
-use super::decode::{Decoded, decode, decode_raw};
-use super::encode::AnswerForm;
+use super::decode::{DecodedBody, decode, decode_image, decode_raw};
+use super::encode::ResponseFormat;
 use super::error::RestError;
 use super::orca::LoadFormat;
-use super::target::Target;
-use crate::servers::answer_body::AnswerBody;
-use crate::servers::arriving::Terms;
-use crate::servers::asker::Asker;
+use super::target::ModelPath;
+use crate::servers::answer_body::ResponseBody;
+use crate::servers::auth_context::AuthContext;
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::large_messages::JSON_BYTES_MAX;
-use crate::servers::limits::Limit;
+use crate::servers::limits::BodyLimit;
+use crate::servers::read_timeouts::ReadLimits;
 use crate::servers::{Node, Peer, limits, starling_headers};
 
 const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content-length");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const IMAGE: &[u8] = b"image/";
 /// Usual number of headers of an answer: its form, its decision and its request.
 const ANSWER_HEADERS: usize = 12;
 
@@ -42,7 +43,7 @@ pub(in crate::servers) async fn answer<B>(
     node: &Node,
     request: Box<Request<B>>,
     caller: &Caller<'_>,
-) -> Result<Response<AnswerBody>, Box<Request<Body>>>
+) -> Result<Response<ResponseBody>, Box<Request<Body>>>
 where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Display + Into<axum::BoxError>,
@@ -62,25 +63,25 @@ where
 /// Answers a prediction that came through the router.
 pub(super) async fn answer_routed(
     State(node): State<Arc<Node>>,
-    target: Target,
-    Extension(asker): Extension<Asker>,
+    target: ModelPath,
+    Extension(auth): Extension<AuthContext>,
     Extension(peer): Extension<Peer>,
     Extension(request_id): Extension<RequestId>,
     request: Request<Body>,
 ) -> Response {
     let (head, body) = request.into_parts();
     let traced = head.extensions.get::<Arc<OpenSpan>>();
-    let caller = Caller { asker, peer: &peer, request_id: &request_id, traced };
+    let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
     answer_to(&node, target, &caller, &head.headers, body).await.map(Body::new)
 }
 
 async fn answer_to<B>(
     node: &Node,
-    target: Target,
+    target: ModelPath,
     caller: &Caller<'_>,
     headers: &HeaderMap,
     body: B,
-) -> Response<AnswerBody>
+) -> Response<ResponseBody>
 where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Display,
@@ -96,7 +97,7 @@ where
 /// Answers a prediction, with a body that is not compressed any more.
 async fn predict<B>(
     node: &Node,
-    target: Target,
+    target: ModelPath,
     caller: &Caller<'_>,
     headers: &HeaderMap,
     body: B,
@@ -108,10 +109,14 @@ where
     let body = read_body(node, headers, body).await?;
     let inference = &node.running()?.inference;
     let json_bytes = json_bytes(headers)?;
-    let Decoded { mut request, form } = match json_bytes {
+    let DecodedBody { mut request, form } = match json_bytes {
         Some(0) => {
             let metadata = inference.model_metadata(&target.model, &target.version)?;
             decode_raw(body, &metadata.inputs)?
+        }
+        None if is_image(headers) => {
+            let metadata = inference.model_metadata(&target.model, &target.version)?;
+            decode_image(body, &metadata.inputs)?
         }
         _ => {
             // The JSON is dropped as soon as it is decoded.
@@ -121,12 +126,12 @@ where
     };
     request.model_name = target.model;
     request.model_version = target.version;
-    ask(node, Box::new(request), caller, headers, form).await
+    run_inference(node, Box::new(request), caller, headers, form).await
 }
 
 /// Most bytes of a request for a prediction.
-pub(super) fn request_limit(node: &Node) -> Limit {
-    Limit::MaxRequestBytes(usize::try_from(node.settings.max_request_bytes).unwrap_or(usize::MAX))
+pub(super) fn request_limit(node: &Node) -> BodyLimit {
+    BodyLimit::MaxRequestBytes(usize::try_from(node.settings.max_request_bytes).unwrap_or(usize::MAX))
 }
 
 /// Reads the body of such a request.
@@ -138,23 +143,23 @@ where
     let limit = request_limit(node);
     limits::check_head(headers, limit)?;
     let inference = &node.running()?.inference;
-    Ok(limits::read(body, limit, Terms::of(node, inference)).await?)
+    Ok(limits::read(body, limit, ReadLimits::of(node, inference)).await?)
 }
 
 /// Asks a model, and writes its answer in the form that the client wants.
-pub(super) async fn ask(
+pub(super) async fn run_inference(
     node: &Node,
     request: Box<ModelInferRequest>,
     caller: &Caller<'_>,
     headers: &HeaderMap,
-    form: impl AnswerForm,
+    form: impl ResponseFormat,
 ) -> Result<Response<Bytes>, RestError> {
     let inference = &node.running()?.inference;
-    let context = starling_headers::request_context(headers, &request, &caller.asker)?;
+    let context = starling_headers::request_context(headers, &request, &caller.auth)?;
     let context = RequestContext { traced: caller.traced.map(Arc::as_ref), ..context };
     let Prediction { response: answer, decided, mut account, copies } =
         inference.predict(request, &context).await?;
-    Account::stop_clock(&mut account);
+    RequestTimer::stop_clock(&mut account);
     let decided = decided.map(|decided| decided.list()).unwrap_or_default();
     let encoded = match form.json_contents(&answer) > JSON_BYTES_MAX {
         false => form.encode(&answer, &decided),
@@ -167,10 +172,10 @@ pub(super) async fn ask(
     let encoded = encoded.map_err(InferError::InvalidArgument);
     drop(copies);
     let encoded = encoded.and_then(|encoded| {
-        caller.peer.unsent.check_room(encoded.body.len())?;
+        caller.peer.unsent.check_budget(encoded.body.len())?;
         Ok(encoded)
     });
-    let encoded = Account::close(account, encoded)?;
+    let encoded = RequestTimer::close(account, encoded)?;
     let mut response = Response::new(Bytes::from(encoded.body));
     let answer_headers = response.headers_mut();
     answer_headers.reserve(ANSWER_HEADERS);
@@ -189,6 +194,12 @@ pub(super) async fn ask(
     Ok(response)
 }
 
+/// Whether the content type is `image/*`.
+fn is_image(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.as_bytes().get(..IMAGE.len()));
+    kind.is_some_and(|kind| kind.eq_ignore_ascii_case(IMAGE))
+}
+
 fn json_bytes(headers: &HeaderMap) -> Result<Option<usize>, RestError> {
     let Some(value) = headers.get(JSON_BYTES) else { return Ok(None) };
     match value.to_str().ok().and_then(|value| value.trim().parse().ok()) {
@@ -204,6 +215,7 @@ fn json_bytes(headers: &HeaderMap) -> Result<Option<usize>, RestError> {
 fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
     let headers = request.headers();
     let json_bytes = headers.get(JSON_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+    let json_bytes = json_bytes.or_else(|| is_image(headers).then_some(0));
     let body_bytes = request.body().size_hint().exact();
     let is_read = body_bytes.is_none_or(|bytes| bytes <= limit_bytes);
     let is_large = json_bytes.or(body_bytes).is_none_or(|bytes| bytes > JSON_BYTES_MAX as u64);
@@ -212,12 +224,12 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
 }
 
 /// Returns the model and version if this is a prediction that needs no router.
-fn plain_prediction<B>(request: &Request<B>) -> Option<Target> {
+fn plain_prediction<B>(request: &Request<B>) -> Option<ModelPath> {
     let plain = request.method() == Method::POST && !request.headers().contains_key(header::CONTENT_ENCODING);
     if !plain {
         return None;
     }
-    Target::of_prediction(request.uri().path())
+    ModelPath::of_prediction(request.uri().path())
 }
 
 #[cfg(test)]
@@ -243,6 +255,7 @@ mod tests {
         assert!(post(&[("content-encoding", "gzip")], 10), "it may become more");
         assert!(!post(&[("inference-header-content-length", "100")], 1_000_000));
         assert!(post(&[("inference-header-content-length", "70000")], 1_000_000));
+        assert!(!post(&[("content-type", "Image/JPEG")], 1_000_000));
         let get = Request::get("/").body(json(100_000)).unwrap();
         assert!(!takes_long(&get, 1_000_000));
     }
@@ -250,7 +263,7 @@ mod tests {
     #[test]
     fn plain_predictions_are_taken() {
         let request = Request::post("/v2/models/m/versions/1/infer").body(()).unwrap();
-        let expected = Target { model: "m".into(), version: "1".into() };
+        let expected = ModelPath { model: "m".into(), version: "1".into() };
         assert_eq!(plain_prediction(&request), Some(expected));
         let accepting =
             Request::post("/v2/models/m/infer").header("accept-encoding", "gzip").body(()).unwrap();
