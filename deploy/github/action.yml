@@ -2,7 +2,7 @@ name: Starling CI
 description: Judges a model as a cluster would, before it gets traffic
 inputs:
   model:
-    description: The file or folder of the model
+    description: The file or folder of the model, or a source such as mlflow:churn@champion
     required: true
   against:
     description: The model of a cluster whose live version it has to stand beside, such as https://starling.example.com:8001/churn
@@ -31,6 +31,15 @@ inputs:
   max:
     description: Limits for the table, such as "rmse=3.5"
     default: ""
+  keep:
+    description: Columns of the table that are not model inputs, such as "id,date"
+    default: ""
+  args:
+    description: Further arguments of `starling ci`, such as "--score probability --golden 'a b.json'". Quotes group words, and nothing is expanded
+    default: ""
+  requirements:
+    description: A requirements file with the packages of a Python model. The default is the requirements.txt in the model's folder
+    default: ""
   package:
     description: What pip installs; a wheel or its address will do as well
     default: starling-serve
@@ -44,7 +53,12 @@ runs:
     - shell: bash
       env:
         PACKAGE: ${{ inputs.package }}
-      run: python3 -m venv "$RUNNER_TEMP/starling" && "$RUNNER_TEMP/starling/bin/pip" install --quiet "$PACKAGE"
+        MODEL: ${{ inputs.model }}
+        REQUIREMENTS: ${{ inputs.requirements }}
+      run: |
+        if [ -z "$REQUIREMENTS" ] && [ -f "$MODEL/requirements.txt" ]; then REQUIREMENTS="$MODEL/requirements.txt"; fi
+        python3 -m venv "$RUNNER_TEMP/starling"
+        "$RUNNER_TEMP/starling/bin/pip" install --quiet "$PACKAGE" ${REQUIREMENTS:+--requirement "$REQUIREMENTS"}
     - id: judge
       shell: bash
       # Inputs go through the environment: written into the script, they could be commands.
@@ -57,6 +71,8 @@ runs:
         LABEL_COLUMN: ${{ inputs.label-column }}
         MIN: ${{ inputs.min }}
         MAX: ${{ inputs.max }}
+        KEEP: ${{ inputs.keep }}
+        ARGS: ${{ inputs.args }}
         CA: ${{ inputs.ca }}
         STARLING_TOKEN: ${{ inputs.token }}
       run: |
@@ -66,8 +82,12 @@ runs:
         add --slower-than-live "$SLOWER"
         add --max-latency "$MAX_LATENCY"
         add --labels "$LABELS"
+        add --keep "$KEEP"
         for limit in $MIN; do add --min "$limit"; done
         for limit in $MAX; do add --max "$limit"; done
+        # xargs splits at spaces and honors quotes, but runs nothing that the text contains.
+        printf '%s' "$ARGS" | xargs -r printf '%s\0' > "$RUNNER_TEMP/starling-arguments"
+        while IFS= read -r -d '' argument; do arguments+=("$argument"); done < "$RUNNER_TEMP/starling-arguments"
         if [ -n "$CA" ]; then
           export STARLING_CA="$RUNNER_TEMP/starling-ca.pem"
           printf '%s\n' "$CA" > "$STARLING_CA"

@@ -23,9 +23,12 @@ jobs:
           min: auc=0.8
           token: ${{ secrets.STARLING_TOKEN }}
           ca: ${{ vars.STARLING_CA }}
+          package: ${{ vars.STARLING_PACKAGE || 'starling-serve' }}
   rollout:
     if: github.event_name == 'push'
     needs: judge
+    # A model has one rollout at a time.
+    concurrency: rollout
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
@@ -33,7 +36,13 @@ jobs:
           STARLING_SERVER: https://starling.example.com:8001
           STARLING_TOKEN: ${{ secrets.STARLING_TOKEN }}
           CA: ${{ vars.STARLING_CA }}
+          PACKAGE: ${{ vars.STARLING_PACKAGE }}
         run: |
-          pipx install starling-serve
-          printf '%s\n' "$CA" > ca.pem
-          STARLING_CA=ca.pem starling apply -f models/churn.yaml --wait
+          pipx install "${PACKAGE:-starling-serve}"
+          # A cluster with a publicly trusted certificate needs no CA.
+          if [ -n "$CA" ]; then
+            export STARLING_CA="$RUNNER_TEMP/starling-ca.pem"
+            printf '%s\n' "$CA" > "$STARLING_CA"
+          fi
+          # This fails if the rollout is rolled back, needs a person's decision, or is still running after five hours.
+          starling apply -f models/churn.yaml --wait --wait-for-rollouts 5h

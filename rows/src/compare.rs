@@ -8,8 +8,8 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 
 use crate::RowsError;
-use crate::model::{Model, RunFailure, Tensor, TensorSpec};
-use crate::scoring::Receiver;
+use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
+use crate::scoring::RowReceiver;
 use crate::sink::as_json;
 
 const ONE: &str = "one_";
@@ -20,21 +20,26 @@ const TOLERANCE: f64 = 1e-5;
 const NAMED_MAX: usize = 5;
 
 /// Two models that score the same rows.
-pub struct Both<M> {
+pub struct ModelPair<M> {
     one: M,
     other: M,
-    outputs: Vec<TensorSpec>,
+    inputs: Vec<ColumnSpec>,
+    outputs: Vec<ColumnSpec>,
 }
 
-impl<M: Model> Both<M> {
-    /// Fails if the models take different inputs.
+impl<M: RowModel> ModelPair<M> {
+    /// Fails unless `other` takes all inputs of `one`, in any order, and needs no further ones.
     pub fn new(one: M, other: M) -> Result<Self, RowsError> {
         let takes = |model: &M| {
             let inputs =
                 model.inputs().iter().map(|input| format!("{} {}", input.name, input.element.name()));
             inputs.collect::<Vec<_>>().join(", ")
         };
-        if takes(&one) != takes(&other) {
+        let is_among = |input: &ColumnSpec, model: &M| {
+            model.inputs().iter().any(|same| same.name == input.name && same.element == input.element)
+        };
+        let takes_all = one.inputs().iter().all(|input| is_among(input, &other));
+        if !takes_all || !other.inputs().iter().all(|input| input.optional || is_among(input, &one)) {
             return Err(RowsError::Refused(format!(
                 "the versions take different inputs, so that nothing can be asked of both: {}; and {}",
                 takes(&one),
@@ -43,20 +48,26 @@ impl<M: Model> Both<M> {
         }
         let named = |model: &M, prefix: &str| {
             let named =
-                |spec: &TensorSpec| TensorSpec { name: format!("{prefix}{}", spec.name), ..spec.clone() };
+                |spec: &ColumnSpec| ColumnSpec { name: format!("{prefix}{}", spec.name), ..spec.clone() };
             model.outputs().iter().map(named).collect::<Vec<_>>()
         };
         let outputs = [named(&one, ONE), named(&other, OTHER)].concat();
-        Ok(Self { one, other, outputs })
+        let of_both = |ours: &ColumnSpec| ColumnSpec {
+            takes_gaps: ours.takes_gaps
+                || other.inputs().iter().any(|same| same.name == ours.name && same.takes_gaps),
+            ..ours.clone()
+        };
+        let inputs = one.inputs().iter().map(of_both).collect();
+        Ok(Self { one, other, inputs, outputs })
     }
 }
 
-impl<M: Model> Model for Both<M> {
-    fn inputs(&self) -> &[TensorSpec] {
-        self.one.inputs()
+impl<M: RowModel> RowModel for ModelPair<M> {
+    fn inputs(&self) -> &[ColumnSpec] {
+        &self.inputs
     }
 
-    fn outputs(&self) -> &[TensorSpec] {
+    fn outputs(&self) -> &[ColumnSpec] {
         &self.outputs
     }
 
@@ -84,13 +95,13 @@ impl<M: Model> Model for Both<M> {
     }
 }
 
-/// Differences between the answers of the models in [`Both`].
+/// Differences between the answers of the models in [`ModelPair`].
 #[derive(Debug, Default)]
 pub struct Differences {
     /// Number of rows that both models answered.
     pub rows: u64,
     /// Differences of each output, by its name.
-    pub outputs: BTreeMap<String, OfOutput>,
+    pub outputs: BTreeMap<String, OutputDifferences>,
     /// The rows that differ most, the largest difference first, each with its value in the first copied
     /// column.
     pub largest: Vec<(f64, String)>,
@@ -98,7 +109,7 @@ pub struct Differences {
 
 /// Differences of one output.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct OfOutput {
+pub struct OutputDifferences {
     /// Number of rows that differ by more than rounding.
     pub rows: u64,
     /// Sum of the differences over all rows. A different text counts as 1.
@@ -107,7 +118,7 @@ pub struct OfOutput {
     pub largest: f64,
 }
 
-impl Receiver for Differences {
+impl RowReceiver for Differences {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let mut by_row = vec![0.0_f64; rows.num_rows()];
         for field in rows.schema_ref().fields() {
@@ -212,7 +223,7 @@ mod tests {
         let mut found = Differences::default();
         found.receive(batch.unwrap()).await.unwrap();
         assert_eq!(found.rows, 3);
-        assert_eq!(found.outputs["label"], OfOutput { rows: 1, sum: 1.0, largest: 1.0 });
+        assert_eq!(found.outputs["label"], OutputDifferences { rows: 1, sum: 1.0, largest: 1.0 });
         let score = found.outputs["score"];
         assert_eq!((score.rows, score.largest), (1, 0.5));
         assert_eq!(found.largest, [(1.0, "B".to_owned())]);

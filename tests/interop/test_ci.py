@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 import yaml
 
+import onnx_file
 from node import BINARY, FETCHED_RUNTIME, MODELS, ROOT, Node
-from recorded_server import recorded
+from recorded_server import RecordedServer, recorded
 
 IMAGES = np.fromfile(MODELS / "held_back.bin", dtype=np.uint8).reshape(-1, 65)[:, :64].astype(np.float32)
 # The model gives the second class probabilities of 0.12, 0.89, 0.99, 1.00, 0.72 and 0.03: one row is taken for the wrong class.
@@ -78,6 +79,36 @@ class Alone(unittest.TestCase):
     def test_columns_feed_the_inputs_that_they_are_mapped_to(self):
         code, checks, report = ci("churn.onnx", "--labels", "numbered.csv", "--map", "a,b,c=X", "--min", "auc=0.9")
         self.assertEqual((code, checks.get("auc", {}).get("value")), (0, 1.0), report)
+
+    def test_outputs_that_are_not_finite_fail_with_labels_with_requests_and_without_rows(self):
+        # The logarithm of a negative number is NaN. The made-up row is 0.5, for which Acosh is NaN.
+        (folder / "log.onnx").write_bytes(onnx_file.identity([("x", "score", "FP32", [-1, 1])], "Log"))
+        (folder / "acosh.onnx").write_bytes(onnx_file.identity([("x", "score", "FP32", [-1, 1])], "Acosh"))
+        (folder / "rare.csv").write_text("x,label\n" + "-1.5,0\n" * 19 + "2.5,1\n")
+        for arguments, failed in [
+            (["log.onnx", "--labels", "rare.csv", "--min", "accuracy=0.9"], ["accuracy", "outputs"]),
+            (["log.onnx", "--requests", "rare.csv", "--max-latency", "60s"], ["outputs"]),
+            (["acosh.onnx"], ["outputs"]),
+        ]:
+            with self.subTest(arguments):
+                code, checks, report = ci(*arguments)
+                self.assertEqual((code, [name for name in checks if not checks[name]["passed"]]), (1, failed), report)
+                self.assertIn("'score' is NaN or infinite", checks["outputs"]["says"])
+
+    def test_a_score_that_is_no_probability_is_named_and_a_kept_column_is_no_output(self):
+        (folder / "margin.onnx").write_bytes(onnx_file.identity([("x", "margin", "FP32", [-1, 1])]))
+        (folder / "margins.csv").write_text("id,weight,x,label\n7,0.9,-2.5,0\n8,0.1,0.25,1\n")
+        code, checks, report = ci("margin.onnx", "--labels", "margins.csv", "--keep", "id,weight", "--min", "accuracy=1", "--min", "auc=1")
+        self.assertEqual(code, 0, report)
+        self.assertIn("'margin' is not a probability (its values are from -2.500 to 0.250)", checks["accuracy"]["says"])
+
+    def test_a_model_comes_from_the_same_sources_as_for_a_push(self):
+        server = RecordedServer({"/churn.onnx": (200, "application/octet-stream", (folder / "churn.onnx").read_bytes())})
+        self.addCleanup(server.stop)
+        digest = ci("churn.onnx")[2]["digest"]
+        for arguments in [f"{server.url}/churn.onnx"], ["--from", f"{server.url}/churn.onnx"]:
+            code, _, report = ci(*arguments)
+            self.assertEqual((code, report.get("digest")), (0, digest), report)
 
     def test_a_mistake_in_the_command_is_no_verdict(self):
         for arguments, words in [

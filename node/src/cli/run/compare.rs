@@ -11,11 +11,11 @@ use starling_control::duration;
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
-use starling_rows::compare::{Both, Differences, OfOutput};
-use starling_rows::mapping::{self, Wishes, plan};
-use starling_rows::model::{Model, TensorSpec};
+use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
+use starling_rows::mapping::{self, MapOptions, plan};
+use starling_rows::model::{ColumnSpec, RowModel};
 use starling_rows::quarantine::Quarantine;
-use starling_rows::scoring::{Receiver, Scorer, score};
+use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::source::{Selection, Source};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::text_locale;
@@ -61,9 +61,9 @@ pub struct CompareArgs {
 
 pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
-    // `lend` must be called while the process has a single thread.
+    // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(cannot)?;
-    let _ = text_locale::lend(&scratch.path().join(LOCALE));
+    let _ = text_locale::ensure(&scratch.path().join(LOCALE));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(cannot)?;
     let outcome = runtime.block_on(unless_interrupted("nothing was changed", compare(server, args)));
@@ -80,11 +80,11 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
         let of_cluster = OfCluster { server, version, trusts_code: trust_code, max_batch: None };
         ScoredBy::open(&model, of_cluster, equipment.clone(), threads).await
     };
-    let both: Arc<dyn Model> = Arc::new(Both::new(open(&one).await?, open(&other).await?)?);
+    let both: Arc<dyn RowModel> = Arc::new(ModelPair::new(open(&one).await?, open(&other).await?)?);
     require_no_hashes(server, &model, both.inputs()).await?;
     let mut found = Differences::default();
-    let wishes = Wishes { keep: Some(vec![DECISION.to_owned()]), ..Wishes::default() };
-    let quarantine = answer(both, recorded.path(), &wishes, threads, &mut found).await?;
+    let options = MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() };
+    let quarantine = score_file(both, recorded.path(), &options, threads, &mut found).await?;
     show(&found, &model, &one, &other)?;
     if let Some(first) = quarantine.first() {
         output::remark(&format!(
@@ -113,39 +113,40 @@ pub(super) async fn requests(
 
 /// Has a model answer the rows of a file. The columns to keep are none of its inputs, and stand before the answers.
 /// Returns the rows that could not be answered.
-pub(super) async fn answer(
-    model: Arc<dyn Model>,
+pub(super) async fn score_file(
+    model: Arc<dyn RowModel>,
     rows: &Path,
-    wishes: &Wishes,
+    options: &MapOptions,
     threads: usize,
-    receiver: &mut impl Receiver,
+    receiver: &mut impl RowReceiver,
 ) -> Result<Arc<Quarantine>, CliError> {
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-    let (from, texts) = (vec![rows.display().to_string()], plan::texts(model.inputs(), wishes));
+    let (from, texts) = (vec![rows.display().to_string()], plan::texts(model.inputs(), options));
     let selection = Selection { from, texts, ..Selection::default() };
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
-    let mapping = plan::plan(&source.columns(), model.inputs(), wishes, mapping::Rows::OfTable)?;
-    let scorer = Scorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None };
+    let mapping = plan::plan(&source.columns(), model.inputs(), options, mapping::RowSource::OfTable)?;
+    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None };
     score(source, scorer, threads, receiver).await?;
     Ok(quarantine)
 }
 
-/// Refuses inputs that were recorded as hashes, because a model would answer something else to a hash.
+/// Refuses inputs that were recorded as hashes, because a model would answer something else to a hash. Returns
+/// whether the model declares `capture`.
 pub(super) async fn require_no_hashes(
     server: &str,
     model: &str,
-    inputs: &[TensorSpec],
-) -> Result<(), CliError> {
+    inputs: &[ColumnSpec],
+) -> Result<bool, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
     // Requests may still be in the record after their capture was deleted.
-    let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(()) };
+    let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(false) };
     let document: serde_json::Value =
         serde_json::from_str(&capture.into_inner().document).unwrap_or_default();
     let hashed = document["spec"]["hash"].as_array().into_iter().flatten();
     let hashed: Vec<String> = hashed.filter_map(|name| name.as_str().map(str::to_owned)).collect();
-    let hashed = names::meant(&hashed, inputs.iter().map(|input| input.name.as_str()));
+    let hashed = names::matching(&hashed, inputs.iter().map(|input| input.name.as_str()));
     match inputs.iter().find(|input| hashed.contains(input.name.as_str())) {
-        None => Ok(()),
+        None => Ok(true),
         Some(input) => Err(CliError::No(format!(
             "the input '{}' is recorded as a hash only, so that nothing can be asked again",
             input.name
@@ -159,7 +160,7 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
     if found.rows == 0 {
         return Ok(());
     }
-    let line = |(name, of): (&String, &OfOutput)| {
+    let line = |(name, of): (&String, &OutputDifferences)| {
         let part = of.rows as f64 / found.rows as f64 * 100.0;
         let mean = of.sum / found.rows as f64;
         vec![
@@ -186,7 +187,7 @@ pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile,
     let wrong = |error: std::io::Error| CliError::Local(format!("no room for the recorded rows: {error}"));
     let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(wrong)?;
     let take = |chunk: &[u8]| file.write_all(chunk).map_err(wrong);
-    query::ask(server, sql, AnswerFormat::Parquet, RECORD_TIMEOUT, take).await?;
+    query::execute(server, sql, AnswerFormat::Parquet, RECORD_TIMEOUT, take).await?;
     file.flush().map_err(wrong)?;
     Ok(file)
 }

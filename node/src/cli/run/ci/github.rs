@@ -1,4 +1,4 @@
-//! Tells GitHub Actions the result, in the files that it names in the environment. Elsewhere nothing is written.
+//! Writes the result to the files that GitHub Actions names in the environment. Elsewhere nothing is written.
 
 use std::env;
 use std::fs::OpenOptions;
@@ -7,7 +7,7 @@ use std::io::Write;
 use super::CliError;
 use super::report::Report;
 
-pub(super) fn tell(report: &Report) -> Result<(), CliError> {
+pub(super) fn write_results(report: &Report) -> Result<(), CliError> {
     append("GITHUB_STEP_SUMMARY", &report.markdown())?;
     append("GITHUB_OUTPUT", &format!("digest={}\n", report.digest))
 }

@@ -1,6 +1,8 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
-use starling_rows::quality::{Measure, Quality};
+use starling_domain::models::TensorSpec;
+use starling_rows::quality::{MeasuredOutputs, Measurement, Quality, QualityMetric};
+use starling_serving::factors::{OutputChoice, default_output, find_output, is_float, is_label};
 
 use super::report::Check;
 
@@ -8,7 +10,7 @@ use super::report::Check;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Limit {
     name: &'static str,
-    measure: Measure,
+    measure: QualityMetric,
     value: f64,
 }
 
@@ -21,7 +23,8 @@ pub(super) fn at_most(text: &str) -> Result<Limit, String> {
 }
 
 fn parse(text: &str, is_better_if_larger: bool) -> Result<Limit, String> {
-    let all = Measure::NAMES.into_iter().filter(|(_, one)| one.is_better_if_larger() == is_better_if_larger);
+    let all =
+        QualityMetric::NAMES.into_iter().filter(|(_, one)| one.is_better_if_larger() == is_better_if_larger);
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let found = all.clone().find(|(known, _)| *known == name.trim());
     let value = value.trim().parse().ok().filter(|value: &f64| value.is_finite());
@@ -41,8 +44,8 @@ impl Limit {
             Some(first) => Err(format!("not all rows can be answered. The first: {first}")),
             None => quality.measure(self.measure),
         };
-        let found = match found {
-            Ok(found) => found,
+        let Measurement { value: found, notes } = match found {
+            Ok(measured) => measured,
             Err(reason) => return Check::failed(self.name, reason),
         };
         let (passed, word) = match self.measure.is_better_if_larger() {
@@ -51,21 +54,41 @@ impl Limit {
         };
         let unlabelled = match quality.unlabelled {
             0 => String::new(),
-            count => format!(", and {count} without a label were passed over"),
+            count => format!(", and {count} without a label were skipped"),
         };
-        // Scores of the other class look like those of a very bad model.
-        let scored = match (self.measure, quality.scored_word()) {
-            (Measure::Auc, Some(word)) => format!("; high scores have to mean '{word}'"),
-            _ => String::new(),
-        };
+        let notes: String = notes.iter().flat_map(|note| ["; ", note.as_str()]).collect();
         Check {
             value: Some(found),
             found: format!("{found:.4}"),
             wanted: format!("{word} {}", self.value),
-            says: format!("on {} rows{unlabelled}{scored}", quality.rows),
+            says: format!("on {} rows{unlabelled}{notes}", quality.rows),
             ..Check::of(self.name, Some(passed))
         }
     }
+}
+
+/// Chooses the outputs to measure. `score` is the value of `--score`, which then decides alone.
+pub(super) fn measured_outputs(
+    outputs: &[TensorSpec],
+    score: Option<&str>,
+) -> Result<MeasuredOutputs, String> {
+    if let Some(score) = score {
+        let OutputChoice { output, column } =
+            find_output(outputs, score).map_err(|why| format!("--score: {why}"))?;
+        return Ok(MeasuredOutputs {
+            class: None,
+            score: Some((output, column)),
+            number: Some((output, column)),
+        });
+    }
+    let has_one_value = |output: &TensorSpec| matches!(output.shape[..], [] | [_] | [_, 1]);
+    let first =
+        |is_it: fn(&TensorSpec) -> bool| outputs.iter().position(|one| has_one_value(one) && is_it(one));
+    Ok(MeasuredOutputs {
+        class: first(|output| is_label(&output.name)).or_else(|| first(|output| !is_float(output.data_type))),
+        score: default_output(outputs).map(|output| (output, None)),
+        number: outputs.iter().position(|output| is_float(output.data_type)).map(|output| (output, None)),
+    })
 }
 
 #[cfg(test)]
@@ -75,8 +98,14 @@ mod tests {
 
     #[test]
     fn a_limit_names_a_measure_that_is_better_on_its_side() {
-        assert_eq!(at_least("auc=0.8").unwrap(), Limit { name: "auc", measure: Measure::Auc, value: 0.8 });
-        assert_eq!(at_most("rmse = 3").unwrap(), Limit { name: "rmse", measure: Measure::Rmse, value: 3.0 });
+        assert_eq!(
+            at_least("auc=0.8").unwrap(),
+            Limit { name: "auc", measure: QualityMetric::Auc, value: 0.8 }
+        );
+        assert_eq!(
+            at_most("rmse = 3").unwrap(),
+            Limit { name: "rmse", measure: QualityMetric::Rmse, value: 3.0 }
+        );
         for text in ["auc", "auc=high", "rmse=3", "f2=1"] {
             assert_eq!(at_least(text).unwrap_err(), "must be auc=NUMBER or accuracy=NUMBER");
         }

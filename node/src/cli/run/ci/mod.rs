@@ -1,11 +1,11 @@
 //! `starling ci`: judges a model before it is pushed, without a node, and beside the version that answers now.
 
+mod finite;
 mod github;
 mod limits;
 mod report;
 mod speed;
 
-use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,29 +13,36 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanCount;
 use starling_control::duration;
-use starling_rows::compare::{Both, Differences, OfOutput};
-use starling_rows::few_rows;
-use starling_rows::mapping::Wishes;
-use starling_rows::model::{Model, Tensor};
-use starling_rows::quality::{Plain, Quality};
+use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
+use starling_rows::mapping::MapOptions;
+use starling_rows::model::{RowModel, Tensor};
+use starling_rows::quality::Quality;
+use starling_rows::single_request;
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::text_locale;
-use starling_serving::{Equipment, OnnxRuntime};
+use starling_serving::{OnnxRuntime, OrtOptions};
 use tempfile::NamedTempFile;
+use tonic::Code;
 
+use self::finite::FiniteOutputs;
 use self::limits::Limit;
 use self::report::{Check, Report};
 use super::super::artefact::LocalArtefact;
 use super::super::interruption::unless_interrupted;
 use super::super::output::{self, OutputFormat};
+use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
 use super::scored_by::{OfCluster, ScoredBy};
 use super::{CliError, LOCALE, equipment};
 use starling_node::percent::Percent;
 use starling_node::scratch;
+use starling_node::signature_diff::incompatibility;
+use starling_node::version_settings::ModelOptions;
 
 /// Name of the check that asks the live version and the new one the same.
 const ANSWERS: &str = "answers";
+/// Name of the check that a rollout makes too.
+const SIGNATURE: &str = "signature";
 /// Most recorded requests that both versions are asked.
 const REQUESTS_MAX: usize = 10_000;
 /// Most different rows for measuring the speed.
@@ -48,10 +55,17 @@ the table is added to the job summary and the digest to the step's outputs.
 Examples:
   starling ci churn.onnx --max-latency 5ms
   starling ci churn/ --against churn --slower-than-live 20%
-  starling ci churn.onnx --labels holdout.parquet --min auc=0.8")]
+  starling ci churn.onnx --labels holdout.parquet --min auc=0.8
+  starling ci mlflow:churn@champion --against churn")]
 pub struct CiArgs {
-    /// The model file or folder, as for `starling model push`
-    model: PathBuf,
+    /// The model file or folder, or a source such as mlflow:MODEL@ALIAS, as for `starling model push`
+    #[arg(required_unless_present = "from")]
+    model: Option<PathBuf>,
+    /// Fetch the model from this source, as `starling model push --from` does
+    #[arg(long, value_name = "SOURCE", conflicts_with = "model")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    options: ModelOptions,
     /// An additional golden sample (smoke test): a JSON file with a request and its expected response. May be
     /// repeated
     #[arg(long, value_name = "FILE")]
@@ -81,6 +95,10 @@ pub struct CiArgs {
     /// The column of --labels that holds the ground truth
     #[arg(long, value_name = "COLUMN", default_value = "label")]
     label_column: String,
+    /// The output to compare with --labels, or a column of it such as 'quantiles[2]' [default: the probability
+    /// output for auc and accuracy, the first floating-point output for rmse and mae]
+    #[arg(long, value_name = "OUTPUT", requires = "labels")]
+    score: Option<String>,
     /// Minimum auc or accuracy on --labels, such as auc=0.8. May be repeated
     #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_least)]
     min: Vec<Limit>,
@@ -93,12 +111,19 @@ pub struct CiArgs {
     /// Map one or more columns of --requests and --labels to a model input
     #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = super::map_of)]
     map: Vec<(Vec<String>, String)>,
-    /// Allow the code of a deployed Python model to run on this machine, with your permissions
+    /// Allow the code of a deployed Python model, or of one from Hugging Face or a web server, to run on this
+    /// machine, with your permissions
     #[arg(long)]
     trust_code: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
+}
+
+impl CiArgs {
+    fn model(&self) -> &Path {
+        self.model.as_deref().or(self.from.as_deref()).unwrap_or_else(|| Path::new(""))
+    }
 }
 
 pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
@@ -109,14 +134,16 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
         let reason = "--requests are rows for --against churn or --max-latency 5ms; name one of them";
         return Err(CliError::Local(reason.to_owned()));
     }
-    let mut files = iter::once(&args.model).chain(&args.golden).chain(&args.sample);
+    let is_source = push_from::source_in(args.model())?.is_some();
+    let given = args.golden.iter().chain(&args.sample).map(PathBuf::as_path);
+    let mut files = (!is_source).then(|| args.model()).into_iter().chain(given);
     if let Some(missing) = files.find(|file| !file.exists()) {
         return Err(CliError::Local(format!("{} does not exist", missing.display())));
     }
     let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
-    // `lend` must be called while the process has a single thread.
+    // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(cannot)?;
-    let _ = text_locale::lend(&scratch.path().join(LOCALE));
+    let _ = text_locale::ensure(&scratch.path().join(LOCALE));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(cannot)?;
     let outcome = runtime.block_on(unless_interrupted("nothing was changed", judge(server, args)));
@@ -126,18 +153,19 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
 
 /// Shows all checks, also if one of them cannot be made.
 async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
-    let mut report = Report::new(&args.model.display().to_string());
-    let checked = check(server, &args, &mut report).await;
+    let model = Box::pin(push_from::local_model(args.model(), args.trust_code)).await?;
+    let mut report = Report::new(&model.to_string());
+    let checked = Box::pin(check(server, &model, &args, &mut report)).await;
     if let Err(error) = &checked {
         report.add(Check::failed("all checks", format!("they were not finished: {error}")));
     }
     // The result is shown also if GitHub's files cannot be written.
-    let told = github::tell(&report);
+    let written = github::write_results(&report);
     match args.output {
         OutputFormat::Table | OutputFormat::Wide => output::print_broken(&report.lines())?,
         OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &report)?,
     }
-    told?;
+    written?;
     checked?;
     match report.failed() {
         0 => Ok(()),
@@ -145,57 +173,61 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
     }
 }
 
-async fn check(server: &str, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
+async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let equipment = equipment(Device::Cpu)?;
+    // A node has only the files that were pushed.
+    let equipment = OrtOptions { has_data_beside: false, ..equipment(Device::Cpu)? };
     let found = tokio::task::spawn_blocking(OnnxRuntime::find_and_load).await;
     let found = found.map_err(|error| CliError::Local(error.to_string()))?;
     found.map_err(|error| CliError::Local(error.to_string()))?;
-    let candidate = match open(args, equipment.clone(), threads, report).await {
+    // Temporary files are deleted when this function returns.
+    let pushed =
+        NamedTempFile::new().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
+    let candidate = match open(&model.path, pushed.path(), args, equipment.clone(), threads, report).await {
         Ok(candidate) => candidate,
         Err(error) => {
-            report.add(Check::failed("model", error.to_string()));
+            report.add(Check::failed("model", model.name_source(error).to_string()));
             return Ok(());
         }
     };
+    let measured = limits::measured_outputs(&candidate.signature().outputs, args.score.as_deref());
+    let measured = measured.map_err(CliError::Local)?;
+    let inspected = Arc::new(FiniteOutputs::new(candidate.clone()));
     let (server, name) = args.against.as_deref().map_or((server, ""), |against| place(server, against));
+    let of_cluster = OfCluster { server, version: "", trusts_code: args.trust_code, max_batch: None };
     let live = match name {
         "" => None,
-        name => {
-            let of_cluster = OfCluster { server, version: "", trusts_code: args.trust_code, max_batch: None };
-            Some(Arc::new(ScoredBy::downloaded(name, of_cluster, equipment, threads).await?))
-        }
+        name => live_version(
+            ScoredBy::downloaded(name, of_cluster, equipment, threads).await,
+            &candidate,
+            report,
+        )?,
     };
-    let both = live.as_ref().map(|live| Both::new(Arc::clone(live), Arc::clone(&candidate))).transpose();
-    let (live, both) = match both {
-        Ok(both) => (live, both),
+    let pair =
+        live.clone().map(|live| ModelPair::<Arc<dyn RowModel>>::new(live, inspected.clone())).transpose();
+    let (live, pair) = match pair {
+        Ok(pair) => (live, pair),
         Err(refused) => {
             report.add(Check::failed(ANSWERS, refused.to_string()));
             (None, None)
         }
     };
-    // The temporary file is deleted when this function returns.
     let recorded = match &args.requests {
-        None if live.is_some() => {
-            compare::require_no_hashes(server, name, candidate.inputs()).await?;
-            Some(compare::requests(server, name, args.last, None, REQUESTS_MAX).await?)
-        }
+        None if live.is_some() => recorded_requests(server, name, args, &candidate).await?,
         _ => None,
     };
     let rows = Rows::of(args, recorded.as_ref());
+    let labelled = Rows::labelled(args);
     if args.max_latency.is_some() || (args.slower_than_live.is_some() && live.is_some()) {
         let rows = timed_rows(&candidate, rows.as_ref()).await?;
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
     }
-    if let Some((both, rows)) = both.zip(rows) {
-        report.add(beside(both, &rows, threads).await?);
+    if let Some(pair) = pair {
+        report.add(beside(Arc::new(pair), rows.iter().chain(&labelled), threads).await?);
     }
-    if let Some(labels) = &args.labels {
-        let beside = [std::slice::from_ref(&args.label_column), &args.keep].concat();
-        let wishes = Wishes { maps: args.map.clone(), keep: Some(beside) };
-        let mut quality = Quality::default();
-        let model = Arc::new(Plain(candidate));
-        let refused = compare::answer(model, labels, &wishes, threads, &mut quality).await;
+    if let Some(Rows { file, options, .. }) = &labelled {
+        let (model, mut quality) = Quality::of(inspected.clone(), measured);
+        let refused = compare::score_file(model, file, options, threads, &mut quality).await;
         let refused = refused.map_err(|error| match error {
             CliError::Local(reason) => CliError::Local(about_labels(&reason)),
             other => other,
@@ -203,7 +235,61 @@ async fn check(server: &str, args: &CiArgs, report: &mut Report) -> Result<(), C
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
     }
+    let mut tried = "the given rows";
+    if !inspected.has_run() || (live.is_none() && args.requests.is_some()) {
+        if args.requests.is_none() {
+            tried = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
+        }
+        let rows = timed_rows(&candidate, rows.as_ref()).await?;
+        // A model may refuse a made-up row. That is no fault.
+        tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
+    }
+    if let Some(failure) = inspected.failure(tried) {
+        report.add(failure);
+    }
     Ok(())
+}
+
+/// Checks that a rollout could replace the `downloaded` version by the candidate. Returns `None` if the candidate
+/// would be the model's first version.
+fn live_version(
+    downloaded: Result<ScoredBy, CliError>,
+    candidate: &ScoredBy,
+    report: &mut Report,
+) -> Result<Option<Arc<ScoredBy>>, CliError> {
+    let live = match downloaded {
+        Err(CliError::Refused(status)) if status.code() == Code::NotFound => {
+            let why = format!("there is no live version, so nothing was compared: {}", status.message());
+            report.add(Check::informational(ANSWERS, why));
+            return Ok(None);
+        }
+        downloaded => downloaded?,
+    };
+    report.add(match incompatibility(live.signature(), candidate.signature()) {
+        None => Check::passed(
+            SIGNATURE,
+            "its inputs and outputs can replace those of the live version".to_owned(),
+        ),
+        Some(differences) => Check::failed(
+            SIGNATURE,
+            format!("a rollout from the live version would be refused: {differences}"),
+        ),
+    });
+    Ok(Some(Arc::new(live)))
+}
+
+/// Returns `None` if the model has no inference log.
+async fn recorded_requests(
+    server: &str,
+    model: &str,
+    args: &CiArgs,
+    candidate: &ScoredBy,
+) -> Result<Option<NamedTempFile>, CliError> {
+    let is_captured = compare::require_no_hashes(server, model, candidate.inputs()).await?;
+    match compare::requests(server, model, args.last, None, REQUESTS_MAX).await {
+        Err(CliError::Refused(_)) if !is_captured => Ok(None),
+        recorded => recorded.map(Some),
+    }
 }
 
 /// Explains why the rows with labels cannot be read. Their columns are kept for the user, who may not have typed
@@ -216,32 +302,22 @@ fn about_labels(reason: &str) -> String {
     }
 }
 
-/// Checks the model as a push does, with its golden samples.
+/// Packs the model into `pushed` as a push does, and loads it from there as a node does, with its golden samples.
 async fn open(
+    model: &Path,
+    pushed: &Path,
     args: &CiArgs,
-    equipment: Equipment,
+    equipment: OrtOptions,
     threads: usize,
     report: &mut Report,
 ) -> Result<Arc<ScoredBy>, CliError> {
-    let artefact = LocalArtefact::with_sample(&args.model, &args.golden, args.sample.as_deref())?;
+    let artefact =
+        LocalArtefact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?;
     report.digest.clone_from(&artefact.sha256);
-    // Further samples only come with the model in what is pushed.
-    let pushed = match args.golden.is_empty() && args.sample.is_none() {
-        true => None,
-        false => {
-            let wrong = |error: std::io::Error| CliError::Local(format!("no room for the model: {error}"));
-            let mut file = NamedTempFile::new().map_err(wrong)?;
-            artefact.write_to(file.as_file_mut())?;
-            Some(file)
-        }
-    };
-    let path = pushed.as_ref().map_or(args.model.as_path(), |file| file.path());
-    // A path with a slash is a file, whatever it is called.
-    let path = std::path::absolute(path).map_err(|error| CliError::Local(error.to_string()))?;
-    let path = path.display().to_string();
-    let opened = ScoredBy::open(&path, OfCluster::NONE, equipment, threads).await;
-    let typed = args.model.display().to_string();
-    let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&path, &typed)))?;
+    artefact.save(pushed)?;
+    let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
+    let opened = ScoredBy::open(&pushed, OfCluster::NONE, equipment, threads).await;
+    let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
     let samples = match artefact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),
         Some(samples) => format!("golden samples that it reproduces: {samples}"),
@@ -259,7 +335,7 @@ fn place<'a>(server: &'a str, against: &'a str) -> (&'a str, &'a str) {
 /// Rows of a file, and what its columns are for.
 struct Rows<'a> {
     file: &'a Path,
-    wishes: Wishes,
+    options: MapOptions,
     is_recorded: bool,
 }
 
@@ -268,53 +344,73 @@ impl<'a> Rows<'a> {
         let recorded = recorded.map(NamedTempFile::path);
         let file = args.requests.as_deref().or(recorded)?;
         let is_recorded = args.requests.is_none();
-        let wishes = match is_recorded {
-            true => Wishes { keep: Some(vec![DECISION.to_owned()]), ..Wishes::default() },
-            false => Wishes { maps: args.map.clone(), keep: Some(args.keep.clone()) },
+        let options = match is_recorded {
+            true => MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() },
+            false => MapOptions { maps: args.map.clone(), keep: Some(args.keep.clone()) },
         };
-        Some(Self { file, wishes, is_recorded })
+        Some(Self { file, options, is_recorded })
+    }
+
+    /// The truth is the first kept column.
+    fn labelled(args: &'a CiArgs) -> Option<Self> {
+        let keep = [std::slice::from_ref(&args.label_column), &args.keep].concat();
+        let options = MapOptions { maps: args.map.clone(), keep: Some(keep) };
+        Some(Self { file: args.labels.as_deref()?, options, is_recorded: false })
     }
 }
 
 /// Returns single rows to measure with: made-up ones if there are no others.
 async fn timed_rows(model: &ScoredBy, rows: Option<&Rows<'_>>) -> Result<Vec<Vec<Tensor>>, CliError> {
     let mut found = Vec::new();
-    if let Some(Rows { file, wishes, .. }) = rows {
-        found = few_rows::each_alone(file, model.inputs(), wishes, ROWS_TIMED_MAX).await?;
+    if let Some(Rows { file, options, .. }) = rows {
+        found = single_request::each_alone(file, model.inputs(), options, ROWS_TIMED_MAX).await?;
     }
     if found.is_empty() {
-        found.extend(model.made_up_row());
+        found.extend(model.synthetic_row());
     }
     Ok(found)
 }
 
-/// Compares the answers of both models to the same rows.
-async fn beside(both: Both<Arc<ScoredBy>>, rows: &Rows<'_>, threads: usize) -> Result<Check, CliError> {
-    let mut found = Differences::default();
-    let refused = compare::answer(Arc::new(both), rows.file, &rows.wishes, threads, &mut found).await?;
-    if let Some(first) = refused.first() {
-        let count = HumanCount(refused.count());
-        return Ok(Check::failed(
-            ANSWERS,
-            format!("{count} rows cannot be asked of both. The first: {first}"),
-        ));
+/// Compares the predictions of both models on the first of the `tables` that has rows.
+async fn beside<'a>(
+    pair: Arc<dyn RowModel>,
+    tables: impl Iterator<Item = &'a Rows<'a>>,
+    threads: usize,
+) -> Result<Check, CliError> {
+    for rows in tables {
+        let mut found = Differences::default();
+        let refused =
+            compare::score_file(Arc::clone(&pair), rows.file, &rows.options, threads, &mut found).await?;
+        if let Some(first) = refused.first() {
+            let count = HumanCount(refused.count());
+            return Ok(Check::failed(
+                ANSWERS,
+                format!("{count} rows cannot be asked of both. The first: {first}"),
+            ));
+        }
+        if found.rows > 0 {
+            let whose = if rows.is_recorded { "recorded rows" } else { "rows" };
+            return Ok(Check::informational(ANSWERS, differences(&found, whose)));
+        }
     }
-    let whose = if rows.is_recorded { "recorded rows" } else { "rows" };
-    Ok(Check::told(ANSWERS, differences(&found, whose)))
+    let advice = "turn on the model's inference log (`capture`), or give rows with --requests";
+    Ok(Check::informational(
+        ANSWERS,
+        format!("there are no recorded rows, so nothing was compared; {advice}"),
+    ))
 }
 
 fn differences(found: &Differences, whose: &str) -> String {
     let all = HumanCount(found.rows);
-    let line = |(name, of): (&String, &OfOutput)| {
+    let line = |(name, of): (&String, &OutputDifferences)| {
         let share = of.rows as f64 / found.rows as f64 * 100.0;
         let mean = of.sum / found.rows as f64;
         format!("{name} differs in {share:.1}%, by {mean:.4} on average and {:.4} at most", of.largest)
     };
     let differing: Vec<String> = found.outputs.iter().filter(|(_, of)| of.rows > 0).map(line).collect();
-    match (found.rows, differing.is_empty()) {
-        (0, _) => format!("there are no {whose}, so that nothing was compared"),
-        (_, true) => format!("the same as those of the live version to {all} {whose}"),
-        _ => format!("beside the live version, asked the same {all} {whose}: {}", differing.join("; ")),
+    match differing.is_empty() {
+        true => format!("the same as those of the live version to {all} {whose}"),
+        false => format!("beside the live version, asked the same {all} {whose}: {}", differing.join("; ")),
     }
 }
 
@@ -346,7 +442,7 @@ mod tests {
 
     #[test]
     fn differences_are_told_for_each_output_that_has_some() {
-        let of = |rows, sum, largest| OfOutput { rows, sum, largest };
+        let of = |rows, sum, largest| OutputDifferences { rows, sum, largest };
         let outputs = [("label".to_owned(), of(0, 0.0, 0.0)), ("score".to_owned(), of(50, 20.0, 0.75))];
         let mut found = Differences { rows: 2_000, outputs: outputs.into(), largest: Vec::new() };
         assert_eq!(

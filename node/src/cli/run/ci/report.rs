@@ -43,7 +43,7 @@ impl Check {
         Self { says, ..Self::of(name, Some(false)) }
     }
 
-    pub(super) fn told(name: &'static str, says: String) -> Self {
+    pub(super) fn informational(name: &'static str, says: String) -> Self {
         Self { says, ..Self::of(name, None) }
     }
 

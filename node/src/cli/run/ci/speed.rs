@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use starling_control::duration;
 use starling_node::percent::Percent;
-use starling_rows::model::{Model, RunFailure, Tensor};
+use starling_rows::model::{RowModel, RunFailure, Tensor};
 
 use super::report::{Check, Report};
 use super::{CiArgs, CliError, ScoredBy};

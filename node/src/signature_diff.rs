@@ -1,0 +1,99 @@
+//! Describes in one line how the inputs and outputs of two versions differ. Pure.
+
+use starling_domain::Signature;
+use starling_domain::models::TensorSpec;
+use starling_domain::rollouts::first_difference;
+
+/// Most differences that are described in full.
+const SPELT_OUT_MAX: usize = 4;
+/// Most characters of a name that are shown.
+const NAME_CHARACTERS_MAX: usize = 60;
+
+/// Describes the differences if callers of `stable` would notice `candidate`. A rollout is then refused, and
+/// `starling ci` fails.
+pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<String> {
+    first_difference(stable, candidate).map(|_| differences(stable, candidate))
+}
+
+/// Describes how `new` differs from `old`. Empty if they are equal.
+pub(crate) fn differences(old: &Signature, new: &Signature) -> String {
+    let mut found = between("input", &old.inputs, &new.inputs);
+    found.extend(between("output", &old.outputs, &new.outputs));
+    let more = found.len().saturating_sub(SPELT_OUT_MAX);
+    found.truncate(SPELT_OUT_MAX);
+    if more > 0 {
+        found.push(format!("and {more} more"));
+    }
+    found.join(", ")
+}
+
+fn between(kind: &str, old: &[TensorSpec], new: &[TensorSpec]) -> Vec<String> {
+    let find = |specs: &[TensorSpec], name: &str| specs.iter().find(|spec| spec.name == name).cloned();
+    let changed = new.iter().filter_map(|now| match find(old, &now.name) {
+        None => Some(format!("{kind} {} {} is new", name(now), form(now))),
+        Some(before) if form(&before) != form(now) => {
+            Some(format!("{kind} {} is {} instead of {}", name(now), form(now), form(&before)))
+        }
+        Some(_) => None,
+    });
+    let gone = old.iter().filter(|before| find(new, &before.name).is_none());
+    changed.chain(gone.map(|before| format!("{kind} {} is gone", name(before)))).collect()
+}
+
+fn name(spec: &TensorSpec) -> String {
+    match spec.name.char_indices().nth(NAME_CHARACTERS_MAX) {
+        None => format!("'{}'", spec.name),
+        Some((end, _)) => format!("'{}…'", &spec.name[..end]),
+    }
+}
+
+/// Formats type and shape, such as `FP32 [-1,4]`.
+fn form(spec: &TensorSpec) -> String {
+    let lengths: Vec<String> = spec.shape.iter().map(i64::to_string).collect();
+    let optional = if spec.optional { ", which may be left out" } else { "" };
+    format!("{} [{}]{optional}", spec.data_type.name(), lengths.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::models::DataType;
+
+    use super::*;
+
+    fn spec(name: &str, data_type: DataType, shape: &[i64]) -> TensorSpec {
+        TensorSpec { name: name.to_owned(), data_type, shape: shape.to_vec(), optional: false }
+    }
+
+    fn signature(inputs: &[TensorSpec], outputs: &[TensorSpec]) -> Signature {
+        Signature { inputs: inputs.to_vec(), outputs: outputs.to_vec(), batchable: true }
+    }
+
+    #[test]
+    fn what_was_added_removed_and_changed_is_said_with_types_and_shapes() {
+        use DataType::{Fp32, Int64};
+        let old = signature(
+            &[spec("x", Fp32, &[-1, 4]), spec("age", Int64, &[-1])],
+            &[spec("scores", Fp32, &[-1, 10])],
+        );
+        let new = signature(
+            &[spec("x", Fp32, &[-1, 5]), spec("tenure", Int64, &[-1])],
+            &[spec("scores", Fp32, &[-1, 11])],
+        );
+        assert_eq!(
+            differences(&old, &new),
+            "input 'x' is FP32 [-1,5] instead of FP32 [-1,4], input 'tenure' INT64 [-1] is new, \
+             input 'age' is gone, output 'scores' is FP32 [-1,11] instead of FP32 [-1,10]"
+        );
+        assert_eq!(differences(&old, &old), "");
+    }
+
+    #[test]
+    fn a_thousand_differences_are_one_line() {
+        let inputs: Vec<TensorSpec> = (0..1_000)
+            .map(|number| spec(&format!("{number}-{}", "x".repeat(1_000)), DataType::Fp32, &[]))
+            .collect();
+        let said = differences(&signature(&[], &[]), &signature(&inputs, &[]));
+        assert!(said.ends_with(", and 996 more"), "{said}");
+        assert!(said.len() < 500, "{said}");
+    }
+}
