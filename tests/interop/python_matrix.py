@@ -219,6 +219,9 @@ def build(cell, folder):
         (folder / "sample.json").write_text(json.dumps(rows[:SAMPLE_ROWS].to_numpy().tolist()))
     elif cell.has_sample:
         sample = rows[[FEATURE, "size"]][:SAMPLE_ROWS]
+        if (cell.library, cell.kind) == ("catboost", "postcodes"):
+            # CatBoost stores only hashes of categories, so only a leading zero in the sample shows that they are text.
+            sample = sample.assign(**{FEATURE: CATEGORIES["postcodes"][0]})
         sample = sample.astype({FEATURE: int}) if cell.kind == "whole" else sample
         sample.to_csv(folder / "sample.csv", index=False)
     return rows, expected
