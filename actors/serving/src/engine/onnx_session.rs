@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use ort::session::{Session, SessionInputValue, SessionInputs};
+use ort::session::{RunOptions, Session, SessionInputValue, SessionInputs};
 use ort::value::{Outlet, ValueType};
 use starling_domain::Signature;
 use starling_domain::models::TensorSpec;
@@ -15,12 +15,12 @@ use super::named_axes::{self, InputAxes};
 use super::output_kind::OutputKind;
 use super::run_error::RunError;
 use super::run_stop::RunStop;
-use super::session::Ran;
+use super::session::RunOutput;
 use super::session_options::SessionOptions;
 use super::shared_session::SharedSession;
 use super::signature;
 use super::tensor::check::CheckedRequest;
-use super::tensor::columns_in::{InputColumn, MadeUpRow};
+use super::tensor::columns_in::{InputColumn, SyntheticRow};
 use crate::OnnxRuntime;
 
 /// Takes the path of the model out of a reason. The name of a folder here, such as `model`, stays: it may be a
@@ -87,7 +87,6 @@ impl OnnxSession {
         self.may_be_shared
     }
 
-    /// Signature as the file declares it.
     pub(super) fn declared(&self) -> &Signature {
         &self.declared
     }
@@ -125,7 +124,7 @@ impl OnnxSession {
 
     /// Fills the buffers for the next run with made-up rows, one for each item of `kinds`. Other dynamic axes
     /// have length 1.
-    pub(super) fn fill_with_samples<R: Into<MadeUpRow>>(
+    pub(super) fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,
         kinds: impl ExactSizeIterator<Item = R> + Clone,
     ) {
@@ -139,13 +138,22 @@ impl OnnxSession {
     }
 
     /// Runs the model on the filled buffers. Blocking.
-    pub(super) fn run(&mut self, stop: &RunStop) -> Result<Ran, RunError> {
-        let ran = self.run_filled(stop);
+    pub(super) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        self.run_with(stop.runtime_options())
+    }
+
+    /// Like [`Self::run`], and frees the memory of the run, which the runtime otherwise keeps for the next one.
+    pub(super) fn run_and_free_memory(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        self.run_with(stop.freeing_runtime_options())
+    }
+
+    fn run_with(&mut self, options: &RunOptions) -> Result<RunOutput, RunError> {
+        let ran = self.run_filled(options);
         self.inputs.iter_mut().for_each(InputColumn::release);
         ran
     }
 
-    fn run_filled(&mut self, stop: &RunStop) -> Result<Ran, RunError> {
+    fn run_filled(&mut self, options: &RunOptions) -> Result<RunOutput, RunError> {
         // Inputs are passed by name, because inputs with a default may be absent.
         let mut values: Vec<(Cow<'_, str>, SessionInputValue<'_>)> = Vec::with_capacity(self.inputs.len());
         for (spec, column) in self.declared.inputs.iter().zip(&self.inputs) {
@@ -154,14 +162,13 @@ impl OnnxSession {
             }
         }
         let began = Instant::now();
-        let outputs =
-            self.session.run_with_options(SessionInputs::<0>::ValueMap(values), stop.runtime_options())?;
+        let outputs = self.session.run_with_options(SessionInputs::<0>::ValueMap(values), options)?;
         let ended = Instant::now();
         let mut columns = Vec::with_capacity(self.outputs.len());
         for (index, kind) in self.outputs.iter().enumerate() {
             columns.push(kind.column(&outputs[index])?);
         }
-        Ok(Ran { columns, began, ended })
+        Ok(RunOutput { columns, began, ended })
     }
 }
 

@@ -10,12 +10,12 @@ use super::python::ModelProcess;
 /// Every run in one place, such as an instance, is given the same stop.
 pub(crate) struct RunStop {
     runtime: RunOptions,
+    freeing_runtime: RunOptions,
     processes: Mutex<Processes>,
 }
 
 #[derive(Default)]
 struct Processes {
-    /// Processes that are in a run.
     running: Vec<Arc<ModelProcess>>,
     are_ended: bool,
 }
@@ -25,7 +25,10 @@ impl RunStop {
     pub(crate) fn new() -> ort::Result<Self> {
         let mut runtime = RunOptions::new()?;
         runtime.set_log_level(LogLevel::Fatal)?;
-        Ok(Self { runtime, processes: Mutex::default() })
+        let mut freeing_runtime = RunOptions::new()?;
+        freeing_runtime.set_log_level(LogLevel::Fatal)?;
+        freeing_runtime.set("memory.enable_memory_arena_shrinkage", "cpu:0")?;
+        Ok(Self { runtime, freeing_runtime, processes: Mutex::default() })
     }
 
     /// Ends the current run and all later ones with an error. A process that is in a run ends with it.
@@ -34,24 +37,37 @@ impl RunStop {
         processes.are_ended = true;
         processes.running.iter().for_each(|process| process.kill());
         drop(processes);
-        self.runtime.terminate()
+        self.terminate()
+    }
+
+    fn terminate(&self) -> ort::Result<()> {
+        self.runtime.terminate().and_then(|()| self.freeing_runtime.terminate())
     }
 
     /// Ends the current run because nobody waits for it, if the session can go on afterwards. The answer says
     /// whether [`Self::allow_again`] must be called before the next run.
     pub(crate) fn end_abandoned(&self) -> bool {
         // To load a model into another process takes longer than most runs.
-        self.processes().running.is_empty() && self.runtime.terminate().is_ok()
+        self.processes().running.is_empty() && self.terminate().is_ok()
     }
 
     /// Allows runs after [`Self::end_abandoned`].
     pub(crate) fn allow_again(&self) -> ort::Result<()> {
-        self.runtime.unterminate()
+        self.runtime.unterminate().and_then(|()| self.freeing_runtime.unterminate())
     }
 
-    /// Options for runs of ONNX Runtime.
+    /// Whether [`Self::end`] was called.
+    pub(super) fn has_ended(&self) -> bool {
+        self.processes().are_ended
+    }
+
     pub(super) fn runtime_options(&self) -> &RunOptions {
         &self.runtime
+    }
+
+    /// Options for runs that free their memory at the end.
+    pub(super) fn freeing_runtime_options(&self) -> &RunOptions {
+        &self.freeing_runtime
     }
 
     /// Has [`Self::end`] kill the process for as long as `run` takes. Returns `None` if runs were ended before.

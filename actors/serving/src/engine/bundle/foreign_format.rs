@@ -61,8 +61,8 @@ pub fn recognise(head: &[u8]) -> Option<String> {
         [0x80, 2..=5, ..] if is_pytorch(head) => known(PYTORCH),
         [0x80, 2..=5, ..] => known(PICKLE),
         _ if is_safetensors(head) => known(
-            "a safetensors file, which has the weights of a model and not the model; make ONNX of both, those of \
-             Hugging Face with `optimum-cli export onnx --model FOLDER OUTPUT`",
+            "a safetensors file, which has the weights of a model and not the model; push the whole folder of \
+             a text embedding model, classifier or reranker, and add a model.py that loads any other model",
         ),
         _ if is_saved_model(head) => known(SAVED_MODEL),
         _ => text(head),

@@ -39,7 +39,10 @@ pub(crate) use python_files::python_files;
 pub use python_form::unused_code;
 pub(crate) use python_form::{Library, PythonForm};
 pub(crate) use safetensors::SafeTensors;
-pub(crate) use text_files::{CONFIG, MODULES, TOKENIZER, TextFiles, VOCABULARY, WEIGHTS};
+pub(crate) use text_files::{
+    ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
+    TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,
+};
 use unpack::is_unpacked_in;
 pub use unpack::{is_bundle, unpack};
 
@@ -229,6 +232,11 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
 fn what_is_there(folder: &Path) -> String {
     if folder.join("saved_model.pb").is_file() {
         return format!("; it is {SAVED_MODEL}");
+    }
+    if let Some(class) = text_files::unsupported_first_module(folder) {
+        return format!(
+            "; its modules.json begins with a '{class}', which needs a model.py that loads the folder"
+        );
     }
     let inner = folder.join("onnx");
     match files_with_extension(&inner, "onnx") {

@@ -6,11 +6,14 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
+use super::python_form::is_compressed_pickle;
+use super::text_files::has_text_config;
 use super::{
     BundleError, CODE, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, MODEL, ModelFiles, ModelKind, TextFiles, golden_in,
     golden_samples, python_files,
 };
-use crate::engine::text;
+use crate::SAMPLE_TABLES;
+use crate::engine::{text, trees};
 
 /// Files that are sent as one artefact.
 #[derive(Debug, Clone)]
@@ -28,10 +31,23 @@ impl Contents {
     /// # Errors
     /// Fails like [`ModelFiles::at`], and if two golden samples have the same name.
     pub fn of(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        let (model, mut members, own_golden) = match ModelKind::of(path)? {
+        Self::of_kind(ModelKind::of(path)?, path, golden)
+    }
+
+    /// Like [`Self::of`], for a folder that the user declares to be a text model, whatever its architecture is.
+    pub fn of_text_model(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        let kind = ModelKind::of(path)?;
+        let is_text = kind == ModelKind::Onnx && has_text_config(path);
+        Self::of_kind(if is_text { ModelKind::Text } else { kind }, path, golden)
+    }
+
+    fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        let (model, mut members, own_golden) = match kind {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
-                let members = members_of_graph(&files)?;
+                let mut members = members_of_graph(&files)?;
+                let options = trees::requested_engine(path).map(|_| path.join(trees::OPTIONS_FILE));
+                members.extend(options.map(|file| (trees::OPTIONS_FILE.to_owned(), file)));
                 (files.model, members, files.golden)
             }
             ModelKind::Text => {
@@ -44,13 +60,13 @@ impl Contents {
                 let golden = golden_in(&files.folder)?;
                 (files.folder, members, golden)
             }
-            ModelKind::Python if path.is_dir() => {
+            ModelKind::Python | ModelKind::Trees if path.is_dir() => {
                 let own_golden = golden_samples(path)?;
                 let mut members = python_files(path)?;
                 members.retain(|_, file| !own_golden.contains(file));
                 (path.join(CODE), members, own_golden)
             }
-            ModelKind::Python => {
+            ModelKind::Python | ModelKind::Trees => {
                 let name = utf8_name(path.file_name().map(Path::new).unwrap_or(path))?;
                 (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
             }
@@ -86,15 +102,16 @@ impl Contents {
     }
 
     /// Adds rows of the input for a Python model, in the place of those that the folder has. The name is
-    /// `sample.csv` or `sample.json`.
+    /// `sample.json` or one of [`SAMPLE_TABLES`].
     pub fn add_sample(&mut self, name: &str, file: &Path) {
-        self.members.retain(|known, _| !["sample.csv", "sample.json"].contains(&known.as_str()));
+        self.members.retain(|known, _| known != "sample.json" && !SAMPLE_TABLES.contains(&known.as_str()));
         self.members.insert(name.to_owned(), file.to_owned());
     }
 
     /// Returns the model if there is no other file. It is sent as it is, without a tar.
     pub fn single_file(&self) -> Option<&Path> {
-        (self.members.len() == 1).then_some(self.model.as_path())
+        let needs_name = self.members.keys().any(|name| is_compressed_pickle(Path::new(name)));
+        (self.members.len() == 1 && !needs_name).then_some(self.model.as_path())
     }
 
     /// Writes the tar. Blocking.

@@ -1,12 +1,14 @@
-//! Reads the header of a safetensors file: which tensors it has, and where they lie. The tensors themselves
-//! stay in the file.
+//! Reads the headers of safetensors files: which tensors they have, and where these lie. The tensors themselves
+//! stay in the files.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use half::{bf16, f16};
 use serde::Deserialize;
 
 use super::foreign_format::SAFETENSORS_HEADER_BYTES_MAX;
@@ -14,16 +16,17 @@ use super::foreign_format::SAFETENSORS_HEADER_BYTES_MAX;
 /// Length of the number at the beginning of the file, which is the length of the header.
 const LENGTH_BYTES: u64 = 8;
 
-/// A file whose tensors are all there.
+/// The tensors of a file, or of all shards of a model. None of them is cut off.
 #[derive(Debug)]
 pub(crate) struct SafeTensors {
-    /// The file itself, even if a link led to it.
-    pub file: PathBuf,
+    /// The folder of the files themselves, even if links led to them.
+    pub folder: PathBuf,
     tensors: HashMap<String, StoredTensor>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredTensor {
+    pub file: Arc<Path>,
     /// Type as the format names it, such as `F32`.
     pub data_type: String,
     pub shape: Vec<i64>,
@@ -45,7 +48,7 @@ impl SafeTensors {
     pub(crate) fn open(path: &Path) -> Result<Self, String> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let unreadable = |error: std::io::Error| format!("{name} cannot be read: {error}");
-        let file = path.canonicalize().map_err(unreadable)?;
+        let file: Arc<Path> = path.canonicalize().map_err(unreadable)?.into();
         let mut opened = File::open(&file).map_err(unreadable)?;
         let size_bytes = opened.metadata().map_err(unreadable)?.len();
         let cut_off = |bytes: u64| {
@@ -75,29 +78,46 @@ impl SafeTensors {
             };
             end_of_file = end_of_file.max(start.saturating_add(end));
             let (offset, length_bytes) = (start.saturating_add(begin), end.saturating_sub(begin));
-            tensors.insert(tensor, StoredTensor { data_type, shape, offset, length_bytes });
+            tensors.insert(
+                tensor,
+                StoredTensor { file: Arc::clone(&file), data_type, shape, offset, length_bytes },
+            );
         }
         if size_bytes < end_of_file {
             return Err(cut_off(end_of_file));
         }
-        Ok(Self { file, tensors })
+        Ok(Self { folder: super::folder_of(&file).to_owned(), tensors })
+    }
+
+    /// Adds the tensors of another shard. ONNX Runtime takes the weights of a graph from one folder only.
+    pub(crate) fn with_shard(mut self, shard: Self) -> Result<Self, String> {
+        if shard.folder != self.folder {
+            return Err(
+                "the shards are links into different folders; `cp -rL FOLDER COPY` copies them".to_owned()
+            );
+        }
+        self.tensors.extend(shard.tensors);
+        Ok(self)
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&StoredTensor> {
         self.tensors.get(name)
     }
 
-    /// Reads a tensor of FP32 into memory. Blocking.
+    /// Reads a tensor into memory, as FP32. Blocking.
     pub(crate) fn numbers(&self, name: &str) -> Result<Vec<f32>, String> {
         let tensor = self.get(name).ok_or_else(|| format!("there is no tensor '{name}'"))?;
-        if tensor.data_type != "F32" {
-            return Err(format!("tensor '{name}' is {}, and only F32 is read", tensor.data_type));
-        }
         let mut bytes = vec![0; tensor.length_bytes as usize];
-        File::open(&self.file)
+        File::open(&tensor.file)
             .and_then(|file| file.read_exact_at(&mut bytes, tensor.offset))
             .map_err(|error| format!("tensor '{name}' cannot be read: {error}"))?;
-        Ok(bytes.as_chunks::<4>().0.iter().map(|number| f32::from_le_bytes(*number)).collect())
+        let halves = bytes.as_chunks::<2>().0.iter();
+        match tensor.data_type.as_str() {
+            "F32" => Ok(bytes.as_chunks::<4>().0.iter().map(|number| f32::from_le_bytes(*number)).collect()),
+            "F16" => Ok(halves.map(|number| f16::from_le_bytes(*number).to_f32()).collect()),
+            "BF16" => Ok(halves.map(|number| bf16::from_le_bytes(*number).to_f32()).collect()),
+            other => Err(format!("tensor '{name}' is {other}, and not F32, F16 or BF16")),
+        }
     }
 }
 
@@ -129,6 +149,7 @@ mod tests {
         std::fs::write(&path, file(HEADER, &data)).unwrap();
         let weights = SafeTensors::open(&path).unwrap();
         let expected = StoredTensor {
+            file: path.canonicalize().unwrap().into(),
             data_type: "F32".to_owned(),
             shape: vec![2],
             offset: 8 + HEADER.len() as u64 + 4,

@@ -3,18 +3,22 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::Value;
 
 /// Number of labels where neither they nor their number are given.
 const LABELS_DEFAULT: usize = 2;
 /// Numbers beyond these limits are mistakes, and would take memory.
 const LABELS_MAX: usize = 1 << 16;
-const POSITIONS_MAX: usize = 1 << 16;
+pub(super) const POSITIONS_MAX: usize = 1 << 16;
 
 /// The fields that are read here. DistilBERT has other names for some of them.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct ModelConfig {
     pub architectures: Option<Vec<String>>,
     pub model_type: Option<String>,
+    pub transformers_version: Option<String>,
+    pub tokenizer_class: Option<String>,
+    pub type_vocab_size: Option<usize>,
     pub vocab_size: Option<usize>,
     pub pad_token_id: Option<i64>,
     pub max_position_embeddings: Option<usize>,
@@ -34,17 +38,24 @@ pub(super) struct ModelConfig {
     pub problem_type: Option<String>,
     pub sbert_ce_default_activation_function: Option<String>,
     pub sentence_transformers: Option<CrossEncoderConfig>,
+    rope_theta: Option<Value>,
+    rope_parameters: Option<Value>,
+    global_rope_theta: Option<Value>,
+    rotary_emb_base: Option<Value>,
+    position_biased_input: Option<bool>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct CrossEncoderConfig {
     pub activation_fn: Option<String>,
+    pub version: Option<String>,
 }
 
 impl ModelConfig {
-    /// Name of the class that the model was saved from, such as `BertForSequenceClassification`.
-    pub(super) fn architecture(&self) -> &str {
-        self.architectures.as_ref().and_then(|all| all.first()).map_or("", String::as_str)
+    /// Whether the model was saved from a class such as `BertForSequenceClassification`.
+    pub(super) fn is_classifier(&self) -> bool {
+        let class = self.architectures.as_ref().and_then(|all| all.first());
+        class.is_some_and(|class| class.ends_with("ForSequenceClassification"))
     }
 
     /// Numbers that the encoder gives for each token.
@@ -58,13 +69,24 @@ impl ModelConfig {
         self.max_position_embeddings.map(tokens)
     }
 
-    /// Position of the first token. Some kinds leave out those up to the padding's number.
-    pub(super) fn first_position(&self) -> usize {
+    /// Whether the encoder looks positions up in a table. Rotary and relative positions have no last one.
+    pub(super) fn has_position_table(&self) -> bool {
+        let rotary =
+            [&self.rope_theta, &self.rope_parameters, &self.global_rope_theta, &self.rotary_emb_base];
+        rotary.iter().all(|field| field.is_none()) && self.position_biased_input != Some(false)
+    }
+
+    /// For encoders that give the padding token no position, its id. Their positions begin after that number.
+    pub(super) fn unpositioned_token(&self) -> Option<i64> {
         match self.model_type.as_deref() {
-            Some("roberta" | "xlm-roberta") => self.pad_token_id.unwrap_or(1).max(0) as usize + 1,
-            Some("mpnet") => 2,
-            _ => 0,
+            Some("roberta" | "xlm-roberta" | "camembert") => Some(self.pad_token_id.unwrap_or(1).max(0)),
+            Some("mpnet") => Some(1),
+            _ => None,
         }
+    }
+
+    pub(super) fn first_position(&self) -> usize {
+        self.unpositioned_token().map_or(0, |id| id as usize + 1)
     }
 
     /// Labels of a classifier, in the order of its scores.

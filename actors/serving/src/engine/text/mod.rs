@@ -1,34 +1,48 @@
-//! Models that read texts, from folders as Hugging Face has them: `text` goes in, and an `embedding`, a
-//! `label` or a `score` comes out.
+//! Text models, from folders as Hugging Face has them: `text` goes in, and an `embedding`, a `label` or a `score`
+//! comes out.
 //!
 //! ```text
-//! text → prompts → reader → feeds → graph of ONNX Runtime → embedding or scores → answers
+//! text → prompts → tokenizer → feeds → graph of ONNX Runtime → head → outputs
 //! ```
 //!
-//! The graph is the folder's own, or [`encoder`] writes it from `config.json`.
+//! The graph is the folder's own, or [`encoder`] writes it from `config.json`. A setting that can change an answer is
+//! honoured, or [`fields`] refuses it by name.
 
-mod answers;
+mod activation;
+mod attention;
 mod config;
 mod embedding;
 mod encoder;
 mod feeds;
+mod fields;
+mod folder;
 mod graph;
+mod head;
 mod pooling;
 mod prompts;
-mod reader;
 mod runs;
-mod scores;
 mod session;
 mod settings;
 mod steps;
+mod task;
 #[cfg(test)]
 mod tests;
+mod tokenizer;
+mod tokenizer_class;
+mod tokenizer_files;
 
-use super::bundle::{CONFIG, SafeTensors, TextFiles, WEIGHTS};
-use config::ModelConfig;
+use super::bundle::TextFiles;
+use folder::ModelFolder;
+pub use prompts::input_type_prompt;
 pub use session::PROMPT_NAME;
 pub(super) use session::TextSession;
 use starling_domain::models::TensorSpec;
+
+/// The Python program behind `starling model export-onnx`. It writes the ONNX graph of a folder.
+pub const EXPORT_PROGRAM: &str = include_str!("export.py");
+/// Advice for a folder that needs a graph of its own.
+pub(super) const EXPORT_ADVICE: &str = "run `starling model export-onnx FOLDER` where Python can load the model, and push the \
+     folder again; the command adds FOLDER/onnx/model.onnx, so the folder keeps its prompts and limits";
 
 /// Whether this is the name of a prompt. Descriptions of models leave it out: they cannot say that an input
 /// is optional, and clients would send any text.
@@ -36,21 +50,14 @@ pub fn is_prompt_name(input: &TensorSpec) -> bool {
     input.optional && input.name == PROMPT_NAME
 }
 
-/// Refuses a folder whose graph cannot be written, so that its weights need not be sent. Blocking.
+/// Refuses a folder whose graph cannot be written, so that its weights need not be sent. The node checks the
+/// settings, because only it knows whether the version is new. Blocking.
 pub(super) fn check(files: &TextFiles) -> Result<(), String> {
-    match files.graph {
-        Some(_) => Ok(()),
-        None => written_graph(files, &config_of(files)?).map(drop),
+    if files.graph.is_some() {
+        return Ok(());
     }
-}
-
-fn config_of(files: &TextFiles) -> Result<ModelConfig, String> {
-    Ok(files.json(CONFIG)?.unwrap_or_default())
-}
-
-/// Returns a graph that is written now, with the weights to which it refers.
-fn written_graph(files: &TextFiles, config: &ModelConfig) -> Result<(Vec<u8>, SafeTensors), String> {
-    let weights = files.others.get(WEIGHTS).ok_or_else(|| format!("the folder has no {WEIGHTS}"))?;
-    let weights = SafeTensors::open(weights)?;
-    Ok((encoder::write(config, &weights)?, weights))
+    let folder = ModelFolder::read(files, true)?;
+    // An export would not help a folder with unsupported modules.
+    let first_cause = |reason| steps::parts(folder.modules()).err().unwrap_or(reason);
+    encoder::write(&folder).map(drop).map_err(first_cause)
 }

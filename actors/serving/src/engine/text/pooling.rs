@@ -29,7 +29,7 @@ impl Pooling {
         }
     }
 
-    fn named(mode: &str) -> Option<Self> {
+    pub(super) fn named(mode: &str) -> Option<Self> {
         Some(match mode {
             "cls" | "cls_token" => Self::First,
             "lasttoken" => Self::Last,

@@ -1,23 +1,27 @@
-//! `starling.json`: what the user said about a folder that leaves something open.
+//! `starling.json`: the user's settings for a text model.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
 use super::prompts::PromptsConfig;
+use super::task::TextTask;
 
 /// The file may lie in the folder from the beginning; `starling model push` writes it from its flags.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Settings {
+pub(super) struct TextSettings {
+    pub task: Option<TextTask>,
+    /// Replaces the folder's own limit on the tokens of a text.
+    pub max_tokens: Option<usize>,
     pub pooling: Option<String>,
     /// Whether vectors get the length 1, if the folder has no `modules.json`. Without it they do.
     pub normalize: Option<bool>,
-    prompts: Option<BTreeMap<String, String>>,
+    prompts: Option<BTreeMap<String, Option<String>>>,
     default_prompt_name: Option<String>,
 }
 
-impl Settings {
+impl TextSettings {
     pub(super) fn prompts(&self) -> PromptsConfig {
         PromptsConfig { prompts: self.prompts.clone(), default_prompt_name: self.default_prompt_name.clone() }
     }

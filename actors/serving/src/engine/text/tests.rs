@@ -196,10 +196,7 @@ fn folders_that_cannot_be_served_say_what_to_do_before_they_are_sent() {
     };
     let other_kind =
         refusal("vectors", &|folder| replace(&folder.join("config.json"), "\"bert\"", "\"modernbert\""));
-    assert!(
-        other_kind.contains("'modernbert'; `optimum-cli export onnx --model FOLDER OUTPUT`"),
-        "{other_kind}"
-    );
+    assert!(other_kind.contains("'modernbert'; run `starling model export-onnx FOLDER`"), "{other_kind}");
     let half = refusal("vectors", &|folder| {
         let weights = folder.join("model.safetensors");
         let whole = fs::read(&weights).unwrap();
@@ -214,6 +211,21 @@ fn folders_that_cannot_be_served_say_what_to_do_before_they_are_sent() {
         fs::rename(folder.join("model.safetensors"), folder.join("pytorch_model.bin")).unwrap();
     });
     assert!(no_weights.contains("no model.safetensors and no model.onnx"), "{no_weights}");
+}
+
+#[test]
+fn a_registered_version_keeps_its_signature_and_loads_with_settings_that_a_push_refuses() {
+    let registered = Arc::new(inspect(&folder("vectors")).unwrap());
+    let copy = copied("vectors");
+    let pipeline = copy.path().join("config_sentence_transformers.json");
+    fs::write(&pipeline, r#"{"prompts": {"query": "where is "}, "truncate_dim": 2}"#).unwrap();
+    assert_eq!(inspect(copy.path()).unwrap().outputs[0].shape, [-1, 2]);
+
+    fs::write(copy.path().join("model_head.pkl"), "never read").unwrap();
+    let reason = inspect(copy.path()).unwrap_err().to_string();
+    assert!(reason.contains("model_head.pkl, so it is a SetFit classifier"), "{reason}");
+    let columns = run(&runtime().with_registered(registered), copy.path(), &[("text", &[QUESTION])]).unwrap();
+    assert_close(&columns[0], &[0.766_233_4, 0.631_141_9, -0.120_608_22]);
 }
 
 #[test]
