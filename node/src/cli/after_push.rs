@@ -1,5 +1,6 @@
 //! Finds an equal version before a push, and describes the traffic after it. Pure.
 
+use starling_node::embedding_mix;
 use starling_proto::admin::{Model, Version, VersionSettings};
 
 use super::artefact::LocalArtefact;
@@ -20,7 +21,7 @@ pub fn same_version<'a>(
 
 /// Says which versions get the traffic instead of a ready one, and which command changes that. `None` if the
 /// ready version gets all of it, or if the route has no weights.
-pub fn who_answers(model: &Model, label: &str) -> Option<String> {
+pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
     let (name, route) = (&model.name, model.route.as_ref()?);
     let others: Vec<&str> = route.weights.iter().map(|weighted| weighted.version.as_str()).collect();
     if others.is_empty() || others == [label] {
@@ -32,6 +33,12 @@ pub fn who_answers(model: &Model, label: &str) -> Option<String> {
         return Some(format!("{now}, as rollout {owner} has it: `starling rollout status {owner}` shows it"));
     }
     let all = format!("`starling route set {name} {label}=100` gives {label} all of it");
+    // The hint must not suggest a split between embedding models.
+    let versions =
+        model.versions.iter().filter(|version| version.label == label || others.contains(&&*version.label));
+    if let Some(warning) = embedding_mix::warning(versions) {
+        return Some(format!("{now}; {all}\nwarning: {warning}"));
+    }
     Some(match others.as_slice() {
         [other] => format!("{now}; {all}, `starling route set {name} {other}=90 {label}=10` a tenth"),
         _ => format!("{now}; {all}"),
@@ -82,9 +89,9 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(who_answers(&model(shares, owner), "v2").as_deref(), expected);
+            assert_eq!(traffic_hint(&model(shares, owner), "v2").as_deref(), expected);
         }
-        assert_eq!(who_answers(&Model::default(), "v1"), None);
+        assert_eq!(traffic_hint(&Model::default(), "v1"), None);
     }
 
     #[test]

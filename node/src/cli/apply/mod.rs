@@ -2,18 +2,18 @@
 //! nothing.
 
 mod captured_names;
-mod carry_out;
 mod diff;
 mod documents;
+mod execute;
 mod lines;
 mod manifest;
 mod model;
 mod plan;
+mod raw_values;
 mod rollouts;
 mod rules_and_shadows;
 mod unknown_contacts;
 mod unknown_models;
-mod written;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -24,13 +24,13 @@ use schemars::SchemaGenerator;
 use serde_json::Value;
 use starling_control::alerts::Alert;
 use starling_control::manifest::rollout::{RolloutForm, RolloutManifest};
-use starling_control::manifest::{comparison, conditions, fence, reader, rollout, values, whole};
+use starling_control::manifest::{comparison, conditions, envelope, fence, reader, rollout, values};
 use starling_control::resources::{Document, Kind};
-use starling_proto::admin::{ListRequest, Model};
+use starling_proto::admin::{ListRequest, Model, Version};
 
-use self::manifest::{Manifest, ModelManifest};
+use self::manifest::{ModelManifest, ParsedManifest};
 use self::model::ModelForm;
-use self::plan::{Plan, PlanError};
+use self::plan::{ApplyPlan, PlanError};
 pub(super) use self::rollouts::{dry_run as dry_run_rollouts, start as start_rollout};
 use super::connection::admin;
 use super::{CliError, duration, output};
@@ -51,6 +51,9 @@ pub struct ApplyArgs {
     /// Also wait for versions that get no traffic to become ready
     #[arg(long)]
     wait: bool,
+    /// Wait up to this long for each rollout to finish, and exit as `starling rollout status --wait` does
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1h", value_parser = duration::millis)]
+    wait_for_rollouts: Option<u64>,
     /// How long to wait for each version to become ready
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
@@ -59,8 +62,8 @@ pub struct ApplyArgs {
 /// Returns the schemas of the manifests that are no resources.
 pub(super) fn schemas(generator: &mut SchemaGenerator) -> [(&'static str, Value); 2] {
     [
-        ("Model", whole::schema::<ModelForm>("Model", generator)),
-        ("Rollout", whole::schema::<RolloutForm>("Rollout", generator)),
+        ("Model", envelope::schema::<ModelForm>("Model", generator)),
+        ("Rollout", envelope::schema::<RolloutForm>("Rollout", generator)),
     ]
 }
 
@@ -69,15 +72,15 @@ pub(super) fn read_rollouts(path: &Path) -> Result<Vec<RolloutManifest>, CliErro
     let mut rollouts = Vec::new();
     for manifest in manifest::read(path)? {
         match manifest {
-            Manifest::Rollout(rollout) => rollouts.push(*rollout),
-            Manifest::Model(model) => {
+            ParsedManifest::Rollout(rollout) => rollouts.push(*rollout),
+            ParsedManifest::Model(model) => {
                 return Err(CliError::Local(format!(
                     "{}: model '{}' is no rollout; `starling apply -f` takes both",
                     path.display(),
                     model.name
                 )));
             }
-            Manifest::Declared(document) => {
+            ParsedManifest::Declared(document) => {
                 return Err(CliError::Local(format!(
                     "{}: {} is no rollout; `starling apply -f` takes both",
                     path.display(),
@@ -91,8 +94,8 @@ pub(super) fn read_rollouts(path: &Path) -> Result<Vec<RolloutManifest>, CliErro
 
 /// Returns the alerts of manifests as JSON. Other documents are ignored.
 pub(super) fn read_alerts(path: &Path) -> Result<Vec<String>, CliError> {
-    let alert = |manifest: Manifest| match manifest {
-        Manifest::Declared(document) if document.key.kind.as_str() == Alert::NAME => {
+    let alert = |manifest: ParsedManifest| match manifest {
+        ParsedManifest::Declared(document) if document.key.kind.as_str() == Alert::NAME => {
             Some(document.text.to_string())
         }
         _ => None,
@@ -112,9 +115,9 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     for path in &args.filename {
         for manifest in manifest::read(path)? {
             match manifest {
-                Manifest::Model(model) => models.push(model),
-                Manifest::Rollout(rollout) => rollouts.push(*rollout),
-                Manifest::Declared(document) => declared.push(document),
+                ParsedManifest::Model(model) => models.push(model),
+                ParsedManifest::Rollout(rollout) => rollouts.push(*rollout),
+                ParsedManifest::Declared(document) => declared.push(document),
             }
         }
     }
@@ -128,7 +131,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     let mut client = admin(server).await?;
     // A manifest without versions may add to a model that another manifest creates.
     models.sort_by_key(|manifest| !manifest.lists_versions);
-    let mut plans: Vec<(ModelManifest, Option<Model>, Plan)> = Vec::with_capacity(models.len());
+    let mut plans: Vec<(ModelManifest, Option<Model>, ApplyPlan)> = Vec::with_capacity(models.len());
     for mut manifest in models {
         let current = current_model(&mut client, &manifest.name).await?;
         let is_created = || plans.iter().any(|(earlier, ..)| earlier.name == manifest.name);
@@ -138,7 +141,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
                 manifest.name
             )));
         }
-        if let Some(rollout) = rollouts::that_moves_on(server, &rollouts, &manifest).await? {
+        if let Some(rollout) = rollouts::superseding(server, &rollouts, &manifest).await? {
             manifest.route = None;
             output::print_done(&format!(
                 "model {}: the traffic split is left as it is, because rollout {rollout} started from it and has changed it; `starling rollout undo {rollout}` rolls back",
@@ -149,25 +152,57 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
         plans.push((manifest, current, plan));
     }
     let beside: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
-    unknown_models::mention(&mut client, &declared, &beside).await?;
+    unknown_models::warn(&mut client, &declared, &beside).await?;
     if args.dry_run {
         for (manifest, current, plan) in &plans {
             output::print_line(&diff::render(manifest, current.as_ref(), plan))?;
+            warn_of_embedding_mix(manifest, current.as_ref(), plan);
         }
-        documents::carry_out(server, &declared, true).await?;
-        captured_names::mention(&mut client, &declared).await?;
+        documents::apply(server, &declared, true).await?;
+        captured_names::warn(&mut client, &declared).await?;
         rollouts::dry_run(server, &rollouts, false).await?;
-        return unknown_contacts::mention(server, &declared, &rollouts).await;
+        return unknown_contacts::warn(server, &declared, &rollouts).await;
     }
     for (manifest, _, plan) in &plans {
-        carry_out::carry_out(&mut client, manifest, plan, &args).await?;
+        execute::execute(&mut client, manifest, plan, &args).await?;
     }
-    documents::carry_out(server, &declared, false).await?;
-    captured_names::mention(&mut client, &declared).await?;
-    unknown_contacts::mention(server, &declared, &rollouts).await?;
+    documents::apply(server, &declared, false).await?;
+    captured_names::warn(&mut client, &declared).await?;
+    unknown_contacts::warn(server, &declared, &rollouts).await?;
     super::alert::warn_about(server, &declared).await?;
     // Rollouts come last, because they may need the other documents.
-    rollouts::carry_out(server, &rollouts, args.timeout).await
+    rollouts::apply(server, &rollouts, args.timeout).await?;
+    let Some(timeout) = args.wait_for_rollouts else { return Ok(()) };
+    for rollout in &rollouts {
+        super::rollout::wait_for_outcome(server, rollout.name.to_string(), timeout).await?;
+    }
+    Ok(())
+}
+
+/// Gives a dry run the warning that the node would give for the traffic split. Versions that are not pushed yet have
+/// no signature, and must have that of the others to share their traffic.
+fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) {
+    let known = current.map_or(&[][..], |model| &model.versions);
+    let version = |name: &String| {
+        let found =
+            known.iter().find(|version| version.label == *name || version.ordinal.to_string() == *name);
+        let planned = manifest.versions.iter().find(|version| version.label == *name);
+        found.cloned().or_else(|| {
+            let (sha256, outputs) = (planned?.artefact.sha256.clone(), known.last()?.outputs.clone());
+            Some(Version { label: name.clone(), sha256, outputs, ..Version::default() })
+        })
+    };
+    for step in &plan.steps {
+        let plan::ApplyStep::SetRoute(weights) = step else { continue };
+        let split: Vec<Version> = weights
+            .iter()
+            .filter(|(_, share)| share.ppm() > 0)
+            .filter_map(|(name, _)| version(name))
+            .collect();
+        if let Some(warning) = starling_node::embedding_mix::warning(&split) {
+            output::remark(&format!("warning: route of {}: {warning}", manifest.name));
+        }
+    }
 }
 
 /// Refuses manifests that declare the same document twice with different content.

@@ -23,6 +23,9 @@ pub fn dry_run_lines(name: &str, answer: &DryRunRolloutResponse) -> Vec<String> 
         lines.push("if it started now:".to_owned());
         lines.extend(view::next_lines(would, &answer.gates));
     }
+    if !answer.notice.is_empty() {
+        lines.push(format!("warning: {}", answer.notice));
+    }
     lines
 }
 
@@ -82,6 +85,7 @@ mod tests {
                 not_before_ms: Some(600_000),
             }),
             changes_nothing: false,
+            notice: String::new(),
         };
         assert_eq!(
             dry_run_lines("r", &answer),
