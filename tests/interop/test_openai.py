@@ -70,12 +70,20 @@ class Embeddings(unittest.TestCase):
 
     def test_models_are_listed_and_others_than_embeddings_refused(self):
         self.assertEqual({model.id for model in client.models.list()}, {"search", "kinds", "answers"})
+        self.assertEqual(client.models.retrieve("search").id, "search")
+        with self.assertRaisesRegex(openai.NotFoundError, "there is no model 'nope'"):
+            client.models.retrieve("nope")
         with self.assertRaisesRegex(openai.BadRequestError, "model 'kinds' gives no embeddings"):
             client.embeddings.create(model="kinds", input="a")
         with self.assertRaisesRegex(openai.NotFoundError, "unknown model: 'nope'"):
             client.embeddings.create(model="nope", input="a")
         with self.assertRaisesRegex(openai.NotFoundError, "there are /v1/embeddings and /v1/models"):
             client.chat.completions.create(model="search", messages=[{"role": "user", "content": "a"}])
+
+    def test_input_type_chooses_the_prompt(self):
+        np.testing.assert_allclose(embed("my parcel?", extra_body={"input_type": "query"}), [VECTORS[QUESTION]], atol=1e-5)
+        np.testing.assert_allclose(embed(QUESTION, extra_body={"input_type": "passage"}), [VECTORS[QUESTION]], atol=1e-5)
+        self.assertRefused(openai.BadRequestError, "input_type=image", "a", extra_body={"input_type": "image"})
 
     def test_a_key_is_a_token_with_its_role(self):
         viewer = node.run("token", "create", "reader", "--role", "viewer").strip()
@@ -96,6 +104,14 @@ class Reranking(unittest.TestCase):
         status, _, body = node.ask("POST", "/v2/rerank", json.dumps({**asked, "model": "search"}))
         self.assertEqual(status, 400)
         self.assertIn("model 'search' ranks no documents", json.loads(body)["error"]["message"])
+
+    def test_fields_that_would_change_the_scores_are_refused_by_name(self):
+        request = {"model": "answers", "query": "parcel", "documents": ["it is late."]}
+        for field, harmless, other in (("rank_fields", ["text"], ["title"]), ("max_tokens_per_doc", 4000, 2)):
+            self.assertEqual(node.ask("POST", "/v2/rerank", json.dumps({**request, field: harmless}))[0], 200)
+            status, _, body = node.ask("POST", "/v2/rerank", json.dumps({**request, field: other}))
+            self.assertEqual(status, 400)
+            self.assertIn(field, json.loads(body)["error"]["message"])
 
 
 class Commands(unittest.TestCase):

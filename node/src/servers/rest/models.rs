@@ -18,38 +18,58 @@ use starling_serving::{InferError, Inference};
 
 use super::error::RestError;
 use super::json_response;
-use super::target::Target;
+use super::target::ModelPath;
 use crate::servers::Node;
-use crate::servers::asker::Asker;
-use crate::servers::health::in_words;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::health::describe_missing;
 
 pub(super) async fn list(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
+    Extension(auth): Extension<AuthContext>,
 ) -> Result<Response, RestError> {
-    Ok(json_response(StatusCode::OK, &json!({ "models": names(&node, &asker)? })))
+    Ok(json_response(StatusCode::OK, &json!({ "models": names(&node, &auth)? })))
 }
 
 /// Lists the models as the clients of OpenAI read them.
 pub(super) async fn list_as_openai(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
+    Extension(auth): Extension<AuthContext>,
 ) -> Result<Response, RestError> {
-    let names = names(&node, &asker).map_err(RestError::in_object)?;
-    // The clients want a time, and the state of the cluster has none.
-    let model = |name: String| json!({ "id": name, "object": "model", "created": 0, "owned_by": "starling" });
-    let models: Vec<Value> = names.into_iter().map(model).collect();
+    let names = names(&node, &auth).map_err(RestError::in_object)?;
+    let models: Vec<Value> = names.iter().map(|name| openai_model(name)).collect();
     Ok(json_response(StatusCode::OK, &json!({ "object": "list", "data": models })))
 }
 
-/// Names of the models that the caller may ask.
-fn names(node: &Node, asker: &Asker) -> Result<Vec<String>, RestError> {
-    let state = node.running()?.consensus.applied().state;
-    let models = state.models.iter().map(|model| model.name.as_str());
-    Ok(models.filter(|model| asker.models.have(model)).map(str::to_owned).collect())
+/// Returns one entry of that list.
+pub(super) async fn retrieve_as_openai(
+    State(node): State<Arc<Node>>,
+    target: Result<ModelPath, RestError>,
+) -> Result<Response, RestError> {
+    let model = target.map_err(RestError::in_object)?.model;
+    let running = node.running().map_err(|error| RestError::from(error).in_object())?;
+    if running.consensus.applied().state.models.get(model.as_str()).is_none() {
+        let text = format!("there is no model '{model}'; GET /v1/models lists the models");
+        return Err(RestError::new(StatusCode::NOT_FOUND, text).in_object());
+    }
+    Ok(json_response(StatusCode::OK, &openai_model(&model)))
 }
 
-pub(super) async fn metadata(State(node): State<Arc<Node>>, target: Target) -> Result<Response, RestError> {
+fn openai_model(name: &str) -> Value {
+    // The clients want a time, and the state of the cluster has none.
+    json!({ "id": name, "object": "model", "created": 0, "owned_by": "starling" })
+}
+
+/// Names of the models that the caller may ask.
+fn names(node: &Node, auth: &AuthContext) -> Result<Vec<String>, RestError> {
+    let state = node.running()?.consensus.applied().state;
+    let models = state.models.iter().map(|model| model.name.as_str());
+    Ok(models.filter(|model| auth.models.have(model)).map(str::to_owned).collect())
+}
+
+pub(super) async fn metadata(
+    State(node): State<Arc<Node>>,
+    target: ModelPath,
+) -> Result<Response, RestError> {
     let metadata = inference(&node)?.model_metadata(&target.model, &target.version)?;
     let tensors = |tensors: &[TensorMetadata]| -> Vec<Value> {
         tensors
@@ -68,12 +88,12 @@ pub(super) async fn metadata(State(node): State<Arc<Node>>, target: Target) -> R
     Ok(json_response(StatusCode::OK, &body))
 }
 
-pub(super) async fn ready(State(node): State<Arc<Node>>, target: Target) -> Result<Response, RestError> {
+pub(super) async fn ready(State(node): State<Arc<Node>>, target: ModelPath) -> Result<Response, RestError> {
     let inference = inference(&node)?;
     match inference.model_ready(&target.model, &target.version) {
         Ok(true) => Ok(json_response(StatusCode::OK, &json!({ "name": target.model, "ready": true }))),
         Ok(false) => {
-            let missing = in_words(&inference.missing_versions(Some(&target.model)));
+            let missing = describe_missing(&inference.missing_versions(Some(&target.model)));
             let why = missing.map(|missing| format!(": {missing}")).unwrap_or_default();
             let text = format!("model '{}' is not ready on this node{why}", target.model);
             Err(RestError::new(StatusCode::SERVICE_UNAVAILABLE, text))
@@ -83,22 +103,25 @@ pub(super) async fn ready(State(node): State<Arc<Node>>, target: Target) -> Resu
     }
 }
 
-pub(super) async fn config(State(node): State<Arc<Node>>, target: Target) -> Result<Response, RestError> {
+pub(super) async fn config(State(node): State<Arc<Node>>, target: ModelPath) -> Result<Response, RestError> {
     let config = inference(&node)?.model_config(&target.model, &target.version)?.config.unwrap_or_default();
     Ok(json_response(StatusCode::OK, &config_json(&config)))
 }
 
-pub(super) async fn statistics(State(node): State<Arc<Node>>, target: Target) -> Result<Response, RestError> {
+pub(super) async fn statistics(
+    State(node): State<Arc<Node>>,
+    target: ModelPath,
+) -> Result<Response, RestError> {
     let statistics = inference(&node)?.model_statistics(&target.model, &target.version)?;
     Ok(json_response(StatusCode::OK, &statistics_json(&statistics)))
 }
 
 pub(super) async fn all_statistics(
     State(node): State<Arc<Node>>,
-    Extension(asker): Extension<Asker>,
+    Extension(auth): Extension<AuthContext>,
 ) -> Result<Response, RestError> {
     let mut statistics = inference(&node)?.model_statistics("", "")?;
-    statistics.model_stats.retain(|model| asker.models.have(&model.name));
+    statistics.model_stats.retain(|model| auth.models.have(&model.name));
     Ok(json_response(StatusCode::OK, &statistics_json(&statistics)))
 }
 

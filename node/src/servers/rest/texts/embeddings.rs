@@ -14,23 +14,24 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::Request;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
-use starling_serving::engine::text::PROMPT_NAME;
+use starling_serving::engine::text::{PROMPT_NAME, input_type_prompt};
 
 use super::texts_json::Texts;
-use super::{Sender, add_texts, in_words, metadata};
+use super::{Sender, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::limits::Limit;
-use crate::servers::rest::encode::{AnswerForm, Decided, Encoded, push_quoted};
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::limits::BodyLimit;
+use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat, push_quoted};
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
 use crate::tensor_json::write_json;
 
 /// Body of a request. Other fields of OpenAI's, such as `user`, change nothing.
 #[derive(Debug, Deserialize)]
-struct Asked<'a> {
+struct EmbeddingsRequest<'a> {
     model: String,
     #[serde(borrow)]
     input: Texts<'a>,
@@ -38,6 +39,13 @@ struct Asked<'a> {
     dimensions: Option<NonZeroUsize>,
     /// As servers of sentence-transformers take it.
     prompt_name: Option<String>,
+    /// Whether the texts are queries or documents, as the clients of Cohere, NVIDIA and Voyage say it.
+    input_type: Option<String>,
+    /// Fields of other servers that would change the vectors.
+    prompt: Option<IgnoredAny>,
+    instruction: Option<IgnoredAny>,
+    output_dimension: Option<IgnoredAny>,
+    truncate_prompt_tokens: Option<IgnoredAny>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -70,19 +78,36 @@ fn read(
     models: &ModelPatterns,
     body: &[u8],
 ) -> Result<(ModelInferRequest, EmbeddingsForm), RestError> {
-    let asked: Asked<'_> = serde_json::from_slice(body)
+    let mut fields: EmbeddingsRequest<'_> = serde_json::from_slice(body)
         .map_err(|error| RestError::bad_request(format!("the body asks for no embeddings: {error}")))?;
-    let request = request(&asked, &metadata(node, models, &asked.model)?, request_limit(node))?;
-    let encoding = asked.encoding_format.unwrap_or_default();
-    let dimensions = asked.dimensions.map(NonZeroUsize::get);
-    Ok((request, EmbeddingsForm { model: asked.model, encoding, dimensions }))
+    refuse_unsupported([
+        ("prompt", fields.prompt.is_some(), "put it before each text, or send prompt_name"),
+        ("instruction", fields.instruction.is_some(), "put it before each text, or send prompt_name"),
+        ("output_dimension", fields.output_dimension.is_some(), "send dimensions"),
+        (
+            "truncate_prompt_tokens",
+            fields.truncate_prompt_tokens.is_some(),
+            "push the model with --max-tokens",
+        ),
+    ])?;
+    let metadata = metadata(node, models, &fields.model)?;
+    // A model without prompts embeds queries and documents alike.
+    if let (None, Some(input_type)) = (&fields.prompt_name, &fields.input_type)
+        && node.running()?.inference.has_prompts(&fields.model)?
+    {
+        fields.prompt_name = Some(input_type_prompt(input_type));
+    }
+    let request = request(&fields, &metadata, request_limit(node))?;
+    let encoding = fields.encoding_format.unwrap_or_default();
+    let dimensions = fields.dimensions.map(NonZeroUsize::get);
+    Ok((request, EmbeddingsForm { model: fields.model, encoding, dimensions }))
 }
 
 /// Returns the request for a model with this signature.
 fn request(
-    asked: &Asked<'_>,
+    fields: &EmbeddingsRequest<'_>,
     metadata: &ModelMetadataResponse,
-    limit: Limit,
+    limit: BodyLimit,
 ) -> Result<ModelInferRequest, RestError> {
     let mut inputs = metadata.inputs.iter().filter(|input| input.datatype == "BYTES");
     let input = match (inputs.next(), inputs.next(), &metadata.outputs[..]) {
@@ -96,21 +121,21 @@ fn request(
             )));
         }
     };
-    let mut request = ModelInferRequest { model_name: asked.model.clone(), ..ModelInferRequest::default() };
-    add_texts(&mut request, input, asked.input.iter(), limit)?;
-    if let Some(name) = &asked.prompt_name {
+    let mut request = ModelInferRequest { model_name: fields.model.clone(), ..ModelInferRequest::default() };
+    add_texts(&mut request, input, fields.input.iter(), limit)?;
+    if let Some(name) = &fields.prompt_name {
         let input = TensorMetadata { name: PROMPT_NAME.to_owned(), ..input.clone() };
-        add_texts(&mut request, &input, asked.input.iter().map(|_| &**name), limit)?;
+        add_texts(&mut request, &input, fields.input.iter().map(|_| &**name), limit)?;
     }
     Ok(request)
 }
 
-impl AnswerForm for EmbeddingsForm {
+impl ResponseFormat for EmbeddingsForm {
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         answer.raw_output_contents.iter().map(Bytes::len).sum()
     }
 
-    fn encode(&self, answer: &ModelInferResponse, _: Decided<'_>) -> Result<Encoded, String> {
+    fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
         let width =
             answer.outputs.first().and_then(|output| output.shape.get(1).copied()).unwrap_or_default();
         let (Some(raw), 1..) = (answer.raw_output_contents.first(), width) else {
@@ -172,7 +197,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Limit = Limit::MaxRequestBytes(1_000);
+    const LIMIT: BodyLimit = BodyLimit::MaxRequestBytes(1_000);
 
     fn tensor(name: &str, datatype: &str, shape: &[i64]) -> TensorMetadata {
         TensorMetadata { name: name.into(), datatype: datatype.into(), shape: shape.to_vec() }
@@ -195,11 +220,11 @@ mod tests {
 
     #[test]
     fn texts_go_to_the_only_input_that_takes_them() {
-        let asked = r#"{"model": "search", "input": ["a", ""], "prompt_name": "query", "user": "ada"}"#;
-        let asked: Asked<'_> = serde_json::from_str(asked).unwrap();
+        let fields = r#"{"model": "search", "input": ["a", ""], "prompt_name": "query", "user": "ada"}"#;
+        let fields: EmbeddingsRequest<'_> = serde_json::from_str(fields).unwrap();
         let inputs = vec![tensor("text", "BYTES", &[-1])];
         let vectors = tensor("embedding", "FP32", &[-1, 3]);
-        let request = |inputs, outputs| request(&asked, &model(inputs, outputs), LIMIT);
+        let request = |inputs, outputs| request(&fields, &model(inputs, outputs), LIMIT);
         let made = request(inputs.clone(), vec![vectors.clone()]).unwrap();
         assert_eq!(made.model_name, "search");
         assert_eq!(made.inputs.iter().map(|input| &*input.name).collect::<Vec<_>>(), ["text", "prompt_name"]);

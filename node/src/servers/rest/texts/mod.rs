@@ -18,34 +18,35 @@ use starling_proto::inference::{ModelInferRequest, ModelMetadataResponse};
 use starling_serving::InferError;
 use starling_serving::spans::OpenSpan;
 
-use super::encode::AnswerForm;
+use self::texts_json::without_lone_surrogates;
+use super::encode::ResponseFormat;
 use super::error::RestError;
-use super::infer::{ask, read_body};
-use crate::servers::asker::{Asker, ModelPatterns};
+use super::infer::{read_body, run_inference};
+use crate::servers::auth_context::{AuthContext, ModelPatterns};
 use crate::servers::entry::{Caller, RequestId};
-use crate::servers::limits::Limit;
+use crate::servers::limits::BodyLimit;
 use crate::servers::{Node, Peer};
 
-type Sender = (Extension<Asker>, Extension<Peer>, Extension<RequestId>);
+type Sender = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
 /// Returns the request for a model, and the form of its answer, from a body.
 type Read<F> = fn(&Node, &ModelPatterns, &[u8]) -> Result<(ModelInferRequest, F), RestError>;
 
 /// Asks a model what `read` finds in the body.
-async fn answer<F: AnswerForm>(
+async fn answer<F: ResponseFormat>(
     node: &Node,
-    (Extension(asker), Extension(peer), Extension(request_id)): Sender,
+    (Extension(auth), Extension(peer), Extension(request_id)): Sender,
     request: Request<Body>,
     read: Read<F>,
 ) -> Result<Response, RestError> {
     let (head, body) = request.into_parts();
     let traced = head.extensions.get::<Arc<OpenSpan>>();
-    let caller = Caller { asker, peer: &peer, request_id: &request_id, traced };
+    let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
     let answer = async {
         let body = read_body(node, &head.headers, body).await?;
-        let (request, form) = read(node, &caller.asker.models, &body)?;
+        let (request, form) = read(node, &caller.auth.models, &without_lone_surrogates(&body))?;
         // The model may take long.
         drop(body);
-        ask(node, Box::new(request), &caller, &head.headers, form).await
+        run_inference(node, Box::new(request), &caller, &head.headers, form).await
     };
     answer.await.map(|answer| answer.map(Body::from)).map_err(RestError::in_object)
 }
@@ -61,7 +62,7 @@ fn add_texts<'a>(
     request: &mut ModelInferRequest,
     input: &TensorMetadata,
     texts: impl ExactSizeIterator<Item = &'a str> + Clone,
-    limit: Limit,
+    limit: BodyLimit,
 ) -> Result<(), RestError> {
     let rows = texts.len();
     let bytes: usize = texts.clone().map(|text| size_of::<u32>() + text.len()).sum();
@@ -86,6 +87,14 @@ fn add_texts<'a>(
     Ok(())
 }
 
+/// Refuses the first field that a request has set. Each field comes with whether it is set, and with advice.
+fn refuse_unsupported<const N: usize>(fields: [(&str, bool, &str); N]) -> Result<(), RestError> {
+    match fields.into_iter().find(|(_, is_set, _)| *is_set) {
+        Some((name, _, advice)) => Err(RestError::bad_request(format!("{name} is not supported; {advice}"))),
+        None => Ok(()),
+    }
+}
+
 /// Names and shapes of tensors, for errors.
 fn in_words(tensors: &[TensorMetadata]) -> String {
     let one = |tensor: &TensorMetadata| format!("'{}' {} {:?}", tensor.name, tensor.datatype, tensor.shape);
@@ -101,7 +110,7 @@ mod tests {
     fn add(shape: &[i64], texts: &[&str]) -> Result<ModelInferRequest, RestError> {
         let input = TensorMetadata { name: "text".into(), datatype: "BYTES".into(), shape: shape.to_vec() };
         let mut request = ModelInferRequest::default();
-        add_texts(&mut request, &input, texts.iter().copied(), Limit::MaxRequestBytes(20))?;
+        add_texts(&mut request, &input, texts.iter().copied(), BodyLimit::MaxRequestBytes(20))?;
         Ok(request)
     }
 

@@ -13,26 +13,31 @@ use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
 
 use super::texts_json::Texts;
-use super::{Sender, add_texts, in_words, metadata};
+use super::{Sender, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::limits::Limit;
-use crate::servers::rest::encode::{AnswerForm, Decided, Encoded};
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::limits::BodyLimit;
+use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
 
 /// Outputs with scores from 0 to 1. A model whose own scores have other bounds gives both.
 const SCORES: [&str; 2] = ["relevance", "score"];
+/// Cohere's default for `max_tokens_per_doc` is 4,096, and LangChain always sends this value. Neither asks for a cut.
+const DEFAULT_TOKENS_PER_DOCUMENT_MIN: usize = 4_000;
 
 /// Body of a request.
 #[derive(Debug, Deserialize)]
-struct Asked<'a> {
+struct RerankRequest<'a> {
     model: String,
     query: String,
     #[serde(borrow)]
     documents: Texts<'a>,
     top_n: Option<usize>,
     return_documents: Option<bool>,
+    rank_fields: Option<Vec<String>>,
+    max_tokens_per_doc: Option<usize>,
+    max_chunks_per_doc: Option<usize>,
 }
 
 /// Form of the answer.
@@ -74,28 +79,49 @@ fn read(
     models: &ModelPatterns,
     body: &[u8],
 ) -> Result<(ModelInferRequest, RankingForm), RestError> {
-    let asked: Asked<'_> = serde_json::from_slice(body)
+    let fields: RerankRequest<'_> = serde_json::from_slice(body)
         .map_err(|error| RestError::bad_request(format!("the body ranks no documents: {error}")))?;
-    let request = request(&asked, &metadata(node, models, &asked.model)?, request_limit(node))?;
-    let wants_documents = asked.return_documents == Some(true);
-    let documents = wants_documents.then(|| asked.documents.iter().map(str::to_owned).collect());
-    Ok((request, RankingForm { top_n: asked.top_n.unwrap_or(usize::MAX), documents }))
+    let request = request(&fields, &metadata(node, models, &fields.model)?, request_limit(node))?;
+    let wants_documents = fields.return_documents == Some(true);
+    let documents = wants_documents.then(|| fields.documents.iter().map(str::to_owned).collect());
+    Ok((request, RankingForm { top_n: fields.top_n.unwrap_or(usize::MAX), documents }))
 }
 
 /// Returns the request for a model with this signature. Each document is a row with the same query.
 fn request(
-    asked: &Asked<'_>,
+    fields: &RerankRequest<'_>,
     metadata: &ModelMetadataResponse,
-    limit: Limit,
+    limit: BodyLimit,
 ) -> Result<ModelInferRequest, RestError> {
+    // A text has at most one token for each byte, and one for its beginning.
+    let could_cut = |limit: usize| {
+        limit < DEFAULT_TOKENS_PER_DOCUMENT_MIN && fields.documents.iter().any(|text| text.len() >= limit)
+    };
+    let ranks_other_fields =
+        fields.rank_fields.as_ref().is_some_and(|names| names.iter().any(|name| name != "text"));
+    refuse_unsupported([
+        ("rank_fields", ranks_other_fields, "join the fields of each document into its text"),
+        (
+            "max_tokens_per_doc",
+            fields.max_tokens_per_doc.is_some_and(could_cut),
+            "shorten the documents, or push the model with --max-tokens",
+        ),
+        (
+            "max_chunks_per_doc",
+            fields.max_chunks_per_doc.is_some_and(|chunks| chunks > 1),
+            "send each chunk as a document",
+        ),
+    ])?;
     let input =
         |name: &str| metadata.inputs.iter().find(|input| input.name == name && input.datatype == "BYTES");
     let scores =
         |name: &&str| metadata.outputs.iter().any(|output| output.name == *name && output.datatype == "FP32");
     let scores = SCORES.into_iter().find(scores);
+    // The score of a classifier belongs to whichever label is best, so it cannot order documents.
+    let scores = scores.filter(|_| metadata.outputs.iter().all(|output| output.name != "scores"));
     let (Some(query), Some(text), Some(scores)) = (input("query"), input("text"), scores) else {
         return Err(RestError::bad_request(format!(
-            "model '{}' ranks no documents, for which it needs the inputs 'query' and 'text' and the output 'score': its inputs are {}, its outputs {}",
+            "model '{}' ranks no documents, for which it needs the inputs 'query' and 'text' and one 'score' for each pair: its inputs are {}, its outputs {}",
             metadata.name,
             in_words(&metadata.inputs),
             in_words(&metadata.outputs)
@@ -104,21 +130,21 @@ fn request(
     let output =
         InferRequestedOutputTensor { name: scores.to_owned(), ..InferRequestedOutputTensor::default() };
     let mut request = ModelInferRequest {
-        model_name: asked.model.clone(),
+        model_name: fields.model.clone(),
         outputs: vec![output],
         ..ModelInferRequest::default()
     };
-    add_texts(&mut request, query, asked.documents.iter().map(|_| &*asked.query), limit)?;
-    add_texts(&mut request, text, asked.documents.iter(), limit)?;
+    add_texts(&mut request, query, fields.documents.iter().map(|_| &*fields.query), limit)?;
+    add_texts(&mut request, text, fields.documents.iter(), limit)?;
     Ok(request)
 }
 
-impl AnswerForm for RankingForm {
+impl ResponseFormat for RankingForm {
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         answer.raw_output_contents.iter().map(Bytes::len).sum()
     }
 
-    fn encode(&self, answer: &ModelInferResponse, _: Decided<'_>) -> Result<Encoded, String> {
+    fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
         let raw = answer.raw_output_contents.first().ok_or("the model gave no scores")?;
         let scores: Vec<f32> =
             raw.as_chunks::<4>().0.iter().map(|score| f32::from_le_bytes(*score)).collect();
@@ -140,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Limit = Limit::MaxRequestBytes(1_000);
+    const LIMIT: BodyLimit = BodyLimit::MaxRequestBytes(1_000);
 
     fn tensor(name: &str, datatype: &str) -> TensorMetadata {
         TensorMetadata { name: name.into(), datatype: datatype.into(), shape: vec![-1] }
@@ -148,8 +174,8 @@ mod tests {
 
     #[test]
     fn each_document_is_a_row_with_the_query() {
-        let asked = r#"{"model": "rank", "query": "late", "documents": ["a", {"text": "bc"}], "top_n": 1}"#;
-        let asked: Asked<'_> = serde_json::from_str(asked).unwrap();
+        let fields = r#"{"model": "rank", "query": "late", "documents": ["a", {"text": "bc"}], "top_n": 1}"#;
+        let fields: RerankRequest<'_> = serde_json::from_str(fields).unwrap();
         let (query, text) = (tensor("query", "BYTES"), tensor("text", "BYTES"));
         let request = |inputs: &[TensorMetadata], outputs: &[&str]| {
             let metadata = ModelMetadataResponse {
@@ -158,7 +184,7 @@ mod tests {
                 outputs: outputs.iter().map(|name| tensor(name, "FP32")).collect(),
                 ..ModelMetadataResponse::default()
             };
-            request(&asked, &metadata, LIMIT)
+            request(&fields, &metadata, LIMIT)
         };
         let made = request(&[query.clone(), text.clone()], &["score"]).unwrap();
         assert_eq!(&made.raw_input_contents[0][..], b"\x04\0\0\0late\x04\0\0\0late");

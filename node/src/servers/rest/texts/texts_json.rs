@@ -25,6 +25,31 @@ struct Document<'a> {
     text: Cow<'a, str>,
 }
 
+/// Replaces each escape that is half of a character by that of U+FFFD. JSON allows such escapes, and JavaScript writes
+/// one where a text was cut within an emoji.
+pub(super) fn without_lone_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
+    const REPLACEMENT: &[u8] = br"\ufffd";
+    const ESCAPE_BYTES: usize = REPLACEMENT.len();
+    let code_unit = |at: usize| {
+        let digits = json.get(at..at + ESCAPE_BYTES)?.strip_prefix(br"\u")?;
+        u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
+    };
+    let (mut repaired, mut at) = (Cow::Borrowed(json), 0);
+    while let Some(offset) = json.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
+        at += offset;
+        match code_unit(at) {
+            Some(0xd800..=0xdbff) if matches!(code_unit(at + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) => {
+                at += ESCAPE_BYTES
+            }
+            Some(0xd800..=0xdfff) => repaired.to_mut()[at..at + ESCAPE_BYTES].copy_from_slice(REPLACEMENT),
+            _ => {}
+        }
+        // Skips the escaped character, which may be a backslash itself.
+        at += 2;
+    }
+    repaired
+}
+
 impl Texts<'_> {
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &str> + Clone {
         self.0.iter().map(|text| &*text.0)
@@ -117,6 +142,13 @@ mod tests {
         ] {
             assert_eq!(read(json), Ok(expected.iter().copied().map(str::to_owned).collect()), "{json}");
         }
+    }
+
+    #[test]
+    fn half_of_an_emoji_becomes_the_replacement_character() {
+        let json = br#"["a\ud83d", "\ude00\ud83d\ude00\ud83d\n", "\\ud83d"]"#;
+        let texts = read(std::str::from_utf8(&without_lone_surrogates(json)).unwrap()).unwrap();
+        assert_eq!(texts, ["a\u{fffd}", "\u{fffd}\u{1f600}\u{fffd}\n", r"\ud83d"]);
     }
 
     #[test]
