@@ -157,6 +157,15 @@ bench-python: release packages-interop packages-triton ## Measure Python models 
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
 	    python3 bench/python/compare.py target/release/starling $(CACHE)/triton $(if $(filter-out 0,$(QUICK)),--quick)
 
+# oneDAL installs its modules and libraries below lib/.
+.PHONY: bench-trees
+bench-trees: release packages-interop packages-trees ## Measure the tree engine beside ONNX Runtime, XGBoost, LightGBM, oneDAL and TL2cgen
+	cargo build --locked --release --package starling-trees --example time_kernel
+	OMP_NUM_THREADS=1 LD_LIBRARY_PATH=$(CACHE)/trees/lib PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:$$(echo $(CACHE)/trees/lib/python*/site-packages) \
+	    python3 bench/trees/kernels.py target/release/examples/time_kernel $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:tests/interop \
+	    python3 bench/trees/end_to_end.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
+
 .PHONY: bench-failover
 bench-failover: release ## Measure the time from a killed leader to the next acknowledged write, over 30 kills
 	target/release/starling-chaos failover --kills $(if $(filter-out 0,$(QUICK)),3,30)
@@ -190,17 +199,20 @@ programs:
 
 # The newest commit that counts as released.
 RELEASED := 4f25d02
-RELEASED_SOURCE := $(SHARED)/released/$(RELEASED)
+RELEASED_BIN := $(SHARED)/released/$(RELEASED)-with-tables/starling
 
 .PHONY: test-upgrade
-test-upgrade: build $(RELEASED_SOURCE)/starling ## Roll three nodes of the last release to this build, under traffic (builds the release first)
-	target/debug/starling-chaos upgrade --from $(RELEASED_SOURCE)/starling
+test-upgrade: build packages-interop $(RELEASED_BIN) ## Roll three nodes of the last release to this build, under requests, a job and a stream (builds the release first)
+	target/debug/starling-chaos upgrade --from $(RELEASED_BIN)
+	tests/interop/kafka.sh fetch
+	PYTHONPATH=$(CACHE)/interop:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling RELEASED_BIN=$(RELEASED_BIN) \
+	    python3 -m unittest discover --start-directory tests/upgrade
 
-# Only the binary is kept. The upgrade needs no tables.
-$(RELEASED_SOURCE)/starling:
+# Only the binary is kept.
+$(RELEASED_BIN):
 	mkdir -p $(@D)/source && git archive $(RELEASED) | tar --extract --directory $(@D)/source
 	cd $(@D)/source && CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
-	    cargo build --locked --package starling-node --no-default-features
+	    cargo build --locked --package starling-node
 	mv $(@D)/source/target/debug/starling $@ && rm -rf $(@D)/source
 
 SEEDS ?= 1-30
@@ -275,6 +287,7 @@ PACKAGES_linters := --requirement tools/requirements.txt
 PACKAGES_models := --requirement models/digits/requirements.txt
 PACKAGES_datafusion := datafusion==55.0.0
 PACKAGES_polars := polars==2.2.0
+PACKAGES_trees := lightgbm==4.7.0 onnxmltools==1.16.0 scikit-learn-intelex==2026.2.0 tl2cgen==1.0.0 treelite==4.8.1
 PACKAGES_maturin := 'maturin>=1.16,<2' ziglang
 # Its dependencies are among those of the tests.
 PACKAGES_tokenizers := --no-deps tokenizers==0.23.3
