@@ -3,27 +3,29 @@
 
 pub mod alerts;
 pub mod automations;
+pub mod catalog;
 pub mod contacts;
 pub mod duration;
 pub mod factors;
 pub mod feedback;
 pub mod frames;
+pub mod http;
 pub mod jobs;
 pub mod manifest;
-pub mod nearest;
 pub mod notifier;
-pub mod outward;
 mod peer_health;
 pub mod percent;
 pub mod record;
 pub mod resources;
 pub mod rollout;
 pub mod scaling;
+pub mod signals;
 pub mod sources;
+pub mod suggestions;
 pub mod test_speedup;
 pub mod tokens;
 pub mod units;
-pub mod work_process;
+pub mod worker_process;
 
 /// [`test_states`] is shared with the tests of `starling-serving`.
 #[cfg(test)]

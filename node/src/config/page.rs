@@ -1,7 +1,7 @@
 //! Renders `docs/reference/configuration.md` from the table of keys. A test checks that the file is current,
 //! and rewrites it if `UPDATE_DOCS` is set.
 
-use super::keys::{KEYS, Key};
+use super::keys::{ConfigKey, KEYS};
 
 const HEAD: &str = "\
 # Configuration
@@ -33,7 +33,8 @@ Settings of a single model version, such as batching, belong in its [manifest](m
 ## Proxies
 
 To send outgoing requests through a proxy, set `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY` in the node's environment. The
-proxy is used for notifications, webhooks, object storage and the keys of an identity provider. `NO_PROXY` lists hosts,
+proxy is used for notifications, webhooks, model registries, OpenTelemetry, object storage and the keys of an identity
+provider. It may be an HTTP, HTTPS or, except for object storage, SOCKS proxy. `NO_PROXY` lists hosts,
 domains and networks to connect to directly, such as `alertmanager.monitoring,10.0.0.0/8`. Loopback addresses, email and
 traffic between nodes never use a proxy.
 
@@ -54,7 +55,7 @@ fn render() -> String {
     page
 }
 
-fn row(key: &Key) -> String {
+fn row(key: &ConfigKey) -> String {
     let default = match key.default {
         "" => "none".to_owned(),
         default => format!("`{default}`"),

@@ -2,33 +2,25 @@
 //! The configuration assigns roles to the provider's groups.
 
 use std::collections::{BTreeMap, HashMap};
-use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
-use http::Uri;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::JwkSet;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header, get_current_timestamp};
 use serde::Deserialize;
-use starling_control::outward::{Outward, Proxies};
+use starling_control::http::{Client, HttpError, Request, Retry, Url, is_loopback, redacted};
 use starling_control::tokens::{self, Role};
 use starling_domain::Principal;
 use starling_serving::backoff::Backoff;
 use tokio::sync::Notify;
 
-use super::asker::Asker;
+use super::auth_context::AuthContext;
 use super::claims::{Claims, groups};
-use super::code_right::by_token;
-use super::security::Refusal;
+use super::code_permission::by_token;
+use super::security::AuthError;
 use crate::config::Settings;
-use crate::data_plane::certificates::client_config;
 
 /// Providers change their keys rarely, and publish new ones long before they use them.
 const FETCH_EVERY: Duration = Duration::from_secs(600);
@@ -38,8 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 /// Most tokens whose verification is remembered, since each is sent with many requests.
 const CHECKED_MAX: usize = 10_000;
-const LACKS_SOMETHING: Refusal =
-    Refusal::JwtRefused("it lacks something: exp, iss, aud and sub have to be there");
+const LACKS_SOMETHING: AuthError =
+    AuthError::JwtRefused("it lacks something: exp, iss, aud and sub have to be there");
 
 /// The identity provider of this node.
 pub(super) struct Provider {
@@ -54,7 +46,7 @@ pub(super) struct Provider {
 
 #[derive(Clone)]
 struct Checked {
-    asker: Asker,
+    auth: AuthContext,
     role: Role,
     ends_at: u64,
 }
@@ -83,16 +75,16 @@ impl Provider {
     }
 
     /// Verifies a token, and returns its caller and role.
-    pub(super) fn identify(&self, token: &str) -> Result<(Asker, Role), Refusal> {
-        self.identify_until(token).map(|(asker, role, _)| (asker, role))
+    pub(super) fn identify(&self, token: &str) -> Result<(AuthContext, Role), AuthError> {
+        self.identify_until(token).map(|(auth, role, _)| (auth, role))
     }
 
     /// Also returns the end of the token, in seconds since the Unix epoch.
-    pub(super) fn identify_until(&self, token: &str) -> Result<(Asker, Role, u64), Refusal> {
+    pub(super) fn identify_until(&self, token: &str) -> Result<(AuthContext, Role, u64), AuthError> {
         let hash = tokens::hash(token);
         let known = self.lock().get(&hash).cloned();
         if let Some(known) = known.filter(|known| known.ends_at > get_current_timestamp()) {
-            return Ok((known.asker, known.role, known.ends_at));
+            return Ok((known.auth, known.role, known.ends_at));
         }
         let claims = self.check(token)?;
         let subject = claims.get("sub").and_then(|subject| subject.as_str());
@@ -100,21 +92,21 @@ impl Provider {
         let (subject, ends_at) = subject.zip(ends_at).ok_or(LACKS_SOMETHING)?;
         let groups = groups(&claims, &self.role_claim);
         let role = groups.into_iter().filter_map(|group| self.roles.get(group)).max();
-        let role = *role.ok_or(Refusal::JwtRefused(
+        let role = *role.ok_or(AuthError::JwtRefused(
             "none of its groups has a role here (`jwt_role_claim`, `jwt_roles`)",
         ))?;
         let principal = Principal::named(&format!("jwt:{subject}"));
-        let asker = Asker { code: by_token(role == Role::Admin), ..Asker::everywhere(principal) };
+        let auth = AuthContext { code: by_token(role == Role::Admin), ..AuthContext::everywhere(principal) };
         let mut checked = self.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();
         }
-        checked.insert(hash, Checked { asker: asker.clone(), role, ends_at });
-        Ok((asker, role, ends_at))
+        checked.insert(hash, Checked { auth: auth.clone(), role, ends_at });
+        Ok((auth, role, ends_at))
     }
 
-    fn check(&self, token: &str) -> Result<Claims, Refusal> {
-        let refused = Refusal::JwtRefused;
+    fn check(&self, token: &str) -> Result<Claims, AuthError> {
+        let refused = AuthError::JwtRefused;
         let header =
             decode_header(token).map_err(|_| refused("it is no JWT of an algorithm with a signature"))?;
         let keys = self.keys.load();
@@ -144,21 +136,15 @@ impl Provider {
     /// Fetches the keys regularly, without end. While the provider cannot be reached, the known keys stay
     /// valid.
     pub(super) async fn follow(&self) {
-        let client = match client_config(true, &[]) {
-            Ok(config) => {
-                let outward = Outward::new(Proxies::of_environment(), Some(Arc::new(config.clone())));
-                let connector =
-                    HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1();
-                Client::builder(TokioExecutor::new()).build(connector.wrap_connector(outward))
-            }
-            Err(error) => {
-                return tracing::error!(%error, "the keys of the identity provider cannot be fetched");
-            }
-        };
+        let client = Client::default();
         let mut backoff = Backoff::new(FETCH_AGAIN_AFTER / 4, FETCH_EVERY);
         loop {
-            let fetched = tokio::time::timeout(TIMEOUT, self.fetch(&client)).await;
+            let fetched = tokio::time::timeout(TIMEOUT, Box::pin(self.fetch(&client))).await;
             let pause = if matches!(fetched, Ok(Ok(_))) { FETCH_EVERY } else { backoff.next_wait() };
+            let requested = match &fetched {
+                Ok(Err(FetchError::Http(error))) => error.retry_after().unwrap_or_default(),
+                _ => Duration::ZERO,
+            };
             match fetched {
                 Ok(Ok(keys)) => {
                     backoff.reset();
@@ -167,7 +153,7 @@ impl Provider {
                     self.lock().clear();
                 }
                 Ok(Err(error)) => tracing::warn!(
-                    error,
+                    %error,
                     issuer = self.issuer,
                     "its keys were not fetched; the known ones stay"
                 ),
@@ -175,13 +161,13 @@ impl Provider {
                     tracing::warn!(issuer = self.issuer, "its keys did not come in time; the known ones stay")
                 }
             }
-            tokio::time::sleep(FETCH_AGAIN_AFTER).await;
+            tokio::time::sleep(requested.clamp(FETCH_AGAIN_AFTER, FETCH_EVERY)).await;
             // The wait ends early if a token names an unknown key.
             let _ = tokio::time::timeout(pause, self.unknown_key.notified()).await;
         }
     }
 
-    async fn fetch(&self, client: &HttpClient) -> Result<HashMap<String, DecodingKey>, String> {
+    async fn fetch(&self, client: &Client) -> Result<HashMap<String, DecodingKey>, FetchError> {
         #[derive(Deserialize)]
         struct Configuration {
             issuer: String,
@@ -190,7 +176,7 @@ impl Provider {
         let address = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
         let configuration: Configuration = get(client, &address).await?;
         if configuration.issuer != self.issuer {
-            return Err(format!("it calls itself '{}'", configuration.issuer));
+            return Err(FetchError::Invalid(format!("it calls itself '{}'", configuration.issuer)));
         }
         let set: JwkSet = get(client, &configuration.jwks_uri).await?;
         let mut keys = HashMap::new();
@@ -215,37 +201,23 @@ impl Provider {
     }
 }
 
-type HttpClient = Client<HttpsConnector<Outward>, Empty<Bytes>>;
-
-async fn get<T: serde::de::DeserializeOwned>(client: &HttpClient, address: &str) -> Result<T, String> {
-    let wrong = |error: &dyn std::fmt::Display| format!("{address}: {error}");
-    let uri: Uri = address.parse().map_err(|error| wrong(&error))?;
-    if !is_private(&uri) {
-        return Err(wrong(&"keys come over https:// only"));
+async fn get<T: serde::de::DeserializeOwned>(client: &Client, address: &str) -> Result<T, FetchError> {
+    let url = Url::parse(address)
+        .map_err(|error| FetchError::Invalid(format!("an address is invalid: {error}")))?;
+    // Nobody in between may be able to change the keys, so redirects are not followed either.
+    if url.scheme() != "https" && !is_loopback(&url) {
+        return Err(FetchError::Invalid(format!("{}: keys come over https:// only", redacted(&url))));
     }
-    let answer = client.get(uri).await.map_err(|error| wrong(&innermost(&error)))?;
-    if !answer.status().is_success() {
-        return Err(wrong(&answer.status()));
-    }
-    let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| wrong(&error))?.to_bytes();
-    serde_json::from_slice(&body).map_err(|error| wrong(&error))
+    let request = Request::get(&url).retry(Retry::NEVER).follow_redirects(false);
+    Ok(client.json(&request.body_bytes_max(DOCUMENT_BYTES_MAX)).await?)
 }
 
-/// Returns the cause at the end of a chain of errors.
-fn innermost(error: &(dyn Error + 'static)) -> String {
-    std::iter::successors(Some(error), |error| (*error).source())
-        .last()
-        .map(ToString::to_string)
-        .unwrap_or_default()
-}
-
-/// Whether nobody in between can change the response: it comes over HTTPS or from this machine.
-fn is_private(uri: &Uri) -> bool {
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let is_here =
-        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|host| host.is_loopback());
-    uri.scheme_str() == Some("https") || is_here
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error("{0}")]
+    Invalid(String),
 }
 
 /// Parses the name of a role, as tokens spell it.

@@ -1,0 +1,267 @@
+//! Runs HTTP calls: retries, redirects and pages.
+
+use std::collections::HashMap;
+use std::future::Future;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Uri;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use reqwest::header::LOCATION;
+use reqwest::{Body, Method, StatusCode};
+use serde::de::DeserializeOwned;
+use starling_serving::backoff::Backoff;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use url::Url;
+
+use super::credentials::{redacted, scrubbed, without_user};
+use super::error::{ErrorKind, HttpError, HttpRejection, innermost};
+use super::headers;
+use super::proxies::Proxies;
+use super::request::{Request, Retry};
+use super::response::{Download, Response};
+use super::tls::{ClientCertificate, client_config};
+use super::transport::Transport;
+use crate::test_speedup::shortened;
+
+const REDIRECTS_MAX: usize = 5;
+const PAGES_MAX: usize = 200;
+/// Limits for reading the body of an error response, which may never end.
+const ERROR_BODY_BYTES_MAX: usize = 16 << 10;
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Default)]
+pub struct ClientOptions {
+    /// A PEM file with certificate authorities to trust in addition to those of this machine.
+    pub ca_file: Option<PathBuf>,
+    pub certificate: Option<ClientCertificate>,
+    /// Speak HTTP/2 even without TLS, as gRPC requires. Otherwise the client speaks HTTP/1.1.
+    pub http2_only: bool,
+}
+
+/// Cheap to create and to clone. Clones share their connections. Files are read at the first call that needs
+/// them.
+#[derive(Clone)]
+pub struct Client {
+    options: Arc<ClientOptions>,
+    proxies: Proxies,
+    transports: Arc<Mutex<HashMap<TransportKey, Transport>>>,
+}
+
+/// Has only a few values, because the environment names at most two proxies.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct TransportKey {
+    is_https: bool,
+    proxy: Option<Uri>,
+    presents_certificate: bool,
+}
+
+impl Default for Client {
+    fn default() -> Self {
+        Self::new(ClientOptions::default())
+    }
+}
+
+impl Client {
+    pub fn new(options: ClientOptions) -> Self {
+        Self { options: Arc::new(options), proxies: Proxies::from_environment(), transports: Arc::default() }
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_proxy(self, proxy: &str) -> Self {
+        Self { proxies: Proxies::all(proxy, ""), ..self }
+    }
+
+    /// Sends the request and reads the whole response. A status outside 200 to 299 is an error.
+    pub async fn send(&self, request: &Request) -> Result<Response, HttpError> {
+        self.read(request, &request.url).await
+    }
+
+    pub async fn json<T: DeserializeOwned>(&self, request: &Request) -> Result<T, HttpError> {
+        self.send(request).await?.json()
+    }
+
+    /// Reads a list whose pages are JSON arrays, each with a `Link` header to the next one. The limit for the
+    /// size of a body applies to all pages together.
+    pub async fn json_pages<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>, HttpError> {
+        let (mut items, mut url, mut bytes) = (Vec::new(), request.url.clone(), 0);
+        for _ in 0..PAGES_MAX {
+            let page = self.read(request, &url).await?;
+            bytes += page.body.len();
+            if bytes > request.body_bytes_max {
+                return Err(failed(&request.url, too_large(request)));
+            }
+            items.extend(page.json::<Vec<T>>()?);
+            let Some(next) = headers::next_link(&page.headers) else { return Ok(items) };
+            url = resolve(&page.url, next)?;
+        }
+        let reason = format!("the list has more than {PAGES_MAX} pages");
+        Err(failed(&request.url, ErrorKind::InvalidResponse(reason)))
+    }
+
+    /// Returns as soon as the head of a successful response has arrived.
+    pub async fn download(&self, request: &Request) -> Result<Download, HttpError> {
+        let (_, response) = retrying(request.retry, || self.open(request, &request.url)).await?;
+        let (head, body) = response.into_parts();
+        let (client, request) = (self.clone(), request.clone());
+        let (status, headers) = (head.status, head.headers);
+        Ok(Download { status, headers, client, request, body, received_bytes: 0, resumptions: 0 })
+    }
+
+    async fn read(&self, request: &Request, url: &Url) -> Result<Response, HttpError> {
+        retrying(request.retry, || self.read_once(request, url)).await
+    }
+
+    async fn read_once(&self, request: &Request, url: &Url) -> Result<Response, HttpError> {
+        let (url, response) = self.open(request, url).await?;
+        let (head, body) = response.into_parts();
+        let body = timeout(request.timeout, Limited::new(body, request.body_bytes_max).collect()).await;
+        let body = body.map_err(|_| failed(&url, ErrorKind::Timeout(request.timeout)))?;
+        let body = body.map_err(|error| match error.is::<LengthLimitError>() {
+            true => failed(&url, too_large(request)),
+            false => failed(&url, ErrorKind::Interrupted(innermost(&*error).to_string())),
+        })?;
+        let (trailers, secrets) = (body.trailers().cloned().unwrap_or_default(), request.secrets(&url));
+        Ok(Response {
+            status: head.status,
+            headers: head.headers,
+            body: body.to_bytes(),
+            trailers,
+            url,
+            secrets,
+        })
+    }
+
+    /// Follows redirects to a successful response. Returns it with its address.
+    async fn open(&self, request: &Request, start: &Url) -> Result<(Url, http::Response<Body>), HttpError> {
+        let mut url = start.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = Box::pin(self.exchange(request, &url)).await.map_err(|kind| failed(&url, kind))?;
+            let status = response.status();
+            if status.is_success() {
+                return Ok((url, response));
+            }
+            let location = headers::text(response.headers(), LOCATION).filter(|_| status.is_redirection());
+            let next = location.and_then(|location| url.join(location).ok());
+            match next {
+                Some(next) if follows(request, status, &next) => url = resolve(&url, next.as_str())?,
+                next => return Err(rejected(request, &url, response, next.as_ref()).await),
+            }
+        }
+        let reason = format!("it redirects more than {REDIRECTS_MAX} times");
+        Err(failed(start, ErrorKind::InvalidResponse(reason)))
+    }
+
+    async fn exchange(&self, request: &Request, url: &Url) -> Result<http::Response<Body>, ErrorKind> {
+        let (key, transport) = self.transport(url).await?;
+        let response = timeout(request.timeout, transport.send(request.to(url))).await;
+        let response = response.unwrap_or(Err(ErrorKind::Timeout(request.timeout)));
+        let has_own_files = key.presents_certificate || (key.is_https && self.options.ca_file.is_some());
+        if response.is_err() && has_own_files {
+            // The certificate files may have been renewed, so the next call reads them again.
+            self.transports.lock().await.remove(&key);
+        }
+        response
+    }
+
+    async fn transport(&self, url: &Url) -> Result<(TransportKey, Transport), ErrorKind> {
+        if !matches!(url.scheme(), "http" | "https") {
+            return Err(ErrorKind::Configuration("only http:// and https:// are supported".to_owned()));
+        }
+        let (proxy, is_https) = (self.proxies.for_url(url), url.scheme() == "https");
+        let certificate = self.options.certificate.as_ref();
+        let certificate = certificate.filter(|own| is_https && own.server.origin() == url.origin()).cloned();
+        let key = TransportKey {
+            is_https,
+            proxy: proxy.as_ref().map(|proxy| proxy.uri().clone()),
+            presents_certificate: certificate.is_some(),
+        };
+        let mut transports = self.transports.lock().await;
+        if let Some(transport) = transports.get(&key).cloned() {
+            return Ok((key, transport));
+        }
+        let uses_tls =
+            is_https || key.proxy.as_ref().is_some_and(|proxy| proxy.scheme_str() == Some("https"));
+        let ca_file = self.options.ca_file.clone();
+        let tls = tokio::task::spawn_blocking(move || {
+            client_config(uses_tls, ca_file.as_deref(), certificate.as_ref())
+        });
+        let tls = tls.await.map_err(|error| ErrorKind::Configuration(error.to_string()))??;
+        let transport = Transport::new(proxy, tls, uses_tls, self.options.http2_only)?;
+        transports.insert(key.clone(), transport.clone());
+        Ok((key, transport))
+    }
+}
+
+async fn retrying<T, F>(retry: Retry, attempt: impl Fn() -> F) -> Result<T, HttpError>
+where
+    F: Future<Output = Result<T, HttpError>>,
+{
+    let mut backoff = Backoff::new(retry.first_pause, retry.longest_pause);
+    for _ in 1..retry.attempts {
+        let error = match Box::pin(attempt()).await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        let requested = error.retry_after().unwrap_or_default();
+        if !error.is_transient() || requested > retry.longest_pause {
+            return Err(error);
+        }
+        tracing::debug!(%error, "retrying an HTTP request");
+        tokio::time::sleep(requested.max(shortened(backoff.next_wait()))).await;
+    }
+    Box::pin(attempt()).await
+}
+
+/// A POST is repeated only within its origin, and only if the status asks for the same request again.
+fn follows(request: &Request, status: StatusCode, next: &Url) -> bool {
+    let repeats_request = matches!(status.as_u16(), 301 | 307 | 308);
+    request.follows_redirects
+        && (request.method == Method::GET || (repeats_request && next.origin() == request.url.origin()))
+}
+
+/// Resolves the target of a redirect or a link. It must not lead from HTTPS to HTTP.
+fn resolve(from: &Url, target: &str) -> Result<Url, HttpError> {
+    let invalid = |reason: &str| failed(from, ErrorKind::InvalidResponse(reason.to_owned()));
+    let next = from.join(target).map_err(|_| invalid("it leads to an invalid address"))?;
+    match next.scheme() == "https" || (next.scheme(), from.scheme()) == ("http", "http") {
+        true => Ok(without_user(&next)),
+        false => Err(invalid("it leads to an address without TLS")),
+    }
+}
+
+async fn rejected(
+    request: &Request,
+    url: &Url,
+    response: http::Response<Body>,
+    next: Option<&Url>,
+) -> HttpError {
+    let (head, mut body) = response.into_parts();
+    let mut bytes = Vec::new();
+    let reading = async {
+        while bytes.len() < ERROR_BODY_BYTES_MAX
+            && let Some(Ok(frame)) = body.frame().await
+        {
+            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+    };
+    // The status alone is enough if the body does not arrive.
+    let _ = timeout(ERROR_BODY_TIMEOUT, reading).await;
+    bytes.truncate(ERROR_BODY_BYTES_MAX);
+    let mut secrets = request.secrets(url);
+    secrets.extend(next.map(|next| request.secrets(next)).unwrap_or_default());
+    let location = next.map(|next| scrubbed(&redacted(next), &secrets));
+    let rejection =
+        HttpRejection { location, ..HttpRejection::new(head.status, &head.headers, &bytes, &secrets) };
+    failed(url, ErrorKind::Rejected(Box::new(rejection)))
+}
+
+fn too_large(request: &Request) -> ErrorKind {
+    ErrorKind::InvalidResponse(format!("the response is larger than {} bytes", request.body_bytes_max))
+}
+
+fn failed(url: &Url, kind: ErrorKind) -> HttpError {
+    HttpError { url: redacted(url), kind }
+}
