@@ -32,13 +32,16 @@ class Collector(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, certificate=None):
+    def __init__(self, certificate=None, wants_certificate=False):
         self.took = []
         self.refusals = []
         super().__init__(("127.0.0.1", 0), Handler)
         if certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(*certificate)
+            if wants_certificate:
+                context.load_verify_locations(certificate[0])
+                context.verify_mode = ssl.CERT_REQUIRED
             self.socket = context.wrap_socket(self.socket, server_side=True)
         server = "https://localhost" if certificate else "http://127.0.0.1"
         self.url = f"{server}:{self.server_address[1]}"

@@ -46,6 +46,7 @@ class TelemetryTest(unittest.TestCase):
             OTEL_EXPORTER_OTLP_HEADERS="api-key=a%3Db",
             OTEL_METRIC_EXPORT_INTERVAL="200",
             OTEL_SERVICE_NAME="scores",
+            OTEL_PROPAGATORS="tracecontext,b3multi",
             OTEL_RESOURCE_ATTRIBUTES="team=risk%20eu",
         )
         cls.addClassCleanup(cls.node.stop)
@@ -79,6 +80,13 @@ class TelemetryTest(unittest.TestCase):
         self.assertEqual((service["service.name"], service["team"]), ("scores", "risk eu"))
         self.assertEqual(service["service.instance.id"], self.node.metrics)
         self.assertIn("a=b", [headers.get("api-key") for headers in self.collector.headers(TRACES)])
+
+    def test_a_trace_can_come_in_the_headers_of_zipkin(self):
+        trace_id = os.urandom(16).hex()
+        self.node.infer("digits", IMAGE, {"x-b3-traceid": trace_id, "x-b3-spanid": CALLER, "x-b3-sampled": "1"})
+        entry = "POST /v2/models/{model}/infer"
+        request, _ = self.spans_of(trace_id, entry)[entry]
+        self.assertEqual((request.parent_span_id.hex(), attributes(request)["url.scheme"]), (CALLER, "http"))
 
     def test_what_the_client_does_not_trace_is_not_traced_here(self):
         unsampled, sampled = os.urandom(16).hex(), os.urandom(16).hex()
@@ -156,8 +164,8 @@ class TelemetryTest(unittest.TestCase):
 
     def test_a_forwarded_request_is_one_trace_over_both_nodes(self):
         other = node_with(
-            "--join", self.node.peer, OTEL_EXPORTER_OTLP_ENDPOINT=self.collector.grpc_url, OTEL_EXPORTER_OTLP_PROTOCOL="grpc",
-            OTEL_EXPORTER_OTLP_COMPRESSION="gzip",
+            "--join", self.node.peer, OTEL_EXPORTER_OTLP_ENDPOINT=self.collector.grpc_url.removeprefix("http://"),
+            OTEL_EXPORTER_OTLP_PROTOCOL="grpc", OTEL_EXPORTER_OTLP_INSECURE="true", OTEL_EXPORTER_OTLP_COMPRESSION="gzip",
         )
         self.addCleanup(other.stop)
         self.addCleanup(self.node.run, "node", "remove", other.node_id())
@@ -166,7 +174,8 @@ class TelemetryTest(unittest.TestCase):
 
         def forwarded():
             trace_id = os.urandom(16).hex()
-            _, headers, _ = other.ask("POST", "/v2/models/digits/infer", json.dumps(IMAGE), traceparent(trace_id))
+            context = traceparent(trace_id) | {"tracestate": "ot=th:c,acme=1"}
+            _, headers, _ = other.ask("POST", "/v2/models/digits/infer", json.dumps(IMAGE), context)
             return trace_id if headers["x-starling-node"] == str(self.node.node_id()) else None
 
         trace_id = eventually("the other node forwards", forwarded)
@@ -175,6 +184,7 @@ class TelemetryTest(unittest.TestCase):
         (entry, here), (forward, _), (at_peer, there), (run, _) = (spans[name] for name in names)
         parents = [forward.parent_span_id, at_peer.parent_span_id, run.parent_span_id]
         self.assertEqual(parents, [entry.span_id, forward.span_id, at_peer.span_id])
+        self.assertEqual({span.trace_state for span, _ in spans.values()}, {"ot=th:c,acme=1"})
         instances = (here["service.instance.id"], there["service.instance.id"])
         self.assertEqual(instances, (other.metrics, self.node.metrics))
 
@@ -185,13 +195,16 @@ class TelemetryTest(unittest.TestCase):
         made = ["-keyout", certificate[1], "-out", certificate[0], "-subj", "/CN=localhost"]
         made += ["-addext", "subjectAltName=DNS:localhost", "-addext", "basicConstraints=critical,CA:FALSE"]
         subprocess.run(["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048", *made], check=True, capture_output=True)
-        encrypted = Collector(certificate)
+        encrypted = Collector(certificate, wants_certificate=True)
         self.addCleanup(encrypted.stop)
         node = node_with(
             OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=self.collector.url,
             OTEL_EXPORTER_OTLP_METRICS_ENDPOINT=f"{encrypted.url}{METRICS}",
             OTEL_EXPORTER_OTLP_LOGS_ENDPOINT=f"{encrypted.url}{LOGS}",
             OTEL_EXPORTER_OTLP_LOGS_CERTIFICATE=str(certificate[0]),
+            OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE=str(certificate[0]),
+            OTEL_EXPORTER_OTLP_CLIENT_KEY=str(certificate[1]),
+            OTEL_SPAN_LINK_COUNT_LIMIT="5",
             OTEL_EXPORTER_OTLP_LOGS_PROTOCOL="http/json",
             OTEL_EXPORTER_OTLP_LOGS_COMPRESSION="gzip",
             OTEL_METRIC_EXPORT_INTERVAL="200",
@@ -200,6 +213,7 @@ class TelemetryTest(unittest.TestCase):
         )
         self.addCleanup(node.stop)
         for expected in (
+            "OTEL_SPAN_LINK_COUNT_LIMIT is not supported",
             "OTEL_EXPORTER_OTLP_TIMEOUT is left out, since it is not a number of milliseconds above 0",
             "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is taken as it is, and has to end with a path such as /v1/traces",
             "OTEL_EXPORTER_OTLP_CERTIFICATE names a file with an authority to trust",

@@ -1,7 +1,7 @@
 //! Spans of traced requests: the parts of a request's way through this node, with their times. Ended spans
 //! wait in a bounded queue until they are exported. A request that is not traced has none.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use http::Method;
@@ -10,21 +10,20 @@ use starling_domain::NodeId;
 use tokio::sync::mpsc;
 
 use crate::InferError;
-use crate::answer::Answer;
 use crate::peers::forward_status::code;
 use crate::routing::router::Routed;
+use crate::timed_response::TimedResponse;
 use crate::traceparent::Traceparent;
 
 /// Spans that may wait for the exporter. Further ones are dropped and counted.
 const WAITING_MAX: usize = 8_192;
 
-/// Work of the node during a span.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Work {
+pub enum SpanWork {
     /// Answers a gRPC call. `method` includes the service.
     Call { method: String },
     /// Answers an HTTP request. `route` is the pattern of its path.
-    Http { method: Method, route: &'static str, path: String },
+    Http { method: Method, route: &'static str, path: String, is_tls: bool },
     /// Answers one request of a stream.
     Message,
     /// Waits for the answer of another node.
@@ -44,12 +43,14 @@ pub struct Span {
     pub span_id: u64,
     /// 0 if the trace begins with this span.
     pub parent_id: u64,
+    /// The `tracestate` header of the caller.
+    pub trace_state: Option<Arc<str>>,
     pub began: Instant,
     pub ended: Instant,
-    pub work: Work,
+    pub work: SpanWork,
     /// Model, version and decision, as far as they became known.
     pub routed: Option<Routed>,
-    /// Status code of HTTP for [`Work::Http`], otherwise of gRPC. `None` if there was no answer, because the
+    /// Status code of HTTP for [`SpanWork::Http`], otherwise of gRPC. `None` if there was no answer, because the
     /// caller went away.
     pub code: Option<i32>,
 }
@@ -64,16 +65,28 @@ pub struct SpanQueue {
 impl SpanQueue {
     /// Returns the other end as well. `dropped` counts the spans for which there is no room.
     pub fn new(dropped: IntCounter) -> (Self, mpsc::Receiver<Span>) {
-        let (ended, waiting) = mpsc::channel(WAITING_MAX);
+        Self::with_capacity(WAITING_MAX, dropped)
+    }
+
+    /// `capacity` must not be 0.
+    pub fn with_capacity(capacity: usize, dropped: IntCounter) -> (Self, mpsc::Receiver<Span>) {
+        let (ended, waiting) = mpsc::channel(capacity);
         (Self { ended, dropped }, waiting)
     }
 
     /// Begins the first span of this node for a request. It is boxed, since most requests have none.
-    pub fn begin(&self, caller: Traceparent, began: Instant, work: Work) -> Box<OpenSpan> {
+    pub fn begin(
+        &self,
+        caller: Traceparent,
+        trace_state: Option<Arc<str>>,
+        began: Instant,
+        work: SpanWork,
+    ) -> Box<OpenSpan> {
         Box::new(OpenSpan {
             trace_id: caller.trace_id,
             span_id: rand::random(),
             parent_id: caller.span_id,
+            trace_state,
             began,
             work,
             routed: OnceLock::new(),
@@ -95,8 +108,9 @@ pub struct OpenSpan {
     trace_id: u128,
     span_id: u64,
     parent_id: u64,
+    trace_state: Option<Arc<str>>,
     began: Instant,
-    work: Work,
+    work: SpanWork,
     routed: OnceLock<Routed>,
     code: OnceLock<i32>,
     queue: SpanQueue,
@@ -104,8 +118,8 @@ pub struct OpenSpan {
 
 impl OpenSpan {
     /// Begins a span inside this one.
-    pub fn begin(&self, work: Work) -> Box<Self> {
-        self.queue.begin(self.traceparent(), Instant::now(), work)
+    pub fn begin(&self, work: SpanWork) -> Box<Self> {
+        self.queue.begin(self.traceparent(), self.trace_state.clone(), Instant::now(), work)
     }
 
     /// Names this span as the caller of what follows.
@@ -113,36 +127,40 @@ impl OpenSpan {
         Traceparent { trace_id: self.trace_id, span_id: self.span_id, is_sampled: true }
     }
 
-    /// Notes the status code of the answer.
-    pub fn note_code(&self, code: i32) {
+    /// The `tracestate` header that belongs to [`Self::traceparent`]. It may be empty.
+    pub fn trace_state(&self) -> &str {
+        self.trace_state.as_deref().unwrap_or_default()
+    }
+
+    pub fn set_code(&self, code: i32) {
         let _ = self.code.set(code);
     }
 
-    /// Notes the status code of gRPC for this outcome.
-    pub fn note_outcome<T>(&self, outcome: &Result<T, InferError>) {
-        self.note_code(outcome.as_ref().err().map_or(0, |error| code(error).into()));
+    pub fn set_outcome<T>(&self, outcome: &Result<T, InferError>) {
+        self.set_code(outcome.as_ref().err().map_or(0, |error| code(error).into()));
     }
 
-    pub(crate) fn note_routed(&self, routed: &Routed) {
+    pub(crate) fn set_routed(&self, routed: &Routed) {
         let _ = self.routed.set(routed.clone());
     }
 
     /// Adds the spans of queue and run, from the times that were measured anyway.
-    pub(crate) fn add_run(&self, answer: &Answer) {
+    pub(crate) fn add_run(&self, answer: &TimedResponse) {
         let ran = answer.compute_input + answer.compute_infer + answer.compute_output;
         let ended = answer.answered_at;
         let began = ended.checked_sub(ran).unwrap_or(ended).max(self.began);
         let queued = began.checked_sub(answer.queue).unwrap_or(began).max(self.began);
-        self.add_part(Work::Queue, queued, began);
-        self.add_part(Work::Run { batch_rows: answer.batch_rows }, began, ended);
+        self.add_part(SpanWork::Queue, queued, began);
+        self.add_part(SpanWork::Run { batch_rows: answer.batch_rows }, began, ended);
     }
 
-    fn add_part(&self, work: Work, began: Instant, ended: Instant) {
+    fn add_part(&self, work: SpanWork, began: Instant, ended: Instant) {
         let (trace_id, span_id, parent_id) = (self.trace_id, rand::random(), self.span_id);
         self.queue.add(Span {
             trace_id,
             span_id,
             parent_id,
+            trace_state: self.trace_state.clone(),
             began,
             ended,
             work,
@@ -158,9 +176,10 @@ impl Drop for OpenSpan {
             trace_id: self.trace_id,
             span_id: self.span_id,
             parent_id: self.parent_id,
+            trace_state: self.trace_state.take(),
             began: self.began,
             ended: Instant::now(),
-            work: std::mem::replace(&mut self.work, Work::Queue),
+            work: std::mem::replace(&mut self.work, SpanWork::Queue),
             routed: self.routed.take(),
             code: self.code.take(),
         });
@@ -186,7 +205,7 @@ mod tests {
         let (spans, mut ended) = queue();
         let arrived = Instant::now();
         let millis = Duration::from_millis;
-        let answer = Answer {
+        let answer = TimedResponse {
             response: ModelInferResponse::default(),
             queue: millis(5),
             compute_input: millis(1),
@@ -196,14 +215,14 @@ mod tests {
             request_rows: 1,
             answered_at: arrived + millis(10),
         };
-        let request = spans.begin(Traceparent::new_trace(), arrived, Work::Forwarded);
+        let request = spans.begin(Traceparent::new_trace(), None, arrived, SpanWork::Forwarded);
         request.add_run(&answer);
-        request.note_outcome::<()>(&Err(InferError::NotFound("no m".to_owned())));
+        request.set_outcome::<()>(&Err(InferError::NotFound("no m".to_owned())));
         drop(request);
         let [queue, run, request] = [(); 3].map(|()| ended.try_recv().unwrap());
         assert_eq!((queue.began, queue.ended), (arrived + millis(1), arrived + millis(6)));
         assert_eq!((run.began, run.ended), (arrived + millis(6), arrived + millis(10)));
-        assert_eq!((queue.work, run.work), (Work::Queue, Work::Run { batch_rows: 8 }));
+        assert_eq!((queue.work, run.work), (SpanWork::Queue, SpanWork::Run { batch_rows: 8 }));
         assert_eq!((queue.parent_id, run.parent_id), (request.span_id, request.span_id));
         assert_eq!((request.parent_id, request.code), (0, Some(5)));
     }
@@ -212,7 +231,7 @@ mod tests {
     fn spans_without_room_are_dropped_and_counted() {
         let (spans, mut ended) = queue();
         for _ in 0..WAITING_MAX + 3 {
-            spans.begin(Traceparent::new_trace(), Instant::now(), Work::Message);
+            spans.begin(Traceparent::new_trace(), None, Instant::now(), SpanWork::Message);
         }
         assert_eq!(spans.dropped.get(), 3);
         assert_eq!(ended.try_recv().unwrap().code, None);

@@ -10,11 +10,11 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::log_lines::LogLine;
-use super::otlp::ExportedLines;
+use super::otlp::LogExportLayer;
 
 /// Log levels for libraries. Some of them log ordinary events as warnings: openraft warns at every heartbeat
 /// that a dead peer does not answer. Directives of the user take precedence.
-const QUIET_LIBRARIES: &str = "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,tonic=warn";
+const QUIET_LIBRARIES: &str = "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
 /// Crates that had another name in earlier releases: filters that people wrote then still work.
 const FORMER_TARGETS: [(&str, &str); 3] = [
@@ -25,7 +25,7 @@ const FORMER_TARGETS: [(&str, &str); 3] = [
 
 /// Starts logging for the whole process. `format` is `auto`, `pretty` or `json`. Lines are also `exported`,
 /// if that is not `None`. An error describes the mistake in `level`.
-pub(crate) fn start_logs(format: &str, level: &str, exported: Option<ExportedLines>) -> Result<(), String> {
+pub(crate) fn start_logs(format: &str, level: &str, exported: Option<LogExportLayer>) -> Result<(), String> {
     let filter = filter(level)?;
     let json = match format {
         "json" => true,

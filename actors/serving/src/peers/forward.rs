@@ -1,6 +1,6 @@
 //! Forwards a routed request to a peer that has the version: the less loaded of two chosen at random. If that
 //! peer is unavailable or its readiness stream is lost, another one is tried. Requests from a data-plane core
-//! use a direct connection (`short_way`) if one is open.
+//! use a direct connection (`direct_forwarding`) if one is open.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,13 +13,13 @@ use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_raft::peers::Peers;
 use tonic::Request;
 
+use super::direct_forwarding::DirectPool;
 use super::forward_status::from_status;
-use super::short_way::ShortWays;
 use crate::InferError;
 use crate::placement::readiness::ReadinessBoard;
-use crate::placement::readiness_view::{Holder, less_loaded_of_two};
+use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::RoutedVersion;
-use crate::spans::{OpenSpan, Work};
+use crate::spans::{OpenSpan, SpanWork};
 
 /// Most peers that are asked for one request, including the first.
 const ATTEMPTS_MAX: usize = 2;
@@ -41,7 +41,6 @@ pub struct Forwarded<'a> {
     pub version: &'a RoutedVersion,
     /// Epoch of the route that chose the version.
     pub epoch: u64,
-    /// The decision id.
     pub decision: &'a str,
     pub principal: &'a Principal,
     /// Time after which the answer is useless.
@@ -58,7 +57,7 @@ pub struct Forwarder {
     /// Channels to the live peers.
     pub peers: Peers,
     /// Direct connections between data-plane cores.
-    pub(crate) short_ways: Arc<ShortWays>,
+    pub(crate) direct_pool: Arc<DirectPool>,
     /// Nodes that have each version.
     pub board: Arc<ReadinessBoard>,
     /// Default for versions whose settings have no limit.
@@ -72,7 +71,7 @@ pub struct Forwarder {
 impl Forwarder {
     /// Reachable peers that have the version loaded. If some of them are healthy, not stopping and accepted by
     /// `is_preferred`, returns only those.
-    pub fn candidates(&self, version: &RoutedVersion, is_preferred: impl Fn(NodeId) -> bool) -> Vec<Holder> {
+    pub fn candidates(&self, version: &RoutedVersion, is_preferred: impl Fn(NodeId) -> bool) -> Vec<Replica> {
         let view = self.board.view();
         let others = view.holders(version.id).iter().filter(|holder| holder.node_id != self.this_node);
         let health = self.peers.health();
@@ -81,7 +80,7 @@ impl Forwarder {
             |node_id: &NodeId| health.healthy.contains(node_id) && !health.stopping.contains(node_id);
         let preferred =
             others.clone().filter(|holder| is_preferred(holder.node_id) && is_available(&holder.node_id));
-        let preferred: Vec<Holder> = preferred.cloned().collect();
+        let preferred: Vec<Replica> = preferred.cloned().collect();
         if preferred.is_empty() { others.cloned().collect() } else { preferred }
     }
 
@@ -90,13 +89,13 @@ impl Forwarder {
     pub async fn forward(
         &self,
         forwarded: Forwarded<'_>,
-        mut candidates: Vec<Holder>,
+        mut candidates: Vec<Replica>,
     ) -> Result<(ModelInferResponse, NodeId), InferError> {
-        let mut refusal = nobody_has_it(forwarded.version);
+        let mut refusal = no_replica(forwarded.version);
         for _ in 0..ATTEMPTS_MAX {
             let Some(chosen) = less_loaded_of_two(&candidates, rand::random()).cloned() else { break };
             candidates.retain(|holder| holder.node_id != chosen.node_id);
-            match self.ask(forwarded, &chosen).await {
+            match self.request(forwarded, &chosen).await {
                 Ok(response) => return Ok((response, chosen.node_id)),
                 Err(InferError::Unavailable(reason)) => {
                     refusal = InferError::Unavailable(format!("node {}: {reason}", chosen.node_id));
@@ -107,18 +106,17 @@ impl Forwarder {
         Err(refusal)
     }
 
-    /// Asks this peer once.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         forwarded: Forwarded<'_>,
-        peer: &Holder,
+        peer: &Replica,
     ) -> Result<ModelInferResponse, InferError> {
         let _outstanding = peer.load.begin();
-        let waiting = forwarded.traced.map(|span| span.begin(Work::Forward { to: peer.node_id }));
+        let waiting = forwarded.traced.map(|span| span.begin(SpanWork::Forward { to: peer.node_id }));
         let forwarded = Forwarded { traced: waiting.as_deref(), ..forwarded };
         let answer = self.attempt(forwarded, peer).await;
         if let Some(span) = &waiting {
-            span.note_outcome(&answer);
+            span.set_outcome(&answer);
         }
         let outcome = match &answer {
             Ok(_) => "answered",
@@ -132,20 +130,19 @@ impl Forwarder {
         answer
     }
 
-    /// Longest wait for the answer of a peer.
-    pub(crate) fn patience(&self, version: &RoutedVersion) -> Duration {
+    pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
         patience(version.version.settings.max_run_time_millis, self.max_run_time)
     }
 
     /// Sends a copy for a shadow, whose answer no caller waits for, to one peer and only once. It is not
     /// counted as a request. `candidates` must not be empty.
-    pub(crate) async fn ask_copy(
+    pub(crate) async fn send_copy(
         &self,
         forwarded: Forwarded<'_>,
-        candidates: &[Holder],
+        candidates: &[Replica],
     ) -> Result<ModelInferResponse, InferError> {
         let Some(chosen) = less_loaded_of_two(candidates, rand::random()) else {
-            return Err(nobody_has_it(forwarded.version));
+            return Err(no_replica(forwarded.version));
         };
         let remaining = forwarded.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let request = ForwardRequest {
@@ -163,17 +160,17 @@ impl Forwarder {
     async fn attempt(
         &self,
         forwarded: Forwarded<'_>,
-        peer: &Holder,
+        peer: &Replica,
     ) -> Result<ModelInferResponse, InferError> {
         let model = forwarded.version.key.model.as_str();
         let remaining = forwarded.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if remaining.is_some_and(|remaining| remaining.is_zero()) {
             return Err(too_late(model));
         }
-        let patience = self.patience(forwarded.version);
+        let patience = self.timeout(forwarded.version);
         let limit = remaining.map_or(patience, |remaining| remaining.min(patience));
         let answer = async {
-            if let Some(pending) = self.short_ways.ask(peer, forwarded, remaining) {
+            if let Some(pending) = self.direct_pool.request(peer, forwarded, remaining) {
                 self.ways.with_label_values(&["short"]).inc();
                 return pending.answer().await;
             }
@@ -249,11 +246,12 @@ pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) ->
         timeout_us: remaining.map_or(0, micros),
         principal: forwarded.principal.as_str().to_owned(),
         traceparent: forwarded.traced.map(|span| span.traceparent().to_string()).unwrap_or_default(),
+        tracestate: forwarded.traced.map(|span| span.trace_state().to_owned()).unwrap_or_default(),
     }
 }
 
 /// The error if neither this node nor a live peer has a version.
-pub fn nobody_has_it(version: &RoutedVersion) -> InferError {
+pub fn no_replica(version: &RoutedVersion) -> InferError {
     let name = &version.key.model;
     InferError::Unavailable(format!(
         "no live node has version '{}' of model '{name}' loaded; see `starling get versions {name}`",

@@ -20,21 +20,21 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use super::direct_forwarding;
 use super::forward::FORWARD_BYTES_MAX;
 use super::forward_status::to_status;
-use super::short_way;
 use crate::error::Overload;
 use crate::explaining::Explaining;
-use crate::fence::LeaseKeeper;
+use crate::fence::LeaseManager;
 use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::placement::readiness::{ANNOUNCE_INTERVAL, ReadinessBoard};
 use crate::placement::readiness_view::NodeReadiness;
-use crate::placement::usage::Usage;
+use crate::placement::usage::VersionUsage;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::Admission;
-use crate::spans::{OpenSpan, SpanQueue, Work};
+use crate::spans::{OpenSpan, SpanQueue, SpanWork};
 use crate::traceparent::Traceparent;
 use crate::versions::local_versions::LocalVersions;
 use crate::{InferError, LoadedVersion};
@@ -44,7 +44,7 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(5);
 /// Most announcements that a slow listener may leave unread. After that, sending waits for it.
 const ANNOUNCEMENTS_QUEUED_MAX: usize = 4;
 
-/// The peer service `PeerInference`. It is passed to `Flock::start` before the `Inference` exists, and
+/// The peer service `PeerInference`. It is passed to `ClusterNode::start` before the `Inference` exists, and
 /// answers UNAVAILABLE until then.
 #[derive(Clone, Default)]
 pub struct PeerInferenceService {
@@ -57,17 +57,16 @@ pub(crate) struct Backend {
     pub(crate) admission: Arc<Admission>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
-    pub(crate) usage: Arc<Usage>,
+    pub(crate) usage: Arc<VersionUsage>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) reports: Arc<NodeReports>,
-    pub(crate) leases: Arc<LeaseKeeper>,
+    pub(crate) leases: Arc<LeaseManager>,
     pub(crate) explaining: Arc<Explaining>,
     /// See [`crate::InferenceConfig::spans`].
     pub(crate) spans: Option<SpanQueue>,
 }
 
 impl PeerInferenceService {
-    /// Routes for the peer server.
     pub fn routes(&self) -> Routes {
         let server = PeerInferenceServer::new(self.clone())
             .max_decoding_message_size(FORWARD_BYTES_MAX)
@@ -90,7 +89,7 @@ impl PeerInferenceService {
             let backend = Arc::clone(backend);
             async move { backend.run(request).await }
         };
-        short_way::serve(stream, backend.identity, answer, end).await;
+        direct_forwarding::serve(stream, backend.identity, answer, end).await;
     }
 
     #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
@@ -101,17 +100,18 @@ impl PeerInferenceService {
 
 impl Backend {
     async fn run(&self, forwarded: ForwardRequest) -> Result<ModelInferResponse, InferError> {
-        let span = self.begin_span(&forwarded.traceparent);
+        let span = self.begin_span(&forwarded);
         let answer = self.answer(forwarded, span.as_deref()).await;
         if let Some(span) = &span {
-            span.note_outcome(&answer);
+            span.set_outcome(&answer);
         }
         answer
     }
 
-    fn begin_span(&self, traceparent: &str) -> Option<Box<OpenSpan>> {
-        let (spans, caller) = (self.spans.as_ref()?, Traceparent::read(traceparent)?);
-        Some(spans.begin(caller, Instant::now(), Work::Forwarded))
+    fn begin_span(&self, forwarded: &ForwardRequest) -> Option<Box<OpenSpan>> {
+        let (spans, caller) = (self.spans.as_ref()?, Traceparent::read(&forwarded.traceparent)?);
+        let state = (!forwarded.tracestate.is_empty()).then(|| forwarded.tracestate.as_str().into());
+        Some(spans.begin(caller, state, Instant::now(), SpanWork::Forwarded))
     }
 
     async fn answer(
@@ -175,7 +175,7 @@ impl Backend {
         let table = self.routing.table();
         let routed = table.model(version.key.model.as_str()).and_then(|model| model.version(id.ordinal));
         if let Some(routed) = routed {
-            self.usage.note(routed);
+            self.usage.record(routed);
         }
     }
 
@@ -258,7 +258,7 @@ impl PeerInference for PeerInferenceService {
         &self,
         request: Request<RenewLeaseRequest>,
     ) -> Result<Response<RenewLeaseResponse>, Status> {
-        let given = self.backend()?.leases.give(request.get_ref()).await;
+        let given = self.backend()?.leases.grant(request.get_ref()).await;
         let read_index = given.map_err(Status::unavailable)?.get();
         Ok(Response::new(RenewLeaseResponse { read_index }))
     }

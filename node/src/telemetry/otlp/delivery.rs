@@ -2,31 +2,22 @@
 //! help.
 
 use std::io::Write;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http::{HeaderValue, Method, Request, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
+use http::{HeaderName, HeaderValue, header};
 use prometheus::IntCounter;
 use prost::Message;
-use rustls::ClientConfig;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
 use serde_json::Value;
-use starling_control::outward::{Outward, Proxies, innermost};
+use starling_control::http::{Client, ClientOptions, Credentials, Request};
 use starling_serving::backoff::Backoff;
 use tokio_util::sync::CancellationToken;
 
-use super::answer::{Answer, Failure, LeftOut, PREFIX_BYTES};
-use super::settings::{Protocol, Target};
-use crate::data_plane::certificates::client_config;
+use super::response::{self, ExportFailure, PREFIX_BYTES, PartialSuccess};
+use super::settings::{ExportTarget, OtlpProtocol};
 
 /// Tries for one message. With the pauses between them they take some fifteen seconds.
 const ATTEMPTS_MAX: u32 = 5;
@@ -34,15 +25,15 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// Longest pause if the Collector names one.
 const NAMED_PAUSE_MAX: Duration = Duration::from_secs(300);
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The log has one line in this time about telemetry that does not arrive.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
 
 /// The way to one target.
-pub(super) struct Delivery {
-    target: Target,
-    client: Client<HttpsConnector<Outward>, Full<Bytes>>,
-    proxies: Proxies,
+pub(super) struct OtlpSender {
+    target: ExportTarget,
+    client: Client,
+    credentials: Credentials,
     /// Counts spans, lines or metrics that did not arrive.
     dropped: IntCounter,
     /// Cancelled when the node stops. Then each message is sent only once.
@@ -51,26 +42,18 @@ pub(super) struct Delivery {
     complained_at: Option<Instant>,
 }
 
-impl Delivery {
-    /// Fails if the file with the authority cannot be read.
-    pub(super) async fn open(
-        target: Target,
-        dropped: IntCounter,
-        end: CancellationToken,
-    ) -> Result<Self, String> {
-        let proxies = Proxies::of_environment();
-        let (needs_tls, authority) = (proxies.needs_tls(&target.uri), target.authority.clone());
-        // The machine may have hundreds of certificate files, which must not be read on the threads of Raft.
-        let config = tokio::task::spawn_blocking(move || tls(needs_tls, authority.as_deref())).await;
-        let mut config = config.map_err(|error| error.to_string()).flatten()?;
-        let outward = Outward::new(proxies.clone(), Some(config.clone().into()));
-        let is_grpc = target.protocol == Protocol::Grpc;
-        if is_grpc {
-            config.alpn_protocols = vec![b"h2".to_vec()];
-        }
-        let connector = HttpsConnector::from((outward, config));
-        let client = Client::builder(TokioExecutor::new()).http2_only(is_grpc).build(connector);
-        Ok(Self { target, client, proxies, dropped, end, is_away: false, complained_at: None })
+impl OtlpSender {
+    pub(super) fn new(target: ExportTarget, dropped: IntCounter, end: CancellationToken) -> Self {
+        let client = Client::new(ClientOptions {
+            ca_file: target.ca_file.clone(),
+            certificate: target.client_certificate.clone(),
+            http2_only: target.protocol == OtlpProtocol::Grpc,
+        });
+        // Any of the configured headers may hold an API key. The protocol decides the content type.
+        let headers = target.headers.iter().filter(|(name, _)| **name != header::CONTENT_TYPE);
+        let credentials =
+            Credentials::headers(&target.url, headers.map(|(name, value)| (name.clone(), value.clone())));
+        Self { target, client, credentials, dropped, end, is_away: false, complained_at: None }
     }
 
     /// Returns whether the message, which has this number of items, has arrived.
@@ -92,18 +75,19 @@ impl Delivery {
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         for attempt in 1..=ATTEMPTS_MAX {
             let failure = match self.post(body.clone()).await {
-                Ok(left_out) => {
-                    self.note_arrival(left_out);
+                Ok(partial_success) => {
+                    self.note_arrival(partial_success);
                     return true;
                 }
                 Err(failure) => failure,
             };
             self.is_away = true;
             self.complain(&failure.reason);
-            if !failure.may_pass || attempt == ATTEMPTS_MAX || self.end.is_cancelled() {
+            if !failure.is_transient || attempt == ATTEMPTS_MAX || self.end.is_cancelled() {
                 break;
             }
-            let pause = failure.pause.map_or_else(|| backoff.next_wait(), |pause| pause.min(NAMED_PAUSE_MAX));
+            let named = failure.pause.filter(|pause| !pause.is_zero());
+            let pause = named.map_or_else(|| backoff.next_wait(), |pause| pause.min(NAMED_PAUSE_MAX));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.end.cancelled() => {}
@@ -112,54 +96,35 @@ impl Delivery {
         false
     }
 
-    async fn post(&self, body: Bytes) -> Result<Option<LeftOut>, Failure> {
-        let mut request = Request::new(Full::new(body));
-        *request.method_mut() = Method::POST;
-        *request.uri_mut() = self.target.uri.clone();
-        let headers = request.headers_mut();
-        headers.extend(self.target.headers.clone());
-        headers.insert(
-            header::USER_AGENT,
-            HeaderValue::from_static(concat!("starling/", env!("CARGO_PKG_VERSION"))),
-        );
-        let (content_type, encoding) = match self.target.protocol {
-            Protocol::Protobuf => ("application/x-protobuf", "content-encoding"),
-            Protocol::Json => ("application/json", "content-encoding"),
-            Protocol::Grpc => ("application/grpc", "grpc-encoding"),
+    async fn post(&self, body: Bytes) -> Result<Option<PartialSuccess>, ExportFailure> {
+        let ExportTarget { url, protocol, timeout, is_compressed, .. } = &self.target;
+        let (content_type, encoding) = match protocol {
+            OtlpProtocol::Protobuf => ("application/x-protobuf", header::CONTENT_ENCODING),
+            OtlpProtocol::Json => ("application/json", header::CONTENT_ENCODING),
+            OtlpProtocol::Grpc => ("application/grpc", HeaderName::from_static("grpc-encoding")),
         };
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-        if self.target.protocol == Protocol::Grpc {
-            headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        let mut request = Request::post(url, content_type, body)
+            .credentials(&self.credentials)
+            .timeout(*timeout)
+            .body_bytes_max(RESPONSE_BYTES_MAX);
+        if *protocol == OtlpProtocol::Grpc {
+            request = request.header(header::TE, HeaderValue::from_static("trailers"));
         }
-        if self.target.is_compressed {
-            headers.insert(encoding, HeaderValue::from_static("gzip"));
+        if *is_compressed {
+            request = request.header(encoding, HeaderValue::from_static("gzip"));
         }
-        if let Some(authorization) = self.proxies.authorization(&self.target.uri) {
-            headers.insert(header::PROXY_AUTHORIZATION, authorization);
+        match Box::pin(self.client.send(&request)).await {
+            Ok(received) => response::check(&received, *protocol),
+            Err(error) => Err(response::explain(&error.kind, &self.target)),
         }
-        let answer = async {
-            let answer = self.client.request(request).await.map_err(|error| match error.is_connect() {
-                true => out_of_reach(innermost(&error)),
-                false => broken_off(innermost(&error)),
-            })?;
-            let (head, body) = answer.into_parts();
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| out_of_reach(innermost(&*error)))?;
-            let trailers = body.trailers().cloned().unwrap_or_default();
-            let (status, headers, body) = (head.status, head.headers, body.to_bytes().to_vec());
-            Ok::<_, Failure>(Answer { status, headers, body, trailers })
-        };
-        let timeout = self.target.timeout;
-        let late = |_| Failure::passing(format!("no answer within {timeout:?}"));
-        tokio::time::timeout(timeout, answer).await.map_err(late)??.judge(&self.target)
     }
 
-    fn note_arrival(&mut self, left_out: Option<LeftOut>) {
+    fn note_arrival(&mut self, partial_success: Option<PartialSuccess>) {
         if std::mem::take(&mut self.is_away) {
             self.complained_at = None;
             tracing::info!(signal = self.target.signal.name(), "telemetry arrives again");
         }
-        if let Some(LeftOut { items, reason }) = left_out {
+        if let Some(PartialSuccess { items, reason }) = partial_success {
             self.dropped.inc_by(items);
             self.complain(&format!("it took a message without {items} of its items: {reason}"));
         }
@@ -179,44 +144,17 @@ impl Delivery {
     }
 }
 
-fn out_of_reach(cause: &(dyn std::error::Error + 'static)) -> Failure {
-    let cause = cause.to_string();
-    let advice = match cause.contains("certificate") {
-        true => "; OTEL_EXPORTER_OTLP_CERTIFICATE names a file with an authority to trust",
-        false => "",
-    };
-    Failure::passing(format!("it cannot be reached: {cause}{advice}"))
-}
-
-/// A server that expects another protocol closes the connection, or answers what cannot be read.
-fn broken_off(cause: &(dyn std::error::Error + 'static)) -> Failure {
-    Failure::passing(format!(
-        "the connection broke off: {cause}; if it stays so, OTEL_EXPORTER_OTLP_PROTOCOL may not fit this port: 4317 is usually for grpc, 4318 for http"
-    ))
-}
-
-/// Reads the authorities of this machine only if they are needed.
-fn tls(is_needed: bool, authority: Option<&Path>) -> Result<ClientConfig, String> {
-    let authorities: Vec<CertificateDer<'static>> = match authority {
-        Some(file) => CertificateDer::pem_file_iter(file)
-            .and_then(Iterator::collect)
-            .map_err(|error| format!("{} holds no certificate in PEM: {error}", file.display()))?,
-        None => Vec::new(),
-    };
-    client_config(is_needed, &authorities).map_err(|error| error.to_string())
-}
-
-fn encoded(message: &(impl Message + Serialize), target: &Target) -> Result<Bytes, String> {
+fn encoded(message: &(impl Message + Serialize), target: &ExportTarget) -> Result<Bytes, String> {
     let mut body = match target.protocol {
-        Protocol::Json => as_json(message).map_err(|error| error.to_string())?,
-        Protocol::Protobuf | Protocol::Grpc => message.encode_to_vec(),
+        OtlpProtocol::Json => as_json(message).map_err(|error| error.to_string())?,
+        OtlpProtocol::Protobuf | OtlpProtocol::Grpc => message.encode_to_vec(),
     };
     if target.is_compressed {
         let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
         packed.write_all(&body).map_err(|error| error.to_string())?;
         body = packed.finish().map_err(|error| error.to_string())?;
     }
-    if target.protocol == Protocol::Grpc {
+    if target.protocol == OtlpProtocol::Grpc {
         let length = u32::try_from(body.len()).map_err(|error| error.to_string())?;
         let mut framed = Vec::with_capacity(PREFIX_BYTES + body.len());
         framed.push(u8::from(target.is_compressed));

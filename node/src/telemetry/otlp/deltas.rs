@@ -9,12 +9,12 @@ use opentelemetry_proto::tonic::metrics::v1::{AggregationTemporality, HistogramD
 
 /// The totals of an export, by metric and attributes.
 #[derive(Debug, Default)]
-pub(super) struct Exported {
+pub(super) struct ExportedTotals {
     sums: HashMap<String, f64>,
     histograms: HashMap<String, HistogramDataPoint>,
 }
 
-impl Exported {
+impl ExportedTotals {
     pub(super) fn new(totals: &[Metric]) -> Self {
         let mut exported = Self::default();
         for metric in totals {
@@ -35,6 +35,12 @@ impl Exported {
             }
         }
         exported
+    }
+
+    /// Replaces the totals of the series that `newer` has, and keeps the others.
+    pub(super) fn update(&mut self, newer: Self) {
+        self.sums.extend(newer.sums);
+        self.histograms.extend(newer.histograms);
     }
 
     /// Subtracts these totals, which were exported at `began`, from newer ones. A total that has become
@@ -127,10 +133,10 @@ mod tests {
         seconds.observe(0.5);
         seconds.observe(7.0);
         let mut second = gather();
-        Exported::new(&first).subtract_from(&mut second, 10);
+        ExportedTotals::new(&first).subtract_from(&mut second, 10);
         assert_eq!(values(&second), (2.0, vec![1, 1]));
 
-        let later = Exported::new(&gather());
+        let later = ExportedTotals::new(&gather());
         requests.reset();
         requests.inc();
         let mut third = gather();

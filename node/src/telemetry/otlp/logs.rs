@@ -28,23 +28,24 @@ const TRACE_ID: &str = "trace_id";
 /// Lines of the exporter itself, and of the libraries that send for it, stay here: each export would cause
 /// another one.
 const EXPORTER: &str = "starling_node::telemetry::otlp";
-const LIBRARIES: [&str; 6] = ["h2", "hyper", "hyper_rustls", "hyper_util", "rustls", "tokio_rustls"];
+const LIBRARIES: [&str; 7] =
+    ["h2", "hyper", "hyper_rustls", "hyper_util", "reqwest", "rustls", "tokio_rustls"];
 
 /// Passes the lines of the log on to the exporter.
-pub(crate) struct ExportedLines {
+pub(crate) struct LogExportLayer {
     lines: mpsc::Sender<LogRecord>,
     dropped: IntCounter,
 }
 
-impl ExportedLines {
+impl LogExportLayer {
     /// Returns the other end as well. `dropped` counts the lines for which there is no room.
-    pub(super) fn new(dropped: IntCounter) -> (Self, mpsc::Receiver<LogRecord>) {
-        let (lines, waiting) = mpsc::channel(WAITING_MAX);
+    pub(super) fn new(capacity: Option<usize>, dropped: IntCounter) -> (Self, mpsc::Receiver<LogRecord>) {
+        let (lines, waiting) = mpsc::channel(capacity.unwrap_or(WAITING_MAX));
         (Self { lines, dropped }, waiting)
     }
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for ExportedLines {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogExportLayer {
     fn on_new_span(&self, span: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let mut fields = Fields::default();
         span.record(&mut fields);
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_line_has_its_fields_and_the_trace_of_its_request_and_the_exporters_own_stay_here() {
-        let (lines, mut waiting) = ExportedLines::new(IntCounter::new("dropped", "dropped").unwrap());
+        let (lines, mut waiting) = LogExportLayer::new(None, IntCounter::new("dropped", "dropped").unwrap());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
             let trace_id = tracing::field::display("0af7651916cd43dd8448eb211c80319c");
             let outer = tracing::error_span!("request", request_id = "r7", trace_id).entered();

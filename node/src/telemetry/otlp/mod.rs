@@ -1,16 +1,19 @@
 //! Exports traces, metrics and log lines by OTLP, the protocol of OpenTelemetry, if the environment names an
 //! address. Spans and lines wait in bounded queues, so that no request waits for a Collector.
 
-mod answer;
 mod attributes;
 mod clock;
 mod delivery;
 mod deltas;
 mod logs;
 mod metrics;
+mod propagators;
+mod response;
 mod sampler;
 mod settings;
 mod spans;
+mod splitting;
+mod variables;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -27,17 +30,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::servers::{self, Node};
 use clock::Clock;
-use delivery::Delivery;
-use deltas::Exported;
-pub(crate) use logs::ExportedLines;
+use delivery::OtlpSender;
+use deltas::ExportedTotals;
+pub(crate) use logs::LogExportLayer;
 use metrics::Period;
 pub(crate) use sampler::Tracer;
-use settings::{Settings, Signal, Target};
+use settings::{Batching, ExportTarget, OtlpSettings, TelemetrySignal};
+use splitting::{split, split_metrics};
 
-/// Most items in one message.
-const BATCH_MAX: usize = 512;
-/// Time to wait for further items after the first.
-const GATHER_TIME: Duration = Duration::from_secs(1);
 /// Time for the last messages when the node stops.
 const FAREWELL_MAX: Duration = Duration::from_secs(2);
 
@@ -52,7 +52,7 @@ pub(super) static DROPPED: LazyLock<IntCounterVec> = LazyLock::new(|| {
 
 /// The export that the environment asks for, before the node has started.
 pub(crate) struct Exporter {
-    settings: Settings,
+    settings: OtlpSettings,
     tracer: Option<Tracer>,
     spans: Option<mpsc::Receiver<Span>>,
     lines: Option<mpsc::Receiver<LogRecord>>,
@@ -63,17 +63,26 @@ pub(crate) struct Exporter {
 
 impl Exporter {
     /// Also returns the beginning of the way for lines of the log, and what is wrong with the variables.
-    pub(crate) fn of_environment() -> (Self, Option<ExportedLines>, Vec<String>) {
-        let (settings, wrong) = Settings::read(&|name| std::env::var(name).ok());
+    pub(crate) fn of_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let (settings, wrong) =
+            OtlpSettings::read(std::env::vars_os().map(|(name, value)| (text(name), text(value))));
         let (tracer, spans) = match &settings.traces {
             Some(_) => {
-                let (spans, waiting) = SpanQueue::new(dropped(Signal::Traces));
-                (Some(Tracer { sampler: settings.sampler, spans }), Some(waiting))
+                let (spans, waiting) = match settings.span_batching.queue_size {
+                    Some(capacity) => SpanQueue::with_capacity(capacity, dropped(TelemetrySignal::Traces)),
+                    None => SpanQueue::new(dropped(TelemetrySignal::Traces)),
+                };
+                let (sampler, propagators) = (settings.sampler, settings.propagators.clone());
+                (Some(Tracer { sampler, propagators, spans }), Some(waiting))
             }
             None => (None, None),
         };
-        let (lines, waiting) =
-            settings.logs.as_ref().map(|_| ExportedLines::new(dropped(Signal::Logs))).unzip();
+        let (lines, waiting) = settings
+            .logs
+            .as_ref()
+            .map(|_| LogExportLayer::new(settings.log_batching.queue_size, dropped(TelemetrySignal::Logs)))
+            .unzip();
         let (began, tasks) = (Clock::read().unix_nanos, ExportTasks::default());
         (Self { settings, tracer, spans, lines: waiting, began, tasks }, lines, wrong)
     }
@@ -89,13 +98,27 @@ impl Exporter {
         let resource = attributes::resource(instance, &settings.resource);
         if let Some((target, spans)) = settings.traces.zip(spans) {
             let resource = resource.clone();
-            let message = move |batch| spans::message(batch, &resource, Clock::read());
-            tasks.spawn(target, |delivery, end| export_queue(spans, message, delivery, end));
+            let messages = move |batch: Vec<Span>| {
+                let clock = Clock::read();
+                let described = batch.into_iter().map(|span| spans::described(span, clock)).collect();
+                split(described)
+                    .into_iter()
+                    .map(|part| (part.len(), spans::message(part, &resource)))
+                    .collect::<Vec<_>>()
+            };
+            let batching = settings.span_batching;
+            tasks.spawn(target, move |delivery, end| export_queue(spans, batching, messages, delivery, end));
         }
         if let Some((target, lines)) = settings.logs.zip(lines) {
             let resource = resource.clone();
-            let message = move |batch| logs::message(batch, &resource);
-            tasks.spawn(target, |delivery, end| export_queue(lines, message, delivery, end));
+            let messages = move |batch: Vec<LogRecord>| {
+                split(batch)
+                    .into_iter()
+                    .map(|part| (part.len(), logs::message(part, &resource)))
+                    .collect::<Vec<_>>()
+            };
+            let batching = settings.log_batching;
+            tasks.spawn(target, move |delivery, end| export_queue(lines, batching, messages, delivery, end));
         }
         if let Some(target) = settings.metrics {
             let totals = Totals {
@@ -110,7 +133,7 @@ impl Exporter {
     }
 }
 
-fn dropped(signal: Signal) -> IntCounter {
+fn dropped(signal: TelemetrySignal) -> IntCounter {
     DROPPED.with_label_values(&[signal.name()])
 }
 
@@ -124,20 +147,12 @@ pub(crate) struct ExportTasks {
 impl ExportTasks {
     fn spawn<W: Future<Output = ()> + Send + 'static>(
         &self,
-        target: Target,
-        export: impl FnOnce(Delivery, CancellationToken) -> W + Send + 'static,
+        target: ExportTarget,
+        export: impl FnOnce(OtlpSender, CancellationToken) -> W + Send + 'static,
     ) {
-        let end = self.end.clone();
-        self.tasks.spawn(async move {
-            let (signal, to) = (target.signal, target.server());
-            match Delivery::open(target, dropped(signal), end.clone()).await {
-                Ok(delivery) => {
-                    tracing::info!(signal = signal.name(), to, "telemetry is exported");
-                    export(delivery, end).await;
-                }
-                Err(reason) => tracing::error!(signal = signal.name(), reason, "telemetry is not exported"),
-            }
-        });
+        tracing::info!(signal = target.signal.name(), to = target.server(), "telemetry is exported");
+        let dropped = dropped(target.signal);
+        self.tasks.spawn(export(OtlpSender::new(target, dropped, self.end.clone()), self.end.clone()));
     }
 
     /// Exports what is left, for two seconds at most.
@@ -148,27 +163,34 @@ impl ExportTasks {
     }
 }
 
+/// `messages` turns a batch into messages, each with the number of its items.
 async fn export_queue<T, M: Message + Serialize>(
     mut queue: mpsc::Receiver<T>,
-    message: impl Fn(Vec<T>) -> M,
-    mut delivery: Delivery,
+    batching: Batching,
+    messages: impl Fn(Vec<T>) -> Vec<(usize, M)>,
+    mut delivery: OtlpSender,
     end: CancellationToken,
 ) {
-    while let Some(batch) = next_batch(&mut queue, &end).await {
-        let items = batch.len();
-        delivery.deliver(&message(batch), items).await;
+    while let Some(batch) = next_batch(&mut queue, batching, &end).await {
+        for (items, message) in messages(batch) {
+            delivery.deliver(&message, items).await;
+        }
     }
 }
 
 /// Waits for an item and, for a moment, for others. Returns `None` once `end` is cancelled and the queue is
 /// empty.
-async fn next_batch<T>(queue: &mut mpsc::Receiver<T>, end: &CancellationToken) -> Option<Vec<T>> {
+async fn next_batch<T>(
+    queue: &mut mpsc::Receiver<T>,
+    batching: Batching,
+    end: &CancellationToken,
+) -> Option<Vec<T>> {
     let mut batch = Vec::new();
     let gather = async {
-        queue.recv_many(&mut batch, BATCH_MAX).await;
-        let _ = tokio::time::timeout(GATHER_TIME, async {
-            while batch.len() < BATCH_MAX {
-                let room = BATCH_MAX - batch.len();
+        queue.recv_many(&mut batch, batching.size).await;
+        let _ = tokio::time::timeout(batching.delay, async {
+            while batch.len() < batching.size {
+                let room = batching.size - batch.len();
                 if queue.recv_many(&mut batch, room).await == 0 {
                     break;
                 }
@@ -180,7 +202,7 @@ async fn next_batch<T>(queue: &mut mpsc::Receiver<T>, end: &CancellationToken) -
         () = gather => {}
         () = end.cancelled() => {}
     }
-    while batch.len() < BATCH_MAX
+    while batch.len() < batching.size
         && let Ok(item) = queue.try_recv()
     {
         batch.push(item);
@@ -198,25 +220,37 @@ struct Totals {
 }
 
 impl Totals {
-    async fn export(self, mut delivery: Delivery, end: CancellationToken) {
-        let (mut exported, mut exported_at) = (Exported::default(), self.began);
+    async fn export(self, mut delivery: OtlpSender, end: CancellationToken) {
+        let (mut exported, mut exported_at) = (ExportedTotals::default(), self.began);
         while !end.is_cancelled() {
             tokio::select! {
                 () = tokio::time::sleep(self.interval) => {}
                 () = end.cancelled() => {}
             }
-            let now = Clock::read().unix_nanos;
+            let (previous_at, now) = (exported_at, Clock::read().unix_nanos);
             servers::observe(&self.node);
             let families = self.node.metrics.registry.gather();
-            let mut totals = metrics::totals(&families, Period { began: self.began, ended: now });
-            let newest = self.is_delta.then(|| Exported::new(&totals));
-            if self.is_delta {
-                exported.subtract_from(&mut totals, exported_at);
+            let totals = metrics::totals(&families, Period { began: self.began, ended: now });
+            let (mut arrived, mut is_complete) = (ExportedTotals::default(), true);
+            for mut part in split_metrics(totals) {
+                let newest =
+                    if self.is_delta { ExportedTotals::new(&part) } else { ExportedTotals::default() };
+                if self.is_delta {
+                    exported.subtract_from(&mut part, previous_at);
+                }
+                let items = part.len();
+                if delivery.deliver(&metrics::message(part, &self.resource), items).await {
+                    arrived.update(newest);
+                    exported_at = now;
+                } else {
+                    is_complete = false;
+                }
             }
-            let items = totals.len();
-            let has_arrived = delivery.deliver(&metrics::message(totals, &self.resource), items).await;
-            if let Some(newest) = newest.filter(|_| has_arrived) {
-                (exported, exported_at) = (newest, now);
+            // Series whose message was lost keep their old totals, so the next export has their counts.
+            if is_complete {
+                exported = arrived;
+            } else {
+                exported.update(arrived);
             }
         }
     }
@@ -226,6 +260,8 @@ impl Totals {
 mod tests {
     use super::*;
 
+    const BATCH_MAX: usize = Batching::DEFAULT.size;
+
     #[tokio::test]
     async fn a_full_batch_leaves_at_once_and_so_does_the_rest_at_the_end() {
         let (sender, mut queue) = mpsc::channel(2 * BATCH_MAX);
@@ -233,9 +269,12 @@ mod tests {
         for number in 0..BATCH_MAX + 3 {
             assert!(sender.try_send(number).is_ok());
         }
-        assert_eq!(next_batch(&mut queue, &end).await.map(|batch| batch.len()), Some(BATCH_MAX));
+        assert_eq!(
+            next_batch(&mut queue, Batching::DEFAULT, &end).await.map(|batch| batch.len()),
+            Some(BATCH_MAX)
+        );
         end.cancel();
-        assert_eq!(next_batch(&mut queue, &end).await.map(|batch| batch.len()), Some(3));
-        assert_eq!(next_batch(&mut queue, &end).await, None);
+        assert_eq!(next_batch(&mut queue, Batching::DEFAULT, &end).await.map(|batch| batch.len()), Some(3));
+        assert_eq!(next_batch(&mut queue, Batching::DEFAULT, &end).await, None);
     }
 }

@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
-use http::{HeaderMap, HeaderName};
-use starling_serving::spans::{OpenSpan, SpanQueue, Work};
+use http::HeaderMap;
+use starling_serving::spans::{OpenSpan, SpanQueue, SpanWork};
 use starling_serving::traceparent::Traceparent;
 
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+use super::propagators::{Propagator, trace_state};
+
 /// Ids are compared by 63 of their bits, like in the other implementations of OpenTelemetry, so that all
 /// services choose the same traces.
 const ALL: u64 = 1 << 63;
@@ -58,6 +59,8 @@ impl Sampler {
 #[derive(Debug, Clone)]
 pub(crate) struct Tracer {
     pub(super) sampler: Sampler,
+    /// If a request has several formats, the last one wins.
+    pub(super) propagators: Vec<Propagator>,
     pub(crate) spans: SpanQueue,
 }
 
@@ -67,11 +70,15 @@ impl Tracer {
         &self,
         headers: &HeaderMap,
         began: Instant,
-        work: impl FnOnce() -> Work,
+        work: impl FnOnce() -> SpanWork,
     ) -> Option<Box<OpenSpan>> {
-        let caller = headers.get(TRACEPARENT).and_then(|text| Traceparent::read(text.to_str().ok()?));
+        let caller = self.propagators.iter().rev().find_map(|propagator| propagator.extract(headers));
         let caller = self.sampler.choose(caller, Traceparent::new_trace)?;
-        Some(self.spans.begin(caller, began, work()))
+        // `tracestate` is valid only together with the `traceparent` of the same trace.
+        let has_state = self.propagators.contains(&Propagator::TraceContext)
+            && Propagator::TraceContext.extract(headers).is_some_and(|w3c| w3c.trace_id == caller.trace_id);
+        let state = if has_state { trace_state(headers) } else { None };
+        Some(self.spans.begin(caller, state, began, work()))
     }
 }
 

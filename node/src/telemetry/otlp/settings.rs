@@ -1,30 +1,33 @@
-//! Reads the variables `OTEL_…` that OpenTelemetry defines for all services. A variable with an invalid value
-//! is left out, and a sentence says so.
+//! Turns the standard `OTEL_*` variables into the settings of the export. No value stops a node from starting.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::percent_decode_str;
+use starling_control::http::{ClientCertificate, Url};
 
+use super::propagators::Propagator;
 use super::sampler::Sampler;
+use super::variables::OtelVariables;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const METRIC_INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESS: &str = "an address that begins with http:// or https://";
 const MILLISECONDS: &str = "a number of milliseconds above 0";
+const BOOLEAN: &str = "true or false";
+const QUEUE_SIZE_MAX: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Signal {
+pub(super) enum TelemetrySignal {
     Traces,
     Metrics,
     Logs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(super) enum OtlpProtocol {
     Protobuf,
     Json,
     Grpc,
@@ -32,11 +35,11 @@ pub(super) enum Protocol {
 
 /// Where and how a signal is exported.
 #[derive(Debug, Clone)]
-pub(super) struct Target {
-    pub(super) signal: Signal,
-    pub(super) protocol: Protocol,
+pub(super) struct ExportTarget {
+    pub(super) signal: TelemetrySignal,
+    pub(super) protocol: OtlpProtocol,
     /// The whole address, with the path of the signal or its gRPC method.
-    pub(super) uri: Uri,
+    pub(super) url: Url,
     /// The variable that named the address.
     pub(super) named_by: String,
     pub(super) headers: HeaderMap,
@@ -44,15 +47,34 @@ pub(super) struct Target {
     pub(super) timeout: Duration,
     pub(super) is_compressed: bool,
     /// File in PEM with an authority that is trusted besides those of the machine.
-    pub(super) authority: Option<PathBuf>,
+    pub(super) ca_file: Option<PathBuf>,
+    pub(super) client_certificate: Option<ClientCertificate>,
+}
+
+/// How spans or log records are collected into messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Batching {
+    /// Most items in one batch.
+    pub(super) size: usize,
+    /// Time to wait for further items after the first.
+    pub(super) delay: Duration,
+    /// Most items that wait for their export. `None` stands for the default of the queue.
+    pub(super) queue_size: Option<usize>,
+}
+
+impl Batching {
+    pub(super) const DEFAULT: Self = Self { size: 512, delay: Duration::from_secs(1), queue_size: None };
 }
 
 #[derive(Debug)]
-pub(super) struct Settings {
-    pub(super) traces: Option<Target>,
-    pub(super) metrics: Option<Target>,
-    pub(super) logs: Option<Target>,
+pub(super) struct OtlpSettings {
+    pub(super) traces: Option<ExportTarget>,
+    pub(super) metrics: Option<ExportTarget>,
+    pub(super) logs: Option<ExportTarget>,
     pub(super) sampler: Sampler,
+    pub(super) propagators: Vec<Propagator>,
+    pub(super) span_batching: Batching,
+    pub(super) log_batching: Batching,
     /// Attributes of this service.
     pub(super) resource: BTreeMap<String, String>,
     pub(super) metric_interval: Duration,
@@ -60,7 +82,7 @@ pub(super) struct Settings {
     pub(super) is_delta: bool,
 }
 
-impl Signal {
+impl TelemetrySignal {
     /// Name in paths, logs and metrics.
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -74,25 +96,28 @@ impl Signal {
         format!("/v1/{}", self.name())
     }
 
-    fn grpc_method(self) -> PathAndQuery {
-        PathAndQuery::from_static(match self {
+    /// Returns the variable that sets an option of the exporter for this signal alone.
+    pub(super) fn variable(self, option: &str) -> String {
+        format!("OTEL_EXPORTER_OTLP_{}_{option}", self.name().to_ascii_uppercase())
+    }
+
+    fn grpc_method(self) -> &'static str {
+        match self {
             Self::Traces => "/opentelemetry.proto.collector.trace.v1.TraceService/Export",
             Self::Metrics => "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
             Self::Logs => "/opentelemetry.proto.collector.logs.v1.LogsService/Export",
-        })
+        }
     }
 }
 
-impl Target {
+impl ExportTarget {
     /// The address without its path, and without a password that may stand before the host.
     pub(super) fn server(&self) -> String {
-        let port = self.uri.port().map(|port| format!(":{port}")).unwrap_or_default();
-        let (scheme, host) = (self.uri.scheme_str(), self.uri.host());
-        format!("{}://{}{port}", scheme.unwrap_or_default(), host.unwrap_or_default())
+        self.url.origin().ascii_serialization()
     }
 }
 
-impl Protocol {
+impl OtlpProtocol {
     fn called(name: &str) -> Option<Self> {
         match name.to_ascii_lowercase().as_str() {
             "http/protobuf" => Some(Self::Protobuf),
@@ -103,13 +128,17 @@ impl Protocol {
     }
 }
 
-impl Settings {
-    /// Also returns what is wrong with variables that are left out.
-    pub(super) fn read(variable: &dyn Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
-        let mut variables = Variables { read: variable, wrong: Vec::new() };
-        let is_off = variables.text("OTEL_SDK_DISABLED").is_some_and(|off| off.eq_ignore_ascii_case("true"));
+impl OtlpSettings {
+    /// Also returns a warning for each variable that is invalid or unsupported.
+    pub(super) fn read(environment: impl IntoIterator<Item = (String, String)>) -> (Self, Vec<String>) {
+        let mut variables = OtelVariables::new(environment);
+        let is_off = variables.parsed("OTEL_SDK_DISABLED", BOOLEAN, boolean).unwrap_or(false);
         let mut target = |signal| if is_off { None } else { variables.target(signal) };
-        let (traces, metrics, logs) = (target(Signal::Traces), target(Signal::Metrics), target(Signal::Logs));
+        let (traces, metrics, logs) = (
+            target(TelemetrySignal::Traces),
+            target(TelemetrySignal::Metrics),
+            target(TelemetrySignal::Logs),
+        );
         let sampler = variables.sampler();
         let pairs = "a list of name=value";
         let mut resource: BTreeMap<String, String> = variables
@@ -118,7 +147,7 @@ impl Settings {
             .into_iter()
             .collect();
         if let Some(name) = variables.text("OTEL_SERVICE_NAME") {
-            resource.insert("service.name".to_owned(), name);
+            resource.insert("service.name".to_owned(), name.to_owned());
         }
         let metric_interval = variables.parsed("OTEL_METRIC_EXPORT_INTERVAL", MILLISECONDS, milliseconds);
         let temporality = "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE";
@@ -134,98 +163,151 @@ impl Settings {
             metrics,
             logs,
             sampler,
+            propagators: variables.propagators(),
+            span_batching: variables.batching("OTEL_BSP"),
+            log_batching: variables.batching("OTEL_BLRP"),
             resource,
             metric_interval: metric_interval.unwrap_or(METRIC_INTERVAL),
             is_delta: is_delta.unwrap_or(false),
         };
-        (settings, variables.wrong)
+        (settings, variables.warnings)
     }
 }
 
-struct Variables<'a> {
-    read: &'a dyn Fn(&str) -> Option<String>,
-    wrong: Vec<String>,
-}
-
-impl Variables<'_> {
-    /// An empty variable counts as missing.
-    fn text(&self, name: &str) -> Option<String> {
-        let text = (self.read)(name)?.trim().to_owned();
-        (!text.is_empty()).then_some(text)
-    }
-
-    /// `expected` describes valid values. The value itself may be a secret, and is not repeated.
-    fn parsed<T>(&mut self, name: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
-        let parsed = parse(&self.text(name)?);
-        let wrong = format!("{name} is left out, since it is not {expected}");
-        if parsed.is_none() && !self.wrong.contains(&wrong) {
-            self.wrong.push(wrong);
-        }
-        parsed
-    }
-
-    /// Reads a variable of the exporter. The one for this signal wins over the one for all.
-    fn of_signal<T>(
-        &mut self,
-        signal: Signal,
-        key: &str,
-        expected: &str,
-        parse: impl Fn(&str) -> Option<T>,
-    ) -> Option<T> {
-        let own = format!("OTEL_EXPORTER_OTLP_{}_{key}", signal.name().to_ascii_uppercase());
-        let own = self.parsed(&own, expected, &parse);
-        own.or_else(|| self.parsed(&format!("OTEL_EXPORTER_OTLP_{key}"), expected, &parse))
-    }
-
-    /// Returns `None` unless an address is named for this signal or for all.
-    fn target(&mut self, signal: Signal) -> Option<Target> {
-        let upper = signal.name().to_ascii_uppercase();
-        let exporters = format!("OTEL_{upper}_EXPORTER");
-        if self.parsed(&exporters, "otlp or none", names_otlp) == Some(false) {
+impl OtelVariables {
+    /// Returns `None` unless an endpoint is set for this signal or for all.
+    fn target(&mut self, signal: TelemetrySignal) -> Option<ExportTarget> {
+        if !self.selects_otlp(signal) {
             return None;
         }
-        let protocols = "http/protobuf, http/json or grpc";
-        let protocol = self.of_signal(signal, "PROTOCOL", protocols, Protocol::called);
-        let protocol = protocol.unwrap_or(Protocol::Protobuf);
-        let own = format!("OTEL_EXPORTER_OTLP_{upper}_ENDPOINT");
-        let (named_by, uri) = match self.parsed(&own, ADDRESS, address) {
-            Some(uri) => (own, uri),
-            None => {
-                let general = "OTEL_EXPORTER_OTLP_ENDPOINT";
-                let with_path = |base: &str| {
-                    address(base)?;
-                    address(&format!("{}{}", base.trim_end_matches('/'), signal.path()))
-                };
-                (general.to_owned(), self.parsed(general, ADDRESS, with_path)?)
-            }
-        };
-        let uri = match protocol {
-            Protocol::Grpc => {
-                let mut parts = uri.into_parts();
-                parts.path_and_query = Some(signal.grpc_method());
-                Uri::from_parts(parts).ok()?
-            }
-            Protocol::Protobuf | Protocol::Json => uri,
-        };
+        let protocol =
+            self.option(signal, "PROTOCOL", "http/protobuf, http/json or grpc", OtlpProtocol::called);
+        let protocol = protocol.unwrap_or(OtlpProtocol::Protobuf);
+        let (named_by, url) = self.endpoint(signal, protocol)?;
         let pairs = "a list of name=value with names of headers";
         let compression = |word: &str| match word.to_ascii_lowercase().as_str() {
             "gzip" => Some(true),
             "none" => Some(false),
             _ => None,
         };
-        Some(Target {
+        Some(ExportTarget {
             signal,
             protocol,
-            uri,
             named_by,
-            headers: self.of_signal(signal, "HEADERS", pairs, headers).unwrap_or_default(),
-            timeout: self.of_signal(signal, "TIMEOUT", MILLISECONDS, milliseconds).unwrap_or(TIMEOUT),
-            is_compressed: self
-                .of_signal(signal, "COMPRESSION", "gzip or none", compression)
-                .unwrap_or(false),
-            authority: self
-                .of_signal(signal, "CERTIFICATE", "the name of a file", |file| Some(PathBuf::from(file))),
+            headers: self.option(signal, "HEADERS", pairs, headers).unwrap_or_default(),
+            timeout: self.option(signal, "TIMEOUT", MILLISECONDS, milliseconds).unwrap_or(TIMEOUT),
+            is_compressed: self.option(signal, "COMPRESSION", "gzip or none", compression).unwrap_or(false),
+            ca_file: self.file(signal, "CERTIFICATE"),
+            client_certificate: self.client_certificate(signal, &url),
+            url,
         })
+    }
+
+    /// A list that has only unknown names is ignored, as the specification requires.
+    fn selects_otlp(&mut self, signal: TelemetrySignal) -> bool {
+        let variable = format!("OTEL_{}_EXPORTER", signal.name().to_ascii_uppercase());
+        let (mut has_otlp, mut has_other) = (false, false);
+        for name in self.list(&variable) {
+            match (name.as_str(), signal) {
+                ("otlp", _) => has_otlp = true,
+                // A node always serves its metrics to Prometheus, and writes its log to stderr.
+                ("none", _)
+                | ("prometheus", TelemetrySignal::Metrics)
+                | ("console" | "logging", TelemetrySignal::Logs) => has_other = true,
+                ("console" | "logging" | "otlp/stdout" | "zipkin" | "jaeger" | "prometheus", _) => {
+                    self.warn(format!(
+                        "{variable} names the exporter {name}, which is not supported; use otlp"
+                    ));
+                    has_other = true;
+                }
+                _ => self.warn(format!(
+                    "{variable} names an unknown exporter, which is ignored; use otlp or none"
+                )),
+            }
+        }
+        has_otlp || !has_other
+    }
+
+    /// Returns the whole address for a signal, and the variable that it comes from.
+    fn endpoint(&mut self, signal: TelemetrySignal, protocol: OtlpProtocol) -> Option<(String, Url)> {
+        let is_grpc = protocol == OtlpProtocol::Grpc;
+        let is_insecure = is_grpc && self.option(signal, "INSECURE", BOOLEAN, boolean).unwrap_or(false);
+        let parse = |text: &str| if is_grpc { grpc_address(text, is_insecure) } else { address(text) };
+        let expected = if is_grpc { "HOST:PORT, with or without http:// or https://" } else { ADDRESS };
+        let (own, general) = (signal.variable("ENDPOINT"), "OTEL_EXPORTER_OTLP_ENDPOINT");
+        let (named_by, mut url) = match self.parsed(&own, expected, parse) {
+            Some(url) => (own, url),
+            // The headers of this signal are meant for its own endpoint, and must not reach the general one.
+            None if self.text(&own).is_some() && self.text(&signal.variable("HEADERS")).is_some() => {
+                return None;
+            }
+            None => {
+                let mut url = self.parsed(general, expected, parse)?;
+                url.set_path(&format!("{}{}", url.path().trim_end_matches('/'), signal.path()));
+                (general.to_owned(), url)
+            }
+        };
+        if is_grpc {
+            url.set_path(signal.grpc_method());
+            url.set_query(None);
+        }
+        Some((named_by, url))
+    }
+
+    fn file(&mut self, signal: TelemetrySignal, option: &str) -> Option<PathBuf> {
+        self.option(signal, option, "the name of a file", |file| Some(PathBuf::from(file)))
+    }
+
+    /// Without a key file, the key is expected in the file of the certificate.
+    fn client_certificate(&mut self, signal: TelemetrySignal, server: &Url) -> Option<ClientCertificate> {
+        let (certificate_file, key_file) =
+            (self.file(signal, "CLIENT_CERTIFICATE"), self.file(signal, "CLIENT_KEY"));
+        if certificate_file.is_none() && key_file.is_some() {
+            self.warn(
+                "OTEL_EXPORTER_OTLP_CLIENT_KEY has no effect without OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE"
+                    .to_owned(),
+            );
+        }
+        let certificate_file = certificate_file?;
+        let key_file = key_file.unwrap_or_else(|| certificate_file.clone());
+        Some(ClientCertificate { server: server.clone(), certificate_file, key_file })
+    }
+
+    fn batching(&mut self, prefix: &str) -> Batching {
+        let sizes = format!("a number from 1 to {QUEUE_SIZE_MAX}");
+        let size = |text: &str| text.parse::<usize>().ok().filter(|size| (1..=QUEUE_SIZE_MAX).contains(size));
+        let delay = |text: &str| text.parse().ok().map(Duration::from_millis);
+        let delay = self.parsed(&format!("{prefix}_SCHEDULE_DELAY"), "a number of milliseconds", delay);
+        let batch_size = self.parsed(&format!("{prefix}_MAX_EXPORT_BATCH_SIZE"), &sizes, size);
+        Batching {
+            size: batch_size.unwrap_or(Batching::DEFAULT.size),
+            delay: delay.unwrap_or(Batching::DEFAULT.delay),
+            queue_size: self.parsed(&format!("{prefix}_MAX_QUEUE_SIZE"), &sizes, size),
+        }
+    }
+
+    /// A list without any supported name is ignored.
+    fn propagators(&mut self) -> Vec<Propagator> {
+        let (mut propagators, mut is_set) = (Vec::new(), false);
+        for name in self.list("OTEL_PROPAGATORS") {
+            let propagator = match name.as_str() {
+                "tracecontext" => Some(Propagator::TraceContext),
+                "b3" | "b3multi" => Some(Propagator::B3),
+                "jaeger" => Some(Propagator::Jaeger),
+                // A prediction calls no other service, so there is nowhere to pass baggage on to.
+                "baggage" | "none" => None,
+                other => {
+                    let shown = if matches!(other, "xray" | "ottrace") { other } else { "an unknown format" };
+                    self.warn(format!(
+                        "OTEL_PROPAGATORS names {shown}, which is not supported; use tracecontext, b3, b3multi or jaeger"
+                    ));
+                    continue;
+                }
+            };
+            propagators.extend(propagator);
+            is_set = true;
+        }
+        if is_set { propagators } else { vec![Propagator::TraceContext] }
     }
 
     fn sampler(&mut self) -> Sampler {
@@ -250,18 +332,21 @@ impl Variables<'_> {
     }
 }
 
-/// Whether OTLP is among these exporters. Metrics can be read at `/metrics` in any case.
-fn names_otlp(names: &str) -> Option<bool> {
-    let names: Vec<String> = names.split(',').map(|name| name.trim().to_ascii_lowercase()).collect();
-    match names.iter().any(|name| name == "otlp") {
-        true => Some(true),
-        false => names.iter().all(|name| name == "none" || name == "prometheus").then_some(false),
+fn address(text: &str) -> Option<Url> {
+    Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))
+}
+
+/// Also accepts gRPC's own forms, `HOST:PORT` and `dns:///HOST:PORT`. A scheme wins over `is_insecure`.
+fn grpc_address(text: &str, is_insecure: bool) -> Option<Url> {
+    let host_and_port = text.strip_prefix("dns:///").or_else(|| text.strip_prefix("dns:")).unwrap_or(text);
+    match host_and_port.contains("://") || host_and_port.starts_with("unix:") {
+        true => address(text),
+        false => address(&format!("{}://{host_and_port}", if is_insecure { "http" } else { "https" })),
     }
 }
 
-fn address(text: &str) -> Option<Uri> {
-    let uri: Uri = text.parse().ok()?;
-    (matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some()).then_some(uri)
+fn boolean(text: &str) -> Option<bool> {
+    text.to_ascii_lowercase().parse().ok()
 }
 
 fn milliseconds(text: &str) -> Option<Duration> {
@@ -293,9 +378,8 @@ mod tests {
 
     use super::*;
 
-    fn read(variables: &[(&str, &str)]) -> (Settings, Vec<String>) {
-        let find = |name: &str| variables.iter().find(|(known, _)| *known == name);
-        Settings::read(&|name| find(name).map(|(_, value)| (*value).to_owned()))
+    fn read(variables: &[(&str, &str)]) -> (OtlpSettings, Vec<String>) {
+        OtlpSettings::read(variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())))
     }
 
     /// Returns the addresses for traces, metrics and logs.
@@ -303,7 +387,7 @@ mod tests {
         let (settings, wrong) = read(variables);
         assert_eq!(wrong, [""; 0]);
         [settings.traces, settings.metrics, settings.logs]
-            .map(|target| target.map(|target| target.uri.to_string()).unwrap_or_default())
+            .map(|target| target.map(|target| target.url.to_string()).unwrap_or_default())
     }
 
     #[test]
@@ -348,6 +432,65 @@ mod tests {
     }
 
     #[test]
+    fn a_grpc_endpoint_without_a_scheme_uses_tls_unless_it_is_insecure() {
+        for (endpoint, insecure, expected) in [
+            ("collector:4317", "true", "http://collector:4317"),
+            ("collector:4317", "", "https://collector:4317"),
+            ("dns:///collector:4317", "TRUE", "http://collector:4317"),
+            ("[::1]:4317", "false", "https://[::1]:4317"),
+            ("https://collector:4317", "true", "https://collector:4317"),
+        ] {
+            let (settings, warnings) = read(&[
+                ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"),
+                ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint),
+                ("OTEL_EXPORTER_OTLP_INSECURE", insecure),
+            ]);
+            assert_eq!((settings.logs.unwrap().server().as_str(), warnings.len()), (expected, 0));
+        }
+    }
+
+    #[test]
+    fn unsupported_variables_and_values_are_named_and_the_rest_applies() {
+        let (settings, warnings) = read(&[
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318"),
+            ("OTEL_TRACES_EXPORTER", "console"),
+            ("OTEL_METRICS_EXPORTER", "otlp,zipkin"),
+            ("OTEL_LOGS_EXPORTER", "console"),
+            ("OTEL_PROPAGATORS", "xray, B3multi,baggage"),
+            ("OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT", "5"),
+            ("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "7"),
+            ("OTEL_BLRP_MAX_QUEUE_SIZE", "0"),
+            ("HOME", "/"),
+        ]);
+        assert_eq!(
+            [&settings.traces, &settings.metrics, &settings.logs].map(Option::is_some),
+            [false, true, false]
+        );
+        assert_eq!((settings.span_batching.size, settings.log_batching), (7, Batching::DEFAULT));
+        assert_eq!(settings.propagators, [Propagator::B3]);
+        assert_eq!(
+            warnings,
+            [
+                "OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT is not supported and has no effect",
+                "OTEL_TRACES_EXPORTER names the exporter console, which is not supported; use otlp",
+                "OTEL_METRICS_EXPORTER names the exporter zipkin, which is not supported; use otlp",
+                "OTEL_PROPAGATORS names xray, which is not supported; use tracecontext, b3, b3multi or jaeger",
+                "OTEL_BLRP_MAX_QUEUE_SIZE is left out, since it is not a number from 1 to 1048576",
+            ]
+        );
+    }
+
+    #[test]
+    fn the_headers_of_a_signal_with_an_invalid_endpoint_do_not_go_to_the_general_one() {
+        let (settings, _) = read(&[
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318"),
+            ("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "vendor.example/v1/logs"),
+            ("OTEL_EXPORTER_OTLP_LOGS_HEADERS", "api-key=secret"),
+        ]);
+        assert!(settings.logs.is_none() && settings.traces.is_some());
+    }
+
+    #[test]
     fn headers_and_attributes_are_decoded_and_the_service_name_wins() {
         let (settings, wrong) = read(&[
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318"),
@@ -382,7 +525,7 @@ mod tests {
             ("OTEL_TRACES_SAMPLER", "jaeger_remote"),
             ("OTEL_METRIC_EXPORT_INTERVAL", "0"),
         ]);
-        assert_eq!(settings.traces.unwrap().uri, "http://collector:4318/v1/traces");
+        assert_eq!(settings.traces.unwrap().url.as_str(), "http://collector:4318/v1/traces");
         assert_eq!(settings.metric_interval, Duration::from_secs(60));
         assert_eq!(
             wrong,

@@ -6,7 +6,7 @@ use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span as Message, Status};
-use starling_serving::spans::{Span, Work};
+use starling_serving::spans::{Span, SpanWork};
 use tonic::Code;
 
 use super::attributes::{number, scope, text};
@@ -17,8 +17,7 @@ const SAMPLED: u32 = 0x001;
 const PARENT_IS_KNOWN: u32 = 0x100;
 const PARENT_IS_REMOTE: u32 = 0x200;
 
-pub(super) fn message(spans: Vec<Span>, resource: &Resource, clock: Clock) -> ExportTraceServiceRequest {
-    let spans = spans.into_iter().map(|span| described(span, clock)).collect();
+pub(super) fn message(spans: Vec<Message>, resource: &Resource) -> ExportTraceServiceRequest {
     let scope_spans = vec![ScopeSpans { scope: scope(), spans, ..ScopeSpans::default() }];
     let resource = Some(resource.clone());
     ExportTraceServiceRequest {
@@ -26,7 +25,7 @@ pub(super) fn message(spans: Vec<Span>, resource: &Resource, clock: Clock) -> Ex
     }
 }
 
-fn described(span: Span, clock: Clock) -> Message {
+pub(super) fn described(span: Span, clock: Clock) -> Message {
     let mut attributes = Vec::new();
     if let Some(routed) = &span.routed {
         attributes.push(text("starling.model", routed.version.key.model.as_str()));
@@ -38,24 +37,25 @@ fn described(span: Span, clock: Clock) -> Message {
     attributes.extend(ending.error.as_deref().map(|error| text("error.type", error)));
     let status = if ending.error.is_some() { StatusCode::Error } else { StatusCode::Unset };
     let (name, kind) = match span.work {
-        Work::Call { method } => {
+        SpanWork::Call { method } => {
             attributes.extend([text("rpc.system.name", "grpc"), text("rpc.method", method.as_str())]);
             (method, SpanKind::Server)
         }
-        Work::Http { method, route, path } => {
+        SpanWork::Http { method, route, path, is_tls } => {
             let name = format!("{method} {route}");
             attributes.push(text("http.request.method", method.as_str()));
             attributes.extend([text("http.route", route), text("url.path", path)]);
+            attributes.push(text("url.scheme", if is_tls { "https" } else { "http" }));
             (name, SpanKind::Server)
         }
-        Work::Message => ("message".to_owned(), SpanKind::Internal),
-        Work::Forward { to } => {
+        SpanWork::Message => ("message".to_owned(), SpanKind::Internal),
+        SpanWork::Forward { to } => {
             attributes.push(text("starling.node", to.to_string()));
             ("forward".to_owned(), SpanKind::Client)
         }
-        Work::Forwarded => ("forwarded".to_owned(), SpanKind::Server),
-        Work::Queue => ("queue".to_owned(), SpanKind::Internal),
-        Work::Run { batch_rows } => {
+        SpanWork::Forwarded => ("forwarded".to_owned(), SpanKind::Server),
+        SpanWork::Queue => ("queue".to_owned(), SpanKind::Internal),
+        SpanWork::Run { batch_rows } => {
             attributes.push(number("starling.batch_rows", i64::try_from(batch_rows).unwrap_or(i64::MAX)));
             ("run".to_owned(), SpanKind::Internal)
         }
@@ -68,6 +68,7 @@ fn described(span: Span, clock: Clock) -> Message {
     Message {
         trace_id: span.trace_id.to_be_bytes().to_vec(),
         span_id: span.span_id.to_be_bytes().to_vec(),
+        trace_state: span.trace_state.as_deref().unwrap_or_default().to_owned(),
         parent_span_id,
         flags: SAMPLED | PARENT_IS_KNOWN | parent,
         name,
@@ -90,15 +91,15 @@ struct Ending {
 }
 
 impl Ending {
-    fn of(work: &Work, code: Option<i32>) -> Self {
+    fn of(work: &SpanWork, code: Option<i32>) -> Self {
         let Some(code) = code else { return Self::default() };
         match work {
-            Work::Queue | Work::Run { .. } => Self::default(),
-            Work::Http { .. } => Self {
+            SpanWork::Queue | SpanWork::Run { .. } => Self::default(),
+            SpanWork::Http { .. } => Self {
                 code: Some(number("http.response.status_code", code.into())),
                 error: (code >= 500).then(|| code.to_string()),
             },
-            Work::Call { .. } | Work::Message | Work::Forward { .. } | Work::Forwarded => {
+            SpanWork::Call { .. } | SpanWork::Message | SpanWork::Forward { .. } | SpanWork::Forwarded => {
                 let name = grpc_name(code);
                 let error = is_own_fault(Code::from_i32(code)).then(|| name.clone());
                 Self { code: Some(text("rpc.status_code", name)), error }
@@ -137,12 +138,13 @@ mod tests {
 
     use super::*;
 
-    fn span(work: Work, code: i32) -> Span {
+    fn span(work: SpanWork, code: i32) -> Span {
         let began = Instant::now();
         Span {
             trace_id: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10,
             span_id: 0x0102_0304_0506_0708,
             parent_id: 0x0b0c_0d0e_0f10_1112,
+            trace_state: None,
             began,
             ended: began + Duration::from_micros(1_500),
             work,
@@ -164,7 +166,7 @@ mod tests {
     /// The expected message is one that a Collector has written down.
     #[test]
     fn a_call_has_the_ids_times_and_flags_that_a_collector_reads() {
-        let work = Work::Call { method: "inference.GRPCInferenceService/ModelInfer".to_owned() };
+        let work = SpanWork::Call { method: "inference.GRPCInferenceService/ModelInfer".to_owned() };
         let span = span(work, 0);
         let clock = Clock { now: span.ended, unix_nanos: 1_797_840_000_001_500_000 };
         let recorded = r#"{
@@ -190,9 +192,17 @@ mod tests {
     fn only_what_the_server_is_to_blame_for_is_an_error() {
         let http = |status| {
             let path = "/v2/models/churn/infer".to_owned();
-            span(Work::Http { method: Method::POST, route: "/v2/models/{model}/infer", path }, status)
+            span(
+                SpanWork::Http {
+                    method: Method::POST,
+                    route: "/v2/models/{model}/infer",
+                    path,
+                    is_tls: true,
+                },
+                status,
+            )
         };
-        let call = |code| span(Work::Forwarded, code);
+        let call = |code| span(SpanWork::Forwarded, code);
         for (span, is_error, expected) in [
             (http(200), false, "http.response.status_code=200"),
             (http(404), false, "http.response.status_code=404"),
@@ -211,6 +221,8 @@ mod tests {
                 "{expected}"
             );
         }
-        assert_eq!(described(http(200), Clock::read()).name, "POST /v2/models/{model}/infer");
+        let message = described(http(200), Clock::read());
+        assert_eq!(message.name, "POST /v2/models/{model}/infer");
+        assert!(attributes(&message).contains(&"url.scheme=https".to_owned()));
     }
 }
