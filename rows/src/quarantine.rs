@@ -1,5 +1,6 @@
 //! Counts the rows that could not be scored, and writes them to a file with reason and position.
 
+use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::io::{BufWriter, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -13,9 +14,9 @@ use serde_json::{Map, Value, json};
 use tempfile::NamedTempFile;
 
 use crate::RowsError;
+use crate::column::holds_images;
 use crate::written_numbers::WrittenNumbers;
 
-/// Position of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowOrigin {
     /// Name of the file, if it is known.
@@ -38,7 +39,6 @@ impl std::fmt::Display for RowOrigin {
 /// A row that could not be scored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BadRow {
-    /// Position of the row.
     pub origin: RowOrigin,
     /// The column at fault, if there is a single one.
     pub column: Option<String>,
@@ -50,13 +50,14 @@ pub struct BadRow {
 
 /// Counts oddities that a user should know about, although they make no row bad.
 #[derive(Debug, Default)]
-pub struct Passed {
+pub struct Oddities {
     empty_rows: AtomicU64,
     short_rows: AtomicU64,
     missing: AtomicU64,
+    lost_keys: Mutex<BTreeSet<String>>,
 }
 
-impl Passed {
+impl Oddities {
     pub(crate) fn empty_row(&self) {
         self.empty_rows.fetch_add(1, Ordering::Relaxed);
     }
@@ -70,15 +71,30 @@ impl Passed {
         self.missing.fetch_add(values as u64, Ordering::Relaxed);
     }
 
+    /// Records a JSON key that appeared after the columns were decided.
+    pub(crate) fn lost_key(&self, key: String) {
+        const KEYS_MAX: usize = 20;
+        let mut keys = self.lost_keys.lock().unwrap_or_else(PoisonError::into_inner);
+        if keys.len() < KEYS_MAX {
+            keys.insert(key);
+        }
+    }
+
     /// One sentence for each count that is not 0.
-    pub fn said(&self) -> Vec<String> {
+    pub fn notes(&self) -> Vec<String> {
         let said = [
             (&self.empty_rows, "rows without any value, passed over"),
             (&self.short_rows, "rows that end early; their last columns are missing"),
             (&self.missing, "values such as '?' or '-', taken for missing numbers"),
         ];
         let counted = said.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
-        counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}")).collect()
+        let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
+        let keys =
+            Vec::from_iter(self.lost_keys.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+        let lost = (!keys.is_empty()).then(|| {
+            format!("keys that appear too late to become columns, and are left out: {}; add them to the first row, with null", keys.join(", "))
+        });
+        counts.chain(lost).collect()
     }
 }
 
@@ -87,7 +103,7 @@ pub struct Quarantine {
     path: Option<PathBuf>,
     max: u64,
     taken: Mutex<Taken>,
-    passed: Arc<Passed>,
+    passed: Arc<Oddities>,
 }
 
 #[derive(Default)]
@@ -112,7 +128,7 @@ impl Quarantine {
     }
 
     /// Counts of oddities that make no row bad.
-    pub fn passed(&self) -> &Arc<Passed> {
+    pub fn passed(&self) -> &Arc<Oddities> {
         &self.passed
     }
 
@@ -215,12 +231,15 @@ pub(crate) fn beside(path: &Path) -> std::io::Result<NamedTempFile> {
         .tempfile_in(folder)
 }
 
-/// Values of a row as JSON, by column name.
+/// Values of a row as JSON, by column name. Image files are left out.
 pub(crate) fn values_of(batch: &RecordBatch, row: usize) -> Map<String, Value> {
     let mut text = Vec::new();
     let builder = WriterBuilder::new().with_encoder_factory(Arc::new(WrittenNumbers));
     let mut writer = builder.build::<_, JsonArray>(&mut text);
-    let written = writer.write(&batch.slice(row, 1)).and_then(|()| writer.finish());
+    let fields = batch.schema_ref().fields();
+    let listed: Vec<usize> = (0..fields.len()).filter(|place| !holds_images(&fields[*place])).collect();
+    let row = batch.slice(row, 1).project(&listed);
+    let written = row.and_then(|row| writer.write(&row)).and_then(|()| writer.finish());
     let rows = written.ok().and_then(|()| serde_json::from_slice::<Vec<Map<String, Value>>>(&text).ok());
     rows.and_then(|rows| rows.into_iter().next()).unwrap_or_default()
 }

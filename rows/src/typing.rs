@@ -20,20 +20,12 @@ pub(crate) enum ColumnType {
     Text,
 }
 
-/// The character before the fraction of a number.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum DecimalMark {
-    #[default]
-    Point,
-    Comma,
-}
-
 impl ColumnType {
     /// The narrowest type that fits all values; text if all are missing.
-    pub(crate) fn of<'a>(values: impl Iterator<Item = &'a str>, mark: DecimalMark) -> Self {
+    pub(crate) fn of<'a>(values: impl Iterator<Item = &'a str>) -> Self {
         let (long, others): (Vec<&str>, Vec<&str>) =
             values.filter(|text| !is_missing(text)).partition(|text| is_too_long(text));
-        let types = others.into_iter().map(|text| Self::of_one(text, mark));
+        let types = others.into_iter().map(Self::of_one);
         match types.reduce(Self::wide_enough_for) {
             // Among fractions, a very long number is just large. Otherwise it is an identifier, such as an
             // account.
@@ -52,14 +44,14 @@ impl ColumnType {
         }
     }
 
-    fn of_one(text: &str, mark: DecimalMark) -> Self {
+    fn of_one(text: &str) -> Self {
         if boolean(text).is_some() {
             Self::Boolean
         } else if is_name_in_digits(text) {
             Self::Text
         } else if integer(text).is_some() {
             Self::Integer
-        } else if number(text, mark).is_some() {
+        } else if number(text).is_some() {
             Self::Number
         } else {
             Self::Text
@@ -101,11 +93,7 @@ impl ColumnType {
 }
 
 /// Parses a column. Also returns the rows whose text does not fit the type, each with the reason.
-pub(crate) fn typed(
-    column: &StringArray,
-    kind: ColumnType,
-    mark: DecimalMark,
-) -> (ArrayRef, Vec<(usize, String)>) {
+pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(usize, String)>) {
     let mut wrong = Vec::new();
     macro_rules! parse {
         ($builder:ty, $parse:expr) => {{
@@ -129,7 +117,7 @@ pub(crate) fn typed(
     let array = match kind {
         ColumnType::Boolean => parse!(BooleanBuilder, boolean),
         ColumnType::Integer => parse!(Int64Builder, integer),
-        ColumnType::Number => parse!(Float64Builder, |text| number(text, mark)),
+        ColumnType::Number => parse!(Float64Builder, number),
         ColumnType::Text => Arc::new(column.clone()),
     };
     (array, wrong)
@@ -167,48 +155,8 @@ fn integer(text: &str) -> Option<i64> {
     text.trim().parse().ok()
 }
 
-fn number(text: &str, mark: DecimalMark) -> Option<f64> {
-    match mark {
-        DecimalMark::Point => decimal::read(text).or_else(|| text.trim().parse().ok()),
-        DecimalMark::Comma => with_point(text, mark)?.parse().ok(),
-    }
-}
-
-/// Rewrites a number with a decimal point and without thousands separators. `None` if the text is not a
-/// number with this decimal mark.
-fn with_point(text: &str, mark: DecimalMark) -> Option<String> {
-    let (decimal, thousands) = match mark {
-        DecimalMark::Point => ('.', ','),
-        DecimalMark::Comma => (',', '.'),
-    };
-    let text = text.trim();
-    let (whole, fraction) = text.split_once(decimal).unwrap_or((text, ""));
-    let mut groups = whole.split(thousands);
-    let first = groups.next()?.trim_start_matches(['-', '+']);
-    let is_grouped = whole.contains(thousands);
-    let is_first = (1..=3).contains(&first.len()) && !first.starts_with('0');
-    if is_grouped && !(is_first && groups.all(|group| group.len() == 3)) {
-        return None;
-    }
-    let whole = whole.replace(thousands, "");
-    let written = if fraction.is_empty() { whole } else { format!("{whole}.{fraction}") };
-    written.parse::<f64>().is_ok().then_some(written)
-}
-
-/// Rewrites all numbers of a column with a decimal point. Other texts must not turn into numbers: with
-/// decimal commas, `1.5` is not one and a half.
-pub(crate) fn all_with_point(column: &StringArray, mark: DecimalMark) -> StringArray {
-    let written = |text: &str| match with_point(text, mark) {
-        Some(number) => number,
-        None if text.trim().parse::<f64>().is_ok() => format!("{text} among decimal commas"),
-        None => text.to_owned(),
-    };
-    column.iter().map(|text| text.map(written)).collect()
-}
-
-/// Whether the text is a number with this decimal mark, with or without thousands separators.
-pub(crate) fn is_number(text: &str, mark: DecimalMark) -> bool {
-    with_point(text, mark).is_some()
+fn number(text: &str) -> Option<f64> {
+    decimal::read(text).or_else(|| text.trim().parse().ok())
 }
 
 /// Whether the digits are an identifier, such as a postcode or an account. As a number, it would lose leading
@@ -259,45 +207,22 @@ mod tests {
             (&["1,5"], ColumnType::Text),
             (&["", ""], ColumnType::Text),
         ] {
-            assert_eq!(ColumnType::of(values.iter().copied(), DecimalMark::Point), expected, "{values:?}");
+            assert_eq!(ColumnType::of(values.iter().copied()), expected, "{values:?}");
         }
-    }
-
-    #[test]
-    fn commas_stand_before_fractions_where_the_file_has_them() {
-        let read = |text| number(text, DecimalMark::Comma);
-        assert_eq!(read("1,5"), Some(1.5));
-        assert_eq!(read("-1.234.567,25"), Some(-1_234_567.25));
-        assert_eq!(read("1.5"), None);
-        assert_eq!(read("3"), Some(3.0));
-        assert_eq!(number("1,5", DecimalMark::Point), None);
-    }
-
-    #[test]
-    fn numbers_of_all_countries_are_written_alike_for_a_model() {
-        let written = |values: &[&str], mark| {
-            let column = all_with_point(&values.iter().copied().map(Some).collect(), mark);
-            column.iter().flatten().map(str::to_owned).collect::<Vec<_>>()
-        };
-        assert_eq!(
-            written(&["1,5", "1.234,50", "-7", "n/v", "1.5"], DecimalMark::Comma),
-            ["1.5", "1234.50", "-7", "n/v", "1.5 among decimal commas"]
-        );
-        assert_eq!(written(&["1,234.5", "12,34", "0.5"], DecimalMark::Point), ["1234.5", "12,34", "0.5"]);
     }
 
     #[test]
     fn digits_are_never_lost() {
         let column = StringArray::from(vec!["02139", "12345678901234567890"]);
-        assert_eq!(typed(&column, ColumnType::Integer, DecimalMark::Point).1.len(), 2);
-        assert_eq!(typed(&column, ColumnType::Number, DecimalMark::Point).1.len(), 1);
+        assert_eq!(typed(&column, ColumnType::Integer).1.len(), 2);
+        assert_eq!(typed(&column, ColumnType::Number).1.len(), 1);
     }
 
     #[test]
     fn what_does_not_fit_is_left_out_with_its_row_and_reason() {
         let column =
             StringArray::from(vec![Some("7"), Some(" 8 "), None, Some("N/A"), Some("9.5"), Some("x")]);
-        let (array, wrong) = typed(&column, ColumnType::Integer, DecimalMark::Point);
+        let (array, wrong) = typed(&column, ColumnType::Integer);
         let numbers: Vec<_> = array.as_primitive::<Int64Type>().iter().collect();
         assert_eq!(numbers, [Some(7), Some(8), None, None, None, None]);
         assert_eq!(
@@ -307,7 +232,7 @@ mod tests {
                 (5, "'x' is not a whole number; --text keeps such a column as it is".to_owned())
             ]
         );
-        let (array, wrong) = typed(&column, ColumnType::Number, DecimalMark::Point);
+        let (array, wrong) = typed(&column, ColumnType::Number);
         assert_eq!(array.as_primitive::<Float64Type>().value(4), 9.5);
         assert_eq!(wrong.len(), 1);
     }

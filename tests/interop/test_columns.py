@@ -149,6 +149,35 @@ class FilesOfOtherPrograms(unittest.TestCase):
             TABLE.to_excel(book, sheet_name="April", index=False)
         self.assertIn("only its sheet March is read; the others with rows are April", self.expect("book.xlsx"))
 
+    def test_a_table_behind_a_cover_sheet_is_found_and_another_can_be_chosen(self):
+        with pandas.ExcelWriter(folder / "covered.xlsx") as book:
+            cover = pandas.DataFrame([["Fees by town", None], ["Author:", "Ada"], ["Year:", 2026]])
+            cover.to_excel(book, sheet_name="About", index=False, header=False)
+            TABLE.to_excel(book, sheet_name="March", index=False)
+            TABLE[:1].to_excel(book, sheet_name="April", index=False)
+        self.assertIn("only its sheet March is read; the others with rows are About, April; --csv sheet=", self.expect("covered.xlsx"))
+        saved = (folder / "covered.xlsx").read_bytes()
+        self.assertEqual(len(rows("fee", saved, "--csv", "sheet=April")[0]), 1)
+        _, remarks = run("fee", saved, "--csv", "sheet=May", code=2)
+        self.assertIn("it has no sheet 'May' with rows; its sheets with rows are About, March, April", remarks)
+
+    def test_row_names_of_r_are_no_feature(self):
+        answers, _ = rows("row", '"a","b","c"\n"1",5,6,7\n"2",8,9,10\n')
+        self.assertEqual([(row["column_1"], row["y"]) for row in answers], [("1", [5, 6, 7]), ("2", [8, 9, 10])])
+
+    def test_each_column_has_its_own_decimal_mark_also_in_sql(self):
+        saved = "a;b;c\n1\u202f200,5;48.1375;12'500\n0,25;1,200.5;950\n"
+        for options in ([], ["--query", "SELECT * FROM input WHERE c > 0"]):
+            answers, _ = rows("row", saved, *options)
+            self.assertEqual([row["y"] for row in answers], [[1200.5, 48.1375, 12500], [0.25, 1200.5, 950]])
+
+    def test_a_late_json_key_is_a_column_or_is_named(self):
+        lines = (json.dumps({"fee": 1, "note": "x" * 10_000}) + "\n") * 110 + '{"fee": 2, "coupon": "C7"}\n'
+        self.assertEqual(rows("fee", lines, name="in.ndjson")[0][-1]["coupon"], "C7")
+        command = [BINARY, "run", "fee.onnx", "--from", "-", "--to", "-"]
+        piped = subprocess.run(command, cwd=folder, env=ENVIRONMENT, input=lines, capture_output=True, text=True, check=True)
+        self.assertIn("are left out: coupon;", piped.stderr)
+
     def test_arrow_files_and_streams(self):
         TABLE.astype({"town": "category"}).to_feather(folder / "in.feather")
         self.expect("in.feather")

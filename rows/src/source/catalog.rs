@@ -19,17 +19,18 @@ use tempfile::TempDir;
 use super::csv::CsvForm;
 use super::files::{self, InputFile};
 use super::format::{self, InputFormat};
-use super::parquet::table::{Found, ParquetTable};
+use super::images;
+use super::parquet::table::{ParquetTable, TableSummary};
 use super::parquet::{self, arrow_file, avro_file};
 use super::partition::{self, PartitionColumn};
 use super::row_origins::RowOrigins;
 use super::slices::{self, Slice};
 use super::text;
-use super::text::opened::Source;
-use super::text::table::{SaidOfTexts, TextFormat, TextTable};
+use super::text::opened::ByteSource;
+use super::text::table::{TextFormat, TextOptions, TextTable};
 use crate::RowsError;
 use crate::quarantine::Quarantine;
-use crate::storage::{Bucket, StoredFile};
+use crate::storage::{FileHandle, ObjectBucket};
 
 /// Number of files whose tags are requested at the same time.
 const ASKED_AT_ONCE: usize = 16;
@@ -41,7 +42,7 @@ pub(super) struct Catalog {
     /// Parquet copies of the files, if these are Arrow or Avro files.
     converted: Option<Converted>,
     /// Columns and sizes. For text files the numbers of rows are 0, since they are not known.
-    pub found: Found,
+    pub found: TableSummary,
     pub partitions: Vec<PartitionColumn>,
     /// Hints for the user about how the files are read.
     pub notes: Vec<String>,
@@ -52,7 +53,7 @@ pub(super) struct Opened {
     pub table: Arc<dyn TableProvider>,
     pub origins: RowOrigins,
     /// The bucket with the files; `None` if they are on this machine.
-    pub bucket: Option<Bucket>,
+    pub bucket: Option<ObjectBucket>,
     pub known_rows: Option<u64>,
     pub bytes: u64,
     pub bytes_read: Arc<AtomicU64>,
@@ -67,13 +68,16 @@ struct Converted {
 }
 
 impl Converted {
-    fn new(files: &[InputFile], convert: fn(Source, &Path) -> Result<(), String>) -> Result<Self, RowsError> {
+    fn new(
+        files: &[InputFile],
+        convert: fn(ByteSource, &Path) -> Result<(), String>,
+    ) -> Result<Self, RowsError> {
         let folder = tempfile::tempdir()?;
         let converted = |(place, file): (usize, &InputFile)| {
             let to = folder.path().join(format!("{place}.parquet"));
             let source = file.file.open().map_err(|error| RowsError::storage(&file.name, error))?;
             convert(source, &to).map_err(|reason| RowsError::file(&file.name, reason))?;
-            Ok(InputFile { file: StoredFile::Local(to), ..file.clone() })
+            Ok(InputFile { file: FileHandle::Local(to), ..file.clone() })
         };
         let files = files.iter().enumerate().map(converted).collect::<Result<_, RowsError>>()?;
         Ok(Self { files, folder: Arc::new(folder) })
@@ -83,7 +87,9 @@ impl Converted {
         let convert = match format {
             InputFormat::Arrow => arrow_file::as_parquet,
             InputFormat::Avro => avro_file::as_parquet,
-            InputFormat::Parquet | InputFormat::Csv | InputFormat::Ndjson => return Ok(None),
+            InputFormat::Parquet | InputFormat::Csv | InputFormat::Ndjson | InputFormat::Images => {
+                return Ok(None);
+            }
         };
         let files = files.to_vec();
         let converted = tokio::task::spawn_blocking(move || Self::new(&files, convert)).await;
@@ -92,7 +98,7 @@ impl Converted {
 }
 
 impl Catalog {
-    pub(super) async fn look(mut files: Vec<InputFile>, said: &SaidOfTexts) -> Result<Self, RowsError> {
+    pub(super) async fn look(mut files: Vec<InputFile>, said: &TextOptions) -> Result<Self, RowsError> {
         let mut notes = Vec::new();
         // An empty file is normal: nothing happened on that day.
         if files.iter().any(|file| file.file.size() > 0) {
@@ -104,9 +110,11 @@ impl Catalog {
             );
             files.retain(|file| file.file.size() > 0);
         }
-        let format = common_format(&files)?;
+        let format =
+            if images::select(&mut files, &mut notes) { InputFormat::Images } else { common_format(&files)? };
         let converted = Converted::of(format, &files).await?;
         let found = match text_format(format) {
+            None if format == InputFormat::Images => images::columns(&files),
             None => {
                 parquet::table::look(converted.as_ref().map_or(&files, |converted| &converted.files)).await?
             }
@@ -127,6 +135,10 @@ impl Catalog {
         form: &CsvForm,
         quarantine: Arc<Quarantine>,
     ) -> Result<Opened, RowsError> {
+        if self.format == InputFormat::Images {
+            let files = slices.iter().map(|slice| self.files[slice.file].clone()).collect();
+            return images::open(files, &self.partitions, quarantine);
+        }
         let bytes_read = Arc::default();
         let Some(format) = text_format(self.format) else {
             let files = self.converted.as_ref().map_or(&self.files, |converted| &converted.files);
@@ -155,7 +167,7 @@ impl Catalog {
 
 pub(super) fn text_format(format: InputFormat) -> Option<TextFormat> {
     match format {
-        InputFormat::Parquet | InputFormat::Arrow | InputFormat::Avro => None,
+        InputFormat::Parquet | InputFormat::Arrow | InputFormat::Avro | InputFormat::Images => None,
         InputFormat::Csv => Some(TextFormat::Csv),
         InputFormat::Ndjson => Some(TextFormat::Ndjson),
     }
@@ -290,7 +302,7 @@ impl Plan {
         let schema = STANDARD.decode(&self.schema).map_err(|_| damaged())?;
         let schema: SchemaRef = StreamReader::try_new(Cursor::new(schema), None)?.schema();
         let partitions = self.partitions.iter().map(PartitionColumn::from_plan).collect();
-        let found = Found { schema, rows, row_bytes: self.row_bytes };
+        let found = TableSummary { schema, rows, row_bytes: self.row_bytes };
         let (format, converted) = (self.format, Converted::of(self.format, &files).await?);
         Ok((Catalog { format, files, converted, found, partitions, notes: Vec::new() }, read))
     }
@@ -366,7 +378,7 @@ mod tests {
         std::fs::write(&path, b"PK\x03\x04....").unwrap();
         let files = vec![InputFile::local(path).unwrap()];
         assert_eq!(common_format(&files).unwrap(), InputFormat::Csv);
-        let refused = Catalog::look(files, &SaidOfTexts::default()).await.err().unwrap().to_string();
+        let refused = Catalog::look(files, &TextOptions::default()).await.err().unwrap().to_string();
         assert!(refused.contains("broken.xlsx: the workbook cannot be read"), "{refused}");
     }
 

@@ -3,12 +3,12 @@
 
 use super::files::InputFile;
 use crate::RowsError;
-use crate::sink::delta::know_buckets;
+use crate::sink::delta::register_stores;
 use crate::storage::Folder;
 
 /// Sorted by name.
 pub(super) async fn of(address: &str) -> Result<Vec<InputFile>, RowsError> {
-    know_buckets();
+    register_stores();
     let folder = Folder::open(address)?;
     let wrong = |error| RowsError::storage(address, error);
     let table =

@@ -8,9 +8,9 @@ use glob::{MatchOptions, Pattern};
 use object_store::path::Path as StorePath;
 use percent_encoding::percent_decode_str;
 
-use super::delta_files;
+use super::{delta_files, images};
 use crate::RowsError;
-use crate::storage::{self, Bucket, StoredFile, is_in_bucket};
+use crate::storage::{self, FileHandle, ObjectBucket, is_in_bucket};
 
 /// Deeper than any usual layout. The limit stops at links that point to a folder above them.
 const FOLDERS_MAX: usize = 16;
@@ -24,23 +24,23 @@ const MISSING_PARTITION: &str = "__HIVE_DEFAULT_PARTITION__";
 pub(super) struct InputFile {
     /// Path, or address in a bucket, as users write it.
     pub name: String,
-    pub file: StoredFile,
+    pub file: FileHandle,
     /// Column values from the names of the folders, such as `year=2026/`. They hold for all rows of the file.
     pub partitions: Vec<(String, Option<String>)>,
 }
 
 impl InputFile {
-    fn new(name: String, file: StoredFile) -> Self {
+    fn new(name: String, file: FileHandle) -> Self {
         Self { partitions: partitions(Path::new(&name)), name, file }
     }
 
     pub(super) fn local(path: PathBuf) -> Result<Self, RowsError> {
-        Ok(Self::new(path.display().to_string(), StoredFile::local(path)?))
+        Ok(Self::new(path.display().to_string(), FileHandle::local(path)?))
     }
 
     /// An export from a database, under the name of the database.
     pub(super) fn exported(name: String, path: PathBuf) -> Self {
-        Self { name, file: StoredFile::Local(path), partitions: Vec::new() }
+        Self { name, file: FileHandle::Local(path), partitions: Vec::new() }
     }
 
     /// Ending after the first dot, such as `csv` or `csv.gz`.
@@ -53,9 +53,9 @@ impl InputFile {
         if !is_in_bucket(name) {
             return Self::local(PathBuf::from(name));
         }
-        let (bucket, path) = Bucket::of(name)?;
+        let (bucket, path) = ObjectBucket::of(name)?;
         let path = StorePath::parse(path).map_err(|error| RowsError::file(name, error))?;
-        Ok(Self::new(name.to_owned(), StoredFile::Remote { bucket, path, size }))
+        Ok(Self::new(name.to_owned(), FileHandle::Remote { bucket, path, size }))
     }
 }
 
@@ -94,7 +94,7 @@ async fn find_in_bucket(
     tables: &mut BTreeSet<String>,
 ) -> Result<(), RowsError> {
     let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
-    let (bucket, path) = Bucket::of(address)?;
+    let (bucket, path) = ObjectBucket::of(address)?;
     let path = path.trim_end_matches('/');
     let pattern =
         path.contains(PATTERN).then(|| Pattern::new(path)).transpose().map_err(|error| wrong(&error))?;
@@ -126,7 +126,7 @@ async fn find_in_bucket(
         let is_hidden = name[meant..].split('/').any(is_hidden);
         if one.size > 0 && !is_hidden {
             let full = format!("{}{name}", bucket.url);
-            let file = StoredFile::Remote { bucket: bucket.clone(), path: one.location, size: one.size };
+            let file = FileHandle::Remote { bucket: bucket.clone(), path: one.location, size: one.size };
             found.push(InputFile::new(full, file));
         }
     }
@@ -183,9 +183,9 @@ fn walk(
 }
 
 /// Marker files and unfinished files begin with `_` or a dot. As in Spark, `_date=2026-01-01/` is a
-/// partition.
+/// partition. Cameras name photos such as `_DSC0001.JPG`.
 fn is_hidden(name: &str) -> bool {
-    name.starts_with(['_', '.']) && !name.contains('=')
+    name.starts_with(['_', '.']) && !name.contains('=') && !images::is_camera_name(name)
 }
 
 fn partitions(path: &Path) -> Vec<(String, Option<String>)> {

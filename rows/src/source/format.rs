@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use encoding_rs::Encoding;
 use serde::{Deserialize, Serialize};
 
+use super::csv::CsvForm;
 use super::parquet::{arrow_file, avro_file};
-use super::text::opened::{Source, Text, peek};
+use super::text::opened::{ByteSource, OpenedText, peek};
 use super::text::workbook;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +18,8 @@ pub(super) enum InputFormat {
     Avro,
     Csv,
     Ndjson,
+    /// Each file is one row.
+    Images,
 }
 
 impl fmt::Display for InputFormat {
@@ -28,6 +30,7 @@ impl fmt::Display for InputFormat {
             Self::Avro => "Avro",
             Self::Csv => "CSV",
             Self::Ndjson => "JSON",
+            Self::Images => "an image",
         })
     }
 }
@@ -47,19 +50,23 @@ const TEXT_BYTES: usize = 4096;
 pub(super) struct Recognised {
     pub format: InputFormat,
     /// Texts are decoded to UTF-8.
-    pub source: Source,
+    pub source: ByteSource,
     /// Tells the user how a text was decoded.
     pub note: Option<String>,
 }
 
 /// The format alone. Workbooks are not read for it, which would take as long as reading their rows.
-pub(super) fn recognise(source: Source) -> Result<InputFormat, String> {
+pub(super) fn recognise(source: ByteSource) -> Result<InputFormat, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
-    if workbook::is_workbook(&head) { Ok(InputFormat::Csv) } else { Ok(of(source, None)?.format) }
+    if workbook::is_workbook(&head) {
+        Ok(InputFormat::Csv)
+    } else {
+        Ok(of(source, &CsvForm::default())?.format)
+    }
 }
 
-/// `encoding`: the one that the user names for texts.
-pub(super) fn of(source: Source, encoding: Option<&'static Encoding>) -> Result<Recognised, String> {
+/// `form` may name the encoding of a text, or the sheet of a workbook.
+pub(super) fn of(source: ByteSource, form: &CsvForm) -> Result<Recognised, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
     if head.starts_with(b"PAR1") {
         return Ok(Recognised { format: InputFormat::Parquet, source, note: None });
@@ -70,10 +77,12 @@ pub(super) fn of(source: Source, encoding: Option<&'static Encoding>) -> Result<
     if avro_file::is_avro(&head) {
         return Ok(Recognised { format: InputFormat::Avro, source, note: None });
     }
-    if let Some((_, reason)) = OTHERS.iter().find(|(begin, _)| head.starts_with(begin)) {
+    // A header may begin with the same letters, as `ORCID` does.
+    let is_text = head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+    if let Some((_, reason)) = OTHERS.iter().find(|(begin, _)| !is_text && head.starts_with(begin)) {
         return Err((*reason).to_owned());
     }
-    let mut text = Text::of(source, encoding).map_err(|error| error.to_string())?;
+    let mut text = OpenedText::of(source, form).map_err(|error| error.to_string())?;
     let begin = &text.sample[..text.sample.len().min(TEXT_BYTES)];
     // Text tables contain tabs and line ends, but hardly any other control characters.
     let controls = begin.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
@@ -85,10 +94,21 @@ pub(super) fn of(source: Source, encoding: Option<&'static Encoding>) -> Result<
         None => return Err("it is empty".to_owned()),
         Some(b'{') => InputFormat::Ndjson,
         Some(b'[') => return Err("it is a JSON list, but not one of objects, which rows are".to_owned()),
+        Some(b'/' | b'#' | b'`') if is_json_below_comments(begin) => {
+            return Err(
+                "it has JSON below a comment or a code fence; remove the lines that are not JSON".to_owned()
+            );
+        }
         Some(_) => InputFormat::Csv,
     };
     let note = text.note.take();
     Ok(Recognised { format, source: text.read(), note })
+}
+
+fn is_json_below_comments(text: &[u8]) -> bool {
+    let mut lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    let first = lines.find(|line| line.first().is_some_and(|byte| !b"/#`".contains(byte)));
+    first.is_some_and(|line| line.starts_with(b"{\"") || line.starts_with(b"[{"))
 }
 
 #[cfg(test)]
@@ -99,16 +119,20 @@ mod tests {
 
     #[test]
     fn files_are_told_by_how_they_begin() {
-        let told = |bytes: &'static [u8]| of(Box::new(Cursor::new(bytes)), None).map(|told| told.format);
+        let told = |bytes: &'static [u8]| {
+            of(Box::new(Cursor::new(bytes)), &CsvForm::default()).map(|told| told.format)
+        };
         assert_eq!(told(b"PAR1...."), Ok(InputFormat::Parquet));
         assert_eq!(told(b"\xef\xbb\xbf\n{\"a\": 1}"), Ok(InputFormat::Ndjson));
         assert_eq!(told(b"a,b\n"), Ok(InputFormat::Csv));
+        assert_eq!(told(b"ORCID,b\n"), Ok(InputFormat::Csv));
         assert_eq!(told(b"ARROW1.."), Ok(InputFormat::Arrow));
         assert_eq!(told(b"Obj\x01...."), Ok(InputFormat::Avro));
         assert!(told(b"PK\x03\x04....").is_err());
         assert_eq!(told(b"[{\"a\": 1}]"), Ok(InputFormat::Ndjson));
         assert!(told(b"[1, 2]").is_err_and(|reason| reason.contains("not one of objects")));
         assert!(told(b"\x80\x05\x95\x9a\x04\0\0").is_err_and(|reason| reason.contains("no text")));
+        assert!(told(b"// rows\n{\"a\": 1}").is_err_and(|reason| reason.contains("JSON below a comment")));
         assert_eq!(told(b" \n"), Err("it is empty".to_owned()));
     }
 }

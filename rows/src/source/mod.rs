@@ -5,6 +5,7 @@ mod csv;
 mod delta_files;
 mod files;
 mod format;
+mod images;
 mod json;
 mod parquet;
 mod partition;
@@ -45,13 +46,13 @@ pub(crate) use self::parquet::avro_file::turn_uuids_into_texts;
 use self::piped::Piped;
 use self::row_origins::RowOrigins;
 use self::text::hidden_columns;
-use self::text::opened::Text;
+use self::text::opened::OpenedText;
 pub(crate) use self::text::table::unclear;
-use self::text::table::{SaidOfTexts, TextFormat, TextTable};
+use self::text::table::{TextFormat, TextOptions, TextTable};
 use crate::RowsError;
-use crate::column::Traits;
+use crate::column::{Traits, holds_images};
 use crate::database;
-use crate::mapping::Fed;
+use crate::mapping::UsedColumn;
 use crate::memory;
 use crate::quarantine::{Quarantine, RowOrigin, values_of};
 use crate::unknown_names;
@@ -83,8 +84,8 @@ pub struct Selection {
 }
 
 impl Selection {
-    fn said_of_texts(&self) -> SaidOfTexts {
-        SaidOfTexts { texts: self.texts.clone(), form: self.csv.clone() }
+    fn said_of_texts(&self) -> TextOptions {
+        TextOptions { texts: self.texts.clone(), form: self.csv.clone() }
     }
 }
 
@@ -106,7 +107,7 @@ pub struct Source {
 impl Source {
     /// Looks at the files without reading their rows. Rows that cannot be read will go to `quarantine`.
     pub async fn open(selection: &Selection, quarantine: Arc<Quarantine>) -> Result<Self, RowsError> {
-        if let Some((name, piped)) = piped::open(&selection.from, selection.csv.encoding).await? {
+        if let Some((name, piped)) = piped::open(&selection.from, &selection.csv).await? {
             return Self::piped(&name, piped, selection, quarantine).await;
         }
         if let Some(address) = selection.from.first().and_then(|from| database::DatabaseAddress::parse(from))
@@ -152,7 +153,7 @@ impl Source {
         let kept = NamedTempFile::new()?;
         tokio::task::block_in_place(|| address.export(selection.query.as_deref(), kept.path()))?;
         let files = vec![InputFile::exported(address.to_string(), kept.path().to_owned())];
-        let catalog = Catalog::look(files, &SaidOfTexts::default()).await?;
+        let catalog = Catalog::look(files, &TextOptions::default()).await?;
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
         // The database has already run the query.
         let selection = Selection { query: None, ..selection.clone() };
@@ -183,12 +184,12 @@ impl Source {
         quarantine: Arc<Quarantine>,
     ) -> Result<Self, RowsError> {
         let selection = Selection { texts, ..Selection::default() };
-        let text = Text::of(Box::new(io::Cursor::new(lines)), None)?;
+        let text = OpenedText::of(Box::new(io::Cursor::new(lines)), &selection.csv)?;
         Self::text(text, TextFormat::Ndjson, "the messages", &selection, quarantine).await
     }
 
     async fn text(
-        text: Text,
+        text: OpenedText,
         format: TextFormat,
         name: &str,
         selection: &Selection,
@@ -215,7 +216,9 @@ impl Source {
 
     async fn over(opened: Opened, selection: &Selection, range: Range<u64>) -> Result<Self, RowsError> {
         let Opened { table, origins, bucket, mut known_rows, bytes, bytes_read, folder } = opened;
-        let context = context()?;
+        // Filters gather rows until a batch is full, which would be gigabytes of images.
+        let has_images = table.schema().fields().iter().any(|field| holds_images(field));
+        let context = context(if has_images { images::BATCH_ROWS } else { BATCH_ROWS })?;
         if let Some(bucket) = bucket {
             context.register_object_store(&bucket.url, bucket.store);
         }
@@ -316,7 +319,7 @@ impl Source {
     }
 
     /// Reads only the columns that feed the model and those that are copied to the output.
-    pub async fn read(self, fed: &[Fed], kept: &[String]) -> Result<Rows, RowsError> {
+    pub async fn read(self, fed: &[UsedColumn], kept: &[String]) -> Result<RowStream, RowsError> {
         let fed =
             fed.iter().map(|fed| self.field(&fed.name, Some(hidden_columns::fed(&fed.name, fed.is_text))));
         let fed: Vec<FieldRef> = fed.collect::<Result<_, _>>()?;
@@ -329,7 +332,7 @@ impl Source {
         let shown: Vec<Expr> = shown.chain(origins.map(|name| column(name.to_owned()))).collect();
         let stream = self.rows.select(shown)?.execute_stream().await?;
         let layout = Arc::new(Layout { fed: called(fed), kept: called(kept) });
-        Ok(Rows {
+        Ok(RowStream {
             stream,
             layout,
             origins: self.origins,
@@ -356,7 +359,7 @@ struct Layout {
 }
 
 /// Rows that are being read, batch by batch.
-pub struct Rows {
+pub struct RowStream {
     stream: SendableRecordBatchStream,
     layout: Arc<Layout>,
     origins: RowOrigins,
@@ -374,7 +377,7 @@ pub struct PlacedBatch {
     passed: u64,
 }
 
-impl Rows {
+impl RowStream {
     /// The next batch; `None` at the end.
     pub async fn next(&mut self) -> Option<Result<PlacedBatch, RowsError>> {
         use futures::StreamExt;
@@ -439,8 +442,8 @@ fn column(name: String) -> Expr {
 }
 
 /// Uses one partition, so that rows keep their order.
-fn context() -> Result<SessionContext, RowsError> {
-    let mut config = SessionConfig::new().with_target_partitions(1).with_batch_size(BATCH_ROWS);
+fn context(batch_rows: usize) -> Result<SessionContext, RowsError> {
+    let mut config = SessionConfig::new().with_target_partitions(1).with_batch_size(batch_rows);
     // Column names keep their upper and lower case.
     config.options_mut().sql_parser.enable_ident_normalization = false;
     let consumers_shown = std::num::NonZeroUsize::MIN;
@@ -456,7 +459,7 @@ pub(crate) async fn files_behind(addresses: &[String]) -> Result<Vec<String>, Ro
 
 /// Whether a file is Parquet, Arrow, Avro or CSV. JSON files are left to other readers.
 pub(crate) fn is_table(path: &Path) -> bool {
-    let opened = File::open(path).ok().and_then(|file| format::of(Box::new(file), None).ok());
+    let opened = File::open(path).ok().and_then(|file| format::of(Box::new(file), &CsvForm::default()).ok());
     opened.is_some_and(|told| told.format != InputFormat::Ndjson)
 }
 

@@ -7,7 +7,7 @@ use datafusion::scalar::ScalarValue;
 
 use super::files::InputFile;
 use crate::RowsError;
-use crate::typing::{ColumnType, DecimalMark};
+use crate::typing::ColumnType;
 
 #[derive(Debug, Clone)]
 pub(super) struct PartitionColumn {
@@ -34,7 +34,7 @@ pub(super) fn columns(files: &[InputFile], known: &[&str]) -> Result<Vec<Partiti
     }
     let kind = |name: &str| {
         let values = files.iter().filter_map(|file| value(file, name));
-        match ColumnType::of(values, DecimalMark::Point) {
+        match ColumnType::of(values) {
             ColumnType::Integer => ColumnType::Integer,
             _ => ColumnType::Text,
         }

@@ -5,34 +5,31 @@ use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
-use encoding_rs::Encoding;
 use tempfile::NamedTempFile;
 
 use super::catalog::text_format;
+use super::csv::CsvForm;
 use super::format::{self, Recognised};
-use super::text::opened::{Source, Text};
+use super::text::opened::{ByteSource, OpenedText};
 use super::text::table::TextFormat;
 use crate::RowsError;
-use crate::storage::StoredFile;
+use crate::storage::FileHandle;
 
 const STDIN: &str = "standard input";
 
 pub(super) enum Piped {
-    Text(Text, TextFormat),
+    Text(OpenedText, TextFormat),
     /// A copy of the whole input: the other formats have their index at the end.
     Copy(NamedTempFile),
 }
 
 /// Returns the rows of standard input, or of a pipe such as `<(…)` in a shell, and its name. Returns `None` for
 /// other addresses.
-pub(super) async fn open(
-    from: &[String],
-    encoding: Option<&'static Encoding>,
-) -> Result<Option<(String, Piped)>, RowsError> {
+pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(String, Piped)>, RowsError> {
     let is_pipe = |address: &&String| fs::metadata(address).is_ok_and(|found| found.file_type().is_fifo());
     let (name, pipe) = match from {
         [only] if only == "-" => (STDIN.to_owned(), None),
-        [only] if is_pipe(&only) => (only.clone(), Some(StoredFile::local(PathBuf::from(only))?)),
+        [only] if is_pipe(&only) => (only.clone(), Some(FileHandle::local(PathBuf::from(only))?)),
         several => match several.iter().find(is_pipe) {
             Some(pipe) => {
                 let reason =
@@ -42,21 +39,21 @@ pub(super) async fn open(
             None => return Ok(None),
         },
     };
-    let of = name.clone();
+    let (of, form) = (name.clone(), form.clone());
     // While this waits for the first rows, Ctrl-C must still end the command.
     let begun = tokio::task::spawn_blocking(move || {
-        let source: Source = match pipe {
+        let source: ByteSource = match pipe {
             Some(pipe) => pipe.open()?,
             None => Box::new(io::stdin()),
         };
-        begin(source, encoding, &of)
+        begin(source, &form, &of)
     });
     let begun = begun.await.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string())));
     Ok(Some((name, begun?)))
 }
 
-fn begin(source: Source, encoding: Option<&'static Encoding>, name: &str) -> Result<Piped, RowsError> {
-    let recognised = format::of(source, encoding).map_err(|reason| RowsError::file(name, reason))?;
+fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<Piped, RowsError> {
+    let recognised = format::of(source, form).map_err(|reason| RowsError::file(name, reason))?;
     let Recognised { format, mut source, note } = recognised;
     let Some(format) = text_format(format) else {
         let mut kept = NamedTempFile::new()?;
@@ -64,7 +61,7 @@ fn begin(source: Source, encoding: Option<&'static Encoding>, name: &str) -> Res
         return Ok(Piped::Copy(kept));
     };
     // The source is UTF-8 by now.
-    let mut text = Text::of(source, None)?;
+    let mut text = OpenedText::of(source, &CsvForm::default())?;
     text.note = note;
     Ok(Piped::Text(text, format))
 }

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read};
 
 use memchr::{memchr_iter, memrchr_iter, memrchr2};
 
-use super::super::text::opened::Source;
+use super::super::text::opened::ByteSource;
 use super::dialect::Dialect;
 use super::lone_quotes::{self, End};
 use super::rewritten::Rewritten;
@@ -25,8 +25,8 @@ pub(in crate::source) struct Block {
     pub is_last: bool,
 }
 
-pub(in crate::source) struct Blocks {
-    source: Source,
+pub(in crate::source) struct CsvBlocks {
+    source: ByteSource,
     delimiter: u8,
     /// If not, quotes are part of the texts.
     has_quotes: bool,
@@ -37,10 +37,10 @@ pub(in crate::source) struct Blocks {
     is_first: bool,
 }
 
-impl Blocks {
-    pub(in crate::source) fn new(source: Source, dialect: &Dialect) -> Self {
+impl CsvBlocks {
+    pub(in crate::source) fn new(source: ByteSource, dialect: &Dialect) -> Self {
         let (delimiter, style) = (dialect.delimiter, dialect.style);
-        let source: Source = match style.is_plain() {
+        let source: ByteSource = match style.is_plain() {
             true => source,
             false => Box::new(Rewritten::new(source, delimiter, style)),
         };
@@ -119,9 +119,9 @@ mod tests {
     use super::super::CsvForm;
     use super::*;
 
-    fn blocks(text: &str) -> Blocks {
+    fn blocks(text: &str) -> CsvBlocks {
         let dialect = Dialect::of("id,text\n1,a\n2,b\n", &[], &CsvForm::default()).unwrap();
-        Blocks::new(Box::new(Cursor::new(text.to_owned())), &dialect)
+        CsvBlocks::new(Box::new(Cursor::new(text.to_owned())), &dialect)
     }
 
     #[test]

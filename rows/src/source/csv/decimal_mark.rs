@@ -1,31 +1,94 @@
-//! Finds out whether a file writes its fractions with a point or a comma. A number such as `1.234` fits both.
+//! Decides the decimal mark of each column. A number such as `1.234` fits both marks, so the column's other
+//! values decide, then the other columns, and then the delimiter.
 
-use crate::typing::{DecimalMark, is_missing, is_number};
+use std::collections::BTreeSet;
 
-/// The decimal mark that the cells prove; `None` if they fit both.
-pub(super) fn shown<'a>(cells: impl Iterator<Item = &'a str>, delimiter: u8) -> Option<DecimalMark> {
-    let mut has_commas = false;
-    for cell in cells.map(str::trim) {
-        if cell.contains('.') && proves(cell, DecimalMark::Point) {
-            return Some(DecimalMark::Point);
+use crate::number_format::DecimalMark::{self, Comma, Point};
+use crate::number_format::{NumberFormat, any_number};
+
+/// The number of values after which the evidence of a column is enough.
+const VALUES_MAX: usize = 50;
+/// The length of the longest number that fits both marks, such as `−123.456`.
+const AMBIGUOUS_BYTES_MAX: usize = 10;
+
+/// The evidence that the values of one column give.
+#[derive(Debug, Default)]
+pub(super) struct MarkEvidence {
+    /// The numbers of values that fit only a decimal point, and only a decimal comma.
+    points: usize,
+    commas: usize,
+    /// The first value that fits both marks, with another result.
+    pub ambiguous: Option<String>,
+    /// Some numbers have neither a point nor a comma. Beside `12.500`, that suggests a thousands separator.
+    has_bare_numbers: bool,
+    is_numeric: bool,
+}
+
+impl MarkEvidence {
+    /// `values` must not include missing values.
+    pub(super) fn of(values: &[&str]) -> Self {
+        let first = &values[..values.len().min(VALUES_MAX)];
+        let numbers = first.iter().filter(|value| any_number(value).is_some()).count();
+        let mut evidence = Self { is_numeric: numbers * 2 > first.len(), ..Self::default() };
+        for value in values.iter().map(|value| value.trim()) {
+            if !value.contains(['.', ',']) {
+                evidence.has_bare_numbers = evidence.has_bare_numbers || any_number(value).is_some();
+                continue;
+            }
+            match (Point.plain(value), Comma.plain(value)) {
+                (Some(_), None) => evidence.points += 1,
+                (None, Some(_)) => evidence.commas += 1,
+                (Some(_), Some(_)) if value.len() <= AMBIGUOUS_BYTES_MAX => {
+                    evidence.ambiguous.get_or_insert_with(|| value.to_owned());
+                }
+                _ => {}
+            }
+            if evidence.points + evidence.commas >= VALUES_MAX {
+                break;
+            }
         }
-        // Files use semicolons between values when the numbers contain commas.
-        let is_semicolon = delimiter == b';' && cell.contains(',') && is_number(cell, DecimalMark::Comma);
-        has_commas |= is_semicolon || cell.contains(',') && proves(cell, DecimalMark::Comma);
+        evidence
     }
-    has_commas.then_some(DecimalMark::Comma)
+
+    /// The mark that most values prove.
+    fn proven(&self) -> Option<DecimalMark> {
+        (self.points + self.commas > 0).then_some(if self.commas > self.points { Comma } else { Point })
+    }
+
+    /// `stated` is the user's choice. It gives way only if the column has nothing but the other mark.
+    /// `file_marks` are those of all columns. `delimiter` is `None` if the file has none.
+    pub(super) fn format(
+        &self,
+        stated: Option<DecimalMark>,
+        file_marks: &BTreeSet<DecimalMark>,
+        delimiter: Option<u8>,
+    ) -> NumberFormat {
+        let stated = stated.filter(|_| (self.points > 0) == (self.commas > 0));
+        if let Some(mark) = stated.or_else(|| self.proven()) {
+            return NumberFormat::Known(mark);
+        }
+        let written = self.ambiguous.as_ref().map(|value| if value.contains('.') { Point } else { Comma });
+        let is_plain_csv = matches!((delimiter, written), (Some(b','), _) | (None, Some(Point)));
+        let assumed = match file_marks.is_empty() {
+            false => only(file_marks),
+            true if is_plain_csv => Some(Point),
+            // Files use semicolons between values when the numbers contain commas.
+            true => (delimiter == Some(b';') && written == Some(Comma)).then_some(Comma),
+        };
+        let is_doubtful =
+            assumed == written && self.has_bare_numbers && !(is_plain_csv && assumed == Some(Point));
+        NumberFormat::Assumed(assumed.filter(|_| !is_doubtful))
+    }
 }
 
-/// Whether the cell is a number with this mark only.
-fn proves(cell: &str, mark: DecimalMark) -> bool {
-    let other = if mark == DecimalMark::Point { DecimalMark::Comma } else { DecimalMark::Point };
-    is_number(cell, mark) && !is_number(cell, other) && !is_missing(cell)
+/// Returns the marks that the columns of numbers prove.
+pub(super) fn file_marks(columns: &[MarkEvidence]) -> BTreeSet<DecimalMark> {
+    columns.iter().filter(|column| column.is_numeric).filter_map(MarkEvidence::proven).collect()
 }
 
-/// Whether the number can be read in two ways: `12.500` may be twelve and a half or twelve thousand five
-/// hundred.
-pub(super) fn is_unclear(cell: &str) -> bool {
-    cell.contains('.') && [DecimalMark::Point, DecimalMark::Comma].iter().all(|mark| is_number(cell, *mark))
+/// Returns the mark on which all agree.
+pub(in crate::source) fn only(marks: &BTreeSet<DecimalMark>) -> Option<DecimalMark> {
+    marks.first().copied().filter(|_| marks.len() == 1)
 }
 
 #[cfg(test)]
@@ -33,21 +96,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_be_read_in_one_way_shows_it() {
-        use DecimalMark::{Comma, Point};
-        for (cells, delimiter, expected) in [
-            (&["1,234", "0.125"][..], b'\t', Some(Point)),
-            (&["1,234", "a"], b'\t', None),
-            (&["1,5"], b'\t', Some(Comma)),
-            (&["1,234"], b';', Some(Comma)),
-            (&["1.234"], b';', None),
-            (&["1.234,5"], b';', Some(Comma)),
-            (&["1,234.5"], b',', Some(Point)),
-            (&["4,5", "12"], b',', Some(Comma)),
-            (&["192.168.100.200", "2026.12.23", "a.b"], b';', None),
+    fn a_column_decides_before_the_other_columns_and_the_delimiter() {
+        for (column, others, delimiter, expected) in [
+            (&["1,234", "0.125"][..], &["1,5"][..], b'\t', Some(Point)),
+            (&["1,234", "a"], &[], b'\t', None),
+            (&["1,5"], &["0.5"], b'\t', Some(Comma)),
+            (&["1,234"], &[], b';', Some(Comma)),
+            (&["1,234", "950"], &[], b';', None),
+            (&["1.234"], &[], b';', None),
+            (&["1.234", "950"], &["0,5"], b';', Some(Comma)),
+            (&["1.234", "950"], &["0.5"], b';', None),
+            (&["1.234,5"], &[], b';', Some(Comma)),
+            (&["1,234.5"], &[], b',', Some(Point)),
+            (&["12,500", "950"], &[], b',', Some(Point)),
+            (&["4,5", "12"], &[], b',', Some(Comma)),
+            (&["1.234"], &["192.168.100.200", "2026.12.23", "a.b"], b';', None),
         ] {
-            assert_eq!(shown(cells.iter().copied(), delimiter), expected, "{cells:?}");
+            let evidence = [MarkEvidence::of(column), MarkEvidence::of(others)];
+            let format = evidence[0].format(None, &file_marks(&evidence), Some(delimiter));
+            assert_eq!(format.mark(), expected, "{column:?} beside {others:?}");
         }
-        assert!(is_unclear("12.500") && !is_unclear("0.125") && !is_unclear("950"));
+        let is_ambiguous = |value| MarkEvidence::of(&[value]).ambiguous.is_some();
+        assert!(is_ambiguous("12.500") && !is_ambiguous("0.125") && !is_ambiguous("950"));
     }
 }

@@ -1,16 +1,22 @@
-//! Recognises how a CSV file was written: its delimiter, the line with the column names, the types of the
-//! columns. Pure: it sees only some lines of the file.
+//! Recognises from a sample of lines how a CSV file was written: its delimiter, its header, and the types and
+//! number formats of its columns.
 
-use super::decimal_mark;
+use std::collections::BTreeSet;
+
+use super::decimal_mark::{self, MarkEvidence};
 use super::form::CsvForm;
-use super::header::{self, Header};
-use super::layout::{Layout, Record, has_values, records};
+use super::header;
+use super::layout::{CsvLayout, Record, has_values, has_width, records, trim_delimiter};
 use super::lone_quotes;
+use super::preamble::{self, NO_ROWS};
 use super::rewritten::{Style, are_escaped};
 use crate::column::Traits;
-use crate::typing::{ColumnType, DecimalMark, is_missing, is_missing_number, is_name_in_digits, is_number};
+use crate::number_format::{DecimalMark, NumberFormat};
+use crate::typing::{ColumnType, is_missing, is_missing_number, is_name_in_digits};
 
-const NO_ROWS: &str = "there are no rows in it";
+/// Groups of digits with spaces between them are an identifier if all values have the same length of this
+/// many bytes or more, as telephone numbers do.
+const IDENTIFIER_BYTES_MIN: usize = 11;
 /// First words of a row that sums up the rows above it.
 const TOTALS: [&str; 6] = ["total", "totals", "grand total", "sum", "summe", "gesamt"];
 
@@ -21,11 +27,10 @@ pub(in crate::source) struct Dialect {
     /// Number of records before the first row: the column names and the lines above them.
     pub records_before_rows: usize,
     pub columns: Vec<CsvColumn>,
-    /// Decimal mark; `None` if the file does not show it.
-    pub mark: Option<DecimalMark>,
-    /// Number of lines above the column names, such as a title.
-    pub passed_over: usize,
-    pub has_names: bool,
+    /// The decimal marks that the columns prove.
+    pub marks: BTreeSet<DecimalMark>,
+    /// Tells the user which lines are not rows, and which assumptions were made.
+    pub notes: Vec<String>,
 }
 
 /// A column as the sampled lines show it.
@@ -33,6 +38,9 @@ pub(in crate::source) struct Dialect {
 pub(in crate::source) struct CsvColumn {
     pub name: String,
     pub kind: ColumnType,
+    pub format: NumberFormat,
+    /// A number that fits both decimal marks, if no other value of the column shows which is meant.
+    pub ambiguous: Option<String>,
     pub has_values: bool,
     pub traits: Traits,
 }
@@ -40,114 +48,137 @@ pub(in crate::source) struct CsvColumn {
 impl Dialect {
     /// Recognises the dialect from complete lines: `lines` from the beginning of the file, `further` from all
     /// over it.
-    pub(in crate::source) fn of(lines: &str, further: &[String], said: &CsvForm) -> Result<Self, String> {
-        let layout = layout(lines, said)?;
+    pub(in crate::source) fn of(lines: &str, further: &[String], form: &CsvForm) -> Result<Self, String> {
+        let layout = layout(lines, form)?;
         let read = |lines| records(lines, layout.delimiter, layout.style);
-        let mut table: Vec<Record> = read(lines).skip(layout.begin).collect();
-        // Notes may follow below the last full row.
-        let is_row = |record: &Record| record.len() == layout.width && has_values(record);
-        let last = table.iter().rposition(is_row).filter(|last| *last > 0);
-        table.truncate(last.map_or(table.len(), |last| last + 1));
-        if let Some(last) = last.filter(|last| is_total(table[*last].iter().map(String::as_str))) {
-            table.truncate(last);
+        let mut all: Vec<Record> = read(lines).collect();
+        if layout.width == 1 {
+            all.iter_mut().flatten().for_each(trim_delimiter);
         }
-        let (first, below) = table.split_first().ok_or(NO_ROWS)?;
-        let has_names = match said.names {
-            Some(said) => said,
-            None => has_names(first, below)?,
-        };
-        let rows = if has_names { below } else { &table[..] };
+        let preamble = preamble::find(lines, &all, layout.width, form.names)?;
+        let (names, mut notes) = (header::distinct(&preamble.names), preamble.notes);
+        let rows = rows_in(&all[preamble.first_row..], layout.width, names.len());
         let further: Vec<Record> =
             further.iter().flat_map(|lines| read(lines)).filter(|row| row.len() == layout.width).collect();
-        let cells = rows.iter().chain(&further).flatten().map(String::as_str);
-        let mark = said.decimal.or_else(|| decimal_mark::shown(cells, layout.delimiter));
-        let names = if has_names { first.clone() } else { vec![String::new(); layout.width] };
-        let column = |(place, name): (usize, String)| {
-            let cells = |rows: &[Record]| -> Vec<String> {
-                rows.iter().filter_map(|row| row.get(place)).cloned().collect()
-            };
-            column(name, &cells(rows), &cells(&further), mark, layout.delimiter)
-        };
-        Ok(Self {
-            delimiter: layout.delimiter,
-            style: layout.style,
-            records_before_rows: layout.begin + usize::from(has_names),
-            columns: header::distinct(&names).into_iter().enumerate().map(column).collect(),
-            mark,
-            passed_over: layout.begin,
-            has_names,
-        })
+        let further: Vec<&Record> = further.iter().collect();
+        let sample = |place: usize| (values_at(&rows, place), values_at(&further, place));
+        let samples: Vec<(Vec<&str>, Vec<&str>)> = (0..names.len()).map(sample).collect();
+        let evidence =
+            samples.iter().map(|(first, further)| MarkEvidence::of(&[&first[..], &further[..]].concat()));
+        let evidence: Vec<MarkEvidence> = evidence.collect();
+        let marks = decimal_mark::file_marks(&evidence);
+        let delimiter = Some(layout.delimiter).filter(|delimiter| layout.width > 1 || *delimiter == b',');
+        let mut columns = Vec::with_capacity(names.len());
+        for ((name, (first, further)), evidence) in names.into_iter().zip(&samples).zip(evidence) {
+            let format = evidence.format(form.decimal, &marks, delimiter);
+            // In a file with commas between values, `4,5` may be a list. SQL gets it as text.
+            let may_be_list = delimiter == Some(b',') && form.decimal.is_none();
+            let ambiguous = evidence.ambiguous.filter(|_| matches!(format, NumberFormat::Assumed(_)));
+            let column = column(name, first, further, format, ambiguous, may_be_list);
+            notes.extend(assumption(&column, delimiter));
+            columns.push(column);
+        }
+        // Row names are no feature, even if they are numbers.
+        if let Some(column) = columns.first_mut().filter(|_| preamble.has_row_names) {
+            (column.kind, column.traits) = (ColumnType::Text, Traits::default());
+        }
+        let (delimiter, style, records_before_rows) = (layout.delimiter, layout.style, preamble.first_row);
+        Ok(Self { delimiter, style, records_before_rows, columns, marks, notes })
     }
 }
 
-fn layout(lines: &str, said: &CsvForm) -> Result<Layout, String> {
+/// Leaves out rows with too many values, a total, and the notes below the last full row.
+fn rows_in(records: &[Record], width: usize, columns: usize) -> Vec<&Record> {
+    let last = records.iter().rposition(|record| record.len() >= width.min(columns) && has_values(record));
+    let end = last.map_or(records.len(), |last| {
+        last + usize::from(!is_total(records[last].iter().map(String::as_str)))
+    });
+    records[..end].iter().filter(|row| row.len() <= columns || has_width(row, columns)).collect()
+}
+
+/// Returns the values of a column that are not missing.
+fn values_at<'a>(rows: &[&'a Record], place: usize) -> Vec<&'a str> {
+    rows.iter()
+        .filter_map(|row| row.get(place))
+        .map(String::as_str)
+        .filter(|cell| !is_missing(cell))
+        .collect()
+}
+
+/// Names a number whose reading rests on other columns or on the delimiter. A point in plain CSV needs no note.
+fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
+    let (value, mark) = (column.ambiguous.as_ref()?, column.format.mark()?);
+    let plain =
+        mark.plain(value).filter(|plain| plain != value || !matches!(delimiter, None | Some(b',')))?;
+    let (name, other) = (&column.name, mark.other().symbol());
+    Some(format!("column '{name}': {value} is read as {plain}; if that is wrong, use --csv decimal={other}"))
+}
+
+fn layout(lines: &str, said: &CsvForm) -> Result<CsvLayout, String> {
     let has_quotes = said.quotes.unwrap_or(true);
     let style = Style { has_quotes, has_backslashes: has_quotes && are_escaped(lines)?, ..Style::PLAIN };
-    let layout = Layout::of(lines, said.delimiter, style).ok_or(NO_ROWS)?;
+    let layout = CsvLayout::of(lines, said.delimiter, style).ok_or(NO_ROWS)?;
     let is_doubtful = said.quotes.is_none() && !style.has_backslashes;
     if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
         // If quotes are part of the texts, all rows have the same width once quotes are read as plain
         // characters.
-        let plain = Layout::of(lines, said.delimiter, Style { has_quotes: false, ..style });
-        return Ok(plain.filter(Layout::is_even).unwrap_or(layout));
+        let plain = CsvLayout::of(lines, said.delimiter, Style { has_quotes: false, ..style });
+        return Ok(plain.filter(CsvLayout::is_even).unwrap_or(layout));
     }
     Ok(layout)
-}
-
-fn has_names(first: &Record, below: &[Record]) -> Result<bool, String> {
-    match header::look(first, below) {
-        Header::Names => Ok(true),
-        Header::Values => Ok(false),
-        Header::Unclear => {
-            let shown: Vec<String> = first.iter().map(|cell| format!("'{}'", cell.trim())).collect();
-            Err(format!(
-                "its first line has the names of the columns, or the first row: {}; --csv names=yes or --csv names=no says which",
-                shown.join(", ")
-            ))
-        }
-    }
 }
 
 /// `further` holds values from other parts of the file. They may show that whole numbers have fractions or
 /// leading zeros.
 fn column(
     name: String,
-    values: &[String],
-    further: &[String],
-    mark: Option<DecimalMark>,
-    delimiter: u8,
+    values: &[&str],
+    further: &[&str],
+    format: NumberFormat,
+    ambiguous: Option<String>,
+    may_be_list: bool,
 ) -> CsvColumn {
-    let usual = mark.unwrap_or_default();
-    // In a file with commas between values, `4,5` may be a list. SQL gets it as text.
-    let for_types = if delimiter == b',' { DecimalMark::Point } else { usual };
-    let mut kind = ColumnType::of(values.iter().map(String::as_str), for_types);
+    // The type does not depend on the reading of an ambiguous number.
+    let reading =
+        if format.mark().is_none() { NumberFormat::Assumed(Some(DecimalMark::Point)) } else { format };
+    let plain: Vec<_> = values.iter().map(|value| reading.for_parsing(value)).collect();
+    let mut kind = ColumnType::of(plain.iter().map(|value| &**value));
     for cell in further {
-        kind = match (kind, ColumnType::of(std::iter::once(cell.as_str()), for_types)) {
+        kind = match (kind, ColumnType::of(std::iter::once(&*reading.for_parsing(cell)))) {
             (ColumnType::Integer, ColumnType::Number) => ColumnType::Number,
             (ColumnType::Integer, ColumnType::Text) if is_name_in_digits(cell) => ColumnType::Text,
             _ => kind,
         };
     }
-    let present = || values.iter().chain(further).map(String::as_str).filter(|cell| !is_missing(cell));
-    let is_unclear = |cell: &&str| decimal_mark::is_unclear(cell);
-    let may_differ = mark.is_none() && delimiter != b',' && kind == ColumnType::Number;
-    let traits = Traits {
-        odd_value: (kind == ColumnType::Text).then(|| odd_value(present(), usual)).flatten(),
-        unclear_value: present().find(is_unclear).filter(|_| may_differ).map(str::to_owned),
-        ..Traits::default()
+    let present = || values.iter().chain(further).copied();
+    let is_undecided = ambiguous.is_some() && format.mark().is_none();
+    if kind == ColumnType::Integer && (is_undecided || present().any(|value| value.contains('.'))) {
+        kind = ColumnType::Number;
+    }
+    let is_identifier = |value: &str| {
+        let value = value.trim();
+        value.contains(' ') && value.len() >= IDENTIFIER_BYTES_MIN && value.len() == values[0].trim().len()
     };
-    CsvColumn { name, kind, has_values: present().next().is_some(), traits }
+    let is_list = may_be_list && format == NumberFormat::Known(DecimalMark::Comma);
+    if is_list || (kind == ColumnType::Integer && present().all(is_identifier)) {
+        kind = ColumnType::Text;
+    }
+    let odd_value = (kind == ColumnType::Text).then(|| odd_value(present(), reading)).flatten();
+    let ambiguous = ambiguous.filter(|_| kind != ColumnType::Text || odd_value.is_some());
+    let unclear_value = ambiguous.clone().filter(|_| is_undecided);
+    let traits = Traits { odd_value, unclear_value, ..Traits::default() };
+    CsvColumn { name, kind, format, ambiguous, has_values: present().next().is_some(), traits }
 }
 
 /// The first value that is not a number in a column of numbers; empty if the column has no values. `None` for
 /// a column of texts, such as postcodes.
-fn odd_value<'a>(values: impl Iterator<Item = &'a str>, mark: DecimalMark) -> Option<String> {
+fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) -> Option<String> {
     let (mut has_numbers, mut odd) = (false, None);
     for value in values {
         if is_name_in_digits(value) {
             return None;
         }
-        match is_number(value, mark) {
+        match format.for_parsing(value).trim().parse::<f64>().is_ok() {
             true => has_numbers = true,
             false => odd = odd.or(Some(value)),
         }
@@ -194,12 +225,41 @@ mod tests {
             ("with empty rows", "id,fee,plan\n,,\n1,2.5,a\n\n2,3,b\n,,\n", ','),
             ("with spaces", "id, fee, plan\n1, 2.5, \"a, c\"\n2, 3, b\n", ','),
             ("with a total", "id,fee,plan\n1,2.5,a\n2,3,b\nTotal:,5.5,\n", ','),
+            ("with units", "id,fee,plan\n,EUR,\n1,2.5,a\n2,3,b\n", ','),
+            ("with groups", "Key,,Value\nid,fee,plan\n1,2.5,a\n2,3,b\n", ','),
+            ("with details", "sep=;\nYear:;2026;\nid;fee;plan\n1;2,5;a\n2;3;b\n", ';'),
             ("with a note below", "id;fee;plan\n1;2,5;a\n2;3;b\n\nSource: office\n", ';'),
         ] {
             let expected =
                 (delimiter, vec!["id".into(), "fee".into(), "plan".into()], vec![Integer, Number, Text]);
             assert_eq!(told(lines), expected, "{saved_as}");
         }
+    }
+
+    #[test]
+    fn a_header_of_another_width_stays_the_header() {
+        for (lines, names) in [
+            ("a,b\n1,2,\n3,4,\n", &["a", "b"][..]),
+            ("a,b,\n1,2\n3,4\n", &["a", "b"]),
+            ("a,b,note\n1,2\n3,4\n", &["a", "b", "note"]),
+            ("\"a\",\"b\"\n\"1\",5,6\n\"2\",7,8\n", &["column_1", "a", "b"]),
+            (",a\n0,5\n1,7\n", &["column_1", "a"]),
+        ] {
+            assert_eq!(
+                (told(lines).1, of(lines).records_before_rows),
+                (names.iter().map(ToString::to_string).collect(), 1),
+                "{lines}"
+            );
+        }
+        assert_eq!(told("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
+        let refused = Dialect::of("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
+        assert!(refused.starts_with("its header has 2 names and its rows have 3 values"), "{refused}");
+    }
+
+    #[test]
+    fn telephone_numbers_are_not_taken_for_thousands() {
+        let kinds = told("phone;fee\n555 123 456;12 500\n555 987 654;13 200\n").2;
+        assert_eq!(kinds, [ColumnType::Text, ColumnType::Integer]);
     }
 
     #[test]

@@ -3,9 +3,11 @@
 use encoding_rs::Encoding;
 
 use super::super::text::encoding;
-use crate::typing::DecimalMark;
+use crate::number_format::DecimalMark;
 
-const KNOWN: &str = "delimiter, decimal, names, quotes, encoding and missing";
+const KNOWN: &str = "delimiter, decimal, names, quotes, encoding, missing and sheet";
+/// The delimiter of a file with one text on each line. No text contains it.
+pub(in crate::source) const NO_DELIMITER: u8 = 0;
 
 /// Form of CSV files. A field that is not set is recognised from the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +21,8 @@ pub struct CsvForm {
     pub(in crate::source) encoding: Option<&'static Encoding>,
     /// Additional words for a missing value.
     pub(in crate::source) missing: Vec<String>,
+    /// The name of the sheet to read from a workbook.
+    pub(in crate::source) sheet: Option<String>,
 }
 
 impl CsvForm {
@@ -36,6 +40,7 @@ impl CsvForm {
                     let unknown = || format!("encoding: '{value}' is not known; windows-1252 is one");
                     form.encoding = Some(known.ok_or_else(unknown)?);
                 }
+                "sheet" => form.sheet = Some(value.to_owned()),
                 "missing" => form.missing.push(value.to_owned()),
                 _ => return Err(format!("CSV files have no '{key}'; there are {KNOWN}")),
             }
@@ -47,6 +52,7 @@ impl CsvForm {
 fn delimiter(value: &str) -> Result<u8, String> {
     match (value, value.as_bytes()) {
         ("tab" | "\\t", _) => Ok(b'\t'),
+        ("none", _) => Ok(NO_DELIMITER),
         (_, [one]) if !one.is_ascii_alphanumeric() && *one != b'"' => Ok(*one),
         _ => Err(format!("delimiter: '{value}' is none; it is one character such as ; or |, or tab")),
     }
@@ -89,7 +95,7 @@ mod tests {
             (
                 "header",
                 "no",
-                "CSV files have no 'header'; there are delimiter, decimal, names, quotes, encoding and missing",
+                "CSV files have no 'header'; there are delimiter, decimal, names, quotes, encoding, missing and sheet",
             ),
         ] {
             assert_eq!(CsvForm::of([(key, value)]), Err(reason.to_owned()));

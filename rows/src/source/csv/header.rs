@@ -1,59 +1,263 @@
-//! Decides whether the first record of a table holds the column names, and makes the names distinct.
+//! Decides whether a line holds column names, units or values, by comparing it with the rows below it.
 
-use super::layout::Record;
+use std::ops::RangeInclusive;
 
-/// Content of the first record.
+use super::layout::{Record, is_gap};
+use crate::number_format::{DecimalMark, any_number};
+
+/// Numbers in this range may be column names: years.
+const YEARS: RangeInclusive<f64> = 1800.0..=2200.0;
+/// A line such as `0,1,2` is taken for names if a row would have these values less often than this.
+const COINCIDENCE_MAX: f64 = 0.01;
+/// The number of rows from which it is clear that a line is one of them.
+const ROWS_MIN: usize = 3;
+/// Units in lower case, besides those that are recognised by their symbols or brackets.
+const UNITS: &str = "mg g kg t lb lbs oz nm um mm cm m km in ft mi m2 m3 ha ml l ns ms s sec min h hr d days months \
+    years yr hz khz mhz pa hpa kpa mpa bar mbar psi mv v kv ma w kw mw wh kwh mwh j kj kcal n k degc degf deg rad \
+    rpm bpm mph mmhg db ppm ppb mol percent pct pcs count eur usd gbp chf jpy";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Header {
-    Names,
-    /// The first row.
+pub(super) enum LineKind {
+    /// Column names, because words stand above columns of numbers.
+    Labels,
+    /// Column names that are numbers, such as `0,1,2` or years.
+    NumericLabels,
+    /// Words above columns of words, which are column names by convention.
+    Words,
     Values,
-    /// Names or values: the file does not tell.
+    /// The file does not tell whether these are names or values.
     Unclear,
 }
 
-/// Numbers in this range may be column names: years.
-const YEARS: std::ops::RangeInclusive<f64> = 1800.0..=2200.0;
-/// Least number of rising numbers that are taken for column names, such as wavelengths.
-const RISING_MIN: usize = 4;
+impl LineKind {
+    pub(super) fn is_header(self) -> Option<bool> {
+        (self != Self::Unclear).then_some(self != Self::Values)
+    }
+}
 
-pub(super) fn look(first: &Record, rows: &[Record]) -> Header {
-    let number = |cell: &String| cell.trim().parse::<f64>().ok();
-    let has_value = |cell: &&String| !cell.trim().is_empty();
-    if first.iter().filter(has_value).all(|cell| number(cell).is_some()) {
-        // pandas numbers columns without names from 0.
-        let are_counted = first.iter().enumerate().all(|(place, cell)| cell.parse() == Ok(place));
-        return if are_counted && first.len() > 1 { Header::Names } else { Header::Values };
-    }
-    let below = |place: usize| rows.iter().filter_map(move |row| row.get(place)).filter(has_value);
-    let texts: Vec<usize> = (0..first.len())
-        .filter(|place| has_value(&&first[*place]) && number(&first[*place]).is_none())
-        .collect();
-    let recurring = texts.iter().filter(|place| below(**place).any(|cell| *cell == first[**place])).count();
-    // Files that were joined by appending repeat the column names between the rows.
-    let is_repeated = rows.contains(first);
-    let is_of_numbers = |place: usize| {
-        let mut cells = below(place).peekable();
-        cells.peek().is_some() && cells.all(|cell| number(cell).is_some())
+/// One cell of a line, and the values below it.
+struct Cell<'a> {
+    text: &'a str,
+    number: Option<f64>,
+    below: Vec<&'a str>,
+    /// The numbers below; empty unless they are at least half of the values.
+    numbers: Vec<f64>,
+}
+
+fn cells<'a>(line: &'a [String], rows: &[&'a Record]) -> Vec<Cell<'a>> {
+    let cell = |(place, text): (usize, &'a String)| {
+        let below = rows.iter().filter_map(|row| row.get(place)).map(|value| value.trim());
+        let below: Vec<&str> = below.filter(|value| !is_gap(value)).collect();
+        let mut numbers: Vec<f64> = below.iter().filter_map(|value| any_number(value)).collect();
+        if numbers.len() * 2 < below.len() {
+            numbers.clear();
+        }
+        Cell { text: text.trim(), number: any_number(text), below, numbers }
     };
-    let numbers: Vec<f64> = (0..first.len())
-        .filter(|place| is_of_numbers(*place))
-        .filter_map(|place| number(&first[place]))
-        .collect();
-    if !is_repeated && (recurring > 1 && recurring * 2 > texts.len() || recurring > 0 && !numbers.is_empty())
-    {
-        return Header::Values;
+    line.iter().enumerate().map(cell).collect()
+}
+
+impl Cell<'_> {
+    fn is_above_numbers(&self) -> bool {
+        !self.numbers.is_empty()
     }
-    let are_whole = numbers.iter().all(|number| number.fract() == 0.0);
-    let steps: Vec<f64> = numbers.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    let is_even = steps.iter().all(|step| *step == steps[0] && *step > 0.0);
-    let are_counted = are_whole && is_even && (steps.len() > 1 || steps == [1.0] && numbers[0] <= 1.0);
-    let are_years = are_whole && numbers.iter().all(|number| YEARS.contains(number));
-    let do_rise = numbers.len() >= RISING_MIN && steps.iter().all(|step| *step > 0.0);
-    match numbers.is_empty() || are_counted || are_years || do_rise {
-        true => Header::Names,
-        false => Header::Unclear,
+
+    fn is_word(&self) -> bool {
+        let is_no_value = self.text.is_empty() || (self.is_above_numbers() && is_gap(self.text));
+        self.number.is_none() && !is_no_value
     }
+
+    /// Whether a whole number stands above numbers that all have a fraction.
+    fn is_above_fractions(&self) -> bool {
+        let numbers = || self.below.iter().filter(|value| any_number(value).is_some());
+        is_whole(self.text)
+            && self.is_above_numbers()
+            && numbers().all(|value| value.contains(['.', ',']))
+            && numbers().any(|value| has_fraction(value))
+    }
+
+    fn is_outlier(&self) -> bool {
+        let size = self.number.unwrap_or_default().abs();
+        self.is_above_numbers() && self.numbers.iter().all(|number| number.abs() * 10.0 < size)
+    }
+
+    fn is_above_years(&self) -> bool {
+        self.numbers.iter().filter(|number| YEARS.contains(number)).count() * 2 > self.numbers.len()
+    }
+
+    /// Whether it differs from the values below only in its digits, as dates and identifiers do.
+    fn resembles_values(&self) -> bool {
+        let shape = |text: &'_ str| {
+            let mut shape: Vec<char> =
+                text.chars().map(|one| if one.is_ascii_digit() { '0' } else { one }).collect();
+            shape.dedup_by(|one, before| *one == '0' && *before == '0');
+            shape
+        };
+        let own = shape(self.text);
+        own.contains(&'0') && self.below.len() >= 2 && self.below.iter().all(|value| shape(value) == own)
+    }
+
+    /// Estimates how often the column has this number.
+    fn frequency(&self) -> f64 {
+        let Some(own) = self.number.filter(|_| self.is_above_numbers()) else { return 0.0 };
+        let series: Vec<f64> = std::iter::once(own).chain(self.numbers.iter().copied()).collect();
+        if series.len() > 2 && even_step(&series).is_some() {
+            return 1.0;
+        }
+        let (least, most) =
+            series.iter().fold((own, own), |(least, most), one| (one.min(least), one.max(most)));
+        let possible = (most - least + 1.0) * if self.is_above_fractions() { 10.0 } else { 1.0 };
+        let equal = self.numbers.iter().filter(|number| **number == own).count();
+        (equal as f64 / self.numbers.len() as f64).max(1.0 / possible)
+    }
+}
+
+fn is_whole(text: &str) -> bool {
+    text.parse::<i64>().is_ok()
+}
+
+/// Whether the number has a fraction with each decimal mark that fits it.
+fn has_fraction(text: &str) -> bool {
+    [DecimalMark::Point, DecimalMark::Comma]
+        .iter()
+        .filter_map(|mark| mark.plain(text))
+        .all(|plain| plain.contains('.'))
+}
+
+/// Returns the difference between neighbours, if it is always the same and not 0.
+fn even_step(numbers: &[f64]) -> Option<f64> {
+    let step = numbers.get(1)? - numbers[0];
+    let is_even = numbers.windows(2).all(|pair| (pair[1] - pair[0] - step).abs() <= step.abs() * 1e-9);
+    (is_even && step != 0.0).then_some(step)
+}
+
+fn is_rising(numbers: &[f64]) -> bool {
+    numbers.windows(2).all(|pair| pair[0] < pair[1])
+}
+
+pub(super) fn classify(line: &[String], rows: &[&Record]) -> LineKind {
+    let cells = cells(line, rows);
+    let words: Vec<&Cell<'_>> = cells.iter().filter(|cell| cell.is_word()).collect();
+    let labels = words.iter().filter(|word| word.is_above_numbers()).count();
+    let numbers: Vec<f64> = cells.iter().filter_map(|cell| cell.number).collect();
+    let values = cells.iter().filter(|cell| cell.number.is_some() && cell.is_above_numbers()).count();
+    // Files that were joined by appending repeat the column names between the rows.
+    let is_repeated = rows.iter().any(|row| row.starts_with(line));
+    let recurring = words.iter().filter(|word| !is_repeated && word.below.contains(&word.text)).count();
+    let is_like_rows = (recurring > 0 && values > 0) || words.iter().any(|word| word.resembles_values());
+    if (recurring > 1 && recurring * 2 > words.len()) || (labels == 0 && is_like_rows) {
+        return LineKind::Values;
+    }
+    if labels > 0 {
+        let are_years = numbers.iter().all(|number| YEARS.contains(number));
+        let is_series = is_rising(&numbers)
+            && (numbers.len() > 2 || matches!(numbers[..], [0.0] | [0.0, 1.0] | [1.0, 2.0]));
+        return if labels > values || are_years || is_series { LineKind::Labels } else { LineKind::Unclear };
+    }
+    if numbers.is_empty() {
+        // pandas leaves the name of its index empty.
+        let has_gap = cells.iter().skip(usize::from(line[0].is_empty())).any(Cell::is_above_numbers);
+        return match (words.is_empty(), has_gap) {
+            (true, _) => LineKind::Values,
+            (false, true) => LineKind::Unclear,
+            (false, false) => LineKind::Words,
+        };
+    }
+    let has_words = !words.is_empty();
+    numbers_as_names(&cells, &numbers, rows, has_words).unwrap_or_else(|| {
+        let mut own = cells.iter().filter(|cell| cell.number.is_some());
+        let is_measurement =
+            own.any(|cell| (!is_whole(cell.text) && !cell.is_outlier()) || cell.is_above_years());
+        match has_words {
+            true if values == 0 => LineKind::Words,
+            true if rows.len() < ROWS_MIN || !is_measurement => LineKind::Unclear,
+            _ => LineKind::Values,
+        }
+    })
+}
+
+/// Looks for the patterns of numbers that name columns. Returns `None` if the line has none.
+fn numbers_as_names(
+    cells: &[Cell<'_>],
+    numbers: &[f64],
+    rows: &[&Record],
+    has_words: bool,
+) -> Option<LineKind> {
+    let places: Vec<usize> = (0..cells.len()).filter(|place| cells[*place].number.is_some()).collect();
+    let all = |test: &dyn Fn(&Cell<'_>) -> bool| places.iter().all(|place| test(&cells[*place]));
+    let most_rows = |test: &dyn Fn(&[f64]) -> bool| {
+        let of_row =
+            |row: &Record| places.iter().filter_map(|place| any_number(row.get(*place)?)).collect::<Vec<_>>();
+        rows.iter().filter(|row| test(&of_row(row))).count() * 2 > rows.len()
+    };
+    let (count, step, are_whole) = (numbers.len(), even_step(numbers), all(&|cell| is_whole(cell.text)));
+    let has_index = cells[0].text.is_empty() && !cells[0].below.is_empty() && count + 1 == cells.len();
+    let is_rare = || places.iter().map(|place| cells[*place].frequency()).product::<f64>() < COINCIDENCE_MAX;
+    let above_fractions = all(&|cell| cell.is_above_fractions());
+    let names_or_unclear =
+        |are_names| Some(if are_names { LineKind::NumericLabels } else { LineKind::Unclear });
+
+    // pandas numbers its rows from 0, and also columns that have no names.
+    let is_counted =
+        |numbers: &[f64]| numbers.iter().enumerate().all(|(place, number)| *number == place as f64);
+    if has_index && cells[0].numbers.len() >= 2 && is_counted(&cells[0].numbers) {
+        return names_or_unclear(true);
+    }
+    if are_whole && is_counted(numbers) {
+        let above_texts = all(&|cell| !cell.is_above_numbers() && !cell.below.is_empty());
+        if count > 1 || has_index || above_texts || above_fractions {
+            return names_or_unclear(has_index || above_texts || (count > 1 && is_rare()));
+        }
+    }
+    let is_series = count >= 3 && step.is_some() && !most_rows(&|row| even_step(row).is_some());
+    let is_ordered = is_rising(numbers) || numbers.windows(2).all(|pair| pair[0] > pair[1]);
+    if are_whole && is_ordered && numbers.iter().all(|number| YEARS.contains(number)) {
+        let stands_out =
+            all(&|cell| cell.is_above_fractions() || cell.is_outlier() || !cell.is_above_numbers());
+        let is_long = count >= 3 || step.is_some_and(|step| step.abs() == 1.0);
+        if is_series || (all(&|cell| !cell.is_above_years()) && (is_long || has_index || stands_out)) {
+            return names_or_unclear(count > 1 || has_index || has_words);
+        }
+    }
+    // Other series name measurements, such as hours or wavelengths.
+    let is_clear_series = is_series
+        && (count >= 6
+            || has_index
+            || (has_words && is_rare())
+            || (above_fractions && count * rows.len() >= 10));
+    let is_scale = is_rising(numbers)
+        && ((count >= 4 && all(&|cell| cell.is_outlier()) && (has_words || rows.len() >= 2))
+            || (count >= 8 && !most_rows(&is_rising)));
+    (is_clear_series || is_scale).then_some(LineKind::NumericLabels)
+}
+
+/// Whether most words above the columns of numbers are known units, such as `kg`, `°C` or `[m/s]`.
+pub(super) fn has_known_units(line: &[String], rows: &[&Record]) -> bool {
+    let is_unit = |text: &str| {
+        let is_bracketed = text.starts_with(['[', '(']) && text.ends_with([']', ')']);
+        let has_symbol = text.contains(['%', '°', '$', '€', '£', '¥', '/', '²', '³', 'µ'])
+            && text.chars().count() <= 8
+            && !text.trim_start_matches(['$', '€', '£', '¥', '-', '<', '>']).starts_with(char::is_numeric);
+        is_bracketed && any_number(&text[1..text.len() - 1]).is_none()
+            || !is_bracketed && has_symbol
+            || UNITS.split(' ').any(|unit| unit.eq_ignore_ascii_case(text))
+    };
+    let cells = cells(line, rows);
+    let words: Vec<&Cell<'_>> =
+        cells.iter().filter(|cell| cell.is_word() && cell.is_above_numbers()).collect();
+    let units = words.iter().filter(|word| is_unit(word.text) && !word.below.contains(&word.text)).count();
+    cells.iter().all(|cell| cell.number.is_none()) && units * 2 > words.len()
+}
+
+/// Whether the line below the header describes the columns of numbers, and so is not a row.
+pub(super) fn is_units_row(line: &[String], rows: &[&Record]) -> bool {
+    let cells = cells(line, rows);
+    let (labels, others): (Vec<&Cell<'_>>, Vec<&Cell<'_>>) =
+        cells.iter().partition(|cell| cell.is_word() && cell.is_above_numbers());
+    let are_different = labels.windows(2).any(|pair| pair[0].text != pair[1].text);
+    let is_blank =
+        |cell: &&Cell<'_>| is_gap(cell.text) || matches!(&*cell.text.to_lowercase(), "unit" | "units");
+    (are_different && others.iter().all(is_blank)) || has_known_units(line, rows)
 }
 
 /// Trims the names. An empty name becomes `column_N`, and a repeated one gets a number.
@@ -75,29 +279,54 @@ pub(super) fn distinct(names: &[String]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn told(lines: &str) -> Header {
-        let records = lines.lines().map(|line| line.split(',').map(str::to_owned).collect::<Record>());
-        let records: Vec<Record> = records.collect();
-        look(&records[0], &records[1..])
+    fn parsed(lines: &str) -> Vec<Record> {
+        lines.lines().map(|line| line.split(',').map(str::to_owned).collect()).collect()
     }
 
     #[test]
     fn a_first_row_is_not_taken_for_names() {
+        let (names, values, unclear) = (Some(true), Some(false), None);
         for (lines, expected) in [
-            ("id,fee\n1,2\n", Header::Names),
-            ("1,2.5\n3,4\n", Header::Values),
-            ("0,1,2\n5,6,7\n", Header::Names),
-            ("5.1,3.5,setosa\n4.9,3.0,setosa\n6.4,3.2,versicolor\n", Header::Values),
-            ("x,s,n\nx,s,y\nb,s,w\n", Header::Values),
-            ("P58,2015,0.5,closed\nP73,2013,1.5,open\n", Header::Unclear),
-            ("A,5,7\nB,6,8\n", Header::Unclear),
-            ("country,2019,2020,2021\nNorway,1,2,3\n", Header::Names),
-            ("country,2020\nNorway,1\n", Header::Names),
-            ("sample,350.5,351.2,351.8,352.9\na,1,2,3,4\n", Header::Names),
-            ("id,plan\n1,a\nid,plan\n2,b\n", Header::Names),
-            ("name,plan\nplan,a\nAda,plan\n", Header::Names),
+            ("id,fee\n1,2\n", names),
+            ("1,2.5\n3,4\n", values),
+            ("0,1,2\n5,6,7\n", names),
+            ("0,1\n1,0\n0,1\n1,1\n", unclear),
+            ("1,2,3\n4,5,6\n", values),
+            (",0,1\n0,1,1\n1,0,1\n", names),
+            ("2019,2020,2021\n7,2,3\n", names),
+            ("2019,2020\n2001,2002\n1998,2015\n", values),
+            ("5.1,3.5,setosa\n4.9,3.0,setosa\n6.4,3.2,versicolor\n", values),
+            ("x,s,n\nx,s,y\nb,s,w\n", values),
+            ("P58,2015,0.5,closed\nP73,2013,1.5,open\n", unclear),
+            ("P1,1,2,3,4\nP2,5,6,7,8\nP3,9,10,11,12\n", values),
+            ("Ada,1990\nBob,1985\nEve,2001\nZoe,1977\n", values),
+            ("A,5,7\nB,6,8\n", unclear),
+            ("country,2019,2020,2021\nNorway,1,2,3\n", names),
+            ("country,2020\nNorway,1\n", names),
+            ("sample,350.5,351.2,351.8,352.9\na,1,2,3,4\n", names),
+            ("id,plan\n1,a\nid,plan\n2,b\n", names),
+            ("name,plan\nplan,a\nAda,plan\n", names),
         ] {
-            assert_eq!(told(lines), expected, "{lines}");
+            let records = parsed(lines);
+            let rows: Vec<&Record> = records[1..].iter().collect();
+            assert_eq!(classify(&records[0], &rows).is_header(), expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn a_row_with_invalid_numbers_is_not_taken_for_units() {
+        let rows = parsed("Bob,1,2\nEve,3,4");
+        for (line, expected) in [
+            (",kg,°C", true),
+            ("text,[1/s],-", true),
+            (",furlongs,stones", true),
+            ("Ada,unknown,broken", false),
+            (",error,error", false),
+            ("Ada,n/a,-", false),
+            ("Ada,$12,(5)", false),
+            ("Ada,m,5", false),
+        ] {
+            assert_eq!(is_units_row(&parsed(line)[0], &[&rows[0], &rows[1]]), expected, "{line}");
         }
     }
 

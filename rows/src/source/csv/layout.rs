@@ -1,4 +1,4 @@
-//! Finds the delimiter of a CSV text and the record where its table begins.
+//! Finds the delimiter of a CSV text and the width of its rows.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,42 +7,55 @@ use std::io::Read;
 use csv::ReaderBuilder;
 
 use super::rewritten::{Rewritten, Style};
-use crate::typing::{DecimalMark, is_number};
+use crate::number_format::any_number;
+use crate::typing::{is_missing, is_missing_number};
 
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Number of records that are read to compare delimiters.
 const RECORDS_LOOKED_AT: usize = 200;
+const LABEL_BYTES_MAX: usize = 40;
 
 pub(super) type Record = Vec<String>;
 
 #[derive(Debug)]
-pub(super) struct Layout {
+pub(super) struct CsvLayout {
     pub delimiter: u8,
     pub style: Style,
-    /// Index of the record with the column names, or of the first row.
-    pub begin: usize,
+    /// The usual number of values in a row.
     pub width: usize,
-    /// Nearly all rows have this width, and it is more than one value.
-    is_regular: bool,
+    fit: Fit,
     /// All rows have this width, and it is more than one value.
     is_even: bool,
 }
 
-impl Layout {
+/// How well a delimiter fits a text. The greatest fit wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fit {
+    /// A single column, or rows of all widths.
+    Poor { first_row: Reverse<usize>, split_values: Reverse<usize> },
+    Table {
+        /// Nearly all rows have the same width.
+        is_regular: bool,
+        /// The number of lines that belong to the table, less a penalty for those that interrupt it.
+        lines: usize,
+        /// The number of values that seem to contain another delimiter.
+        unsplit_values: Reverse<usize>,
+    },
+}
+
+impl CsvLayout {
     /// `None` if the text has no values.
-    pub(super) fn of(lines: &str, said: Option<u8>, style: Style) -> Option<Self> {
-        let candidates: &[u8] = said.as_ref().map_or(&DELIMITERS, std::slice::from_ref);
-        let layouts = candidates.iter().filter_map(|delimiter| layout(lines, *delimiter, style));
-        layouts.max_by_key(|layout| (layout.is_regular, Reverse(layout.begin), Reverse(place(layout))))
+    pub(super) fn of(lines: &str, stated: Option<u8>, style: Style) -> Option<Self> {
+        let candidates: &[u8] = stated.as_ref().map_or(&DELIMITERS, std::slice::from_ref);
+        let layouts =
+            candidates.iter().filter_map(|delimiter| layout(lines, *delimiter, style, stated.is_some()));
+        // The last of equal elements is the maximum, and the first delimiter is to win.
+        layouts.rev().max_by_key(|layout| layout.fit)
     }
 
     pub(super) fn is_even(&self) -> bool {
         self.is_even
     }
-}
-
-fn place(layout: &Layout) -> Option<usize> {
-    DELIMITERS.iter().position(|delimiter| *delimiter == layout.delimiter)
 }
 
 pub(super) fn records(lines: &str, delimiter: u8, style: Style) -> impl Iterator<Item = Record> {
@@ -63,44 +76,146 @@ pub(super) fn has_values(record: &[String]) -> bool {
     record.iter().any(|cell| !cell.trim().is_empty())
 }
 
-fn layout(lines: &str, delimiter: u8, style: Style) -> Option<Layout> {
-    let first = |style| records(lines, delimiter, style).take(RECORDS_LOOKED_AT).collect::<Vec<Record>>();
+/// Whether the record has `width` values, not counting further empty ones at its end.
+pub(super) fn has_width(record: &[String], width: usize) -> bool {
+    record.get(width..).is_some_and(|rest| !has_values(rest))
+}
+
+/// Whether the record is a phrase that was split at its commas, such as `Customers, March 2026`.
+pub(super) fn is_phrase(record: &[String]) -> bool {
+    let mut later = record.iter().skip(1).filter(|cell| !cell.trim().is_empty()).peekable();
+    later.peek().is_some() && later.all(|cell| cell.starts_with(' '))
+}
+
+/// Whether the record is a detail about the file, such as `Exported:;2026`, with this delimiter or another.
+pub(super) fn is_detail(record: &[String]) -> bool {
+    let Some((first, rest)) = record.split_first() else { return false };
+    let Some((label, value)) = first.trim_end().split_once(':') else { return false };
+    let has_value = match value.as_bytes() {
+        [] => rest.first().is_some_and(|next| !next.trim_end().ends_with(':')),
+        [next, ..] => DELIMITERS.contains(next) && !value.ends_with(':'),
+    };
+    has_value && label.len() <= LABEL_BYTES_MAX && !label.bytes().any(|byte| DELIMITERS.contains(&byte))
+}
+
+/// Removes a delimiter from the end of a name. A file with a single column has no other that would show it.
+pub(super) fn trim_delimiter(name: &mut String) {
+    if name.bytes().next_back().is_some_and(|last| DELIMITERS.contains(&last)) {
+        name.pop();
+    }
+}
+
+/// Whether the cell stands for no value, in a column of numbers.
+pub(super) fn is_gap(cell: &str) -> bool {
+    is_missing(cell) || is_missing_number(cell)
+}
+
+fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<CsvLayout> {
+    let first = |style| {
+        let records = records(lines, delimiter, style).take(RECORDS_LOOKED_AT);
+        let records = records.filter(|record| has_values(record));
+        let (details, others): (Vec<Record>, Vec<Record>) = records.partition(|record| is_detail(record));
+        if others.is_empty() { details } else { others }
+    };
     let mut records = first(style);
     let style = Style { is_spaced: are_spaced(&records), ..style };
     if style.is_spaced {
         records = first(style);
     }
+    if !is_stated
+        && delimiter == b','
+        && !lines.contains("\",")
+        && !style.is_spaced
+        && are_split_numbers(&records)
+    {
+        return None;
+    }
+    // In a small table of numbers, titles and headers may outnumber the rows.
+    let has_number = |record: &Record| record.iter().any(|cell| any_number(cell).is_some());
+    let with_numbers = records.iter().filter(|record| has_number(record)).count();
+    let is_numeric = with_numbers * 4 >= records.len();
+    let is_counted = |record: &Record| !is_numeric || has_number(record);
     let mut widths: BTreeMap<usize, usize> = BTreeMap::new();
-    for record in records.iter().filter(|record| has_values(record)) {
+    for record in records.iter().filter(|record| is_counted(record)) {
         *widths.entry(record.len()).or_default() += 1;
     }
     let (width, _) = widths.into_iter().max_by_key(|(width, count)| (*count, *width))?;
-    // A title saved by a spreadsheet has as many cells as the table, but most of them are empty.
-    let begins = |record: &Record| {
-        record.len() == width && record.iter().filter(|cell| !cell.is_empty()).count() * 2 > width
+    let fits = |record: &&Record| has_width(record, width);
+    let begin = records.iter().position(|record| fits(&record) && is_counted(record))?;
+    let (above, rows) = records.split_at(begin);
+    let fitting: Vec<&Record> = rows.iter().filter(fits).collect();
+    let others = rows.len() - fitting.len();
+    let headers = above
+        .iter()
+        .filter(|line| line.len() > 1 && line.len() + 2 >= width && is_cleanly_split(line, delimiter))
+        .count();
+    // Sentences contain commas too. Below a single name, they are one column.
+    let are_sentences = style.is_spaced
+        && width == 2
+        && !above.is_empty()
+        && headers == 0
+        && fitting.iter().all(|row| any_number(&row[0]).is_none());
+    let is_regular = others * 9 <= fitting.len() + headers;
+    let has_numbers = || fitting.len() + headers > others && has_number_column(&fitting, width);
+    let fit = if width > 1 && !are_sentences && (is_regular || has_numbers()) {
+        // Notes may stand below a table.
+        let interruptions = others - rows.iter().rev().take_while(|record| !fits(record)).count();
+        let lines = headers + fitting.iter().filter(|row| is_cleanly_split(row, delimiter)).count();
+        let cells = above.iter().filter(|line| line.len() > 1).chain(fitting.iter().copied()).flatten();
+        let unsplit = cells.filter(|cell| has_other_delimiter(cell, delimiter));
+        Fit::Table {
+            is_regular: interruptions * 9 <= fitting.len() + headers,
+            lines: lines.saturating_sub(2 * interruptions),
+            unsplit_values: Reverse(unsplit.count()),
+        }
+    } else {
+        let first_row = records.iter().position(|record| record.len() == width).unwrap_or(begin);
+        Fit::Poor {
+            first_row: Reverse(first_row),
+            split_values: Reverse(if width == 1 { others } else { 0 }),
+        }
     };
-    let begin = records.iter().position(begins)?;
-    let rows: Vec<&Record> = records[begin..].iter().filter(|record| has_values(record)).collect();
-    let fitting = rows.iter().filter(|record| record.len() == width).count();
-    let others = rows.len() - fitting;
-    // Notes may stand below a small table. Sentences contain commas too, but they never make a column of
-    // numbers.
-    let notes = rows.iter().rev().take_while(|record| record.len() != width).count();
-    let has_notes = (others - notes) * 9 <= fitting && notes * 3 <= fitting;
-    let is_regular = width > 1 && (others * 9 <= fitting || has_notes && has_numbers(&rows, width));
-    Some(Layout { delimiter, style, begin, width, is_regular, is_even: width > 1 && others == 0 })
+    Some(CsvLayout { delimiter, style, width, fit, is_even: width > 1 && others == 0 })
 }
 
-fn has_numbers(rows: &[&Record], width: usize) -> bool {
-    let below = || rows.iter().skip(1).filter(|record| record.len() == width);
-    let is_number =
-        |cell: &String| is_number(cell, DecimalMark::Point) || is_number(cell, DecimalMark::Comma);
-    (0..width).any(|place| below().all(|record| is_number(&record[place])))
+/// Whether the records are a single column of numbers such as `1,5`, which were split at their commas.
+fn are_split_numbers(records: &[Record]) -> bool {
+    let is_value = |row: &Record| any_number(&row.join(",")).is_some() || (row.len() == 1 && is_gap(&row[0]));
+    let (above, rows) =
+        records.split_at(records.iter().rposition(|row| !is_value(row)).map_or(0, |last| last + 1));
+    let unsplit = rows.iter().filter(|row| row.len() == 1).count();
+    let is_one_column = match above.last() {
+        Some(name) if name.len() == 1 => above.iter().all(|line| line.len() == 1 || is_phrase(line)),
+        Some(line) if !is_phrase(line) => false,
+        _ => unsplit > 1 || rows.first().is_some_and(|row| row.len() == 1),
+    };
+    is_one_column && unsplit < rows.len()
+}
+
+fn has_number_column(rows: &[&Record], width: usize) -> bool {
+    // The first row may be the header.
+    let below = rows.get(1..).filter(|below| !below.is_empty()).unwrap_or(rows);
+    (0..width).any(|place| below.iter().all(|row| any_number(&row[place]).is_some()))
+}
+
+/// Whether the line is no phrase, and has no quotes that would enclose a value with another delimiter.
+fn is_cleanly_split(line: &[String], delimiter: u8) -> bool {
+    let is_other = |byte: u8| byte != delimiter && DELIMITERS.contains(&byte);
+    let is_edge =
+        |pair: &[u8]| (pair[0] == b'"' && is_other(pair[1])) || (is_other(pair[0]) && pair[1] == b'"');
+    !is_phrase(line) && !line.iter().any(|cell| cell.contains('"') && cell.as_bytes().windows(2).any(is_edge))
+}
+
+/// A comma may also belong to a number or a sentence.
+fn has_other_delimiter(cell: &str, delimiter: u8) -> bool {
+    let has_comma = || cell.matches(',').count() > cell.matches(", ").count() && any_number(cell).is_none();
+    cell.bytes().any(|byte| byte != delimiter && DELIMITERS[1..].contains(&byte))
+        || (delimiter != b',' && has_comma())
 }
 
 /// Whether nearly all values after the first of a row begin with a space.
 fn are_spaced(records: &[Record]) -> bool {
     let cells = records.iter().flat_map(|record| record.iter().skip(1)).filter(|cell| !cell.is_empty());
     let (spaced, others): (Vec<_>, Vec<_>) = cells.partition(|cell| cell.starts_with(' '));
-    spaced.len() > 2 * others.len()
+    spaced.len() > (2 * others.len()).max(1)
 }

@@ -1,8 +1,8 @@
 //! Recognises how a CSV file was written, and reads its rows.
 //!
 //! ```text
-//! the user's word (form) ─┐
-//! the first lines ────────┴► delimiter, names, decimal mark (dialect)
+//! the user's options (form) ─┐
+//! the first lines ───────────┴► delimiter (layout), header (preamble), number formats (decimal_mark) ► dialect
 //!
 //! text ──► blocks ──► rows of each block (reader), on all cores
 //! ```
@@ -14,11 +14,14 @@ mod form;
 mod header;
 mod layout;
 mod lone_quotes;
+mod preamble;
 mod reader;
 mod record;
 mod rewritten;
+mod text_lines;
 
-pub(super) use self::blocks::{Block, Blocks};
+pub(super) use self::blocks::{Block, CsvBlocks};
+pub(super) use self::decimal_mark::only as agreed_mark;
 pub(super) use self::dialect::Dialect;
 pub use self::form::CsvForm;
-pub(super) use self::reader::{CsvReader, Wanted};
+pub(super) use self::reader::{ColumnSelection, CsvReader};

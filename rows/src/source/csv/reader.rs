@@ -9,12 +9,12 @@ use serde_json::{Map, Value};
 use super::super::text::table::{RawRows, RowReader};
 use super::blocks::Block;
 use super::dialect::{Dialect, is_total};
-use super::record::{Record, Values};
+use super::record::{RecordBuffer, RecordValues};
 use crate::RowsError;
-use crate::quarantine::Passed;
+use crate::quarantine::Oddities;
 
 /// The columns to read, and how to treat each row.
-pub(in crate::source) struct Wanted {
+pub(in crate::source) struct ColumnSelection {
     /// Indexes of the columns in the order asked for; `None` if the file lacks the column.
     pub places: Vec<Option<usize>>,
     /// A row with fewer values is rejected. Columns beyond this width do not feed the model, so a row may
@@ -23,16 +23,16 @@ pub(in crate::source) struct Wanted {
     /// Words for a missing value.
     pub missing: Vec<String>,
     /// Counts empty and short rows.
-    pub passed: Arc<Passed>,
+    pub passed: Arc<Oddities>,
 }
 
 /// Reads one block of the text.
 pub(in crate::source) struct CsvReader<'a> {
     block: Block,
     next: RecordStart,
-    record: Record,
+    record: RecordBuffer,
     dialect: &'a Dialect,
-    wanted: &'a Wanted,
+    wanted: &'a ColumnSelection,
 }
 
 /// Position of a record in its block, and in the file.
@@ -43,10 +43,10 @@ struct RecordStart {
 }
 
 impl<'a> CsvReader<'a> {
-    pub(in crate::source) fn new(block: Block, dialect: &'a Dialect, wanted: &'a Wanted) -> Self {
+    pub(in crate::source) fn new(block: Block, dialect: &'a Dialect, wanted: &'a ColumnSelection) -> Self {
         let next = RecordStart { byte: 0, line: block.line };
         let passed_over = if block.is_first { dialect.records_before_rows } else { 0 };
-        let mut reader = Self { block, next, record: Record::default(), dialect, wanted };
+        let mut reader = Self { block, next, record: RecordBuffer::default(), dialect, wanted };
         for _ in 0..passed_over {
             reader.read_record();
         }
@@ -69,25 +69,26 @@ impl<'a> CsvReader<'a> {
         Some(line)
     }
 
-    fn what_is_wrong(&self, values: Values<'_>) -> Option<String> {
+    fn what_is_wrong(&self, values: RecordValues<'_>) -> Option<String> {
         let (width, expected) = (values.len(), self.dialect.columns.len());
-        let has_more = width > expected && values.iter().skip(expected).any(|cell| !cell.is_empty());
+        let has_more =
+            width > expected && values.iter().skip(expected).any(|cell| !cell.trim_ascii().is_empty());
         (width < self.wanted.width_min || has_more)
             .then(|| format!("the row has {width} values, and there are {expected} columns"))
     }
 
     /// A record with only empty values is not a row, unless the file has a single column: that may hold an
     /// empty text.
-    fn is_row(&self, values: Values<'_>) -> bool {
+    fn is_row(&self, values: RecordValues<'_>) -> bool {
         self.dialect.columns.len() == 1 || values.iter().any(|cell| !cell.trim_ascii().is_empty())
     }
 
-    fn value<'v>(&self, values: Values<'v>, place: Option<usize>) -> Option<&'v str> {
+    fn value<'v>(&self, values: RecordValues<'v>, place: Option<usize>) -> Option<&'v str> {
         let cell = values.get(place?).filter(|cell| !cell.is_empty())?;
         (!self.wanted.missing.iter().any(|word| word == cell.trim_ascii())).then_some(cell)
     }
 
-    fn by_name(&self, values: Values<'_>) -> Map<String, Value> {
+    fn by_name(&self, values: RecordValues<'_>) -> Map<String, Value> {
         let names = self.dialect.columns.iter().map(|column| column.name.clone());
         names.zip(values.iter().map(Value::from)).collect()
     }
@@ -154,12 +155,22 @@ mod tests {
     use super::super::CsvForm;
     use super::*;
 
-    fn wanted(place: usize) -> Wanted {
-        Wanted { places: vec![Some(place)], width_min: 2, missing: Vec::new(), passed: Arc::default() }
+    fn wanted(place: usize) -> ColumnSelection {
+        ColumnSelection {
+            places: vec![Some(place)],
+            width_min: 2,
+            missing: Vec::new(),
+            passed: Arc::default(),
+        }
     }
 
     /// Returns the lines of the rows in each batch, and those of the rejected rows.
-    fn read(text: &str, wanted: &Wanted, rows_max: usize, is_last: bool) -> (Vec<Vec<i64>>, Vec<u64>) {
+    fn read(
+        text: &str,
+        wanted: &ColumnSelection,
+        rows_max: usize,
+        is_last: bool,
+    ) -> (Vec<Vec<i64>>, Vec<u64>) {
         let dialect = Dialect::of(text, &[], &CsvForm::default()).unwrap();
         let block = Block { text: text.into(), line: 1, is_first: true, is_last };
         let mut reader = CsvReader::new(block, &dialect, wanted);
@@ -179,7 +190,7 @@ mod tests {
     fn a_row_may_end_early_and_an_empty_text_is_a_row() {
         let text = "id,x,note\n1,4,late\n2,12\n3\n,,\n4,8,paid\n";
         assert_eq!(read(text, &wanted(1), 10, true), (vec![vec![2, 3, 6]], vec![4]));
-        let one = Wanted { width_min: 1, ..wanted(0) };
+        let one = ColumnSelection { width_min: 1, ..wanted(0) };
         assert_eq!(read("text\ngood\n\"\"\n\nbad\n", &one, 10, true), (vec![vec![2, 3, 5]], vec![]));
     }
 

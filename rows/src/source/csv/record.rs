@@ -5,7 +5,7 @@ use memchr::{memchr, memchr_iter, memchr2, memchr3};
 /// The values of a record without their quotes, and with a delimiter between them. Reading the next record
 /// uses the same memory.
 #[derive(Default)]
-pub(super) struct Record {
+pub(super) struct RecordBuffer {
     text: Vec<u8>,
     /// End of each value in `text`.
     ends: Vec<usize>,
@@ -13,12 +13,12 @@ pub(super) struct Record {
 
 /// The values of a record that is UTF-8.
 #[derive(Clone, Copy)]
-pub(super) struct Values<'a> {
+pub(super) struct RecordValues<'a> {
     text: &'a str,
     ends: &'a [usize],
 }
 
-impl Record {
+impl RecordBuffer {
     /// Reads the record with which the text begins. Returns the number of bytes up to the next one.
     pub(super) fn read(&mut self, text: &[u8], delimiter: u8, has_quotes: bool) -> usize {
         self.text.clear();
@@ -64,12 +64,12 @@ impl Record {
     }
 
     /// `None` if the record is no UTF-8.
-    pub(super) fn values(&self) -> Option<Values<'_>> {
-        Some(Values { text: str::from_utf8(&self.text).ok()?, ends: &self.ends })
+    pub(super) fn values(&self) -> Option<RecordValues<'_>> {
+        Some(RecordValues { text: str::from_utf8(&self.text).ok()?, ends: &self.ends })
     }
 }
 
-impl<'a> Values<'a> {
+impl<'a> RecordValues<'a> {
     pub(super) fn len(self) -> usize {
         self.ends.len()
     }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str, has_quotes: bool) -> Vec<Vec<String>> {
-        let (mut record, mut rest, mut records) = (Record::default(), text.as_bytes(), Vec::new());
+        let (mut record, mut rest, mut records) = (RecordBuffer::default(), text.as_bytes(), Vec::new());
         while !rest.is_empty() {
             if matches!(rest[0], b'\n' | b'\r') {
                 rest = &rest[1..];
@@ -119,7 +119,7 @@ mod tests {
             assert_eq!(read(text, true), [expected], "{text}");
         }
         assert_eq!(read("\"a,b\"\n", false), [["\"a", "b\""]]);
-        let mut record = Record::default();
+        let mut record = RecordBuffer::default();
         // Each value has half of a character.
         record.read(b"\xc3,\xa4\n", b',', true);
         assert!(record.values().is_none());

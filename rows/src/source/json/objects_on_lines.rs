@@ -2,14 +2,14 @@
 
 use std::io::{self, Cursor, ErrorKind, Read};
 
-use crate::source::text::opened::{Source, peek};
+use crate::source::text::opened::{ByteSource, peek};
 
 /// Longer than the first line of nearly every file with one object per line.
 const HEAD_BYTES: u64 = 64 << 10;
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Returns other sources unchanged.
-pub(in crate::source) fn on_lines(source: Source) -> io::Result<Source> {
+pub(in crate::source) fn on_lines(source: ByteSource) -> io::Result<ByteSource> {
     let (head, source) = peek(source, HEAD_BYTES)?;
     Ok(match is_list_of_objects(&head) || is_object_over_lines(&head) {
         true => Box::new(ObjectLines {
@@ -77,7 +77,7 @@ enum List {
 }
 
 struct ObjectLines {
-    source: Source,
+    source: ByteSource,
     arranged: Cursor<Vec<u8>>,
     state: State,
     list: List,

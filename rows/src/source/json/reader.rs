@@ -12,13 +12,14 @@ use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::ReaderBuilder;
 use datafusion::arrow::json::reader::infer_json_schema_from_iterator;
 use indexmap::IndexMap;
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::RowsError;
 use crate::column::Traits;
 use crate::source::json::key_order::{self, Ordered};
 use crate::source::text::columns::TextColumn;
-use crate::source::text::opened::Source;
+use crate::source::text::opened::ByteSource;
 use crate::source::text::table::{RawRows, RowReader};
 use crate::typing::{ColumnType, shortened};
 
@@ -45,12 +46,12 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
         let values = values.remove(&name)?;
         let mut seen = Seen::default();
         values.iter().for_each(|value| seen.add(value));
-        let (kind, nested) = match &type_of(&name, values)? {
+        let (kind, nested) = match &type_of(&name, values) {
             DataType::Boolean => (ColumnType::Boolean, None),
             DataType::Int64 => (ColumnType::Integer, None),
             DataType::Float64 => (ColumnType::Number, None),
             DataType::Utf8 | DataType::Null => (ColumnType::Text, None),
-            nested => (ColumnType::Text, Some(widened(nested))),
+            nested => (ColumnType::Text, Some(nested.clone())),
         };
         let Seen { has_numbers, other } = seen;
         let has_values = has_numbers || other.is_some();
@@ -62,15 +63,23 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
     Ok(order.into_iter().filter_map(column).collect())
 }
 
-/// The type that fits all values of a column.
-fn type_of(name: &str, values: Vec<Value>) -> Option<DataType> {
-    let objects =
-        values.into_iter().map(|value| Ok(Value::Object(Map::from_iter([(name.to_owned(), value)]))));
-    match infer_json_schema_from_iterator(objects) {
-        Ok(schema) => schema.fields().first().map(|field| field.data_type().clone()),
-        // Nothing fits lists and objects together. As text, they cost their rows if the column is read.
-        Err(_) => Some(DataType::Utf8),
-    }
+/// The type that fits all values of a column. If none does, lists and objects are read as JSON text.
+fn type_of(name: &str, values: Vec<Value>) -> DataType {
+    let object = |value| Value::Object(Map::from_iter([(name.to_owned(), value)]));
+    let objects: Vec<Value> = values.into_iter().map(object).collect();
+    let inferred = infer_json_schema_from_iterator(objects.iter().map(Ok)).ok();
+    let inferred = inferred.and_then(|schema| Some(schema.fields().first()?.data_type().clone()));
+    let Some(nested) = inferred.as_ref().filter(|inferred| inferred.is_nested()).map(widened) else {
+        return inferred.unwrap_or(DataType::Utf8);
+    };
+    // The inference also makes a list of a column that has lists and single values, which the decoder refuses.
+    let decode = || {
+        let schema = Arc::new(Schema::new(vec![Field::new(name, nested.clone(), true)]));
+        let mut decoder = ReaderBuilder::new(schema).with_coerce_primitive(true).build_decoder()?;
+        decoder.serialize(&objects)?;
+        decoder.flush()
+    };
+    if decode().is_ok() { nested } else { DataType::Utf8 }
 }
 
 /// Kinds of values seen in a column.
@@ -109,19 +118,51 @@ fn widened(data_type: &DataType) -> DataType {
     }
 }
 
-pub(in crate::source) struct NdjsonReader {
-    lines: BufReader<Source>,
+/// Is called with each line before it is decoded.
+pub(in crate::source) type LineObserver<'a> = Box<dyn FnMut(&[u8]) + Send + 'a>;
+
+pub(in crate::source) struct NdjsonReader<'a> {
+    lines: BufReader<ByteSource>,
+    wanted: &'a [&'a TextColumn],
+    observer: Option<LineObserver<'a>>,
     schema: SchemaRef,
     line: u64,
 }
 
-impl NdjsonReader {
-    pub(in crate::source) fn new(source: Source, wanted: &[&TextColumn]) -> Self {
+impl<'a> NdjsonReader<'a> {
+    pub(in crate::source) fn new(
+        source: ByteSource,
+        wanted: &'a [&'a TextColumn],
+        observer: Option<LineObserver<'a>>,
+    ) -> Self {
         let field = |column: &&TextColumn| {
             Field::new(&column.name, column.nested.clone().unwrap_or(DataType::Utf8), true)
         };
         let schema = Arc::new(Schema::new(wanted.iter().map(field).collect::<Vec<_>>()));
-        Self { lines: BufReader::new(source), schema, line: 0 }
+        Self { lines: BufReader::new(source), wanted, observer, schema, line: 0 }
+    }
+
+    /// Rewrites a line that the decoder refuses. A list or an object in a column of text becomes JSON text. In a
+    /// column of lists or objects, an empty one of the other kind becomes null: PHP writes `{}` as `[]`.
+    fn repaired(&self, line: &[u8]) -> Vec<u8> {
+        let line = as_json(line);
+        let Ok(mut fields) = serde_json::from_slice::<IndexMap<String, Box<RawValue>>>(&line) else {
+            return line;
+        };
+        for column in self.wanted {
+            let Some(value) = fields.get_mut(&column.name) else { continue };
+            let replacement = match (&column.nested, value.get()) {
+                (None, text) if column.kind == ColumnType::Text && text.starts_with(['[', '{']) => {
+                    Value::from(text)
+                }
+                (Some(DataType::Struct(_)), "[]") | (Some(DataType::List(_)), "{}") => Value::Null,
+                _ => continue,
+            };
+            if let Ok(replacement) = serde_json::value::to_raw_value(&replacement) {
+                *value = replacement;
+            }
+        }
+        serde_json::to_vec(&fields).unwrap_or(line)
     }
 
     /// Appends a line. Returns `false` at the end of the file.
@@ -149,7 +190,7 @@ impl NdjsonReader {
     }
 }
 
-impl RowReader for NdjsonReader {
+impl RowReader for NdjsonReader<'_> {
     fn next_rows(
         &mut self,
         rows_max: usize,
@@ -164,6 +205,9 @@ impl RowReader for NdjsonReader {
                 match lines[begin..].trim_ascii().is_empty() {
                     true => lines.truncate(begin),
                     false => {
+                        if let Some(observer) = &mut self.observer {
+                            observer(&lines[begin..]);
+                        }
                         ends.push(lines.len());
                         numbers.push(self.line.cast_signed());
                     }
@@ -173,13 +217,17 @@ impl RowReader for NdjsonReader {
                 return Ok(None);
             }
             let batch = self.decode(&lines, numbers.len());
-            if let Ok(batch) = batch.or_else(|_| self.decode(&as_json(&lines), numbers.len())) {
+            let batch = batch.or_else(|_| self.decode(&as_json(&lines), numbers.len())).or_else(|_| {
+                let repaired = ends.windows(2).flat_map(|place| self.repaired(&lines[place[0]..place[1]]));
+                self.decode(&repaired.collect::<Vec<u8>>(), numbers.len())
+            });
+            if let Ok(batch) = batch {
                 return Ok(Some(RawRows { columns: batch.columns().to_vec(), numbers }));
             }
             let (mut good, mut good_numbers) = (Vec::new(), Vec::new());
             for (place, number) in ends.windows(2).zip(numbers) {
                 let line = &lines[place[0]..place[1]];
-                match self.decode(&as_json(line), 1) {
+                match self.decode(&self.repaired(line), 1) {
                     Ok(batch) => {
                         good.push(batch);
                         good_numbers.push(number);
@@ -264,6 +312,20 @@ mod tests {
     }
 
     #[test]
+    fn a_column_of_mixed_kinds_is_read_as_json_text() {
+        for values in [["{}", "[]"], ["\"a\"", "{\"a\": 1.10}"], ["\"a\"", "[\"a\", \"b\"]"], ["[1]", "7"]] {
+            let lines = values.map(|value| format!("{{\"tags\": {value}}}\n")).concat();
+            let tags = columns(lines.as_bytes()).unwrap().remove(0);
+            let wanted = [&tags];
+            let mut reader = NdjsonReader::new(Box::new(Cursor::new(lines)), &wanted, None);
+            let rows =
+                reader.next_rows(10, &mut |_, reason, _| Err(RowsError::Refused(reason))).unwrap().unwrap();
+            let read: Vec<_> = rows.columns[0].as_string::<i32>().iter().flatten().collect();
+            assert_eq!(read, values.map(|value| value.trim_matches('"')));
+        }
+    }
+
+    #[test]
     fn numbers_are_taken_as_python_writes_them() {
         let line = br#"{"a": NaN, "b": [-Infinity], "c": "NaN \" Infinity"}"#;
         assert_eq!(as_json(line), br#"{"a": null, "b": [-1e999], "c": "NaN \" Infinity"}"#);
@@ -272,7 +334,8 @@ mod tests {
     #[test]
     fn lines_that_are_no_rows_are_named_and_the_others_stay() {
         let id = columns(b"{\"id\": 1}").unwrap().remove(0);
-        let mut reader = NdjsonReader::new(Box::new(Cursor::new(LINES.to_owned())), &[&id]);
+        let wanted = [&id];
+        let mut reader = NdjsonReader::new(Box::new(Cursor::new(LINES.to_owned())), &wanted, None);
         let mut bad = Vec::new();
         let rows = reader
             .next_rows(100, &mut |line, reason, _| {

@@ -15,7 +15,7 @@ use datafusion::parquet::arrow::ArrowWriter;
 use datafusion::parquet::file::properties::WriterProperties;
 
 use crate::source::BATCH_ROWS;
-use crate::source::text::opened::{Source, peek};
+use crate::source::text::opened::{ByteSource, peek};
 
 const FILE_MAGIC: &[u8] = b"ARROW1";
 const FEATHER_1_MAGIC: &[u8] = b"FEA1";
@@ -32,7 +32,7 @@ pub(in crate::source) fn is_arrow(head: &[u8]) -> bool {
 
 /// Writes the rows of an Arrow file or stream to a Parquet file at `to`. The error says what is wrong with
 /// the source and what helps, without its name.
-pub(in crate::source) fn as_parquet(source: Source, to: &Path) -> Result<(), String> {
+pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(), String> {
     let (head, mut source) = peek(source, FILE_MAGIC.len() as u64).map_err(said)?;
     if head.starts_with(FEATHER_1_MAGIC) {
         return Err(

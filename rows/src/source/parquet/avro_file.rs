@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::arrow_file;
 use crate::source::BATCH_ROWS;
-use crate::source::text::opened::{Source, peek};
+use crate::source::text::opened::{ByteSource, peek};
 
 const MAGIC: &[u8] = b"Obj\x01";
 /// Longest beginning of a file that is searched for its schema.
@@ -23,7 +23,7 @@ pub(in crate::source) fn is_avro(head: &[u8]) -> bool {
 }
 
 /// Writes the rows to a Parquet file at `to`. The error says what is wrong with the source, without its name.
-pub(in crate::source) fn as_parquet(source: Source, to: &Path) -> Result<(), String> {
+pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(), String> {
     let (head, mut source) = peek(source, HEADER_BYTES_MAX).map_err(|error| error.to_string())?;
     let mut builder = ReaderBuilder::new().with_batch_size(BATCH_ROWS);
     if let Ok(header) = read_header_info(&head[..]) {
@@ -64,7 +64,7 @@ pub(crate) fn turn_uuids_into_texts(schema: &mut Value) {
 
 /// Fails at the end of a file whose last block is cut off. The decoder would leave out its rows.
 struct WholeBlocks {
-    source: Source,
+    source: ByteSource,
     marker: [u8; MARKER_BYTES],
     /// The newest bytes read, at most as many as the marker has.
     last: Vec<u8>,

@@ -32,7 +32,7 @@ use crate::source::parquet::row_count::{self, CountingReaders};
 use crate::source::partition::PartitionColumn;
 use crate::source::row_origins::{self, RowOrigins};
 use crate::source::slices::Slice;
-use crate::storage::Bucket;
+use crate::storage::ObjectBucket;
 
 /// Uncompressed size of a batch. Small ones stay in the caches, and take the memory of those before them.
 const BATCH_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 20;
@@ -48,7 +48,7 @@ const LOOKED_AT_ONCE: usize = 16;
 const UNIT_OF_OLD_TIMES: &str = "us";
 
 /// Facts from the metadata at the end of each file.
-pub(in crate::source) struct Found {
+pub(in crate::source) struct TableSummary {
     /// Columns of all files together.
     pub schema: SchemaRef,
     /// Number of rows in each file.
@@ -67,7 +67,7 @@ pub(in crate::source) struct ParquetTable {
 }
 
 /// Reads the metadata at the end of each file.
-pub(in crate::source) async fn look(files: &[InputFile]) -> Result<Found, RowsError> {
+pub(in crate::source) async fn look(files: &[InputFile]) -> Result<TableSummary, RowsError> {
     let ends = files.iter().map(|file| async move {
         let (bucket, one) = in_store(file)?;
         let read = DFParquetMetadata::new(&*bucket.store, &one.object_meta).fetch_metadata().await;
@@ -93,10 +93,10 @@ pub(in crate::source) async fn look(files: &[InputFile]) -> Result<Found, RowsEr
     }
     let schema = merged(&schemas)?;
     let row_bytes = bytes / rows.iter().sum::<u64>().max(1);
-    Ok(Found { schema: Arc::new(schema), rows, row_bytes })
+    Ok(TableSummary { schema: Arc::new(schema), rows, row_bytes })
 }
 
-fn in_store(file: &InputFile) -> Result<(Bucket, PartitionedFile), RowsError> {
+fn in_store(file: &InputFile) -> Result<(ObjectBucket, PartitionedFile), RowsError> {
     let (bucket, path) = file.file.in_store()?;
     let mut one = PartitionedFile::new(String::new(), file.file.size());
     one.object_meta.location = path;
@@ -108,9 +108,9 @@ impl ParquetTable {
     pub(in crate::source) fn new(
         files: &[InputFile],
         slices: &[Slice],
-        found: &Found,
+        found: &TableSummary,
         partitions: &[PartitionColumn],
-    ) -> Result<(Self, RowOrigins, Option<Bucket>), RowsError> {
+    ) -> Result<(Self, RowOrigins, Option<ObjectBucket>), RowsError> {
         let columns = partitions.iter().map(PartitionColumn::field).chain([row_origins::file_field()]);
         let number = Arc::new(row_origins::number_field().with_extension_type(RowNumber));
         let schema = TableSchema::builder(Arc::clone(&found.schema))
@@ -118,7 +118,7 @@ impl ParquetTable {
             .with_virtual_columns(vec![number])
             .build();
         let mut partitioned = Vec::with_capacity(slices.len());
-        let mut common: Option<Bucket> = None;
+        let mut common: Option<ObjectBucket> = None;
         for slice in slices {
             let file = &files[slice.file];
             let (bucket, mut one) = in_store(file)?;

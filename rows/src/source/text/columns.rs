@@ -1,20 +1,24 @@
 //! The columns of text files, with their SQL types and traits, and how a plan stores them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 
 use crate::column::Traits;
-use crate::typing::{ColumnType, DecimalMark};
+use crate::number_format::DecimalMark;
+use crate::source::csv::agreed_mark;
+use crate::typing::ColumnType;
 
-/// Metadata key for the decimal mark of all files, if one of them shows it.
+/// Metadata key for the decimal mark of all files, if those that show one agree.
 const MARK: &str = "decimal_mark";
 const COMMA: &str = "comma";
 const POINT: &str = "point";
 /// Metadata key that plans of earlier versions lack. Their parts are read without the text columns, so that a
 /// resumed part numbers its rows as before.
 const HAS_TEXTS: &str = "has_texts";
+/// Metadata key for JSON files of which every key has a column.
+const HAS_ALL_KEYS: &str = "has_all_keys";
 
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::source) struct TextColumn {
@@ -30,7 +34,10 @@ pub(in crate::source) struct TextColumn {
 /// The columns of one or more files, and their decimal mark.
 pub(in crate::source) struct TextColumns {
     pub columns: Vec<TextColumn>,
-    pub mark: Option<DecimalMark>,
+    /// The decimal marks that the values prove.
+    pub marks: BTreeSet<DecimalMark>,
+    /// The files were searched for keys to their ends, so the reader need not look for further ones.
+    pub has_all_keys: bool,
     /// The table offers the values as text, too.
     pub has_texts: bool,
 }
@@ -72,15 +79,19 @@ impl TextColumn {
 impl TextColumns {
     /// Merges the columns of several files. Each type is wide enough for all of them.
     pub(in crate::source) fn joined(files: Vec<(String, Self)>) -> Self {
-        let mark = files.iter().find_map(|(_, found)| found.mark);
+        let marks: BTreeSet<DecimalMark> =
+            files.iter().flat_map(|(_, found)| &found.marks).copied().collect();
+        let has_all_keys = files.iter().all(|(_, found)| found.has_all_keys);
         let names = files.iter().map(|(file, _)| file.clone()).collect::<Vec<_>>();
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         let mut columns: Vec<TextColumn> = Vec::new();
         for (number, (file, found)) in files.into_iter().enumerate() {
             let mut places: HashMap<String, usize> =
                 columns.iter().enumerate().map(|(place, column)| (column.name.clone(), place)).collect();
             for mut column in found.columns {
-                *counts.entry(column.name.clone()).or_default() += 1;
+                // A file that shows no decimal mark has that of the other files.
+                if found.marks.is_empty() && agreed_mark(&marks).is_some() {
+                    column.traits.unclear_value = None;
+                }
                 match places.remove(&column.name) {
                     Some(place) => columns[place].join(column),
                     None => {
@@ -93,10 +104,7 @@ impl TextColumns {
                 columns[place].traits.absent_in.get_or_insert_with(|| file.clone());
             }
         }
-        if mark.is_some() {
-            columns.iter_mut().for_each(|column| column.traits.unclear_value = None);
-        }
-        Self { columns, mark, has_texts: true }
+        Self { columns, marks, has_all_keys, has_texts: true }
     }
 
     /// Schema for a plan. Columns named in `texts`, in lower case, become text.
@@ -110,9 +118,11 @@ impl TextColumns {
             let data_type = column.nested.unwrap_or_else(|| column.kind.arrow());
             column.traits.put_on(&Field::new(column.name, data_type, true))
         };
-        let mark = self.mark.map(|mark| if mark == DecimalMark::Comma { COMMA } else { POINT });
+        let mark =
+            agreed_mark(&self.marks).map(|mark| if mark == DecimalMark::Comma { COMMA } else { POINT });
         let metadata = mark.map(|mark| (MARK.to_owned(), mark.to_owned()));
         let metadata = metadata.into_iter().chain([(HAS_TEXTS.to_owned(), String::new())]);
+        let metadata = metadata.chain(self.has_all_keys.then(|| (HAS_ALL_KEYS.to_owned(), String::new())));
         let fields: Vec<Field> = self.columns.into_iter().map(field).collect();
         Arc::new(Schema::new_with_metadata(fields, metadata.collect()))
     }
@@ -124,6 +134,8 @@ impl TextColumns {
             _ => None,
         };
         let has_texts = schema.metadata().contains_key(HAS_TEXTS);
-        Self { columns: schema.fields().iter().map(TextColumn::of).collect(), mark, has_texts }
+        let has_all_keys = schema.metadata().contains_key(HAS_ALL_KEYS);
+        let columns = schema.fields().iter().map(TextColumn::of).collect();
+        Self { columns, marks: mark.into_iter().collect(), has_all_keys, has_texts }
     }
 }

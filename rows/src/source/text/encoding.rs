@@ -133,6 +133,10 @@ impl Letters {
             if matches!(other, 'ñ' | 'Ñ') && "aeiouAEIOU".contains(after) {
                 continue;
             }
+            // Likewise, Romanian has no `ăo`, but Portuguese has `ão`.
+            if matches!(other, 'ã' | 'Ã') && "oeOE".contains(after) {
+                continue;
+            }
             differing += usize::from(letter != other);
             for (alphabet, found) in CENTRAL_ALPHABETS.iter().zip(&mut in_alphabet) {
                 *found += usize::from(letter.to_lowercase().all(|letter| alphabet.contains(letter)));
@@ -168,6 +172,7 @@ mod tests {
             "m³",
             "it’s",
             "Muñoz",
+            "São Paulo",
             "André",
             "Besançon",
             "Malmö",

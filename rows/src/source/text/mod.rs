@@ -4,5 +4,7 @@ pub(super) mod columns;
 pub(super) mod encoding;
 pub(super) mod hidden_columns;
 pub(super) mod opened;
+#[cfg(test)]
+mod round_trip;
 pub(super) mod table;
 pub(super) mod workbook;

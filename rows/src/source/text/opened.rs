@@ -9,10 +9,11 @@ use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
+use crate::source::csv::CsvForm;
 use crate::source::json::objects_on_lines;
 use crate::source::text::encoding;
 use crate::source::text::workbook::{self, Workbook};
-use crate::storage::StoredFile;
+use crate::storage::FileHandle;
 
 const SAMPLE_BYTES: u64 = 1 << 20;
 /// Number of places in a large file that are sampled besides its beginning.
@@ -22,47 +23,51 @@ const PLACE_BYTES: u64 = 1 << 15;
 const MARK_BYTES: u64 = 4;
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 
-pub(in crate::source) type Source = Box<dyn Read + Send>;
+pub(in crate::source) type ByteSource = Box<dyn Read + Send>;
 
 /// A text file with a sample of its beginning.
-pub(in crate::source) struct Text {
+pub(in crate::source) struct OpenedText {
     pub sample: Vec<u8>,
     /// The sample is the whole text.
     pub whole: bool,
     /// Hint for the user about how the file is read.
     pub note: Option<String>,
-    rest: Source,
+    rest: ByteSource,
 }
 
-impl Text {
-    /// Adds the compressed bytes read to `bytes_read`. `encoding` is set if the user states it.
+impl OpenedText {
+    /// Adds the compressed bytes read to `bytes_read`. `form` may name the encoding or a sheet.
     pub(in crate::source) fn open(
-        file: &StoredFile,
-        encoding: Option<&'static Encoding>,
+        file: &FileHandle,
+        form: &CsvForm,
         bytes_read: &Arc<AtomicU64>,
     ) -> io::Result<Self> {
-        Self::of(Box::new(Counted { source: file.open()?, bytes_read: Arc::clone(bytes_read) }), encoding)
+        Self::of(Box::new(Counted { source: file.open()?, bytes_read: Arc::clone(bytes_read) }), form)
     }
 
-    pub(in crate::source) fn of(source: Source, encoding: Option<&'static Encoding>) -> io::Result<Self> {
+    pub(in crate::source) fn of(source: ByteSource, form: &CsvForm) -> io::Result<Self> {
         let (source, note) = match peek(decompressed(source)?, MARK_BYTES)? {
-            (head, source) if workbook::is_workbook(&head) => sheet(source)?,
-            (_, source) => decoded(source, encoding)?,
+            (head, source) if workbook::is_workbook(&head) => sheet(source, form.sheet.as_deref())?,
+            _ if form.sheet.is_some() => {
+                let reason = "--csv sheet names a sheet, but this file is not a workbook";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            }
+            (_, source) => decoded(source, form.encoding)?,
         };
-        let mut rest = objects_on_lines::on_lines(source)?;
+        let mut rest = objects_on_lines::on_lines(with_line_feeds(source)?)?;
         let mut sample = Vec::new();
         rest.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample)?;
         Ok(Self { whole: (sample.len() as u64) < SAMPLE_BYTES, sample, note, rest })
     }
 
     /// The whole text from its beginning, including the sample.
-    pub(in crate::source) fn read(self) -> Source {
+    pub(in crate::source) fn read(self) -> ByteSource {
         Box::new(Cursor::new(self.sample).chain(self.rest))
     }
 
     /// The complete lines of the sample.
     pub(in crate::source) fn sampled_lines(&self) -> &[u8] {
-        match self.sample.iter().rposition(|byte| *byte == b'\n') {
+        match self.sample.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')) {
             Some(last) if !self.whole => &self.sample[..=last],
             _ => &self.sample,
         }
@@ -70,7 +75,7 @@ impl Text {
 }
 
 /// Lines from all over an uncompressed file that is larger than the sample; nothing for other files.
-pub(in crate::source) fn scattered_lines(file: &StoredFile) -> io::Result<Vec<String>> {
+pub(in crate::source) fn scattered_lines(file: &FileHandle) -> io::Result<Vec<String>> {
     let size = file.size();
     if size <= SAMPLE_BYTES {
         return Ok(Vec::new());
@@ -93,7 +98,7 @@ pub(in crate::source) fn scattered_lines(file: &StoredFile) -> io::Result<Vec<St
 }
 
 /// The first bytes of a source, and the source, which can still be read from its beginning.
-pub(in crate::source) fn peek(mut source: Source, bytes: u64) -> io::Result<(Vec<u8>, Source)> {
+pub(in crate::source) fn peek(mut source: ByteSource, bytes: u64) -> io::Result<(Vec<u8>, ByteSource)> {
     let mut head = Vec::new();
     source.by_ref().take(bytes).read_to_end(&mut head)?;
     let whole = Cursor::new(head.clone()).chain(source);
@@ -101,7 +106,7 @@ pub(in crate::source) fn peek(mut source: Source, bytes: u64) -> io::Result<(Vec
 }
 
 /// Recognises compression by the first bytes, not by the name of the file.
-fn decompressed(source: Source) -> io::Result<Source> {
+fn decompressed(source: ByteSource) -> io::Result<ByteSource> {
     let (head, source) = peek(source, MARK_BYTES)?;
     Ok(match head[..] {
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(source)),
@@ -111,17 +116,20 @@ fn decompressed(source: Source) -> io::Result<Source> {
 }
 
 /// Converts a sheet of a workbook to CSV.
-fn sheet(source: Source) -> io::Result<(Source, Option<String>)> {
-    let Workbook { csv, sheet, others } = workbook::as_csv(source)?;
+fn sheet(source: ByteSource, name: Option<&str>) -> io::Result<(ByteSource, Option<String>)> {
+    let Workbook { csv, sheet, others } = workbook::as_csv(source, name)?;
     let others = match &others[..] {
+        _ if name.is_some() => return Ok((csv, None)),
         [] => return Ok((csv, None)),
         others => others.join(", "),
     };
-    let note = format!("only its sheet {sheet} is read; the others with rows are {others}");
+    let note = format!(
+        "only its sheet {sheet} is read; the others with rows are {others}; --csv sheet=NAME chooses another"
+    );
     Ok((csv, Some(note)))
 }
 
-fn decoded(source: Source, said: Option<&'static Encoding>) -> io::Result<(Source, Option<String>)> {
+fn decoded(source: ByteSource, said: Option<&'static Encoding>) -> io::Result<(ByteSource, Option<String>)> {
     let (head, mut source) = peek(source, SAMPLE_BYTES)?;
     let encoding = match head[..] {
         _ if said.is_some() => said,
@@ -146,8 +154,25 @@ fn decoded(source: Source, said: Option<&'static Encoding>) -> io::Result<(Sourc
     Ok((Box::new(decoder), note))
 }
 
+/// Replaces the line ends of old Macintosh files, so that their lines can be counted and sampled.
+fn with_line_feeds(source: ByteSource) -> io::Result<ByteSource> {
+    let (head, source) = peek(source, SAMPLE_BYTES)?;
+    let has_only_returns = !head.contains(&b'\n') && head.contains(&b'\r');
+    Ok(if has_only_returns { Box::new(LineFeeds(source)) } else { source })
+}
+
+struct LineFeeds(ByteSource);
+
+impl Read for LineFeeds {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        buffer[..count].iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+        Ok(count)
+    }
+}
+
 struct Counted {
-    source: Source,
+    source: ByteSource,
     bytes_read: Arc<AtomicU64>,
 }
 
@@ -170,7 +195,11 @@ mod tests {
 
     fn read(bytes: Vec<u8>) -> String {
         let mut text = String::new();
-        Text::of(Box::new(Cursor::new(bytes)), None).unwrap().read().read_to_string(&mut text).unwrap();
+        OpenedText::of(Box::new(Cursor::new(bytes)), &CsvForm::default())
+            .unwrap()
+            .read()
+            .read_to_string(&mut text)
+            .unwrap();
         text
     }
 

@@ -1,16 +1,17 @@
 //! CSV and NDJSON files as a table. Each column has one type in SQL, and rows with other values go to
 //! quarantine. Hidden columns hold the values as text: as the file has them, and as a model reads them.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use datafusion::arrow::array::{
-    ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, RecordBatchOptions, StringArray,
+    ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, RecordBatchOptions,
 };
 use datafusion::arrow::compute::filter_record_batch;
-use datafusion::arrow::datatypes::{Field, FieldRef, Schema, SchemaRef};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::error::DataFusionError;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
@@ -24,21 +25,25 @@ use serde_json::{Map, Value};
 use crate::RowsError;
 use crate::column::{self, Traits};
 use crate::cores;
+use crate::number_format::{DecimalMark, NumberFormat};
 use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
-use crate::source::csv::{Block, Blocks, CsvForm, CsvReader, Dialect, Wanted};
+use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvForm, CsvReader, Dialect, agreed_mark};
 use crate::source::files::InputFile;
 use crate::source::json;
-use crate::source::json::reader::NdjsonReader;
-use crate::source::parquet::table::Found;
+use crate::source::json::keys::{self, KeyPaths, LateKeys};
+use crate::source::json::reader::{LineObserver, NdjsonReader};
+use crate::source::parquet::table::TableSummary;
 use crate::source::partition::PartitionColumn;
 use crate::source::row_origins::{self, RowOrigins};
 use crate::source::text::columns::{TextColumn, TextColumns};
 use crate::source::text::hidden_columns;
-use crate::source::text::opened::{Text, scattered_lines};
-use crate::typing::{ColumnType, DecimalMark, all_with_point, typed};
+use crate::source::text::opened::{OpenedText, scattered_lines};
+use crate::typing::{ColumnType, typed};
 
 /// Number of files that are sampled to recognise the types of the columns.
 const FILES_LOOKED_AT: usize = 16;
+/// Number of bytes of JSON files that are searched for keys before the columns are decided.
+const KEY_SEARCH_BYTES: u64 = 256 << 20;
 const BATCHES_AHEAD: usize = 2;
 /// Most blocks of a CSV file that are read at the same time.
 const BLOCKS_AT_ONCE: usize = 8;
@@ -51,7 +56,7 @@ pub(in crate::source) enum TextFormat {
 
 /// Options of the user for text files.
 #[derive(Debug, Clone, Default)]
-pub(in crate::source) struct SaidOfTexts {
+pub(in crate::source) struct TextOptions {
     /// Columns that are read as text even if they look like numbers, in lower case.
     pub texts: Vec<String>,
     pub form: CsvForm,
@@ -82,12 +87,13 @@ pub(in crate::source) struct TextTable {
 struct Inner {
     files: Vec<InputFile>,
     /// Standard input, taken by the first scan because it can be read only once.
-    stdin: Option<Mutex<Option<Text>>>,
+    stdin: Option<Mutex<Option<OpenedText>>>,
     format: TextFormat,
     form: CsvForm,
     columns: Vec<TextColumn>,
     /// Decimal mark for files that do not show one.
     mark: Option<DecimalMark>,
+    has_all_keys: bool,
     partitions: Vec<PartitionColumn>,
     /// Source of each column of the table.
     sources: Vec<ColumnSource>,
@@ -120,32 +126,43 @@ impl std::fmt::Debug for Inner {
 pub(in crate::source) fn look(
     files: &[InputFile],
     format: TextFormat,
-    said: &SaidOfTexts,
+    said: &TextOptions,
     notes: &mut Vec<String>,
-) -> Result<Found, RowsError> {
+) -> Result<TableSummary, RowsError> {
     let (mut found, uncounted) = (Vec::new(), Arc::default());
-    let (mut bytes, mut lines) = (0, 0);
+    let (mut bytes, mut lines, mut search_bytes) = (0, 0, KEY_SEARCH_BYTES);
     for file in files.iter().take(FILES_LOOKED_AT) {
         let wrong = |error| RowsError::file(&file.name, error);
-        let text = Text::open(&file.file, said.form.encoding, &uncounted).map_err(wrong)?;
-        let further = scattered_lines(&file.file).map_err(wrong)?;
-        found.push((file.name.clone(), look_at(&text, &further, format, &file.name, said, notes)?));
+        let open = || OpenedText::open(&file.file, &said.form, &uncounted).map_err(wrong);
+        let text = open()?;
+        let (further, late) = match format {
+            TextFormat::Csv => (scattered_lines(&file.file).map_err(wrong)?, None),
+            TextFormat::Ndjson if text.whole => (Vec::new(), None),
+            TextFormat::Ndjson => {
+                let late = keys::find_late(open()?.read(), text.sampled_lines().len(), &mut search_bytes);
+                // A damaged file is reported when its rows are read.
+                (Vec::new(), late.ok())
+            }
+        };
+        found.push((file.name.clone(), look_at(&text, &further, late, format, &file.name, said, notes)?));
         bytes += text.sample.len() as u64;
         lines += text.sample.iter().filter(|byte| **byte == b'\n').count() as u64;
     }
-    let schema = TextColumns::joined(found).into_schema(&said.texts);
-    Ok(Found { schema, rows: vec![0; files.len()], row_bytes: bytes / lines.max(1) })
+    let mut columns = TextColumns::joined(found);
+    columns.has_all_keys &= files.len() <= FILES_LOOKED_AT;
+    let schema = columns.into_schema(&said.texts);
+    Ok(TableSummary { schema, rows: vec![0; files.len()], row_bytes: bytes / lines.max(1) })
 }
 
 /// Recognises the columns of a single text.
 pub(in crate::source) fn look_at_one(
-    text: &Text,
+    text: &OpenedText,
     format: TextFormat,
     name: &str,
-    said: &SaidOfTexts,
+    said: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<SchemaRef, RowsError> {
-    Ok(look_at(text, &[], format, name, said, notes)?.into_schema(&said.texts))
+    Ok(look_at(text, &[], None, format, name, said, notes)?.into_schema(&said.texts))
 }
 
 impl TextTable {
@@ -153,7 +170,7 @@ impl TextTable {
     #[allow(clippy::too_many_arguments, reason = "each is one fact of the files")]
     pub(in crate::source) fn new(
         files: Vec<InputFile>,
-        stdin: Option<Text>,
+        stdin: Option<OpenedText>,
         format: TextFormat,
         form: &CsvForm,
         columns: &SchemaRef,
@@ -166,7 +183,7 @@ impl TextTable {
             None => files.iter().map(|file| file.name.clone()).collect(),
         };
         let origins = RowOrigins { files: Arc::new(names), are_lines: true };
-        let TextColumns { columns: found, mark, has_texts } = TextColumns::of(columns);
+        let TextColumns { columns: found, marks, has_all_keys, has_texts } = TextColumns::of(columns);
         let all = || columns.fields().iter().enumerate();
         let mut sources: Vec<(FieldRef, ColumnSource)> =
             all().map(|(place, field)| (Arc::clone(field), ColumnSource::Typed(place))).collect();
@@ -189,7 +206,8 @@ impl TextTable {
             format,
             form: form.clone(),
             columns: found,
-            mark,
+            mark: agreed_mark(&marks),
+            has_all_keys,
             partitions: partitions.to_vec(),
             sources,
             origins: origins.clone(),
@@ -202,22 +220,24 @@ impl TextTable {
 
 /// Whether the column holds lists of objects, which may be the table that the user means.
 fn is_table(column: &TextColumn) -> bool {
-    use datafusion::arrow::datatypes::DataType;
     matches!(&column.nested, Some(DataType::List(item)) if matches!(item.data_type(), DataType::Struct(_)))
 }
 
 fn look_at(
-    text: &Text,
+    text: &OpenedText,
     further: &[String],
+    late: Option<LateKeys>,
     format: TextFormat,
     name: &str,
-    said: &SaidOfTexts,
+    said: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<TextColumns, RowsError> {
     notes.extend(text.note.iter().map(|note| format!("{name}: {note}")));
     match format {
         TextFormat::Ndjson => {
-            let columns = json::reader::columns(text.sampled_lines());
+            let has_all_keys = text.whole || late.as_ref().is_some_and(|late| late.is_complete);
+            let late = late.map(|late| late.lines).unwrap_or_default();
+            let columns = json::reader::columns(&[text.sampled_lines(), &late].concat());
             let columns = columns.map_err(|reason| RowsError::file(name, reason))?;
             let is_alone = text.whole && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
             let table = columns.iter().find(|column| is_table(column));
@@ -226,16 +246,11 @@ fn look_at(
                     "{name} is one JSON object, and so one row; if its table is the list '{inner}', write that alone: jq '.{inner}'"
                 ));
             }
-            Ok(TextColumns { columns, mark: None, has_texts: true })
+            Ok(TextColumns { columns, marks: BTreeSet::new(), has_all_keys, has_texts: true })
         }
         TextFormat::Csv => {
             let dialect = dialect(text, further, &said.form, name)?;
-            if dialect.passed_over > 0 {
-                notes.push(format!("{name}: passed over {} lines above the names", dialect.passed_over));
-            }
-            if !dialect.has_names {
-                notes.push(format!("{name}: its columns have no names; they are called column_1 and so on"));
-            }
+            notes.extend(dialect.notes.iter().map(|note| format!("{name}: {note}")));
             let columns = dialect.columns.into_iter().map(|column| TextColumn {
                 name: column.name,
                 kind: column.kind,
@@ -243,12 +258,17 @@ fn look_at(
                 has_values: column.has_values,
                 traits: column.traits,
             });
-            Ok(TextColumns { columns: columns.collect(), mark: dialect.mark, has_texts: true })
+            Ok(TextColumns {
+                columns: columns.collect(),
+                marks: dialect.marks,
+                has_all_keys: false,
+                has_texts: true,
+            })
         }
     }
 }
 
-fn dialect(text: &Text, further: &[String], form: &CsvForm, name: &str) -> Result<Dialect, RowsError> {
+fn dialect(text: &OpenedText, further: &[String], form: &CsvForm, name: &str) -> Result<Dialect, RowsError> {
     let lines = text.sampled_lines();
     let lines = std::str::from_utf8(lines).map_err(|error| {
         let line = lines[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -257,7 +277,12 @@ fn dialect(text: &Text, further: &[String], form: &CsvForm, name: &str) -> Resul
         );
         RowsError::file(name, reason)
     })?;
-    Dialect::of(lines, further, form).map_err(|reason| RowsError::file(name, reason))
+    if let Some(dialect) = Dialect::of_text_lines(lines, name, form) {
+        return Ok(dialect);
+    }
+    // The cause may be the sheet or the encoding that was chosen.
+    let note = text.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+    Dialect::of(lines, further, form).map_err(|reason| RowsError::file(name, format!("{reason}{note}")))
 }
 
 #[async_trait]
@@ -281,7 +306,8 @@ impl TableProvider for TextTable {
         let picked = projection.cloned().unwrap_or_else(all);
         for place in &picked {
             let (field, source) = (self.schema.field(*place), self.inner.sources[*place]);
-            if let (ColumnSource::Typed(_), Some(value)) = (source, Traits::of(field).unclear_value) {
+            let unclear_value = Traits::of(field).unclear_value.filter(|_| field.data_type().is_numeric());
+            if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value) {
                 return Err(unclear(field, &value).into());
             }
         }
@@ -295,10 +321,14 @@ impl TableProvider for TextTable {
 
 /// Refuses a column whose numbers can be read in two ways, and tells the user how to decide.
 pub(crate) fn unclear(field: &Field, value: &str) -> RowsError {
-    let (name, other) = (field.name(), value.replace('.', ""));
-    RowsError::Refused(format!(
+    RowsError::Refused(question(field.name(), value))
+}
+
+fn question(name: &str, value: &str) -> String {
+    let other = value.replace(['.', ','], "");
+    format!(
         "column '{name}': is {value} a number with a fraction, or {other}? --csv decimal=. or --csv decimal=, says it; --text {name} leaves it as it is"
-    ))
+    )
 }
 
 /// A scan of the columns that a query needs. A bad value in any other column does not reject a row.
@@ -331,7 +361,8 @@ impl PartitionStream for Scan {
 struct OneFile<'a> {
     index: usize,
     file: Option<&'a InputFile>,
-    mark: Option<DecimalMark>,
+    /// The number format of each column that is read from a CSV file, by the same index as in `wanted`.
+    formats: &'a BTreeMap<usize, NumberFormat>,
     /// Index of each column that is read among the columns of the files, and whether it feeds the model.
     wanted: &'a BTreeMap<usize, bool>,
     rows_max: usize,
@@ -347,7 +378,7 @@ impl Scan {
             return self.read_one(0, None, text, rows_max, give).map(drop);
         }
         for (index, file) in inner.files.iter().enumerate() {
-            let text = Text::open(&file.file, inner.form.encoding, &inner.bytes_read)
+            let text = OpenedText::open(&file.file, &inner.form, &inner.bytes_read)
                 .map_err(|error| RowsError::file(&file.name, error))?;
             if !self.read_one(index, Some(file), text, rows_max, give)? {
                 break;
@@ -376,17 +407,23 @@ impl Scan {
         &self,
         index: usize,
         file: Option<&InputFile>,
-        text: Text,
+        text: OpenedText,
         rows_max: usize,
         give: &mut dyn FnMut(RecordBatch) -> bool,
     ) -> Result<bool, RowsError> {
         let wanted = self.wanted();
-        let one = OneFile { index, file, mark: None, wanted: &wanted, rows_max };
+        let formats = BTreeMap::new();
+        let one = OneFile { index, file, formats: &formats, wanted: &wanted, rows_max };
         if self.inner.format == TextFormat::Csv {
             return self.read_csv(one, text, give);
         }
         let columns: Vec<&TextColumn> = wanted.keys().map(|place| &self.inner.columns[*place]).collect();
-        let mut reader = NdjsonReader::new(text.read(), &columns);
+        let (inner, mut paths) = (&*self.inner, KeyPaths::default());
+        let check_keys: LineObserver<'_> = Box::new(move |line| {
+            paths.check(line, &inner.columns, |key| inner.quarantine.passed().lost_key(key))
+        });
+        let mut reader =
+            NdjsonReader::new(text.read(), &columns, (!inner.has_all_keys).then_some(check_keys));
         while let Some(batch) = self.next_batch(&mut reader, one)? {
             if batch.num_rows() > 0 && !give(batch) {
                 return Ok(false);
@@ -399,18 +436,28 @@ impl Scan {
     fn read_csv(
         &self,
         one: OneFile<'_>,
-        text: Text,
+        text: OpenedText,
         give: &mut dyn FnMut(RecordBatch) -> bool,
     ) -> Result<bool, RowsError> {
         let (inner, name) = (&*self.inner, &self.inner.origins.files[one.index]);
-        let dialect = dialect(&text, &[], &inner.form, name)?;
+        let dialect = match (dialect(&text, &[], &inner.form, name)?, one.file) {
+            // Later values may show the decimal mark, as they did when the types were decided.
+            (first, Some(file))
+                if !text.whole && first.columns.iter().any(|column| column.ambiguous.is_some()) =>
+            {
+                let further = scattered_lines(&file.file).map_err(|error| RowsError::file(name, error))?;
+                dialect(&text, &further, &inner.form, name)?
+            }
+            (first, _) => first,
+        };
         let wanted = inner.wanted_of(&dialect, one.wanted, name)?;
-        let one = OneFile { mark: dialect.mark.or(inner.mark), ..one };
+        let formats = self.number_formats(&dialect, one.wanted.keys().copied().zip(&wanted.places), name)?;
+        let one = OneFile { formats: &formats, ..one };
         let read = |block: Block| -> Result<Vec<RecordBatch>, RowsError> {
             let mut reader = CsvReader::new(block, &dialect, &wanted);
             std::iter::from_fn(|| self.next_batch(&mut reader, one).transpose()).collect()
         };
-        let mut blocks = Blocks::new(text.read(), &dialect);
+        let mut blocks = CsvBlocks::new(text.read(), &dialect);
         // The first rows come soon, because the reader may want no others.
         let mut at_once = 1;
         loop {
@@ -432,6 +479,36 @@ impl Scan {
                 }
             }
         }
+    }
+
+    /// `columns` yields the index of each column that is read, in the table and in the file. Refuses ambiguous
+    /// numbers if they are needed as numbers.
+    fn number_formats<'a>(
+        &self,
+        dialect: &Dialect,
+        columns: impl Iterator<Item = (usize, &'a Option<usize>)>,
+        name: &str,
+    ) -> Result<BTreeMap<usize, NumberFormat>, RowsError> {
+        let mut formats = BTreeMap::new();
+        for (place, column) in columns.filter_map(|(place, own)| Some((place, &dialect.columns[(*own)?]))) {
+            let format = match column.format {
+                NumberFormat::Assumed(None) if dialect.marks.is_empty() => {
+                    NumberFormat::Assumed(self.inner.mark)
+                }
+                format => format,
+            };
+            let is_typed = self.inner.columns[place].kind != ColumnType::Text;
+            let is_parsed = || {
+                self.picked.contains(&ColumnSource::Fed(place))
+                    || (is_typed && self.picked.contains(&ColumnSource::Typed(place)))
+            };
+            if let Some(value) = column.ambiguous.as_ref().filter(|_| format.mark().is_none() && is_parsed())
+            {
+                return Err(RowsError::file(name, question(&column.name, value)));
+            }
+            formats.insert(place, format);
+        }
+        Ok(formats)
     }
 
     /// The next rows with their types; `None` at the end.
@@ -456,16 +533,21 @@ impl Scan {
         let read: BTreeMap<usize, ArrayRef> = one.wanted.keys().copied().zip(read.columns).collect();
         let mut wrong: BTreeMap<usize, (String, String)> = BTreeMap::new();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.picked.len());
+        let rewritten =
+            |place: &usize, each: fn(NumberFormat, &str) -> Cow<'_, str>| match one.formats.get(place) {
+                Some(format) => Arc::new(format.rewrite(read[place].as_string::<i32>(), each)) as ArrayRef,
+                None => Arc::clone(&read[place]),
+            };
         for source in &self.picked {
             columns.push(match source {
                 ColumnSource::Typed(place) => {
                     let (column, values) = (&inner.columns[*place], &read[place]);
-                    if column.nested.is_some() {
+                    if column.kind == ColumnType::Text {
                         columns.push(Arc::clone(values));
                         continue;
                     }
-                    let mark = one.mark.unwrap_or_default();
-                    let (values, reasons) = typed(values.as_string::<i32>(), column.kind, mark);
+                    let plain = rewritten(place, NumberFormat::for_parsing);
+                    let (values, reasons) = typed(plain.as_string::<i32>(), column.kind);
                     for (row, reason) in reasons {
                         wrong.entry(row).or_insert_with(|| (column.name.clone(), reason));
                     }
@@ -477,9 +559,8 @@ impl Scan {
                 ColumnSource::Written(place) if inner.columns[*place].kind == ColumnType::Text => {
                     Arc::clone(&read[place])
                 }
-                ColumnSource::Written(place) | ColumnSource::Fed(place) => {
-                    with_points(&read[place], one.mark, inner.columns[*place].kind)
-                }
+                ColumnSource::Written(place) => rewritten(place, NumberFormat::for_output),
+                ColumnSource::Fed(place) => rewritten(place, NumberFormat::for_parsing),
                 ColumnSource::Partition(place) => {
                     let value =
                         one.file.map_or(ScalarValue::Null, |file| inner.partitions[*place].value(file));
@@ -509,21 +590,6 @@ impl Scan {
     }
 }
 
-/// Writes the numbers with a decimal point.
-fn with_points(column: &ArrayRef, mark: Option<DecimalMark>, kind: ColumnType) -> ArrayRef {
-    let texts: &StringArray = column.as_string::<i32>();
-    let differs = match mark {
-        Some(DecimalMark::Comma) => texts.value_data().iter().any(|byte| matches!(byte, b',' | b'.')),
-        // Here, commas can only separate thousands.
-        Some(DecimalMark::Point) => kind == ColumnType::Text && texts.value_data().contains(&b','),
-        None => false,
-    };
-    match mark.filter(|_| differs) {
-        Some(mark) => Arc::new(all_with_point(texts, mark)),
-        None => Arc::clone(column),
-    }
-}
-
 impl Inner {
     /// Finds the columns in a CSV file.
     fn wanted_of(
@@ -531,7 +597,7 @@ impl Inner {
         dialect: &Dialect,
         wanted: &BTreeMap<usize, bool>,
         name: &str,
-    ) -> Result<Wanted, RowsError> {
+    ) -> Result<ColumnSelection, RowsError> {
         let (mut places, mut width_min) = (Vec::with_capacity(wanted.len()), 1);
         for (place, feeds) in wanted {
             let column = &self.columns[*place].name;
@@ -543,7 +609,7 @@ impl Inner {
             places.push(place);
         }
         let (missing, passed) = (self.form.missing.clone(), Arc::clone(self.quarantine.passed()));
-        Ok(Wanted { places, width_min, missing, passed })
+        Ok(ColumnSelection { places, width_min, missing, passed })
     }
 }
 

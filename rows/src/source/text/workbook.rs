@@ -1,6 +1,7 @@
-//! Reads Excel and OpenDocument workbooks as CSV text. Only the first sheet that has rows is read.
+//! Reads Excel and OpenDocument workbooks as CSV text. Only one sheet is read.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek};
@@ -12,7 +13,8 @@ use calamine::{
 };
 use jiff::SignedDuration;
 
-use crate::source::text::opened::Source;
+use crate::number_format::any_number;
+use crate::source::text::opened::ByteSource;
 
 /// First bytes of every ZIP archive, including new workbooks.
 const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
@@ -22,6 +24,8 @@ const OLD_MAGIC: &[u8] = b"\xd0\xcf\x11\xe0";
 const MOST_BYTES: u64 = 512 << 20;
 /// Most cells of a sheet, empty ones included: enough for a million rows with a thousand columns.
 const MOST_CELLS: u64 = 1 << 30;
+/// A sheet with more rows is never taken for a cover sheet.
+const COVER_ROWS_MAX: usize = 30;
 const DAY_MILLISECONDS: f64 = 86_400_000.0;
 /// Number of the day after 9999-12-31 in Excel's count of days.
 const LAST_DAY: f64 = 2_958_466.0;
@@ -31,7 +35,7 @@ type Book = Sheets<InMemory>;
 
 /// The sheet that was read from a workbook.
 pub(in crate::source) struct Workbook {
-    pub csv: Source,
+    pub csv: ByteSource,
     pub sheet: String,
     /// Names of the other sheets that have rows.
     pub others: Vec<String>,
@@ -43,9 +47,9 @@ pub(in crate::source) fn is_workbook(head: &[u8]) -> bool {
     head.starts_with(ZIP_MAGIC) || head.starts_with(OLD_MAGIC)
 }
 
-/// Reads the first sheet with rows, visible sheets before hidden ones. An error of the kind `InvalidData`
-/// describes the workbook and tells what helps; any other error comes from this machine or the source.
-pub(in crate::source) fn as_csv(source: Source) -> io::Result<Workbook> {
+/// Reads the sheet `wanted`, or else the first one with a table, visible sheets before hidden ones. An error of
+/// the kind `InvalidData` describes the workbook; any other error comes from this machine or the source.
+pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io::Result<Workbook> {
     let mut bytes = Vec::new();
     source.take(MOST_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MOST_BYTES {
@@ -55,18 +59,52 @@ pub(in crate::source) fn as_csv(source: Source) -> io::Result<Workbook> {
     let is_sheet = |sheet: &&Sheet| sheet.typ == SheetType::WorkSheet;
     let mut sheets: Vec<Sheet> = book.sheets_metadata().iter().filter(is_sheet).cloned().collect();
     sheets.sort_by_key(|sheet| sheet.visible != SheetVisible::Visible);
-    let mut names = sheets.into_iter().map(|sheet| sheet.name);
-    let (sheet, extent) = loop {
-        let Some(name) = names.next() else {
-            return Err(invalid("no sheet of the workbook has rows"));
-        };
-        if let Some(extent) = Extent::of(&mut book, &name)? {
-            break (name, extent);
+    sheets.retain(|sheet| has_rows(&mut book, &sheet.name));
+    let chosen = match wanted {
+        Some(wanted) => sheets.iter().position(|sheet| sheet.name.to_lowercase() == wanted.to_lowercase()),
+        None => {
+            let is_visible = |sheet: &Sheet| sheet.visible == SheetVisible::Visible;
+            let table =
+                sheets.iter().position(|sheet| is_visible(sheet) && !is_cover(&mut book, &sheet.name));
+            Some(table.unwrap_or(0))
         }
     };
+    let mut others: Vec<String> = sheets.into_iter().map(|sheet| sheet.name).collect();
+    let no_rows = || invalid("no sheet of the workbook has rows");
+    if others.is_empty() {
+        return Err(no_rows());
+    }
+    let Some(chosen) = chosen else {
+        let (wanted, all) = (wanted.unwrap_or_default(), others.join(", "));
+        return Err(invalid(format!("it has no sheet '{wanted}' with rows; its sheets with rows are {all}")));
+    };
+    let sheet = others.remove(chosen);
+    let extent = Extent::of(&mut book, &sheet)?.ok_or_else(no_rows)?;
     let csv = written(&mut book, &sheet, extent)?;
-    let others = names.filter(|name| has_rows(&mut book, name)).collect();
     Ok(Workbook { csv: Box::new(csv), sheet, others })
+}
+
+/// Whether the sheet has only a title, notes or details such as `Author: Ada`, and no table.
+fn is_cover(book: &mut Book, sheet: &str) -> bool {
+    /// The cells of one row, without labels that end with a colon.
+    #[derive(Default)]
+    struct Cells {
+        all: usize,
+        numbers: usize,
+    }
+    let mut rows: BTreeMap<u32, Cells> = BTreeMap::new();
+    let visited = visit(book, sheet, |row, _, text| {
+        let cells = rows.entry(row).or_default();
+        cells.all += usize::from(!text.trim_end().ends_with(':'));
+        cells.numbers += usize::from(any_number(text).is_some());
+        Ok(rows.len() <= COVER_ROWS_MAX)
+    });
+    let with_numbers = rows.values().filter(|cells| cells.numbers > 0).count();
+    let wide = rows.values().filter(|cells| cells.all > 1).count();
+    let is_table = rows.len() > COVER_ROWS_MAX
+        || (wide >= 2 && wide * 2 > rows.len())
+        || (with_numbers >= 2 && with_numbers * 2 >= rows.len());
+    visited.is_ok() && !is_table
 }
 
 fn opened(bytes: &Bytes) -> io::Result<Book> {
@@ -139,7 +177,8 @@ fn has_rows(book: &mut Book, sheet: &str) -> bool {
         found = true;
         Ok(false)
     });
-    visited.is_ok() && found
+    // A sheet that cannot be read is kept, so that reading it reports the error.
+    visited.is_err() || found
 }
 
 /// Writes the sheet as CSV to a temporary file.
@@ -361,7 +400,7 @@ mod tests {
     AAAAAAAIABAAAAAGEuY3N2UEsFBgAAAAABAAEAMwAAACcAAAAAAA==";
 
     fn read(base64: &str) -> io::Result<Workbook> {
-        as_csv(Box::new(Cursor::new(STANDARD.decode(base64).unwrap())))
+        as_csv(Box::new(Cursor::new(STANDARD.decode(base64).unwrap())), None)
     }
 
     #[test]

@@ -1,0 +1,215 @@
+//! Tells apart the lines above the first row of a table: titles, the header and a row of units.
+
+use std::collections::HashSet;
+
+use super::header::{self, LineKind};
+use super::layout::{Record, has_values, has_width, is_detail, is_phrase};
+use crate::number_format::any_number;
+use crate::typing::shortened;
+
+pub(super) const NO_ROWS: &str = "there are no rows in it";
+/// The number of lines in which the header is looked for.
+const LINES_MAX: usize = 200;
+/// The number of rows that a line is compared with.
+const ROWS_COMPARED: usize = 50;
+
+pub(super) struct Preamble {
+    /// One name for each column. It is empty if the file has none.
+    pub names: Record,
+    /// The index of the first row among the records.
+    pub first_row: usize,
+    /// Tells the user which lines are not rows.
+    pub notes: Vec<String>,
+    /// The first column has no name in the header, and holds the names of the rows, as R writes them.
+    pub has_row_names: bool,
+}
+
+/// A line that may be the header.
+struct Candidate<'a> {
+    index: usize,
+    line: &'a Record,
+    /// The cells of the line, each at the index of its column.
+    names: Record,
+    /// The number of columns that have a value in some row.
+    columns: usize,
+    /// The line has one value less than the rows.
+    is_short: bool,
+    /// The line has another number of values than the rows, not counting empty ones at the end.
+    is_ragged: bool,
+    has_holes: bool,
+    is_phrase: bool,
+}
+
+impl<'a> Candidate<'a> {
+    fn new(text: &str, records: &'a [Record], index: usize, width: usize) -> Self {
+        let used = |record: &Record| {
+            record.iter().rposition(|cell| !cell.trim().is_empty()).map_or(0, |last| last + 1)
+        };
+        let line = &records[index];
+        let columns = records[index + 1..].iter().filter(|row| row.len() == width).map(used).max();
+        let columns = columns.filter(|columns| *columns > 0).unwrap_or_else(|| used(line).min(width));
+        let mut names = line[..used(line)].to_vec();
+        let is_short = line.len() < width && names.len() + 1 == columns;
+        if is_short {
+            names.insert(0, String::new());
+        } else if names.len() == width + 1 && names[0].is_empty() {
+            names.remove(0);
+        }
+        let is_ragged = is_short || names.len() > width || line.len() < columns;
+        names.resize(names.len().max(columns), String::new());
+        // R quotes the name of a single column, and titles are rarely quoted.
+        let is_quoted_name = || is_short && text.contains(&format!("\"{}\"", line[0]));
+        let is_caption = used(line) == 1 && line[0].trim().contains(' ') && !is_quoted_name();
+        let is_phrase = is_caption || is_phrase(line) || line[0].starts_with("# ");
+        // The first name may be empty, as that of a pandas index is.
+        let has_holes = names.iter().skip(1).any(|name| name.trim().is_empty());
+        Self { index, line, names, columns, is_short, is_ragged, has_holes, is_phrase }
+    }
+
+    /// A spreadsheet pads a title to the width of the table.
+    fn is_sparse(&self) -> bool {
+        self.has_holes
+            && self.names.iter().filter(|name| !name.trim().is_empty()).count() * 2 <= self.names.len()
+    }
+
+    /// A phrase is taken for a header only if it has the width of the rows, and reads like names.
+    fn is_title(&self, has_names: Option<bool>) -> bool {
+        let is_wordy =
+            has_names != Some(true) && self.line[1..].iter().any(|cell| cell.split_whitespace().count() > 2);
+        self.is_phrase && (self.is_ragged || self.has_holes || (is_wordy && is_phrase(self.line)))
+    }
+
+    /// Whether the following line is the better header.
+    fn gives_way_to(&self, next: &Candidate<'_>, kind: LineKind, rows: &[&Record]) -> bool {
+        let is_one_word = self.is_short && self.columns == 2;
+        match kind {
+            LineKind::Labels => !header::has_known_units(&next.names, rows),
+            LineKind::NumericLabels => self.is_phrase || self.has_holes || is_one_word,
+            LineKind::Words => is_one_word,
+            LineKind::Values | LineKind::Unclear => false,
+        }
+    }
+}
+
+/// `records` are those of `text`. `width` is the usual number of values in a row. `has_names` is set if the user states it.
+pub(super) fn find(
+    text: &str,
+    records: &[Record],
+    width: usize,
+    has_names: Option<bool>,
+) -> Result<Preamble, String> {
+    let (mut header, mut first_row) = (None::<Candidate<'_>>, None::<Candidate<'_>>);
+    for index in (0..records.len().min(LINES_MAX)).filter(|index| has_values(&records[*index])) {
+        let candidate = Candidate::new(text, records, index, width);
+        if is_detail(candidate.line) && header.as_ref().is_none_or(|header| header.is_phrase) {
+            // A phrase above such a detail is a title.
+            header = None;
+            continue;
+        }
+        if candidate.is_title(has_names) {
+            continue;
+        }
+        let rows: Vec<&Record> = rows_below(records, index, width).take(ROWS_COMPARED).collect();
+        let kind = header::classify(&candidate.names, &rows);
+        let is_incomplete = candidate.is_sparse() || (candidate.is_ragged && candidate.has_holes);
+        if !is_incomplete
+            && header.as_ref().is_some_and(|header| !header.gives_way_to(&candidate, kind, &rows))
+        {
+            break;
+        }
+        let is_header = has_names.or_else(|| kind.is_header());
+        let is_word_above_table =
+            candidate.is_short && candidate.columns == 2 && !has_row_names(records, index, 2, width);
+        if is_incomplete || is_word_above_table || (candidate.is_ragged && is_header != Some(true)) {
+            // In a file without a header, this may be a row that lacks values.
+            let has_number = candidate.line.iter().any(|cell| any_number(cell).is_some());
+            if has_number && kind.is_header() != Some(true) {
+                first_row.get_or_insert(candidate);
+            }
+            continue;
+        }
+        match is_header {
+            Some(true) => {
+                let is_certain = !candidate.is_ragged && !candidate.has_holes && !candidate.is_phrase;
+                header = Some(candidate);
+                if is_certain {
+                    break;
+                }
+            }
+            Some(false) => {
+                first_row.get_or_insert(candidate);
+                break;
+            }
+            None => {
+                let shown: Vec<String> =
+                    candidate.names.iter().map(|cell| format!("'{}'", cell.trim())).collect();
+                return Err(format!(
+                    "its first line has the names of the columns, or the first row: {}; --csv names=yes or --csv names=no says which",
+                    shown.join(", ")
+                ));
+            }
+        }
+    }
+    match (header, first_row) {
+        (Some(header), _) => with_header(records, header, width),
+        (None, Some(row)) => {
+            let mut notes = Vec::from_iter(title_note(row.index));
+            notes.push("its columns have no names; they are called column_1 and so on".to_owned());
+            let names = vec![String::new(); row.names.len().min(width)];
+            Ok(Preamble { names, first_row: row.index, notes, has_row_names: false })
+        }
+        (None, None) => Err(NO_ROWS.to_owned()),
+    }
+}
+
+fn with_header(records: &[Record], header: Candidate<'_>, width: usize) -> Result<Preamble, String> {
+    let (mut first_row, mut notes) = (header.index + 1, Vec::from_iter(title_note(header.index)));
+    if let Some(index) = (first_row..records.len()).find(|index| has_values(&records[*index])) {
+        let mut units = records[index].clone();
+        if header.is_short && units.len() < width {
+            units.insert(0, String::new());
+        }
+        if header::is_units_row(
+            &units,
+            &rows_below(records, index, width).take(ROWS_COMPARED).collect::<Vec<_>>(),
+        ) {
+            let shown: Vec<&str> =
+                units.iter().map(|unit| unit.trim()).filter(|unit| !unit.is_empty()).collect();
+            notes.push(format!("skipped the units below the column names: {}", shortened(&shown.join(", "))));
+            first_row = index + 1;
+        }
+    }
+    if header.is_short {
+        if !has_row_names(records, first_row - 1, header.columns, width) {
+            let (names, values) = (header.columns - 1, header.columns);
+            return Err(format!(
+                "its header has {names} names and its rows have {values} values, so it is not clear which column has no name; add the missing name to the header"
+            ));
+        }
+        notes.push(
+            "its header has no name for the first column, which is read as row names and called column_1"
+                .to_owned(),
+        );
+    }
+    Ok(Preamble { names: header.names, first_row, notes, has_row_names: header.is_short })
+}
+
+fn rows_below(records: &[Record], index: usize, width: usize) -> impl Iterator<Item = &Record> {
+    records[index + 1..].iter().filter(move |row| has_width(row, width) && has_values(row))
+}
+
+/// Row names are distinct and have no fractions. If the last column is nearly empty, it may be the unnamed one.
+fn has_row_names(records: &[Record], above: usize, columns: usize, width: usize) -> bool {
+    let rows: Vec<&Record> = rows_below(records, above, width).collect();
+    let mut seen = HashSet::new();
+    let is_name =
+        |name: &str| name.parse::<u64>().is_ok() || (!name.is_empty() && any_number(name).is_none());
+    let are_names = rows.iter().map(|row| row[0].trim()).all(|name| is_name(name) && seen.insert(name));
+    let filled = rows.iter().filter(|row| !row[columns - 1].trim().is_empty()).count();
+    are_names && filled * 4 >= rows.len()
+}
+
+fn title_note(lines: usize) -> Option<String> {
+    (lines > 0)
+        .then(|| format!("skipped {lines} {} above the table", if lines == 1 { "line" } else { "lines" }))
+}

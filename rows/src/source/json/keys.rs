@@ -1,0 +1,183 @@
+//! Finds the keys that JSON lines use for the first time, without parsing their values.
+
+use std::collections::HashSet;
+use std::io::{self, BufRead, BufReader, Read};
+
+use datafusion::arrow::datatypes::DataType;
+use memchr::memchr2;
+
+use crate::source::text::columns::TextColumn;
+use crate::source::text::opened::ByteSource;
+
+/// Objects that use identifiers as keys have no end of new ones.
+const PATHS_MAX: usize = 10_000;
+/// Limits for the lines that show new keys, and for the further lines that show the types of their values.
+const EXAMPLE_BYTES_MAX: usize = 16 << 20;
+const FURTHER_BYTES_MAX: usize = 1 << 20;
+/// Stands between the keys of a path. JSON has to escape it within a key.
+const SEPARATOR: u8 = 0;
+
+/// The paths of all keys so far, as they are written. Lists add nothing to a path.
+#[derive(Default)]
+pub(in crate::source) struct KeyPaths {
+    known: HashSet<Vec<u8>>,
+    /// The paths of the previous line. Most lines have the same, and comparing is faster than hashing.
+    previous: Vec<Vec<u8>>,
+    path: Vec<u8>,
+    /// The length of the path at which each open object begins.
+    open: Vec<usize>,
+}
+
+impl KeyPaths {
+    /// Calls `on_new` with each path that no earlier line had.
+    fn add(&mut self, line: &[u8], mut on_new: impl FnMut(&[u8])) {
+        let (mut place, mut keys) = (0, 0);
+        self.path.clear();
+        self.open.clear();
+        while let Some(byte) = line.get(place) {
+            place += 1;
+            match byte {
+                b'{' => self.open.push(self.path.len()),
+                b'}' => self.path.truncate(self.open.pop().unwrap_or(0)),
+                b'"' => {
+                    let Some(length) = string_length(&line[place..]) else { return };
+                    let key = &line[place..place + length];
+                    place += length + 1;
+                    let Some(parent) =
+                        self.open.last().filter(|_| line[place..].trim_ascii_start().starts_with(b":"))
+                    else {
+                        continue;
+                    };
+                    self.path.truncate(*parent);
+                    self.path.push(SEPARATOR);
+                    self.path.extend_from_slice(key);
+                    if self.previous.get(keys) != Some(&self.path) && self.known.len() < PATHS_MAX {
+                        if self.known.insert(self.path.clone()) {
+                            on_new(&self.path);
+                        }
+                        self.previous.truncate(keys);
+                        self.previous.push(self.path.clone());
+                    }
+                    keys += 1;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Calls `on_lost` with the name of each new key for which the columns have no place.
+    pub(in crate::source) fn check(
+        &mut self,
+        line: &[u8],
+        columns: &[TextColumn],
+        mut on_lost: impl FnMut(String),
+    ) {
+        self.add(line, |path| {
+            let decoded =
+                |key: &[u8]| serde_json::from_slice(&[b"\"", key, b"\""].concat()).unwrap_or_default();
+            let keys: Vec<String> = path.split(|byte| *byte == SEPARATOR).skip(1).map(decoded).collect();
+            let Some((first, rest)) = keys.split_first() else { return };
+            let is_kept = match columns.iter().find(|column| column.name == *first) {
+                Some(column) => column.nested.as_ref().is_none_or(|nested| has_field(nested, rest)),
+                // The keys within a lost object need no mention of their own.
+                None => !rest.is_empty(),
+            };
+            if !is_kept {
+                on_lost(keys.join("."));
+            }
+        });
+    }
+}
+
+fn has_field(data_type: &DataType, keys: &[String]) -> bool {
+    match (data_type, keys) {
+        (DataType::List(item), _) => has_field(item.data_type(), keys),
+        (DataType::Struct(fields), [first, rest @ ..]) => {
+            fields.find(first).map_or(!rest.is_empty(), |(_, field)| has_field(field.data_type(), rest))
+        }
+        _ => true,
+    }
+}
+
+/// Returns the number of bytes before the closing quote.
+fn string_length(text: &[u8]) -> Option<usize> {
+    let mut place = 0;
+    loop {
+        place += memchr2(b'"', b'\\', text.get(place..)?)?;
+        if text[place] == b'"' {
+            return Some(place);
+        }
+        place += 2;
+    }
+}
+
+/// The lines behind the sample of a file that have keys which the sample lacks.
+pub(in crate::source) struct LateKeys {
+    pub lines: Vec<u8>,
+    /// No key of the file is missing from the sample and these lines.
+    pub is_complete: bool,
+}
+
+/// Reads a file from its beginning, for up to `bytes_left`, and subtracts what it has read.
+pub(in crate::source) fn find_late(
+    source: ByteSource,
+    sample_bytes: usize,
+    bytes_left: &mut u64,
+) -> io::Result<LateKeys> {
+    let mut reader = BufReader::new(source.take(*bytes_left));
+    let (mut paths, mut line, mut lines, mut read) = (KeyPaths::default(), Vec::new(), Vec::new(), 0);
+    let mut newest_key = Vec::new();
+    while lines.len() < EXAMPLE_BYTES_MAX && reader.read_until(b'\n', &mut line)? > 0 {
+        read += line.len();
+        let mut is_new = false;
+        paths.add(&line, |path| {
+            is_new = read > sample_bytes;
+            if is_new {
+                newest_key = path.rsplit(|byte| *byte == SEPARATOR).next().unwrap_or_default().to_vec();
+            }
+        });
+        let is_further_example = !newest_key.is_empty()
+            && lines.len() < FURTHER_BYTES_MAX
+            && memchr::memmem::find(&line, &newest_key).is_some();
+        if is_new || is_further_example {
+            lines.extend_from_slice(&line);
+        }
+        line.clear();
+    }
+    *bytes_left = reader.get_ref().limit();
+    let is_complete = *bytes_left > 0 && lines.len() < EXAMPLE_BYTES_MAX && paths.known.len() < PATHS_MAX;
+    Ok(LateKeys { lines, is_complete })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::io::Cursor;
+
+    use super::super::reader::columns;
+    use super::*;
+
+    const SAMPLE: &str = "{\"id\": 1, \"items\": [{\"a\": 1}], \"note\": \"x\\\": {\"}\n";
+    const LATE: &str = "{\"id\": 2, \"items\": [{\"a\": 1}, {\"b\": 2}], \"caf\\u00e9\" : {\"c\": 3}}\n";
+
+    #[test]
+    fn lines_with_new_keys_are_found_within_the_limit() {
+        let text = format!("{SAMPLE}{SAMPLE}{LATE}{SAMPLE}");
+        let find = |mut bytes: u64| {
+            let late = find_late(Box::new(Cursor::new(text.clone())), SAMPLE.len(), &mut bytes).unwrap();
+            (String::from_utf8(late.lines).unwrap(), late.is_complete)
+        };
+        assert_eq!(find(1_000), (LATE.to_owned(), true));
+        assert_eq!(find(60), (String::new(), false));
+    }
+
+    #[test]
+    fn keys_without_a_column_are_named_once() {
+        let (columns, mut paths, mut lost) =
+            (columns(SAMPLE.as_bytes()).unwrap(), KeyPaths::default(), Vec::new());
+        for line in [SAMPLE, LATE, SAMPLE, LATE] {
+            paths.check(line.as_bytes(), &columns, |key| lost.push(key));
+        }
+        assert_eq!(lost, ["items.b", "café"]);
+    }
+}
