@@ -7,23 +7,24 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use prometheus::{IntCounterVec, Opts, Registry};
+use prometheus::{IntCounterVec, Registry};
 use starling_domain::{Event, EventClass, LogIndex, State, WallTime};
+use starling_raft::cluster_node::{ClusterNode, EventReader};
 use starling_raft::consensus::{AppliedState, Consensus};
-use starling_raft::flock::{EventReader, Flock};
 use starling_raft::log::history::HistoryRecord;
 use tokio::sync::{Semaphore, watch};
 
-use crate::contacts::not_told::NotTold;
-use crate::contacts::outbox::{CONTACT, Due, Notification, Outbox, Outcome};
+use crate::contacts::delivery_error::DeliveryError;
+use crate::contacts::outbox::{CONTACT, DueNotice, Notification, Outbox, SendOutcome};
 use crate::contacts::post::{Webhooks, without_secrets};
-use crate::contacts::{Message, Teller, teams};
+use crate::contacts::{Message, NotificationDispatcher, teams};
+use crate::rollout::approvals::{self, DeferredNotice};
+use crate::rollout::metrics::webhook_outcomes;
 use crate::rollout::notify;
-use crate::rollout::past_plan::History;
-use crate::rollout::waiting::{self, Deferred};
+use crate::rollout::past_plan::AuditHistory;
 use crate::{alerts, automations};
 use starling_serving::node_reports::NodeReports;
-use starling_serving::node_reports::notified::{Owed, Told};
+use starling_serving::node_reports::notified::{NotifyProgress, UnsentNotification};
 
 /// Number of events that are read at once.
 const PAGE: usize = 512;
@@ -39,13 +40,13 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(30);
 struct Pending {
     outbox: Outbox,
     /// These enter the outbox when their rollout waits for a person.
-    deferred: Vec<Deferred>,
+    deferred: Vec<DeferredNotice>,
 }
 
 impl Pending {
     /// In the order of the log.
-    fn owed(&self) -> Vec<Owed> {
-        let mut owed = self.outbox.owed();
+    fn unsent(&self) -> Vec<UnsentNotification> {
+        let mut owed = self.outbox.unsent();
         owed.extend(self.deferred.iter().map(|deferred| deferred.owed));
         owed.sort_unstable();
         owed
@@ -61,19 +62,19 @@ pub struct Notifier {
     outcomes: IntCounterVec,
     /// Sends to the addresses that rollouts name themselves.
     webhooks: Webhooks,
-    teller: Arc<Teller>,
+    dispatcher: Arc<NotificationDispatcher>,
 }
 
 impl Notifier {
     pub fn new(
-        flock: &Flock,
+        cluster: &ClusterNode,
         reports: Arc<NodeReports>,
-        teller: Arc<Teller>,
+        dispatcher: Arc<NotificationDispatcher>,
         registry: &Registry,
     ) -> Result<Self, prometheus::Error> {
-        let outcomes = outcomes(registry)?;
-        let (consensus, events) = (flock.consensus.clone(), flock.events());
-        Ok(Self { consensus, events, reports, outcomes, webhooks: Webhooks::default(), teller })
+        let outcomes = webhook_outcomes(registry)?;
+        let (consensus, events) = (cluster.consensus.clone(), cluster.events());
+        Ok(Self { consensus, events, reports, outcomes, webhooks: Webhooks::default(), dispatcher })
     }
 
     /// Follows the history without end, and sends notifications while this node leads.
@@ -95,7 +96,7 @@ impl Notifier {
 
     /// Sends one notification at a time to each receiver, so that no receiver waits for another.
     async fn tell_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
-        self.reports.learn_what_was_told().await;
+        self.reports.sync_notify_progress().await;
         let mut pending = self.left_over().await?;
         let mut checked_deferred = Instant::now();
         let places = Semaphore::new(AT_ONCE_MAX);
@@ -125,7 +126,7 @@ impl Notifier {
         let (mut pending, state) = (Pending::default(), self.consensus.applied().state);
         let owed = self.reports.notified.get().owed;
         for entry in owed.chunk_by(|one, next| one.index == next.index) {
-            let Some(Owed { index, .. }) = entry.first() else { continue };
+            let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
             let mut records = self.events.read_class(EventClass::Audit, LogIndex::new(*index), PAGE).await?;
             records.retain(|record| record.log_index.get() == *index);
             for notification in of_records(&records, &state, &self.events).await? {
@@ -133,7 +134,7 @@ impl Notifier {
                     self.add(&mut pending.outbox, notification);
                 }
             }
-            let deferred = waiting::deferred_by(&records, &state, &self.events).await?;
+            let deferred = approvals::deferred_by(&records, &state, &self.events).await?;
             pending.deferred.extend(deferred.into_iter().filter(|deferred| entry.contains(&deferred.owed)));
         }
         Ok(pending)
@@ -150,10 +151,10 @@ impl Notifier {
             for notification in of_records(&page, &applied.state, &self.events).await? {
                 self.add(&mut pending.outbox, notification);
             }
-            pending.deferred.extend(waiting::deferred_by(&page, &applied.state, &self.events).await?);
+            pending.deferred.extend(approvals::deferred_by(&page, &applied.state, &self.events).await?);
             // If the page has no events, everything that is applied is done.
             let through = page.last().map_or(applied.index, |last| last.log_index);
-            self.reports.notified.advance(Told { through: through.get(), owed: pending.owed() });
+            self.reports.notified.advance(NotifyProgress { through: through.get(), owed: pending.unsent() });
         }
     }
 
@@ -163,13 +164,16 @@ impl Notifier {
             return;
         }
         let (applied, reports) = (self.consensus.applied(), self.reports.latest(REPORTED_WITHIN));
-        let rollouts = waiting::reported(&applied.state, &reports);
+        let rollouts = approvals::reported(&applied.state, &reports);
         let now = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or_default();
         let now = WallTime::from_unix_micros(now);
-        for due in waiting::take_due(&mut pending.deferred, (&applied.state, applied.index), &rollouts, now) {
+        for due in approvals::take_due(&mut pending.deferred, (&applied.state, applied.index), &rollouts, now)
+        {
             self.add(&mut pending.outbox, due);
         }
-        self.reports.notified.advance(Told { owed: pending.owed(), ..self.reports.notified.get() });
+        self.reports
+            .notified
+            .advance(NotifyProgress { owed: pending.unsent(), ..self.reports.notified.get() });
     }
 
     fn add(&self, outbox: &mut Outbox, notification: Notification) {
@@ -180,37 +184,43 @@ impl Notifier {
         }
     }
 
-    async fn tell(&self, due: Due, places: &Semaphore) -> (Arc<Notification>, Result<(), NotTold>) {
-        let Due { notification, wait, missed } = due;
+    async fn tell(
+        &self,
+        due: DueNotice,
+        places: &Semaphore,
+    ) -> (Arc<Notification>, Result<(), DeliveryError>) {
+        let DueNotice { notification, wait, missed } = due;
         tokio::time::sleep(wait).await;
         // The semaphore is never closed.
         let _place = places.acquire().await;
         let Notification { to, message, .. } = &*notification;
         let answer = match to.strip_prefix(CONTACT) {
-            Some(name) => self.teller.tell(name, message, &missed).await,
+            Some(name) => self.dispatcher.notify(name, message, &missed).await,
             None => {
-                let message = self.teller.speaker(None).words(message);
+                let message = self.dispatcher.cluster_link(None).annotate(message);
                 self.webhooks.post(to, &[], teams::body(&message, to)).await
             }
         };
         (notification, answer)
     }
 
-    fn note(&self, pending: &mut Pending, notification: &Notification, answer: &Result<(), NotTold>) {
+    fn note(&self, pending: &mut Pending, notification: &Notification, answer: &Result<(), DeliveryError>) {
         let outcome = pending.outbox.ended(&notification.to, answer, Instant::now());
         let (word, will_be_tried_again) = match outcome {
-            Outcome::Delivered => ("delivered", false),
-            Outcome::Retried => ("retried", true),
-            Outcome::GivenUp => ("given_up", false),
-            Outcome::Obsolete => ("obsolete", false),
+            SendOutcome::Delivered => ("delivered", false),
+            SendOutcome::Retried => ("retried", true),
+            SendOutcome::GivenUp => ("given_up", false),
+            SendOutcome::Obsolete => ("obsolete", false),
         };
-        self.count(word, answer.as_ref().err().map_or("", NotTold::reason));
+        self.count(word, answer.as_ref().err().map_or("", DeliveryError::reason));
         if let Err(error) = answer {
             let webhook = receiver(&notification.to);
             tracing::warn!(webhook, id = notification.owed.index, will_be_tried_again, %error, "a notification was not delivered");
         }
-        if outcome != Outcome::Retried {
-            self.reports.notified.advance(Told { owed: pending.owed(), ..self.reports.notified.get() });
+        if outcome != SendOutcome::Retried {
+            self.reports
+                .notified
+                .advance(NotifyProgress { owed: pending.unsent(), ..self.reports.notified.get() });
         }
     }
 
@@ -224,32 +234,19 @@ fn receiver(to: &str) -> String {
     to.strip_prefix(CONTACT).map_or_else(|| without_secrets(to), |name| format!("contact {name}"))
 }
 
-/// Registers the counter of notifications by outcome.
-pub(crate) fn outcomes(registry: &Registry) -> Result<IntCounterVec, prometheus::Error> {
-    let outcomes = Opts::new(
-        "starling_rollout_webhooks_total",
-        "Notifications of rollouts and alerts by outcome (delivered, retried, given_up, obsolete) and why they \
-         failed: refused, too_many, timeout, unreachable, certificate, address",
-    );
-    let outcomes = IntCounterVec::new(outcomes, &["outcome", "reason"])?;
-    registry.register(Box::new(outcomes.clone()))?;
-    outcomes.with_label_values(&["delivered", ""]);
-    Ok(outcomes)
-}
-
 /// Returns the notifications for events, which must be in the order of the log.
 pub(crate) async fn of_records(
     records: &[HistoryRecord],
     state: &State,
-    history: &impl History,
+    history: &impl AuditHistory,
 ) -> std::io::Result<Vec<Notification>> {
     let mut all: Vec<Notification> = Vec::new();
     for record in records {
         let index = record.log_index.get();
         let told = match &record.event {
             Event::Resource(_) => {
-                let of_alerts = alerts::told::messages(record);
-                of_alerts.into_iter().chain(automations::told::messages(record)).collect()
+                let of_alerts = alerts::notifications::messages(record);
+                of_alerts.into_iter().chain(automations::notifications::messages(record)).collect()
             }
             _ => notify::messages(record, state, history).await?,
         };
@@ -257,7 +254,7 @@ pub(crate) async fn of_records(
             let before = all.last().filter(|last| last.owed.index == index);
             let place = before.map_or(0, |last| last.owed.place + 1);
             let message = Message { id: format!("{index}-{place}"), entry: Some(index), ..message };
-            all.push(Notification { owed: Owed { index, place }, to, message });
+            all.push(Notification { owed: UnsentNotification { index, place }, to, message });
         }
     }
     Ok(all)

@@ -10,6 +10,7 @@ use clap::Subcommand;
 use futures::StreamExt;
 use serde_json::Value;
 use starling_control::alerts::{Alert, Silence};
+use starling_control::catalog::KINDS;
 use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{
@@ -179,7 +180,7 @@ async fn silence(
         request_id: new_request_id(),
     };
     resources(server).await?.put_resource(request).await?;
-    warn_about(server, Document::read(document).ok().as_slice()).await?;
+    warn_about(server, Document::read(document, KINDS).ok().as_slice()).await?;
     output::print_done(&format!(
         "alert {alert} is silenced until {until}; `starling delete silence {name}` ends the silence"
     ))

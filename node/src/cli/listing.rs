@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use starling_control::resources::{KINDS, KnownKind};
+use starling_control::catalog::{KINDS, find_kind};
+use starling_control::resources::KindInfo;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Listing {
@@ -14,7 +15,7 @@ pub enum Listing {
     Rollouts,
     Decisions,
     /// Objects that people declare in documents.
-    Resources(&'static KnownKind),
+    Resources(&'static KindInfo),
 }
 
 const WORDS: &[(&str, &str, Listing)] = &[
@@ -47,11 +48,11 @@ fn resources_and(words: &[(&'static str, &'static str, Listing)]) -> impl TypedV
 
 fn called(word: &str) -> Option<Listing> {
     let known = WORDS.iter().find(|(several, one, _)| [*several, *one].contains(&word));
-    known.map(|(_, _, listing)| *listing).or_else(|| KnownKind::called(word).map(Listing::Resources))
+    known.map(|(_, _, listing)| *listing).or_else(|| find_kind(word).map(Listing::Resources))
 }
 
 /// Turns `describe model/churn` into `describe model churn`. The first word is the name of the program.
-pub fn with_kind_and_name_apart(mut words: Vec<OsString>) -> Vec<OsString> {
+pub fn split_kind_and_name(mut words: Vec<OsString>) -> Vec<OsString> {
     let is_operand = |index: &usize| {
         let follows_flag = ["--server", "-o", "--output"].iter().any(|flag| words[index - 1] == *flag);
         !follows_flag && !words[*index].as_encoded_bytes().starts_with(b"-")
@@ -70,7 +71,7 @@ pub fn with_kind_and_name_apart(mut words: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
-fn possible(kind: &'static KnownKind) -> PossibleValue {
+fn possible(kind: &'static KindInfo) -> PossibleValue {
     PossibleValue::new(kind.plural).alias(kind.name.to_lowercase())
 }
 
@@ -90,7 +91,7 @@ mod tests {
             ("starling describe version churn/v2", "starling describe version churn/v2"),
             ("starling ci model/churn.onnx", "starling ci model/churn.onnx"),
         ] {
-            let words = with_kind_and_name_apart(typed.split(' ').map(OsString::from).collect());
+            let words = split_kind_and_name(typed.split(' ').map(OsString::from).collect());
             assert_eq!(words, read.split(' ').collect::<Vec<_>>());
         }
     }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use starling_domain::members::NON_VOTING_SINCE;
 use starling_domain::{NodeId, State};
+use starling_raft::cluster_node::{ClusterNode, Fatal, FatalKind};
 use starling_raft::consensus::Consensus;
-use starling_raft::flock::{Fatal, Flock};
 
 use super::non_voting_dir;
 use crate::servers::Node;
@@ -49,9 +49,8 @@ fn too_old(state: &State, own: NodeId) -> Option<String> {
 pub(super) fn rejoins_after(node: &Node, fatal: &Fatal) -> bool {
     let Ok(running) = node.running() else { return false };
     let own = running.consensus.node_id();
-    // The cluster's refusal arrives as text.
-    let is_removed = fatal.is_final && fatal.reason.contains(&format!("node {own} was removed from"));
-    if !node.settings.non_voting || !is_removed || !non_voting_dir::note_removed(&node.settings.data_dir) {
+    let is_removed = fatal.kind == FatalKind::Removed;
+    if !node.settings.non_voting || !is_removed || !non_voting_dir::mark_removed(&node.settings.data_dir) {
         return false;
     }
     let saw_removal = running.consensus.applied().state.members.was_removed(own);
@@ -67,21 +66,21 @@ pub(super) fn rejoins_after(node: &Node, fatal: &Fatal) -> bool {
 /// still deliver it.
 pub(super) async fn leave(node: &Node, limit: Duration) {
     let Ok(running) = node.running() else { return };
-    let flock = running.flock.read().await;
-    let Some(flock) = flock.as_ref() else { return };
+    let cluster = running.cluster.read().await;
+    let Some(cluster) = cluster.as_ref() else { return };
     let patience = QUORUM_AWAITED_MIN.max(node.settings.election_timeout_max * 2);
     let time = TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, patience };
-    let feedback = time.repeat(|| time.with_quorum(running.feedback.hand_over(flock)));
+    let feedback = time.repeat(|| time.with_quorum(running.feedback.hand_over(cluster)));
     // A shared `record_place` can be written without a quorum.
     let predictions = time.repeat(|| running.record.flush());
     let outcome = match tokio::join!(Box::pin(feedback), Box::pin(predictions)) {
-        (Ok(()), Ok(())) => Box::pin(remove(flock, &time)).await,
+        (Ok(()), Ok(())) => Box::pin(remove(cluster, &time)).await,
         (Err(reason), _) => Err(format!("its feedback was not handed over: {reason}")),
         (_, Err(reason)) => Err(format!("its logged predictions were not handed over: {reason}")),
     };
     match outcome {
         Ok(()) => {
-            non_voting_dir::note_removed(&node.settings.data_dir);
+            non_voting_dir::mark_removed(&node.settings.data_dir);
             tracing::info!("this non-voting node has handed over its data and left the cluster");
         }
         Err(reason) => tracing::warn!(
@@ -91,8 +90,8 @@ pub(super) async fn leave(node: &Node, limit: Duration) {
     }
 }
 
-async fn remove(flock: &Flock, time: &TimeLimit<'_>) -> Result<(), String> {
-    time.with_quorum(flock.leave(time.deadline.saturating_duration_since(Instant::now()))).await
+async fn remove(cluster: &ClusterNode, time: &TimeLimit<'_>) -> Result<(), String> {
+    time.with_quorum(cluster.leave(time.deadline.saturating_duration_since(Instant::now()))).await
 }
 
 /// Ends the steps of leaving at a deadline, or early if there is no quorum, as when a whole cluster stops.

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_control::contacts::speaker::node_url;
-use starling_control::feedback::{FeedbackDesk, NodeCounts, PeerFeedbackService};
-use starling_control::jobs::runner::RunnerConfig;
-use starling_control::record::{PeerRecordService, RecordKeeper};
-use starling_control::resources::ResourceDesk;
-use starling_control::rollout::RolloutDesk;
+use starling_control::catalog::ResourceControllers;
+use starling_control::contacts::cluster_link::node_url;
+use starling_control::feedback::{FeedbackHandle, NodeCounts, PeerFeedbackService};
+use starling_control::jobs::JobsConfig;
+use starling_control::record::{InferenceLog, PeerRecordService};
+use starling_control::rollout::RolloutTasks;
 use starling_domain::Addresses;
-use starling_raft::flock::{Fatal, Flock, FlockConfig, StartError};
+use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Fatal, FatalKind, StartError};
 use starling_serving::request::serve::PeerInferenceService;
 use starling_serving::{Inference, OnnxRuntime};
 use tokio::runtime::Handle;
@@ -20,15 +20,15 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::certificate_health::CertificateHealth;
-use super::conditions::{
-    feedback_config, flock_config, inference_config, log_store_options, record_config, runner_config,
+use super::component_configs::{
+    cluster_node_config, feedback_config, inference_config, log_store_options, record_config, runner_config,
 };
 use super::listen::Listeners;
-use super::stop::{Stopping, Told, hand_over, stop};
+use super::stop::{SignalListener, StopSignal, hand_over, stop};
 use super::tls::NodeTls;
-use super::{CannotStart, Ending, grace, job_places, non_voting, non_voting_dir};
+use super::{Ending, StartupError, grace, job_places, non_voting, non_voting_dir};
 use crate::config::Settings;
-use crate::data_plane::{self, DataPlane, Forwarding, Port, Wire};
+use crate::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
 use crate::ready_file::{self, ReadyFile};
 use crate::scratch;
 use crate::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
@@ -50,16 +50,17 @@ pub(super) async fn run(
     gpus: Option<Gpus>,
     large_messages: Handle,
     exporter: Exporter,
-) -> Result<Ending, CannotStart> {
-    let mut stop_signal = Stopping::listen()?;
-    let metrics = Metrics::new().map_err(|error| CannotStart::AsThingsAre(format!("metrics: {error}")))?;
+) -> Result<Ending, StartupError> {
+    let mut stop_signal = SignalListener::listen()?;
+    let metrics = Metrics::new().map_err(|error| StartupError::AsThingsAre(format!("metrics: {error}")))?;
     if let Some(gpus) = &gpus {
         let registered = metrics.registry.register(Box::new(gpus.clone()));
-        registered.map_err(|error| CannotStart::AsThingsAre(format!("metrics of the GPUs: {error}")))?;
+        registered.map_err(|error| StartupError::AsThingsAre(format!("metrics of the GPUs: {error}")))?;
     }
     let Listeners { rest, grpc, metrics: metrics_listener, peer, addresses, host } = listeners;
     let (door, connections) = mpsc::channel(FORWARDING_CONNECTIONS_WAITING_MAX);
-    let flock_config = flock_config(&settings, peer, addresses.clone(), door, tls.peers.clone())?;
+    let cluster_node_config =
+        cluster_node_config(&settings, peer, addresses.clone(), door, tls.peers.clone())?;
     let security = tls.security(&settings);
     if let Some(file) = &tls.secret_file {
         tracing::info!(secret = %file.display(), "peers and clients find this node locked; `starling secret show` prints what others need");
@@ -72,12 +73,12 @@ pub(super) async fn run(
     let settings = &node.settings;
     let port =
         |name, wire, entry| Port::new(name, wire, entry, settings, &node.metrics, tls.certificates.clone());
-    let grpc_port = port("grpc", Wire::Http2, servers::grpc(&node, health_service));
-    let rest_port = port("rest", Wire::Http1OrHttp2, servers::rest(&node));
-    let metrics_port = port("metrics", Wire::Http1OrHttp2, servers::metrics(&node));
+    let grpc_port = port("grpc", HttpVersions::Http2, servers::grpc(&node, health_service));
+    let rest_port = port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, crate::ui::web_ui(&node)));
+    let metrics_port = port("metrics", HttpVersions::Http1OrHttp2, servers::metrics(&node));
     let beside =
         DataPlane::start_on_control(metrics_listener, metrics_port, &node.control).map_err(|error| {
-            CannotStart::AsThingsAre(format!("the metrics server cannot be started: {error}"))
+            StartupError::AsThingsAre(format!("the metrics server cannot be started: {error}"))
         })?;
 
     let runner = runner_config(&node, host, &addresses, tls.secret_file.clone());
@@ -85,8 +86,8 @@ pub(super) async fn run(
     announcer.check_writable()?;
     let service = PeerInferenceService::default();
     let joined = tokio::select! {
-        joined = join(&node, flock_config, &service, &announcer, runner, (gpus, tls.health.clone())) => joined,
-        _ = stop_signal.told() => {
+        joined = join(&node, cluster_node_config, &service, &announcer, runner, (gpus, tls.health.clone())) => joined,
+        _ = stop_signal.recv() => {
             tracing::info!("told to stop before this node has joined a cluster");
             return Ok(Ending::Exit(ExitCode::SUCCESS));
         }
@@ -98,7 +99,7 @@ pub(super) async fn run(
     let client_ports = vec![(grpc.open()?, grpc_port), (rest.open()?, rest_port)];
     let forwarding = Forwarding { connections, service };
     let mut plane = DataPlane::start(threads, client_ports, Some(forwarding), &node.control)
-        .map_err(|error| CannotStart::AsThingsAre(format!("the data plane cannot be started: {error}")))?;
+        .map_err(|error| StartupError::AsThingsAre(format!("the data plane cannot be started: {error}")))?;
     let mut sayers = JoinSet::new();
     sayers.spawn(tls.follow(node.security.clone()));
     sayers.spawn(follow_tokens(node.clone()));
@@ -108,7 +109,7 @@ pub(super) async fn run(
     sayers.spawn(servers::follow_readiness(health.clone(), node.clone()));
 
     let reason = tokio::select! {
-        told = stop_signal.told() => Reason::Told(told),
+        told = stop_signal.recv() => Reason::Told(told),
         refusal = non_voting::unsupported(&node) => Reason::Unsupported(refusal),
         fatal = failure(&node, &mut plane, &mut sayers) => match non_voting::rejoins_after(&node, &fatal) {
             true => Reason::Removed,
@@ -127,7 +128,7 @@ pub(super) async fn run(
         );
         tokio::select! {
             () = hand_over(&node, delay) => {}
-            _ = stop_signal.told() => tracing::info!("told to stop again; the ports close now"),
+            _ = stop_signal.recv() => tracing::info!("told to stop again; the ports close now"),
             fatal = failure(&node, &mut plane, &mut sayers) => end(&fatal),
         }
         deadline = deadline.min(Instant::now() + grace);
@@ -137,21 +138,21 @@ pub(super) async fn run(
     let leaves = node.settings.non_voting && !matches!(reason, Reason::Removed);
     tokio::select! {
         () = Box::pin(stop(&node, plane, beside, health, deadline, leaves)) => {}
-        _ = stop_signal.told() => {
+        _ = stop_signal.recv() => {
             tracing::warn!("told to stop again; ending at once");
             return Ok(Ending::Exit(ExitCode::from(crate::exit::FAILED)));
         }
     }
     match reason {
         Reason::Told(_) => Ok(Ending::Exit(ExitCode::SUCCESS)),
-        Reason::Unsupported(refusal) => Err(CannotStart::AsItIsSet(refusal)),
+        Reason::Unsupported(refusal) => Err(StartupError::AsItIsSet(refusal)),
         Reason::Removed => Ok(Ending::Rejoin),
     }
 }
 
 /// Why a node stops in order.
 enum Reason {
-    Told(Told),
+    Told(StopSignal),
     /// The node is non-voting, and a member is too old for that.
     Unsupported(String),
     /// The node is non-voting, and was removed while it was down or cut off.
@@ -161,12 +162,12 @@ enum Reason {
 /// Joins the cluster, starts inference, and makes both available to the handlers.
 async fn join(
     node: &Arc<Node>,
-    config: FlockConfig,
+    config: ClusterNodeConfig,
     peer_service: &PeerInferenceService,
     announcer: &Announcer,
-    runner: RunnerConfig,
+    runner: JobsConfig,
     (gpus, certificate): (Option<Gpus>, CertificateHealth),
-) -> Result<(), Result<ExitCode, CannotStart>> {
+) -> Result<(), Result<ExitCode, StartupError>> {
     let on_listening = || announcer.announce(false, None);
     let log = log_store_options(&node.settings, &config);
     let feedback_service = PeerFeedbackService::default();
@@ -177,26 +178,26 @@ async fn join(
         .add_service(PeerAdminService::server(node.clone()))
         .add_service(feedback_service.server())
         .add_service(record_service.server());
-    let flock = Flock::start_with_log(config, log, peer_routes, Box::new(on_listening))
+    let cluster = ClusterNode::start_with_log(config, log, peer_routes, Box::new(on_listening))
         .await
         .map_err(|error| Err(unable(&error)))?;
     // From here on this process is the only one that uses the data directory.
     if node.settings.non_voting {
-        non_voting_dir::note_joined(&node.settings.data_dir);
+        non_voting_dir::mark_joined(&node.settings.data_dir);
     }
     let (data_dir, places) = (node.settings.data_dir.clone(), node.settings.job_places.clone());
     tokio::task::spawn_blocking(move || {
         if let Err(error) = scratch::remove_leftovers(&data_dir) {
             tracing::warn!(%error, "temporary files of an earlier run cannot be removed");
         }
-        job_places::look(&places);
+        job_places::check(&places);
     });
-    let node_id = flock.consensus.node_id();
+    let node_id = cluster.consensus.node_id();
     let (_, onnx_runtime) = node.onnx.describe();
     tracing::info!(
         %node_id,
-        cluster_id = %flock.consensus.cluster_id(),
-        boot = flock.consensus.boot(),
+        cluster_id = %cluster.consensus.cluster_id(),
+        boot = cluster.consensus.boot(),
         grpc = announcer.addresses.grpc,
         rest = announcer.addresses.rest,
         metrics = announcer.addresses.metrics,
@@ -206,12 +207,12 @@ async fn join(
     );
     let config = inference_config(node);
     let started =
-        Inference::start(node.onnx.clone(), &flock, peer_service, config, &node.metrics.registry).await;
+        Inference::start(node.onnx.clone(), &cluster, peer_service, config, &node.metrics.registry).await;
     let inference = match started {
         Ok(inference) => inference,
         Err(error) => {
             tracing::error!(%error, "inference cannot be started");
-            flock.shutdown(grace(&node.settings)).await;
+            cluster.shutdown(grace(&node.settings)).await;
             return Err(Ok(ExitCode::from(crate::exit::FAILED)));
         }
     };
@@ -227,34 +228,34 @@ async fn join(
     let registry = &node.metrics.registry;
     let deployer = Arc::new(Deployer::new(node));
     let url = node_url(&announcer.addresses.rest, node.settings.insecure);
-    let resources = ResourceDesk::start(&flock, &inference, registry, runner, deployer, url)
+    let resources = ResourceControllers::start(&cluster, &inference, registry, runner, deployer, url)
         .map_err(|error| error.to_string());
-    let rollouts = RolloutDesk::start(&flock, &inference, registry).map_err(|error| error.to_string());
+    let rollouts = RolloutTasks::start(&cluster, &inference, registry).map_err(|error| error.to_string());
     let record =
-        RecordKeeper::start(&flock, &inference, &record_service, record_config(&node.settings), registry);
+        InferenceLog::start(&cluster, &inference, &record_service, record_config(&node.settings), registry);
     let config = feedback_config(&node.settings);
-    let feedback = FeedbackDesk::start(&flock, &feedback_service, counts, config, registry);
+    let feedback = FeedbackHandle::start(&cluster, &feedback_service, counts, config, registry);
     let (record, feedback) =
         (record.map_err(|error| error.to_string()), feedback.map_err(|error| error.to_string()));
     match (resources, rollouts, feedback, record) {
         (Ok(resources), Ok(rollouts), Ok(feedback), Ok(record)) => {
-            node.set_running(flock, inference, resources, rollouts, feedback, record);
+            node.set_running(cluster, inference, resources, rollouts, feedback, record);
             Ok(())
         }
         (Err(error), ..) | (_, Err(error), ..) | (.., Err(error), _) | (.., Err(error)) => {
             tracing::error!(error, "resources, rollouts, feedback or the record cannot be looked after");
             inference.shutdown(grace(&node.settings)).await;
-            flock.shutdown(grace(&node.settings)).await;
+            cluster.shutdown(grace(&node.settings)).await;
             Err(Ok(ExitCode::from(crate::exit::FAILED)))
         }
     }
 }
 
-fn unable(error: &StartError) -> CannotStart {
+fn unable(error: &StartError) -> StartupError {
     match error {
-        StartError::Fenced(_) | StartError::Refused(_) => CannotStart::AsItIsSet(error.to_string()),
+        StartError::Fenced(_) | StartError::Refused(_) => StartupError::AsItIsSet(error.to_string()),
         StartError::DataDir { .. } | StartError::DataDirLocked { .. } | StartError::Other(_) => {
-            CannotStart::AsThingsAre(error.to_string())
+            StartupError::AsThingsAre(error.to_string())
         }
     }
 }
@@ -266,22 +267,23 @@ async fn failure(node: &Node, plane: &mut DataPlane, sayers: &mut JoinSet<()>) -
         () = plane.has_failed() => "connections are not taken any more",
         Some(_) = sayers.join_next() => "nothing says any more whether this node is ready",
     };
-    Fatal { reason: reason.to_owned(), is_final: false }
+    Fatal::transient(reason.to_owned())
 }
 
 /// Waits for a fatal error of the cluster's tasks.
 async fn fatal(node: &Node) -> Fatal {
     if let Ok(running) = node.running()
-        && let Some(flock) = running.flock.read().await.as_ref()
+        && let Some(cluster) = running.cluster.read().await.as_ref()
     {
-        return flock.fatal().await;
+        return cluster.fatal().await;
     }
     std::future::pending().await
 }
 
 /// Ends the process, so that a node with a dead core does not look alive. It recovers from disk at the next
 /// start. If the cluster has refused the node, the exit code prevents a restart.
-fn end(Fatal { reason, is_final }: &Fatal) -> ! {
+fn end(Fatal { reason, kind }: &Fatal) -> ! {
+    let is_final = *kind != FatalKind::Transient;
     let code = match is_final {
         true => crate::exit::CANNOT_START,
         false => crate::exit::FAILED,
@@ -295,7 +297,7 @@ fn end(Fatal { reason, is_final }: &Fatal) -> ! {
             );
         }
     }
-    telemetry::say(&format!("starling: {reason}"));
+    telemetry::write_stderr(&format!("starling: {reason}"));
     std::process::exit(i32::from(code));
 }
 
@@ -327,8 +329,8 @@ async fn follow_readiness(node: Arc<Node>, announcer: Announcer) {
 async fn tell_others(node: &Node) {
     let Ok(running) = node.running() else { return };
     let load = u32::try_from(running.inference.in_flight()).unwrap_or(u32::MAX);
-    if let Some(flock) = running.flock.read().await.as_ref() {
-        flock.report_condition(load, node.ready());
+    if let Some(cluster) = running.cluster.read().await.as_ref() {
+        cluster.report_condition(load, node.ready());
     }
 }
 
@@ -352,7 +354,7 @@ impl Announcer {
     }
 
     /// Refuses the start if the file cannot be written, since the program that reads it would wait for ever.
-    fn check_writable(&self) -> Result<(), CannotStart> {
+    fn check_writable(&self) -> Result<(), StartupError> {
         let Some(file) = &self.file else { return Ok(()) };
         let folder = match file.parent() {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
@@ -361,7 +363,7 @@ impl Announcer {
         if folder.is_dir() {
             return Ok(());
         }
-        Err(CannotStart::AsItIsSet(format!(
+        Err(StartupError::AsItIsSet(format!(
             "ready file {} cannot be written: {} is no directory; make it first",
             file.display(),
             folder.display()

@@ -14,19 +14,19 @@ use jsonwebtoken::get_current_timestamp;
 use starling_control::tokens::{self, Role};
 use starling_domain::Principal;
 use starling_raft::consensus::Consensus;
-use starling_raft::peers::secret::FlockSecret;
+use starling_raft::peers::secret::ClusterSecret;
 use tonic::{Code, Status};
 
-use super::UnsentAnswers;
-use super::asker::Asker;
-use super::code_right::{self, CodeRight, Origin};
+use super::UnsentResponses;
+use super::auth_context::AuthContext;
+use super::code_permission::{self, CodePermission, RequestOrigin};
+use super::endpoints::is_page;
 use super::errors::try_again;
 use super::jwt::{Provider, role_called};
+use super::session::{self, Session, SessionUser, Sessions};
 use super::socket_owner::{self, SocketOwner};
-use super::tokens::KnownTokens;
+use super::tokens::TokenCache;
 use crate::config::Settings;
-use crate::ui;
-use crate::ui::session::{self, Session, Sessions, Who};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
@@ -44,14 +44,13 @@ const OF_PROXIES: [HeaderName; 5] = [
 /// Origin of a request, as recorded by the server that accepted its connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
-    /// Address of the client.
     pub(crate) address: SocketAddr,
     /// Address of this node that the client used.
     pub(crate) dialled: IpAddr,
     /// Whether the connection uses TLS, so that nobody in between can read it.
     pub(crate) is_private: Arc<AtomicBool>,
     /// Answers that the client has not read yet.
-    pub(crate) unsent: Arc<UnsentAnswers>,
+    pub(crate) unsent: Arc<UnsentResponses>,
     /// User at the other end of a connection from this machine. Finding out takes a millisecond or more.
     pub(crate) owner: Arc<OnceLock<SocketOwner>>,
 }
@@ -63,16 +62,15 @@ pub(crate) struct Security {
     /// Whether a caller needs no token if both ends of its connection are loopback addresses.
     trusts_loopback: bool,
     /// Whether this node uses TLS, and therefore accepts tokens from other machines.
-    has_locks: bool,
-    tokens: Arc<KnownTokens>,
+    tls_enabled: bool,
+    tokens: Arc<TokenCache>,
     provider: Option<Arc<Provider>>,
     /// Sessions of people who have signed in to the pages.
     sessions: Arc<Sessions>,
 }
 
-/// Reason why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum AuthError {
     /// The node accepts no callers from other machines.
     #[error(
         "this node accepts requests from loopback only; start it with a --host that others reach, or with --insecure"
@@ -91,14 +89,15 @@ pub(crate) enum Refusal {
         "this token is not known here: it was not copied whole, is deleted, or comes from an old secret of the cluster; `starling token create` makes another"
     )]
     UnknownToken,
-    /// The token has expired.
     #[error("this token has expired; `starling token create` makes another")]
     ExpiredToken,
     /// The node does not accept this token of the identity provider.
     #[error("this token of your identity provider is refused: {0}")]
     JwtRefused(&'static str),
     /// The signature was made with another secret, or over another body.
-    #[error("the signature X-Hub-Signature-256 does not fit the body and the secret of this automation")]
+    #[error(
+        "the signature X-Hub-Signature-256 or X-MLflow-Signature does not fit the body and the secret of this automation"
+    )]
     WrongSignature,
     /// The caller exceeds the rate limit of its token.
     #[error("this token has exceeded its rate limit (requestsPerSecond); try again later")]
@@ -158,7 +157,7 @@ fn is_loopback_address(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-impl Refusal {
+impl AuthError {
     /// Whether the caller could not be identified.
     pub(crate) fn is_unknown(self) -> bool {
         matches!(
@@ -172,11 +171,11 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<AuthError> for Status {
+    fn from(refusal: AuthError) -> Self {
         let text = refusal.to_string();
         match refusal {
-            Refusal::TooFast { retry_after } => try_again(Code::ResourceExhausted, text, retry_after),
+            AuthError::TooFast { retry_after } => try_again(Code::ResourceExhausted, text, retry_after),
             _ if refusal.is_unknown() => Self::unauthenticated(text),
             _ => Self::permission_denied(text),
         }
@@ -184,18 +183,18 @@ impl From<Refusal> for Status {
 }
 
 impl Security {
-    /// With `insecure`, everybody who can reach a port may do everything. `has_locks` says whether the node
+    /// With `insecure`, everybody who can reach a port may do everything. `tls_enabled` says whether the node
     /// uses TLS for clients.
-    pub(crate) fn new(insecure: bool, has_locks: bool) -> Self {
+    pub(crate) fn new(insecure: bool, tls_enabled: bool) -> Self {
         let (tokens, sessions) = (Arc::default(), Arc::default());
-        Self { insecure, trusts_loopback: true, has_locks, tokens, provider: None, sessions }
+        Self { insecure, trusts_loopback: true, tls_enabled, tokens, provider: None, sessions }
     }
 
     /// Rules of the settings, with their identity provider if they name one.
-    pub(crate) fn of(settings: &Settings, has_locks: bool) -> Self {
+    pub(crate) fn of(settings: &Settings, tls_enabled: bool) -> Self {
         let provider = Provider::of(settings).map(Arc::new);
         let trusts_loopback = settings.trust_loopback;
-        Self { provider, trusts_loopback, ..Self::new(settings.insecure, has_locks) }
+        Self { provider, trusts_loopback, ..Self::new(settings.insecure, tls_enabled) }
     }
 
     /// Fetches the keys of the identity provider, without end.
@@ -207,7 +206,7 @@ impl Security {
     }
 
     /// Gives all rights to callers with one of these secrets.
-    pub(crate) fn trust(&self, secrets: &[FlockSecret]) {
+    pub(crate) fn trust(&self, secrets: &[ClusterSecret]) {
         self.tokens.trust(secrets);
         self.sessions.trust(secrets);
     }
@@ -218,34 +217,39 @@ impl Security {
     }
 
     /// Identifies the caller, and checks that its role is at least `least`.
-    pub(super) fn admit<B>(&self, peer: &Peer, request: &Request<B>, least: Role) -> Result<Asker, Refusal> {
+    pub(super) fn admit<B>(
+        &self,
+        peer: &Peer,
+        request: &Request<B>,
+        least: Role,
+    ) -> Result<AuthContext, AuthError> {
         if least == Role::Anyone {
-            return Ok(Asker::everywhere(Principal::anonymous()));
+            return Ok(AuthContext::everywhere(Principal::anonymous()));
         }
-        let (asker, role) = self.identify(peer, request)?;
+        let (auth, role) = self.identify(peer, request)?;
         check(role, least)?;
-        if least > OF_PROXIED && self.trusts_blindly(&asker) && is_proxied(peer, request) {
-            return Err(Refusal::Proxied { least });
+        if least > OF_PROXIED && self.trusts_blindly(&auth) && is_proxied(peer, request) {
+            return Err(AuthError::Proxied { least });
         }
         // Callers with a smaller role cannot push.
-        let code = if least > OF_PROXIED { self.code_right(peer, request, asker.code) } else { asker.code };
-        Ok(Asker { role, code, ..asker })
+        let code = if least > OF_PROXIED { self.code_right(peer, request, auth.code) } else { auth.code };
+        Ok(AuthContext { role, code, ..auth })
     }
 
     /// `shown` is the right by the caller's token.
-    fn code_right<B>(&self, peer: &Peer, request: &Request<B>, shown: CodeRight) -> CodeRight {
+    fn code_right<B>(&self, peer: &Peer, request: &Request<B>, shown: CodePermission) -> CodePermission {
         let origin = match peer.is_local() && !is_proxied(peer, request) {
-            true if peer.owner() == SocketOwner::Own => Origin::OwnUser,
-            true => Origin::ThisMachine,
-            false => Origin::OtherMachine,
+            true if peer.owner() == SocketOwner::Own => RequestOrigin::OwnUser,
+            true => RequestOrigin::ThisMachine,
+            false => RequestOrigin::OtherMachine,
         };
-        code_right::decide(shown, origin, self.insecure)
+        code_permission::decide(shown, origin, self.insecure)
     }
 
     /// Lets a signed request in without a role. `signed.rs` gives it one if the signature fits the body.
-    pub(super) fn admit_signed(&self, peer: &Peer) -> Result<Asker, Refusal> {
+    pub(super) fn admit_signed(&self, peer: &Peer) -> Result<AuthContext, AuthError> {
         self.check_way(peer)?;
-        Ok(Asker::everywhere(Principal::anonymous()))
+        Ok(AuthContext::everywhere(Principal::anonymous()))
     }
 
     /// Identifies who looks at a page, also by their session, and returns the role that decides what it shows.
@@ -254,51 +258,51 @@ impl Security {
         peer: &Peer,
         request: &Request<B>,
         least: Role,
-    ) -> Result<(Asker, Role), Refusal> {
+    ) -> Result<(AuthContext, Role), AuthError> {
         if !request.method().is_safe() && !is_of_own_page(request) {
-            return Err(Refusal::OtherSite);
+            return Err(AuthError::OtherSite);
         }
         if least == Role::Anyone {
-            return Ok((Asker::everywhere(Principal::anonymous()), Role::Anyone));
+            return Ok((AuthContext::everywhere(Principal::anonymous()), Role::Anyone));
         }
         self.check_way(peer)?;
         if let Some(known) = self.by_session(peer, request.headers()) {
             return known;
         }
-        let (asker, role) = self.identify(peer, request)?;
-        let is_doubtful = self.trusts_blindly(&asker) && is_proxied(peer, request);
-        Ok((asker, if is_doubtful { role.min(OF_PROXIED) } else { role }))
+        let (auth, role) = self.identify(peer, request)?;
+        let is_doubtful = self.trusts_blindly(&auth) && is_proxied(peer, request);
+        Ok((auth, if is_doubtful { role.min(OF_PROXIED) } else { role }))
     }
 
     /// Signs in to the pages with a token, and returns the sealed session.
-    pub(super) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, Refusal> {
+    pub(super) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, AuthError> {
         self.check_way(peer)?;
         let last = get_current_timestamp() + session::LASTS.as_secs();
         let session = match &self.provider {
             Some(provider) if !token.starts_with(tokens::PREFIX) => {
-                let (asker, role, ends_at) = provider.identify_until(token)?;
-                let (name, role) = (asker.principal.as_str().to_owned(), role.to_string());
-                Session { exp: last.min(ends_at), who: Who::Person { name, role } }
+                let (auth, role, ends_at) = provider.identify_until(token)?;
+                let (name, role) = (auth.principal.as_str().to_owned(), role.to_string());
+                Session { exp: last.min(ends_at), who: SessionUser::Person { name, role } }
             }
             _ => {
                 self.tokens.identify(token)?;
-                Session { exp: last, who: Who::Token(hex::encode(tokens::hash(token))) }
+                Session { exp: last, who: SessionUser::Token(hex::encode(tokens::hash(token))) }
             }
         };
         Ok(self.sessions.seal(&session))
     }
 
     /// Finds the caller by the session in a cookie. `None` without a session, or if it is over.
-    fn by_session(&self, peer: &Peer, headers: &HeaderMap) -> Option<Result<(Asker, Role), Refusal>> {
+    fn by_session(&self, peer: &Peer, headers: &HeaderMap) -> Option<Result<(AuthContext, Role), AuthError>> {
         let sealed = session::sealed(headers, peer.is_private())?;
         match self.sessions.open(sealed)?.who {
-            Who::Person { name, role } => {
-                Some(Ok((Asker::everywhere(Principal::named(&name)), role_called(&role)?)))
+            SessionUser::Person { name, role } => {
+                Some(Ok((AuthContext::everywhere(Principal::named(&name)), role_called(&role)?)))
             }
-            Who::Token(hash) => {
+            SessionUser::Token(hash) => {
                 let hash = <[u8; 32]>::try_from(hex::decode(hash).ok()?).ok()?;
                 match self.tokens.identify_hash(&hash) {
-                    Err(Refusal::UnknownToken | Refusal::ExpiredToken) => None,
+                    Err(AuthError::UnknownToken | AuthError::ExpiredToken) => None,
                     known => Some(known),
                 }
             }
@@ -306,13 +310,13 @@ impl Security {
     }
 
     /// Whether the caller has shown nothing but its address.
-    fn trusts_blindly(&self, asker: &Asker) -> bool {
-        asker.principal == Principal::local() && !self.insecure
+    fn trusts_blindly(&self, auth: &AuthContext) -> bool {
+        auth.principal == Principal::local() && !self.insecure
     }
 
     /// Checks the caller of an open stream again for each message, since tokens expire and limit the rate of
     /// requests.
-    pub(super) fn admit_again(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+    pub(super) fn admit_again(&self, headers: &HeaderMap) -> Result<(), AuthError> {
         match (bearer(headers), &self.provider) {
             (Some(token), _) if token.starts_with(tokens::PREFIX) => self.tokens.identify(token).map(drop),
             (Some(token), Some(provider)) => provider.identify(token).map(drop),
@@ -321,16 +325,16 @@ impl Security {
     }
 
     /// Refuses requests that others could read on their way.
-    fn check_way(&self, peer: &Peer) -> Result<(), Refusal> {
+    fn check_way(&self, peer: &Peer) -> Result<(), AuthError> {
         let may_be_read = !peer.is_on_this_machine() && !self.insecure && !peer.is_private();
-        match (may_be_read, self.has_locks) {
+        match (may_be_read, self.tls_enabled) {
             (false, _) => Ok(()),
-            (true, true) => Err(Refusal::InTheClear),
-            (true, false) => Err(Refusal::NotLocal),
+            (true, true) => Err(AuthError::InTheClear),
+            (true, false) => Err(AuthError::NotLocal),
         }
     }
 
-    fn identify<B>(&self, peer: &Peer, request: &Request<B>) -> Result<(Asker, Role), Refusal> {
+    fn identify<B>(&self, peer: &Peer, request: &Request<B>) -> Result<(AuthContext, Role), AuthError> {
         let headers = request.headers();
         self.check_way(peer)?;
         match (bearer(headers), &self.provider) {
@@ -342,18 +346,18 @@ impl Security {
         let principal = match peer.is_local() {
             true if self.insecure => Principal::local(),
             false if self.insecure => Principal::anonymous(),
-            true if !self.trusts_loopback => return Err(Refusal::Nobody),
-            true if is_of_other_site(request) => return Err(Refusal::OtherSite),
+            true if !self.trusts_loopback => return Err(AuthError::Nobody),
+            true if is_of_other_site(request) => return Err(AuthError::OtherSite),
             true => Principal::local(),
-            false => return Err(Refusal::Nobody),
+            false => return Err(AuthError::Nobody),
         };
-        Ok((Asker::everywhere(principal), Role::Admin))
+        Ok((AuthContext::everywhere(principal), Role::Admin))
     }
 }
 
 /// Refuses a role that is smaller than `least`.
-pub(super) fn check(given: Role, least: Role) -> Result<(), Refusal> {
-    if given < least { Err(Refusal::RoleTooSmall { given, least }) } else { Ok(()) }
+pub(super) fn check(given: Role, least: Role) -> Result<(), AuthError> {
+    if given < least { Err(AuthError::RoleTooSmall { given, least }) } else { Ok(()) }
 }
 
 /// Whether a proxy may have passed on the request for somebody else. nginx and HAProxy add no header by
@@ -396,7 +400,7 @@ fn is_of_other_site<B>(request: &Request<B>) -> bool {
 fn is_link_to_page<B>(request: &Request<B>) -> bool {
     let mode = request.headers().get(SEC_FETCH_MODE);
     let is_navigation = request.method() == Method::GET && mode.is_some_and(|mode| mode == "navigate");
-    is_navigation && ui::is_page(request.uri().path())
+    is_navigation && is_page(request.uri().path())
 }
 
 /// Whether a form on a page of this node sent the request. Other sites can send forms too, and browsers add
@@ -439,9 +443,9 @@ fn is_own_name(asked: &str) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
-    use crate::config::{Given, resolve};
-    use crate::servers::AnswerRoom;
-    use crate::servers::code_right::NoCode;
+    use crate::config::{RawSettings, resolve};
+    use crate::servers::ResponseBudget;
+    use crate::servers::code_permission::CodeForbidden;
     use crate::telemetry::Metrics;
 
     /// A caller that connects from loopback to loopback, or from another machine to an external address.
@@ -452,12 +456,12 @@ mod tests {
     }
 
     fn peer_of(address: SocketAddr, dialled: IpAddr, is_private: bool) -> Peer {
-        let room = AnswerRoom::new(&resolve(&Given::default()).unwrap(), &Metrics::new().unwrap());
+        let room = ResponseBudget::new(&resolve(&RawSettings::default()).unwrap(), &Metrics::new().unwrap());
         Peer {
             address,
             dialled,
             is_private: Arc::new(is_private.into()),
-            unsent: Arc::new(UnsentAnswers::new(room)),
+            unsent: Arc::new(UnsentResponses::new(room)),
             owner: Arc::default(),
         }
     }
@@ -467,9 +471,9 @@ mod tests {
         headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)).body(()).unwrap()
     }
 
-    fn identified(security: &Security, peer: &Peer, headers: &[(&str, &str)]) -> Result<String, Refusal> {
-        let (asker, role) = security.identify(peer, &request(headers))?;
-        Ok(format!("{} {role}", asker.principal.as_str()))
+    fn identified(security: &Security, peer: &Peer, headers: &[(&str, &str)]) -> Result<String, AuthError> {
+        let (auth, role) = security.identify(peer, &request(headers))?;
+        Ok(format!("{} {role}", auth.principal.as_str()))
     }
 
     #[test]
@@ -486,10 +490,10 @@ mod tests {
 
     #[test]
     fn a_caller_is_local_only_with_loopback_at_both_ends() {
-        let (security, secret) = (Security::new(false, true), FlockSecret::generate());
+        let (security, secret) = (Security::new(false, true), ClusterSecret::generate());
         security.trust(std::slice::from_ref(&secret));
         let bearer = format!("Bearer {}", tokens::of_secret(&secret));
-        let nobody = Err(Refusal::Nobody);
+        let nobody = Err(AuthError::Nobody);
         let local = Ok("local admin".to_owned());
         for (client, dialled, expected) in [
             ("127.0.0.1:4", "127.0.0.1", &local),
@@ -499,7 +503,7 @@ mod tests {
             ("127.0.0.6:4", "192.0.2.1", &nobody),
             ("[::ffff:127.0.0.6]:4", "::ffff:192.0.2.1", &nobody),
             ("[::1]:4", "2001:db8::1", &nobody),
-            ("192.0.2.1:4", "127.0.0.1", &Err(Refusal::InTheClear)),
+            ("192.0.2.1:4", "127.0.0.1", &Err(AuthError::InTheClear)),
         ] {
             let peer = peer_of(client.parse().unwrap(), dialled.parse().unwrap(), false);
             for headers in [&[][..], &[("host", "localhost")]] {
@@ -516,13 +520,13 @@ mod tests {
         let settings = |text: &str| {
             let flags = [("trust_loopback", "false"), ("insecure", text)];
             let flags = flags.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-            resolve(&Given { flags, ..Given::default() }).unwrap()
+            resolve(&RawSettings { flags, ..RawSettings::default() }).unwrap()
         };
         let here = peer("127.0.0.1:4", false);
         let security = Security::of(&settings("false"), true);
-        assert_eq!(identified(&security, &here, &[]), Err(Refusal::Nobody));
+        assert_eq!(identified(&security, &here, &[]), Err(AuthError::Nobody));
         assert!(security.admit(&here, &request(&[]), Role::Anyone).is_ok(), "probes have no token");
-        let secret = FlockSecret::generate();
+        let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
         let bearer = format!("Bearer {}", tokens::of_secret(&secret));
         assert_eq!(
@@ -536,20 +540,20 @@ mod tests {
     #[test]
     fn others_need_tls_and_a_token_unless_the_node_is_insecure() {
         let (clear, private) = (peer("192.0.2.7:4", false), peer("192.0.2.7:4", true));
-        assert_eq!(identified(&Security::new(false, false), &clear, &[]), Err(Refusal::NotLocal));
+        assert_eq!(identified(&Security::new(false, false), &clear, &[]), Err(AuthError::NotLocal));
         assert_eq!(identified(&Security::new(true, false), &clear, &[]), Ok("anonymous admin".to_owned()));
         let security = Security::new(false, true);
-        let secret = FlockSecret::generate();
+        let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
         let bearer = format!("Bearer {}", tokens::of_secret(&secret));
         let shown = [("authorization", bearer.as_str())];
-        assert_eq!(identified(&security, &clear, &shown), Err(Refusal::InTheClear));
-        assert_eq!(identified(&security, &private, &[]), Err(Refusal::Nobody));
+        assert_eq!(identified(&security, &clear, &shown), Err(AuthError::InTheClear));
+        assert_eq!(identified(&security, &private, &[]), Err(AuthError::Nobody));
         assert_eq!(identified(&security, &private, &shown), Ok("secret admin".to_owned()));
         let wrong = format!("Bearer {}", tokens::generate());
         for peer in [&private, &peer("127.0.0.1:4", false)] {
             let refused = identified(&security, peer, &[("authorization", &wrong)]);
-            assert_eq!(refused, Err(Refusal::UnknownToken), "also where nobody would have to show one");
+            assert_eq!(refused, Err(AuthError::UnknownToken), "also where nobody would have to show one");
         }
         assert!(security.admit(&clear, &request(&[]), Role::Anyone).is_ok(), "probes have no token");
     }
@@ -558,7 +562,7 @@ mod tests {
     fn a_page_of_another_site_does_nothing_in_the_name_of_who_looks_at_it() {
         let (security, here) = (Security::new(false, false), peer("127.0.0.1:4", false));
         let is_refused =
-            |headers: &[(&str, &str)]| identified(&security, &here, headers) == Err(Refusal::OtherSite);
+            |headers: &[(&str, &str)]| identified(&security, &here, headers) == Err(AuthError::OtherSite);
         // The requests come from a form or script of another site, and under a public name that was pointed
         // at this node.
         assert!(is_refused(&[("host", "localhost:8000"), ("origin", "https://evil.example")]));
@@ -603,39 +607,39 @@ mod tests {
         ] {
             let request = page_request(method.clone(), headers);
             let admitted = security.visitor(&here, &request, Role::Viewer).map(|(_, role)| role);
-            let expected = if may { Ok(Role::Admin) } else { Err(Refusal::OtherSite) };
+            let expected = if may { Ok(Role::Admin) } else { Err(AuthError::OtherSite) };
             assert_eq!(admitted, expected, "{method} {headers:?}");
         }
     }
 
     #[test]
     fn a_session_holds_for_pages_until_its_token_is_gone() {
-        let (security, secret) = (Security::new(false, true), FlockSecret::generate());
+        let (security, secret) = (Security::new(false, true), ClusterSecret::generate());
         security.trust(std::slice::from_ref(&secret));
         let there = peer("192.0.2.7:4", true);
         let visit = |sealed: &str| {
             let cookie = format!("__Host-starling={sealed}");
             let request = page_request(Method::GET, &[("host", "node:8000"), ("cookie", &cookie)]);
             let refused = security.identify(&there, &request).unwrap_err();
-            assert_eq!(refused, Refusal::Nobody, "the API accepts no cookies");
-            security.visitor(&there, &request, Role::Viewer).map(|(asker, role)| (asker.principal, role))
+            assert_eq!(refused, AuthError::Nobody, "the API accepts no cookies");
+            security.visitor(&there, &request, Role::Viewer).map(|(auth, role)| (auth.principal, role))
         };
         let sealed = security.sign_in(&there, &tokens::of_secret(&secret)).unwrap();
         assert_eq!(visit(&sealed), Ok((Principal::named("secret"), Role::Admin)));
-        let who = Who::Token(hex::encode(tokens::hash(&tokens::generate())));
+        let who = SessionUser::Token(hex::encode(tokens::hash(&tokens::generate())));
         let deleted = Session { exp: get_current_timestamp() + 60, who };
         for sealed in [security.sessions.seal(&deleted), String::new(), sealed.replace('.', "x")] {
-            assert_eq!(visit(&sealed), Err(Refusal::Nobody), "{sealed}");
+            assert_eq!(visit(&sealed), Err(AuthError::Nobody), "{sealed}");
         }
-        assert_eq!(security.sign_in(&there, &tokens::generate()), Err(Refusal::UnknownToken));
+        assert_eq!(security.sign_in(&there, &tokens::generate()), Err(AuthError::UnknownToken));
         let in_the_clear = peer("192.0.2.7:4", false);
-        assert_eq!(security.sign_in(&in_the_clear, "x"), Err(Refusal::InTheClear));
+        assert_eq!(security.sign_in(&in_the_clear, "x"), Err(AuthError::InTheClear));
     }
 
     #[test]
     fn clients_of_a_proxy_on_this_machine_ask_models_and_change_nothing() {
         let here = peer("127.0.0.1:4", false);
-        let refused = Refusal::Proxied { least: Role::Deployer };
+        let refused = AuthError::Proxied { least: Role::Deployer };
         for (version, headers, is_proxied) in [
             (Version::HTTP_11, &[("host", "localhost:8000")][..], false),
             (Version::HTTP_2, &[("host", "[::1]:8001")], false),
@@ -648,7 +652,7 @@ mod tests {
             let mut request = request(headers);
             *request.version_mut() = version;
             let admitted = |insecure, least| {
-                Security::new(insecure, false).admit(&here, &request, least).map(|asker| asker.principal)
+                Security::new(insecure, false).admit(&here, &request, least).map(|auth| auth.principal)
             };
             let expected = if is_proxied { Err(refused) } else { Ok(Principal::local()) };
             assert_eq!(admitted(false, Role::Deployer), expected, "{headers:?}");
@@ -665,11 +669,11 @@ mod tests {
         let host = ("host", "localhost:8001");
         for insecure in [false, true] {
             assert_eq!(code(insecure, &here(SocketOwner::Own), &[host]), Ok(()));
-            assert_eq!(code(insecure, &here(SocketOwner::Other), &[host]), Err(NoCode::NoToken));
+            assert_eq!(code(insecure, &here(SocketOwner::Other), &[host]), Err(CodeForbidden::NoToken));
         }
         let proxied = [host, ("x-forwarded-for", "192.0.2.7")];
-        assert_eq!(code(true, &here(SocketOwner::Own), &proxied), Err(NoCode::OtherMachine));
-        assert_eq!(code(true, &peer("192.0.2.7:4", false), &[host]), Err(NoCode::OtherMachine));
+        assert_eq!(code(true, &here(SocketOwner::Own), &proxied), Err(CodeForbidden::OtherMachine));
+        assert_eq!(code(true, &peer("192.0.2.7:4", false), &[host]), Err(CodeForbidden::OtherMachine));
     }
 
     #[test]

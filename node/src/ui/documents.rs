@@ -3,27 +3,28 @@
 use axum::Extension;
 use axum::extract::Path;
 use maud::{Markup, html};
-use starling_control::resources::{KINDS, KnownKind};
+use starling_control::catalog::{KINDS, find_kind};
+use starling_control::resources::KindInfo;
 use tonic::Status;
 
 use super::declared;
-use super::frame::{Page, Visit};
+use super::frame::{Page, PageRequest};
 use super::parts::{command, nothing};
-use super::resources::{self, ALERTS, JOBS, Resource};
-use super::table::{Column, Key, Table};
-use super::view::{View, encoded};
+use super::resources::{self, ALERTS, JOBS, ResourceRow};
+use super::table::{ColumnDef, HtmlTable, SortKey};
+use super::view::{PageContext, encoded};
 
 /// A resource with its document.
-type Declared = (Resource, String);
+type Declared = (ResourceRow, String);
 
-const TABLE: Table<'static, Declared> =
-    Table { kind: "resource", columns: &COLUMNS, name: |(resource, _)| &resource.name };
+const TABLE: HtmlTable<'static, Declared> =
+    HtmlTable { kind: "resource", columns: &COLUMNS, name: |(resource, _)| &resource.name };
 
-const COLUMNS: [Column<Declared>; 4] = [
-    Column {
+const COLUMNS: [ColumnDef<Declared>; 4] = [
+    ColumnDef {
         title: "Name",
         class: "",
-        key: |(resource, _)| Key::Text(resource.name.clone()),
+        key: |(resource, _)| SortKey::Text(resource.name.clone()),
         cell: |(resource, _), view| {
             Some(match has_pages(resource.plural) {
                 true => resources::link(resource, view),
@@ -31,25 +32,25 @@ const COLUMNS: [Column<Declared>; 4] = [
             })
         },
     },
-    Column {
+    ColumnDef {
         title: "State",
         class: "",
-        key: |(resource, _)| Key::Text(resource.status.state.clone()),
+        key: |(resource, _)| SortKey::Text(resource.status.state.clone()),
         cell: |(resource, _), _| {
-            let says_something = resource.is_going || !resource.status.state.is_empty();
+            let says_something = resource.is_terminating || !resource.status.state.is_empty();
             says_something.then(|| resources::shown_state(resource))
         },
     },
-    Column {
+    ColumnDef {
         title: "Summary",
         class: "wide",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(resource, _), _| Some(html! { span.long { (resource.summary) } }),
     },
-    Column {
+    ColumnDef {
         title: "Manifest",
         class: "",
-        key: |_| Key::Nothing,
+        key: |_| SortKey::Nothing,
         cell: |(_, document), _| {
             Some(html! { details { summary { "Show" } pre { (declared::text(document, false)) } } })
         },
@@ -62,17 +63,16 @@ pub(super) fn has_pages(plural: &str) -> bool {
 }
 
 /// Address of the list with this resource.
-pub(super) fn address(plural: &str, name: &str, view: &View) -> String {
+pub(super) fn address(plural: &str, name: &str, view: &PageContext) -> String {
     format!("{}?filter={}", view.link(&["resources", plural]), encoded(name))
 }
 
-/// Address of the list of a kind.
-pub(super) fn list_address(plural: &str, view: &View) -> String {
+pub(super) fn list_address(plural: &str, view: &PageContext) -> String {
     if has_pages(plural) { view.link(&[plural]) } else { view.link(&["resources", plural]) }
 }
 
 /// Tabs for the lists of all kinds. They stand above a list, which may be long.
-pub(super) fn kinds(shown: &str, view: &View) -> Markup {
+pub(super) fn kinds(shown: &str, view: &PageContext) -> Markup {
     html! {
         nav.choice.after aria-label="Kinds of resources" {
             @for kind in KINDS {
@@ -90,7 +90,7 @@ fn title(plural: &str) -> String {
     first.to_uppercase() + rest
 }
 
-fn show(kind: &KnownKind, declared: &[Declared], view: &View) -> Markup {
+fn show(kind: &KindInfo, declared: &[Declared], view: &PageContext) -> Markup {
     let fills = match kind.plural {
         "silences" => "starling alert silence ALERT --for 1h".to_owned(),
         "tokens" => "starling token create NAME --role viewer".to_owned(),
@@ -109,12 +109,12 @@ fn show(kind: &KnownKind, declared: &[Declared], view: &View) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<Visit>, Path(kind): Path<String>) -> Page {
+pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(kind): Path<String>) -> Page {
     let unknown = || Status::not_found(format!("There is no kind {kind}"));
-    let kind = KnownKind::called(&kind).ok_or_else(unknown)?;
-    let declared = visit.ask.all_resources(kind.name).await?.into_iter().map(|resource| {
+    let kind = find_kind(&kind).ok_or_else(unknown)?;
+    let declared = visit.api.all_resources(kind.name).await?.into_iter().map(|resource| {
         let document = resource.document.clone();
-        (Resource::of(resource, kind.plural), document)
+        (ResourceRow::of(resource, kind.plural), document)
     });
     visit.page(&title(kind.plural), &show(kind, &declared.collect::<Vec<_>>(), &visit.view))
 }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     fn shown(kind: &str, spec: &serde_json::Value) -> String {
-        let kind = KnownKind::called(kind).unwrap();
+        let kind = find_kind(kind).unwrap();
         let resource = admin::Resource {
             name: "<b>&\"".to_owned(),
             summary: "viewer of <i>".to_owned(),
@@ -137,8 +137,8 @@ mod tests {
             ..admin::Resource::default()
         };
         let document = json!({ "kind": kind.name, "spec": spec }).to_string();
-        let declared = [(Resource::of(resource, kind.plural), document)];
-        let view = View::of_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
+        let declared = [(ResourceRow::of(resource, kind.plural), document)];
+        let view = PageContext::of_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
         show(kind, &declared, &view).into_string()
     }
 
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn every_kind_has_a_list_that_says_how_to_fill_it() {
         for kind in KINDS {
-            let view = View::of_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
+            let view = PageContext::of_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
             let page = show(kind, &[], &view).into_string();
             assert!(page.contains(&format!("There are no {} yet.", kind.plural)), "{page}");
         }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use prost::Message;
-use starling_control::record::order::{Input, Which};
+use starling_control::record::worker_protocol::{ModelInput, RowFilter};
 use starling_proto::record::Cases;
 use starling_rows::RowsError;
 use starling_rows::record::cases;
@@ -14,8 +14,8 @@ use crate::cli::table_request::{request, spec};
 /// Writes the rows and their inputs to a file. Returns the number of rows.
 pub(super) async fn take(
     rows: &Path,
-    left_out: Option<Which>,
-    inputs: &[Input],
+    left_out: Option<RowFilter>,
+    inputs: &[ModelInput],
     out: &Path,
 ) -> Result<u64, RowsError> {
     let left_out = left_out.map(forget::condition).transpose()?;

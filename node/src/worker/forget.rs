@@ -2,21 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_control::record::order::{Found, REWARDS, SHADOWS, Which};
+use starling_control::record::worker_protocol::{MatchedDecisions, REWARDS, RowFilter, SHADOWS};
 use starling_control::record::{Hasher, journal};
 use starling_proto::record::Entry;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_rows::RowsError;
-use starling_rows::record::table::Table;
-use starling_rows::record::{Condition, find as find_rows};
+use starling_rows::record::table::RecordTable;
+use starling_rows::record::{RowCondition, find as find_rows};
 
 use super::record::read;
 
 /// The condition also finds values that were recorded as hashes.
-pub(super) fn condition(which: Which) -> Result<Condition, RowsError> {
+pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
     let hasher = Hasher::new(&which.hash_key);
     let hasher = hasher.ok_or_else(|| RowsError::Refused("the cluster's id is no key".to_owned()))?;
-    Condition::parse(&which.condition, move |value| hasher.hash(value))
+    RowCondition::parse(&which.condition, move |value| hasher.hash(value))
 }
 
 /// Writes the decisions that match to a file, as JSON. Returns their number.
@@ -24,24 +24,28 @@ pub(super) async fn find(
     name: &str,
     tables: &[String],
     pieces: &[PathBuf],
-    which: Which,
+    which: RowFilter,
     out: &Path,
 ) -> Result<u64, RowsError> {
-    let tables = tables.iter().map(|table| Table::at(table)).collect::<Result<Vec<_>, _>>()?;
+    let tables = tables.iter().map(|table| RecordTable::at(table)).collect::<Result<Vec<_>, _>>()?;
     let mut rows = Vec::new();
     for piece in pieces {
         rows.extend(read(piece)?.remove(name));
     }
     let found = find_rows(&tables, &rows, &condition(which)?).await?;
     let count = found.decisions.len() as u64;
-    let found = Found { is_recorded: found.is_recorded, missing: found.missing, decisions: found.decisions };
+    let found = MatchedDecisions {
+        is_recorded: found.is_recorded,
+        missing: found.missing,
+        decisions: found.decisions,
+    };
     let found = serde_json::to_vec(&found).map_err(std::io::Error::from)?;
     std::fs::write(out, found)?;
     Ok(count)
 }
 
 /// Deletes requests from a file of the journal if any of their rows matches. Returns their number.
-pub(super) async fn take_out(piece: &Path, name: &str, which: Which) -> Result<u64, RowsError> {
+pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
     let rows: Vec<_> = read(piece)?.remove(name).into_iter().collect();
     let meant = find_rows(&[], &rows, &condition(which)?).await?.decisions;
     let is_meant = |entry: &Entry| {
@@ -53,5 +57,5 @@ pub(super) async fn take_out(piece: &Path, name: &str, which: Which) -> Result<u
         };
         table == name && meant.contains(decision)
     };
-    Ok(journal::take_out(piece, is_meant)?)
+    Ok(journal::erase(piece, is_meant)?)
 }

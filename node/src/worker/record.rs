@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use starling_control::record::journal;
-use starling_control::record::order::{Drifted, Order, REWARDS, SHADOWS, Said, Tables};
+use starling_control::record::worker_protocol::{
+    DriftResult, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths,
+};
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry;
@@ -14,105 +16,114 @@ use starling_proto::record::{Prediction, Tensor};
 use starling_rows::RowsError;
 use starling_rows::memory;
 use starling_rows::model::Element;
-use starling_rows::record::query::{Answered, Beside, Recording, answer};
-use starling_rows::record::table::Table;
-use starling_rows::record::{Recorded, Reward, Rows, ShadowAnswer, Value};
+use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
+use starling_rows::record::table::RecordTable;
+use starling_rows::record::{RecordRows, Recorded, RecordedReward, RecordedValue, ShadowOutput};
 use starling_rows::sink::{self, RunKey};
 use starling_serving::machine;
 
-use super::{begin, cases, forget, say};
+use super::{cases, emit, forget, read_request};
 use crate::cli::CliError;
-use crate::cli::run::drift::{IS_MISSING, Looked, Times, look};
+use crate::cli::run::drift::{DriftPeriods, DriftReport, IS_MISSING, compare_periods};
 
 /// The periods that an alert compares.
-const DRIFT: Times = Times { against: Duration::from_hours(30 * 24), last: Duration::from_hours(24) };
+const DRIFT: DriftPeriods =
+    DriftPeriods { against: Duration::from_hours(30 * 24), last: Duration::from_hours(24) };
 
 /// Reads an order, carries it out and reports the result.
 pub fn run() -> Result<(), CliError> {
-    let order: Order =
-        begin(|order| matches!(order, Order::Query { .. } | Order::Find { .. } | Order::TakeCases { .. }))?;
+    let order: RecordRequest = read_request(|order| {
+        matches!(
+            order,
+            RecordRequest::Query { .. } | RecordRequest::Find { .. } | RecordRequest::TakeCases { .. }
+        )
+    })?;
     if let Some(bytes) = machine::memory_bytes() {
-        memory::know(bytes);
+        memory::set_limit(bytes);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::Local(error.to_string()))?;
-    say(&match runtime.block_on(carry_out(order)) {
+    emit(&match runtime.block_on(execute(order)) {
         Ok(said) => said,
-        Err(error @ RowsError::NothingRecorded) => Said::NothingRecorded { why: error.to_string() },
-        Err(error) => {
-            Said::Failed { why: error.to_string(), is_mistake: !matches!(error, RowsError::Storage { .. }) }
-        }
+        Err(error @ RowsError::NothingRecorded) => RecordReply::NothingRecorded { why: error.to_string() },
+        Err(error) => RecordReply::Failed {
+            why: error.to_string(),
+            is_mistake: !matches!(error, RowsError::Storage { .. }),
+        },
     });
     runtime.shutdown_background();
     Ok(())
 }
 
-async fn carry_out(order: Order) -> Result<Said, RowsError> {
+async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
     let rows = match order {
-        Order::Query { sql, tables, format, out } => {
+        RecordRequest::Query { sql, tables, format, out } => {
             let format = match format {
                 AnswerFormat::Table => None,
-                AnswerFormat::Json => Some(sink::Format::Ndjson),
-                AnswerFormat::Csv => Some(sink::Format::Csv),
-                AnswerFormat::Parquet => Some(sink::Format::Parquet),
+                AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
+                AnswerFormat::Csv => Some(sink::SinkFormat::Csv),
+                AnswerFormat::Parquet => Some(sink::SinkFormat::Parquet),
             };
-            let Tables { predictions, rewards, shadows, events } = tables;
+            let TablePaths { predictions, rewards, shadows, events } = tables;
             let recordings = predictions.into_iter().map(|(model, tables)| Recording { model, tables });
-            let beside = Beside { rewards, shadows, events };
+            let beside = ExtraTables { rewards, shadows, events };
             let recordings: Vec<_> = recordings.collect();
-            let Answered { rows, columns } = answer(&sql, &recordings, &beside, format, &out).await?;
-            return Ok(Said::Done { rows, columns });
+            let QuerySummary { rows, columns } = answer(&sql, &recordings, &beside, format, &out).await?;
+            return Ok(RecordReply::Done { rows, columns });
         }
-        Order::Drift { model, tables } => return drifted(model, tables).await.map(Said::Looked),
-        Order::Find { name, tables, pieces, which, out } => {
+        RecordRequest::Drift { model, tables } => {
+            return drifted(model, tables).await.map(RecordReply::Looked);
+        }
+        RecordRequest::Find { name, tables, pieces, which, out } => {
             forget::find(&name, &tables, &pieces, which, &out).await?
         }
-        Order::TakeCases { rows, left_out, inputs, out } => {
+        RecordRequest::TakeCases { rows, left_out, inputs, out } => {
             cases::take(&rows, left_out, &inputs, &out).await?
         }
-        Order::Forget { table, is_shared, which } => {
-            Table::at(&table)?.forget(&forget::condition(which)?, is_shared).await?
+        RecordRequest::Forget { table, is_shared, which } => {
+            RecordTable::at(&table)?.forget(&forget::condition(which)?, is_shared).await?
         }
-        Order::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
-        Order::Write { pieces, writer, place } => {
+        RecordRequest::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
+        RecordRequest::Write { pieces, writer, place } => {
             let (place, mut rows) = (place.trim_end_matches('/'), 0);
             for piece in &pieces {
                 for (model, found) in read(piece)? {
                     let Some((boot, number)) = journal::number_of(piece) else { continue };
                     let piece = RunKey { job: format!("{writer}-{boot}"), number };
-                    Table::at(&format!("{place}/{model}"))?.append(&piece, &found).await?;
+                    RecordTable::at(&format!("{place}/{model}"))?.append(&piece, &found).await?;
                     rows += 1;
                 }
             }
             rows
         }
-        Order::Tidy { place, keep } => {
+        RecordRequest::Tidy { place, keep } => {
             let mut outcome = Ok(());
             for (model, keep) in keep {
                 // A damaged table must not delay the deletion of old rows in the other tables.
-                let table = Table::at(&format!("{}/{model}", place.trim_end_matches('/')));
-                outcome = outcome.and(async { table?.tidy(keep).await }.await);
+                let table = RecordTable::at(&format!("{}/{model}", place.trim_end_matches('/')));
+                outcome = outcome.and(async { table?.compact(keep).await }.await);
             }
             outcome?;
             0
         }
     };
-    Ok(Said::Done { rows, columns: Vec::new() })
+    Ok(RecordReply::Done { rows, columns: Vec::new() })
 }
 
 /// Returns the columns that have drifted enough to be reported.
-async fn drifted(model: String, tables: Vec<String>) -> Result<Drifted, RowsError> {
+async fn drifted(model: String, tables: Vec<String>) -> Result<DriftResult, RowsError> {
     let recordings = [Recording { model: model.clone(), tables }];
     let ask = async |sql: String| {
         let wrong = |error: std::io::Error| CliError::Local(error.to_string());
         let file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(wrong)?;
-        answer(&sql, &recordings, &Beside::default(), Some(sink::Format::Parquet), file.path()).await?;
+        answer(&sql, &recordings, &ExtraTables::default(), Some(sink::SinkFormat::Parquet), file.path())
+            .await?;
         Ok(file)
     };
-    let Looked { columns: found, rows, .. } = match look(&model, DRIFT, None, ask).await {
+    let DriftReport { columns: found, rows, .. } = match compare_periods(&model, DRIFT, None, ask).await {
         Ok(found) => found,
         // There are too few rows for a result.
-        Err(CliError::No(_)) => return Ok(Drifted::default()),
+        Err(CliError::No(_)) => return Ok(DriftResult::default()),
         Err(error) => return Err(RowsError::Refused(error.to_string())),
     };
     // The share of missing values belongs to the same column.
@@ -120,18 +131,18 @@ async fn drifted(model: String, tables: Vec<String>) -> Result<Drifted, RowsErro
     let columns: BTreeSet<String> = found.iter().map(|(name, _)| column(name)).collect();
     let alarming = found.iter().filter(|(_, drift)| drift.is_alarming(found.len()));
     let drifted: BTreeSet<String> = alarming.map(|(name, _)| column(name)).collect();
-    Ok(Drifted { rows, columns: columns.len() as u32, drifted: drifted.into_iter().collect() })
+    Ok(DriftResult { rows, columns: columns.len() as u32, drifted: drifted.into_iter().collect() })
 }
 
 /// Returns the rows in a piece of the journal, by table.
-pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, Rows>, RowsError> {
+pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, RecordRows>, RowsError> {
     let content = std::fs::read(piece)?;
     let (mut by_model, mut shadows, mut rewards) =
         (BTreeMap::<_, Vec<Recorded>>::new(), Vec::new(), Vec::new());
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {
             Entry::Prediction(one) => by_model.entry(one.model.clone()).or_default().push(recorded(one)),
-            Entry::Shadow(one) => shadows.push(ShadowAnswer {
+            Entry::Shadow(one) => shadows.push(ShadowOutput {
                 time: one.unix_us.cast_signed(),
                 decision: one.decision,
                 model: one.model,
@@ -142,7 +153,7 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, Rows>, RowsError> {
                 rows: one.rows as usize,
                 outputs: one.outputs.into_iter().filter_map(value).collect(),
             }),
-            Entry::Reward(one) => rewards.push(Reward {
+            Entry::Reward(one) => rewards.push(RecordedReward {
                 time: one.unix_us.cast_signed(),
                 decision: one.decision,
                 model: one.model,
@@ -154,13 +165,13 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, Rows>, RowsError> {
             }),
         }
     }
-    let mut tables: BTreeMap<String, Rows> =
-        by_model.into_iter().map(|(model, recorded)| (model, Rows::Predictions(recorded))).collect();
+    let mut tables: BTreeMap<String, RecordRows> =
+        by_model.into_iter().map(|(model, recorded)| (model, RecordRows::Predictions(recorded))).collect();
     if !shadows.is_empty() {
-        tables.insert(SHADOWS.to_owned(), Rows::Shadows(shadows));
+        tables.insert(SHADOWS.to_owned(), RecordRows::Shadows(shadows));
     }
     if !rewards.is_empty() {
-        tables.insert(REWARDS.to_owned(), Rows::Rewards(rewards));
+        tables.insert(REWARDS.to_owned(), RecordRows::Rewards(rewards));
     }
     Ok(tables)
 }
@@ -170,7 +181,7 @@ fn given(text: String) -> Option<String> {
 }
 
 fn recorded(prediction: Prediction) -> Recorded {
-    let mut parameters: Vec<Value> = prediction
+    let mut parameters: Vec<RecordedValue> = prediction
         .parameters
         .into_iter()
         .filter_map(|(name, value)| parameter(name, value.parameter_choice?))
@@ -199,14 +210,14 @@ fn recorded(prediction: Prediction) -> Recorded {
     }
 }
 
-fn value(tensor: Tensor) -> Option<Value> {
+fn value(tensor: Tensor) -> Option<RecordedValue> {
     let Tensor { name, datatype, shape, depth, raw } = tensor;
     let shape = shape.into_iter().map(|length| length as usize).collect();
-    Some(Value { name, element: Element::named(&datatype)?, depth: depth as usize, shape, raw })
+    Some(RecordedValue { name, element: Element::named(&datatype)?, depth: depth as usize, shape, raw })
 }
 
 /// A parameter has one value for all rows of its request.
-fn parameter(name: String, choice: ParameterChoice) -> Option<Value> {
+fn parameter(name: String, choice: ParameterChoice) -> Option<RecordedValue> {
     let (element, raw) = match choice {
         ParameterChoice::BoolParam(value) => (Element::Bool, vec![value.into()]),
         ParameterChoice::Int64Param(value) => (Element::Int64, value.to_le_bytes().to_vec()),
@@ -219,5 +230,5 @@ fn parameter(name: String, choice: ParameterChoice) -> Option<Value> {
             (Element::Bytes, [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat())
         }
     };
-    Some(Value { name, element, depth: 0, shape: Vec::new(), raw: raw.into() })
+    Some(RecordedValue { name, element, depth: 0, shape: Vec::new(), raw: raw.into() })
 }

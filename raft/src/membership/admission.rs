@@ -9,7 +9,7 @@ use starling_proto::peer::{JoinRequest, JoinResponse};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::membership_service::Admission;
+use super::membership_service::JoinPolicy;
 use crate::consensus::{Consensus, ProposeError};
 use starling_domain::{
     Addresses, Command, FeatureLevel, MemberCommand, NodeId, NodeUuid, Principal, RequestId, State,
@@ -72,7 +72,7 @@ impl LogAdmission {
     }
 }
 
-impl Admission for LogAdmission {
+impl JoinPolicy for LogAdmission {
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, Status>> {
         self.admit_now(request).boxed()
     }
@@ -96,6 +96,9 @@ fn response(state: &State, node_id: NodeId) -> JoinResponse {
     }
 }
 
+/// Part of the refusal that a removed node gets. The node recognises its removal by it.
+pub(crate) const REMOVED: &str = "was removed from this cluster";
+
 /// Translates a request to join into a command. `None` if the log already says all of it; `Err` if the
 /// request is refused for good.
 pub fn judge(state: &State, request: &JoinRequest) -> Result<Option<MemberCommand>, String> {
@@ -106,7 +109,7 @@ pub fn judge(state: &State, request: &JoinRequest) -> Result<Option<MemberComman
         let node_id = NodeId::new(request.node_id);
         let Some(member) = state.members.get(node_id) else {
             return Err(format!(
-                "node {node_id} was removed from this cluster; to let it in as a new node, start it with an empty data directory and --join"
+                "node {node_id} {REMOVED}; to let it in as a new node, start it with an empty data directory and --join"
             ));
         };
         if member.node_uuid != node_uuid {

@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use starling_domain::{ClusterCommand, Command, FeatureLevel, LogIndex, MemberCommand, Principal, RequestId};
+use starling_raft::cluster_node::ClusterNodeConfig;
+use starling_raft::cluster_node::FatalKind;
 use starling_raft::consensus::ProposeError;
-use starling_raft::flock::FlockConfig;
 use uuid::Uuid;
 
-use crate::flock::{Node, PATIENCE, assert_digests_equal, config, eventually, three_voters};
+use crate::test_node::{PATIENCE, TestNode, assert_digests_equal, config, eventually, three_voters};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,7 +30,7 @@ async fn three_nodes_join_write_from_anywhere_outlive_their_leader_and_come_back
     let [first, second, third] = nodes;
     assert!(first.consensus().status().is_leader, "the founder leads until it has a reason not to");
     let old_leader = first.id();
-    first.flock.shutdown(Duration::ZERO).await;
+    first.cluster.shutdown(Duration::ZERO).await;
     let status = second
         .status_where("another leader", |status| {
             status.has_quorum && status.leader.is_some_and(|leader| leader != old_leader)
@@ -39,18 +40,18 @@ async fn three_nodes_join_write_from_anywhere_outlive_their_leader_and_come_back
     let written = second.checkpoint().await;
 
     // The old leader returns on another port and catches up.
-    let first = Node::start(&dir.path().join("0"), &[&second.address]).await;
+    let first = TestNode::start(&dir.path().join("0"), &[&second.address]).await;
     assert_eq!(first.id(), old_leader);
     first.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
 
     // All three nodes stop and return on new ports. They learn the new addresses only from --join.
     let before = first.consensus().linearize(PATIENCE).await.unwrap();
     for node in [first, second, third] {
-        node.flock.shutdown(Duration::ZERO).await;
+        node.cluster.shutdown(Duration::ZERO).await;
     }
-    let first = Node::start(&dir.path().join("0"), &[]).await;
-    let second = Node::start(&dir.path().join("1"), &[&first.address]).await;
-    let third = Node::start(&dir.path().join("2"), &[&first.address, &second.address]).await;
+    let first = TestNode::start(&dir.path().join("0"), &[]).await;
+    let second = TestNode::start(&dir.path().join("1"), &[&first.address]).await;
+    let third = TestNode::start(&dir.path().join("2"), &[&first.address, &second.address]).await;
     let nodes = [first, second, third];
     for node in &nodes {
         let after = node.consensus().linearize(PATIENCE).await.unwrap();
@@ -66,7 +67,7 @@ async fn three_nodes_join_write_from_anywhere_outlive_their_leader_and_come_back
     }
     assert_digests_equal(&nodes[2], 3).await;
     for node in nodes {
-        node.flock.shutdown(STOP_TIMEOUT).await;
+        node.cluster.shutdown(STOP_TIMEOUT).await;
     }
 }
 
@@ -76,32 +77,32 @@ async fn a_stopping_leader_hands_over_and_a_write_waits_for_its_successor() {
     let [first, second, third] = three_voters(dir.path()).await;
     let old_leader = first.id();
     let term = second.consensus().status().term;
-    first.flock.shutdown(STOP_TIMEOUT).await;
+    first.cluster.shutdown(STOP_TIMEOUT).await;
     second.checkpoint().await;
     let status = third.status_where("another leader", |status| status.leader != Some(old_leader)).await;
     assert!(status.term > term);
-    second.flock.shutdown(STOP_TIMEOUT).await;
-    third.flock.shutdown(Duration::ZERO).await;
+    second.cluster.shutdown(STOP_TIMEOUT).await;
+    third.cluster.shutdown(Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_leader_hands_over_its_vote_and_the_new_voter_gets_the_model_files() {
     let dir = tempfile::tempdir().unwrap();
     let [first, second, third] = three_voters(dir.path()).await;
-    let spare = Node::start(&dir.path().join("3"), &[&first.address]).await;
+    let spare = TestNode::start(&dir.path().join("3"), &[&first.address]).await;
     spare.status_where("the log", |status| status.has_quorum && status.learners == [spare.id()]).await;
-    let health = first.flock.peers.health();
+    let health = first.cluster.peers.health();
     eventually("four healthy nodes", || health.borrow().is_confirmed && health.borrow().healthy.len() == 4)
         .await;
     let digest = first.register_file_held_only_here().await;
-    first.flock.hand_over(PATIENCE).await;
-    first.flock.shutdown(Duration::ZERO).await;
-    second.flock.shutdown(Duration::ZERO).await;
+    first.cluster.hand_over(PATIENCE).await;
+    first.cluster.shutdown(Duration::ZERO).await;
+    second.cluster.shutdown(Duration::ZERO).await;
     // Two of the three former voters are gone.
     third.checkpoint().await;
-    eventually("the file on the new voter", || spare.flock.artefacts.path(digest).is_some()).await;
-    third.flock.shutdown(Duration::ZERO).await;
-    spare.flock.shutdown(Duration::ZERO).await;
+    eventually("the file on the new voter", || spare.cluster.artefacts.path(digest).is_some()).await;
+    third.cluster.shutdown(Duration::ZERO).await;
+    spare.cluster.shutdown(Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,8 +110,8 @@ async fn a_node_without_a_quorum_refuses_writes_with_the_reason_and_still_reads_
     let dir = tempfile::tempdir().unwrap();
     let [first, second, third] = three_voters(dir.path()).await;
     let known = third.consensus().applied();
-    first.flock.shutdown(Duration::ZERO).await;
-    second.flock.shutdown(Duration::ZERO).await;
+    first.cluster.shutdown(Duration::ZERO).await;
+    second.cluster.shutdown(Duration::ZERO).await;
     third.status_where("the loss of quorum", |status| !status.has_quorum).await;
     let refused = third
         .consensus()
@@ -127,31 +128,31 @@ async fn a_node_without_a_quorum_refuses_writes_with_the_reason_and_still_reads_
     let unread = third.consensus().linearize(PATIENCE).await.unwrap_err();
     assert!(unread.to_string().contains("1 of 3 voters can be reached"), "{unread}");
     assert!(third.consensus().applied().index >= known.index);
-    third.flock.shutdown(Duration::ZERO).await;
+    third.cluster.shutdown(Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_catches_up_by_a_snapshot_and_has_the_whole_history() {
-    let shorten = |config: &mut FlockConfig| {
+    let shorten = |config: &mut ClusterNodeConfig| {
         config.snapshot_every_entries = 100;
         config.log_entries_kept = 100;
     };
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start_with(&dir.path().join("0"), &[], shorten).await;
+    let first = TestNode::start_with(&dir.path().join("0"), &[], shorten).await;
     for _ in 0..450 {
         first.checkpoint().await;
     }
     first.status_where("a purged log", |status| status.purged_index > 100).await;
 
-    let second = Node::start_with(&dir.path().join("1"), &[&first.address], shorten).await;
+    let second = TestNode::start_with(&dir.path().join("1"), &[&first.address], shorten).await;
     let written = first.checkpoint().await;
     second.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
     assert!(second.consensus().status().snapshots_installed >= 1, "it must have come by a snapshot");
     let purged = first.consensus().status().purged_index;
     assert!(purged > 100, "the entries it lacks are gone: {purged}");
 
-    let whole = first.flock.history(LogIndex::new(0), 10_000).await.unwrap();
-    let fetched = second.flock.history(LogIndex::new(0), 10_000).await.unwrap();
+    let whole = first.cluster.history(LogIndex::new(0), 10_000).await.unwrap();
+    let fetched = second.cluster.history(LogIndex::new(0), 10_000).await.unwrap();
     let upto = |index: LogIndex| {
         move |record: &&starling_raft::log::history::HistoryRecord| record.log_index <= index
     };
@@ -162,21 +163,21 @@ async fn a_new_node_catches_up_by_a_snapshot_and_has_the_whole_history() {
     assert_digests_equal(&second, 2).await;
 
     // The node restarts from the snapshot that it installed.
-    second.flock.shutdown(STOP_TIMEOUT).await;
-    let second = Node::start_with(&dir.path().join("1"), &[&first.address], shorten).await;
+    second.cluster.shutdown(STOP_TIMEOUT).await;
+    let second = TestNode::start_with(&dir.path().join("1"), &[&first.address], shorten).await;
     let written = first.checkpoint().await;
     second.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
     assert_digests_equal(&first, 2).await;
-    second.flock.shutdown(STOP_TIMEOUT).await;
-    first.flock.shutdown(STOP_TIMEOUT).await;
+    second.cluster.shutdown(STOP_TIMEOUT).await;
+    first.cluster.shutdown(STOP_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
     let dir = tempfile::tempdir().unwrap();
-    let newer = |config: &mut FlockConfig| config.max_feature_level = FeatureLevel::new(2);
-    let first = Node::start_with(&dir.path().join("0"), &[], |_| ()).await;
-    let second = Node::start_with(&dir.path().join("1"), &[&first.address], newer).await;
+    let newer = |config: &mut ClusterNodeConfig| config.max_feature_level = FeatureLevel::new(2);
+    let first = TestNode::start_with(&dir.path().join("0"), &[], |_| ()).await;
+    let second = TestNode::start_with(&dir.path().join("1"), &[&first.address], newer).await;
     first
         .status_where("a second member in Raft", |status| status.voters.len() + status.learners.len() == 2)
         .await;
@@ -194,8 +195,8 @@ async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
     assert!(refused.to_string().contains("needs feature level 2 and the cluster is at 1"), "{refused}");
 
     // The old node is updated. The feature level then rises by itself, and an earlier request waits for it.
-    first.flock.shutdown(STOP_TIMEOUT).await;
-    let first = Node::start_with(&dir.path().join("0"), &[&second.address], newer).await;
+    first.cluster.shutdown(STOP_TIMEOUT).await;
+    let first = TestNode::start_with(&dir.path().join("0"), &[&second.address], newer).await;
     eventually("both members to have said that they can read level 2", || {
         let state = second.consensus().applied().state;
         state.members.iter().all(|member| member.max_feature_level == FeatureLevel::new(2))
@@ -209,8 +210,8 @@ async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
         })
         .await;
     }
-    second.flock.shutdown(STOP_TIMEOUT).await;
-    first.flock.shutdown(STOP_TIMEOUT).await;
+    second.cluster.shutdown(STOP_TIMEOUT).await;
+    first.cluster.shutdown(STOP_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,7 +223,7 @@ async fn three_nodes_that_expect_each_other_found_one_cluster() {
         config.bootstrap_expect = Some(3);
         config.join = addresses.clone();
     }
-    let starts = prepared.map(|(config, address)| tokio::spawn(Node::start_as(config, address)));
+    let starts = prepared.map(|(config, address)| tokio::spawn(TestNode::start_as(config, address)));
     let mut nodes = Vec::new();
     for start in starts {
         nodes.push(start.await.unwrap().unwrap());
@@ -234,7 +235,7 @@ async fn three_nodes_that_expect_each_other_found_one_cluster() {
     }
     assert_digests_equal(&nodes[0], 3).await;
     for node in nodes {
-        node.flock.shutdown(Duration::ZERO).await;
+        node.cluster.shutdown(Duration::ZERO).await;
     }
 }
 
@@ -243,19 +244,19 @@ async fn a_removed_node_ends_and_says_so_and_the_others_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let [first, second, third] = three_voters(dir.path()).await;
     let remove = Command::Member(MemberCommand::Remove { node_id: third.id() });
-    crate::flock::propose(second.consensus(), remove).await;
-    let fatal = tokio::time::timeout(PATIENCE, third.flock.fatal()).await.unwrap();
-    assert!(fatal.is_final && fatal.reason.contains("was removed from cluster"), "{fatal}");
+    crate::test_node::propose(second.consensus(), remove).await;
+    let fatal = tokio::time::timeout(PATIENCE, third.cluster.fatal()).await.unwrap();
+    assert!(fatal.kind == FatalKind::Removed && fatal.reason.contains("was removed from cluster"), "{fatal}");
     let removed = third.id();
-    third.flock.shutdown(Duration::ZERO).await;
+    third.cluster.shutdown(Duration::ZERO).await;
     first.status_where("a cluster without it", |status| !status.voters.contains(&removed)).await;
     second.checkpoint().await;
 
     // A removed node is refused with its old data directory.
-    let back = Node::start(&dir.path().join("2"), &[&first.address]).await;
-    let fatal = tokio::time::timeout(PATIENCE, back.flock.fatal()).await.unwrap();
-    assert!(fatal.is_final && fatal.reason.contains("removed"), "{fatal}");
+    let back = TestNode::start(&dir.path().join("2"), &[&first.address]).await;
+    let fatal = tokio::time::timeout(PATIENCE, back.cluster.fatal()).await.unwrap();
+    assert!(fatal.kind == FatalKind::Removed && fatal.reason.contains("removed"), "{fatal}");
     for node in [back, second, first] {
-        node.flock.shutdown(Duration::ZERO).await;
+        node.cluster.shutdown(Duration::ZERO).await;
     }
 }

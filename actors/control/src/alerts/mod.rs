@@ -1,22 +1,20 @@
 //! `kind: Alert` and `kind: Silence`: conditions to watch, and the contacts that are told when one holds.
 
-mod began;
 mod built_in;
+mod certificates;
 mod condition;
 mod controller;
 mod coverage;
 mod current;
-pub mod ends;
 mod episode;
-mod judge;
+mod evaluator;
 mod metrics;
+pub mod notifications;
 pub mod readings;
-pub(crate) mod signal;
 mod silence;
 mod status;
 #[cfg(test)]
 mod tests;
-pub mod told;
 mod unreachable;
 mod values;
 
@@ -29,20 +27,20 @@ use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, Resource, ResourceName};
 
 pub use built_in::{findings, found};
-pub use condition::{Condition, When};
+pub use condition::{AlertCondition, When};
 pub use controller::AlertController;
-pub use coverage::why_blind;
-pub(crate) use coverage::why_useless;
-pub use current::Current;
-pub(crate) use judge::listed;
-pub use signal::{Signal, Unit};
+pub use coverage::cannot_fire;
+pub(crate) use coverage::matches_nothing;
+pub use current::CurrentValues;
+pub(crate) use evaluator::short_list;
 pub use silence::Silence;
 pub use values::values;
 
-use self::episode::{Episode, Stage};
+use self::episode::{AlertState, Episode};
 use crate::contacts::message::Severity;
 use crate::duration::Lasting;
 use crate::resources::{FieldError, Kind};
+pub use crate::signals::{Signal, Unit};
 
 const CONTACTS_MAX: usize = 10;
 const RUNBOOK_CHARACTERS_MAX: usize = 1_000;
@@ -80,7 +78,7 @@ impl Kind for Alert {
     const NAME: &'static str = "Alert";
     const PLURAL: &'static str = "alerts";
     const SINCE: FeatureLevel = RESOURCES_SINCE;
-    const HAS_WORK: bool = true;
+    const HAS_FINALIZER: bool = true;
 
     fn check(&self) -> Result<(), FieldError> {
         self.when.read()?;
@@ -102,12 +100,17 @@ impl Kind for Alert {
     }
 
     fn summary(&self) -> String {
-        self.when.read().map(|condition| condition.in_words()).unwrap_or_default()
+        self.when.read().map(|condition| condition.describe()).unwrap_or_default()
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        let is_new = self.when.read().is_ok_and(|condition| condition.signal == Signal::AutomationFailing);
+        if is_new { FeatureLevel::new(13) } else { Self::SINCE }
     }
 }
 
 /// Reads the condition from the checked JSON document of an alert.
-pub fn condition_of(document: &str) -> Result<Condition, FieldError> {
+pub fn condition_of(document: &str) -> Result<AlertCondition, FieldError> {
     let wrong = |error: serde_json::Error| FieldError::new("document", error.to_string());
     let mut document: serde_json::Value = serde_json::from_str(document).map_err(wrong)?;
     if document["kind"] != Alert::NAME {
@@ -118,30 +121,34 @@ pub fn condition_of(document: &str) -> Result<Condition, FieldError> {
 
 /// Evaluates a condition now. Returns the name of each subject, its value in words, and whether the condition
 /// holds.
-pub fn test(condition: &Condition, sight: &mut readings::Sight<'_>) -> Vec<(String, String, Option<bool>)> {
-    let seen = judge::Seen::through(condition, sight);
+pub fn test(
+    condition: &AlertCondition,
+    context: &mut readings::EvaluationContext<'_>,
+) -> Vec<(String, String, Option<bool>)> {
+    let seen = evaluator::ConditionReadings::through(condition, context);
     let one = |place: usize| {
         let about = seen.first.all[place].about.to_string();
-        (about, seen.in_words(condition, place), seen.verdict(condition, place).0)
+        (about, seen.describe(condition, place), seen.verdict(condition, place).0)
     };
-    seen.places(condition).into_iter().map(one).collect()
+    seen.indexes(condition).into_iter().map(one).collect()
 }
 
 /// Returns the subjects for which an alert fires, each with the time since which its condition holds.
 pub(crate) fn firing(alert: &Resource) -> impl Iterator<Item = (&str, Timestamp)> {
     alert.details.iter().filter_map(|(about, detail)| {
-        let episode = Episode::read(detail).filter(|episode| episode.state == Stage::Firing)?;
+        let episode = Episode::read(detail).filter(|episode| episode.state == AlertState::Firing)?;
         Some((&**about, episode.since.parse().ok()?))
     })
 }
 
-/// Like [`is_meant`], but a pattern that matches a model also matches its versions.
+/// Like [`matches_pattern`], but a pattern that matches a model also matches its versions.
 fn is_about(pattern: &str, name: &str) -> bool {
-    is_meant(pattern, name) || name.split_once(' ').is_some_and(|(model, _)| is_meant(pattern, model))
+    matches_pattern(pattern, name)
+        || name.split_once(' ').is_some_and(|(model, _)| matches_pattern(pattern, model))
 }
 
 /// Whether the pattern matches the name. `*` stands for any text.
-pub fn is_meant(pattern: &str, name: &str) -> bool {
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
     let Some(mut left) = name.strip_prefix(first) else { return false };
     let mut parts: Vec<&str> = rest.split('*').collect();

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use starling_domain::FeatureLevel;
 use starling_domain::resources::RESOURCES_SINCE;
 
-use super::readings::name_of;
-use super::{is_about, is_meant};
+use super::{is_about, matches_pattern};
 use crate::resources::document::API_VERSION;
 use crate::resources::{FieldError, Kind};
+use crate::signals::{Monitored, Probe, Signal, name_of};
 
 /// A period in which an alert sends no notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -47,13 +47,17 @@ impl Silence {
     /// Whether the silence applies to this alert and subject, such as `model digits`.
     pub(super) fn covers(&self, alert: &str, about: &str, now: Timestamp) -> bool {
         let holds = self.until.parse::<Timestamp>().is_ok_and(|until| now < until);
-        holds && is_meant(&self.alert, alert) && self.is_for(about)
+        holds && matches_pattern(&self.alert, alert) && self.is_for(about)
     }
 
     /// Whether `only` matches the subject. People copy the subject from a notification, with its kind.
     pub(super) fn is_for(&self, about: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| is_about(only, name_of(about)) || is_meant(only, about))
+        self.only.as_ref().is_none_or(|only| is_about(only, name_of(about)) || matches_pattern(only, about))
     }
+}
+
+impl Monitored for Silence {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
 }
 
 impl Kind for Silence {
@@ -79,7 +83,7 @@ impl Kind for Silence {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::resources::Document;
+    use crate::resources::{Document, KindInfo};
 
     #[test]
     fn a_silence_is_called_like_what_it_silences() {
@@ -90,7 +94,10 @@ mod tests {
         ] {
             let (name, document) = Silence::declare("errors", only, Timestamp::UNIX_EPOCH, "digits moves");
             assert_eq!(name, expected);
-            assert_eq!(Document::read(document).unwrap().key.name.as_str(), expected);
+            assert_eq!(
+                Document::read(document, &[KindInfo::of::<Silence>()]).unwrap().key.name.as_str(),
+                expected
+            );
         }
     }
 

@@ -12,13 +12,16 @@ use starling_domain::{Command, LogTime, NodeId, Resource, ResourceCommand};
 use starling_proto::peer::NodeReport;
 use starling_raft::log::history::HistoryRecord;
 
-use super::judge::{Now, Policy, Watched, judge, silences};
-use super::readings::Sight;
+use super::evaluator::{AlertPolicy, EvaluationTime, ParsedAlert, evaluate, silences};
+use super::readings::EvaluationContext;
 use super::readings::tests::{no_absences, report};
 use super::*;
-use crate::resources::Document;
+use crate::contacts::Contact;
 use crate::resources::document::spec_of;
+use crate::resources::{Document, KindInfo};
 use crate::test_states::TestState;
+
+const KINDS: &[KindInfo] = &[KindInfo::of::<Contact>(), KindInfo::of::<Alert>(), KindInfo::of::<Silence>()];
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
@@ -61,18 +64,18 @@ impl World {
     fn declare(&mut self, kind: &str, name: &str, spec: Value) {
         let document =
             json!({ "apiVersion": "starling/v1", "kind": kind, "metadata": { "name": name }, "spec": spec });
-        let Document { key, text, needs, .. } = Document::read(document).unwrap();
+        let Document { key, text, needs, .. } = Document::read(document, KINDS).unwrap();
         let put = ResourceCommand::Put { key, document: text, needs, expected: Expected::Anything };
         self.cluster.apply(Command::Resource(put));
     }
 
-    fn watched(&self) -> Vec<Watched> {
+    fn watched(&self) -> Vec<ParsedAlert> {
         let alerts =
             self.cluster.state.resources.iter().filter(|resource| resource.key.kind.as_str() == "Alert");
         let read = |resource: &std::sync::Arc<Resource>| {
             let alert: Alert = spec_of(resource).unwrap();
             let condition = alert.when.read().unwrap();
-            Watched { resource: resource.clone(), policy: Policy { alert, condition }.into() }
+            ParsedAlert { resource: resource.clone(), policy: AlertPolicy { alert, condition }.into() }
         };
         alerts.map(read).collect()
     }
@@ -93,13 +96,18 @@ impl World {
         let wall = wall.checked_add(self.wall_ahead).unwrap();
         let live = self.nodes.iter().copied().collect();
         let watched = self.watched();
-        let mut sight = Sight::new(&self.cluster.state, &live, reports, &no_absences);
-        let details = judge(&watched, &silences(&self.cluster.state), &mut sight, Now { log_time, wall });
+        let mut context = EvaluationContext::new(KINDS, &self.cluster.state, &live, reports, &no_absences);
+        let details = evaluate(
+            &watched,
+            &silences(&self.cluster.state),
+            &mut context,
+            EvaluationTime { log_time, wall },
+        );
         for details in details.chunks(STATUSES_MAX) {
             self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: details.to_vec() }));
         }
-        for (context, event) in &self.cluster.events[self.read_until..] {
-            let messages = told::messages(&HistoryRecord::new(context, event.clone()));
+        for (entry, event) in &self.cluster.events[self.read_until..] {
+            let messages = notifications::messages(&HistoryRecord::new(entry, event.clone()));
             self.told.extend(messages.into_iter().map(|(to, message)| format!("{to}: {}", message.title)));
         }
         self.read_until = self.cluster.events.len();
@@ -110,22 +118,23 @@ impl World {
     }
 
     /// Writes the status of the first alert as the leader would, and returns it.
-    fn status(&mut self, reports: &[NodeReport]) -> status::Status {
+    fn status(&mut self, reports: &[NodeReport]) -> status::AlertStatus {
         let (state, live) = (&self.cluster.state, self.nodes.iter().copied().collect());
         let now = Timestamp::from_microsecond(i64::try_from(self.cluster.passed_micros).unwrap()).unwrap();
-        let mut sight = Sight::new(state, &live, reports, &no_absences);
+        let mut context = EvaluationContext::new(KINDS, state, &live, reports, &no_absences);
         let update =
-            status::update(&self.watched()[0], &mut sight, &unreachable::contacts(state), (now, false));
+            status::update(&self.watched()[0], &mut context, &unreachable::contacts(state), (now, false));
         if let Some(update) = update {
             self.cluster.apply(Command::Resource(ResourceCommand::SetStatuses { statuses: vec![update] }));
         }
-        status::Status::of(&self.watched()[0].resource)
+        status::AlertStatus::of(&self.watched()[0].resource)
     }
 
     /// The reasons that `starling status` gives for a signal.
     fn findings(&self, signal: &str, reports: &[NodeReport]) -> Vec<String> {
         let live = self.nodes.iter().copied().collect();
-        let found = findings(&mut Sight::new(&self.cluster.state, &live, reports, &no_absences));
+        let found =
+            findings(&mut EvaluationContext::new(KINDS, &self.cluster.state, &live, reports, &no_absences));
         found.into_iter().filter(|found| found.signal == signal).map(|found| found.why).collect()
     }
 
@@ -347,8 +356,8 @@ fn a_firing_alert_shows_its_current_value() {
     assert!(shown(&worse).ends_with(": errorRatio is 75%, of 200 requests over 1m (threshold: above 10%)"));
     assert!(shown(&idle).contains(": there is no current data (earlier: errorRatio is 20%"));
     let live = world.nodes.iter().copied().collect();
-    let mut sight = Sight::new(&world.cluster.state, &live, &worse, &no_absences);
-    let reminders = told::standing(&mut sight, starling_domain::WallTime::from_unix_micros(0));
+    let mut context = EvaluationContext::new(KINDS, &world.cluster.state, &live, &worse, &no_absences);
+    let reminders = notifications::reminders(&mut context, starling_domain::WallTime::from_unix_micros(0));
     assert!(reminders["oncall"].why.starts_with("errorRatio is 75%"));
 }
 
@@ -365,9 +374,9 @@ fn ten_thousand_alerts_each_find_their_own_model() {
     let watched = world.watched();
     let live = world.nodes.iter().copied().collect();
     let began = Instant::now();
-    let mut sight = Sight::new(&world.cluster.state, &live, &ill, &no_absences);
-    let now = Now { log_time: LogTime::default(), wall: Timestamp::UNIX_EPOCH };
-    let details = judge(&watched, &[], &mut sight, now);
+    let mut context = EvaluationContext::new(KINDS, &world.cluster.state, &live, &ill, &no_absences);
+    let now = EvaluationTime { log_time: LogTime::default(), wall: Timestamp::UNIX_EPOCH };
+    let details = evaluate(&watched, &[], &mut context, now);
     eprintln!("a round of 10,000 alerts over 1,000 models takes {:?}", began.elapsed());
     let names: Vec<String> =
         details.iter().map(|update| format!("{} {}", update.key.name, update.about)).collect();
@@ -387,7 +396,7 @@ fn a_star_stands_for_anything() {
         ("a*b*c", "acb", false),
         ("a*a", "a", false),
     ] {
-        assert_eq!(is_meant(pattern, name), expected, "{pattern} {name}");
+        assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
     }
 }
 

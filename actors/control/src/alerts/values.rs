@@ -5,18 +5,18 @@ use std::time::Duration;
 use starling_proto::admin::SignalValue;
 
 use super::Signal;
-use super::readings::{Reading, Sight};
-use super::signal::Per;
+use super::readings::EvaluationContext;
+use crate::signals::{Per, Reading};
 
 const WINDOW: Duration = Duration::from_mins(1);
 
 /// Returns each signal of everything that it is counted for, over the last minute. `wanted` is such as
 /// `model/digits`, which includes its versions, or `model` for all models; empty for all.
-pub fn values(sight: &mut Sight<'_>, wanted: &str) -> Vec<SignalValue> {
+pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalValue> {
     let mut values = Vec::new();
     for signal in Signal::ALL {
         for per in signal.per().iter().filter(|per| may_be_wanted(wanted, **per)) {
-            let readings = sight.readings(signal, *per, WINDOW);
+            let readings = context.readings(signal, *per, WINDOW);
             let wanted = readings.all.iter().filter(|reading| is_wanted(wanted, &reading.about));
             values.extend(wanted.map(|reading| value(signal, reading)));
         }
@@ -32,7 +32,7 @@ fn value(signal: Signal, reading: &Reading) -> SignalValue {
         value: reading.value,
         unit: signal.unit().name().to_owned(),
         requests: reading.requests,
-        words: reading.in_words(signal),
+        words: reading.describe(signal),
     }
 }
 
@@ -67,8 +67,8 @@ mod tests {
         let (here, gone) = (cluster.join().get(), cluster.join().get());
         let id = cluster.state.models.get("digits").unwrap().id;
         let (live, reports) = (live(&[here]), [report(here, &[(id, 57, 3)])]);
-        let mut sight = Sight::new(&cluster.state, &live, &reports, &no_absences);
-        let found = values(&mut sight, "model/digits");
+        let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
+        let found = values(&mut context, "model/digits");
         let error_ratio = found.iter().find(|value| value.signal == "errorRatio").unwrap();
         let expected = SignalValue {
             signal: "errorRatio".to_owned(),
@@ -84,11 +84,11 @@ mod tests {
         let rates: Vec<_> =
             rates.map(|value| (value.kind.as_str(), value.name.as_str(), value.value)).collect();
         assert_eq!(rates, [("model", "digits", Some(1.0)), ("version", "digits v1", Some(1.0))]);
-        let down = values(&mut sight, &format!("node/{gone}"));
+        let down = values(&mut context, &format!("node/{gone}"));
         assert_eq!(
             (down[0].signal.as_str(), down[0].words.starts_with("the node is unreachable")),
             ("nodeDown", true)
         );
-        assert!(values(&mut sight, "model").iter().all(|value| value.kind == "model"));
+        assert!(values(&mut context, "model").iter().all(|value| value.kind == "model"));
     }
 }

@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use starling_domain::resources::{DetailUpdate, StatusUpdate};
 use starling_domain::{LogIndex, Resource};
 
-use super::heard::{self, Heard};
+use super::Contact;
+use super::last_delivery::{self, LastDelivery};
+use crate::resources::all_of;
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 
 /// Number of working contacts whose last message the log keeps. It has room for 20,000 details, and alerts
 /// need it.
@@ -17,7 +20,7 @@ const KEPT_MAX: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ContactStatus {
-    pub state: Condition,
+    pub state: ContactState,
     /// Time since which the contact is in this state, in RFC 3339.
     pub since: String,
     /// The reason, if the contact is not ready.
@@ -41,7 +44,7 @@ impl ContactStatus {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Condition {
+pub enum ContactState {
     /// No problem is known.
     Ready,
     /// The leader, or a node that may lead next, cannot read a secret of the contact.
@@ -52,7 +55,7 @@ pub enum Condition {
 
 /// Facts about contacts that are not in the log, by the revision of the contact.
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
+pub struct ContactFacts {
     /// The reasons why the leader cannot read a secret.
     pub unreadable: BTreeMap<LogIndex, String>,
     /// Another node that may lead next and cannot read the secret, with the reason.
@@ -63,10 +66,22 @@ pub struct Facts {
     pub now: String,
 }
 
+impl Monitored for Contact {
+    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::ContactFailing, failing_contacts)];
+}
+
+fn failing_contacts(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let reading = |contact: &Arc<Resource>| {
+        let fact = Reading::fact(format!("contact {}", contact.key.name), problem(contact)?);
+        Some(Reading { since: ContactStatus::of(contact)?.since.parse().ok(), ..fact })
+    };
+    all_of::<Contact>(cluster.state).filter_map(reading).collect()
+}
+
 /// Returns the reason in a contact's status, if the contact is not ready.
 pub fn problem(contact: &Resource) -> Option<String> {
     let status = ContactStatus::of(contact)?;
-    status.reason.filter(|_| status.state != Condition::Ready)
+    status.reason.filter(|_| status.state != ContactState::Ready)
 }
 
 /// Returns the reason why the leader cannot tell the contact, as the contact's status says.
@@ -74,28 +89,29 @@ pub fn why_unreachable(contact: &Resource) -> Option<String> {
     problem(contact).filter(|_| ContactStatus::of(contact).is_some_and(|status| status.missing_on.is_none()))
 }
 
-/// Returns the statuses that have changed.
-pub(super) fn news<'a>(
+pub(super) fn changes<'a>(
     contacts: impl Iterator<Item = &'a Arc<Resource>>,
-    facts: &Facts,
+    facts: &ContactFacts,
 ) -> Vec<StatusUpdate> {
     contacts.filter_map(|contact| news_of(contact, facts)).collect()
 }
 
-fn news_of(contact: &Resource, facts: &Facts) -> Option<StatusUpdate> {
+fn news_of(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> {
     let known = ContactStatus::of(contact);
-    let last = Heard::of(contact);
+    let last = LastDelivery::of(contact);
     let verdict = last.as_ref().and_then(|(last, _)| last.verdict(contact));
     let missing_on = known.as_ref().and_then(|known| known.missing_on);
     let (state, reason, missing_on) = match (facts.unreadable.get(&contact.revision), verdict) {
-        (Some(reason), _) => (Condition::SecretMissing, Some(reason.clone()), None),
-        (None, Some(Err(reason))) => (Condition::Failing, Some(reason.to_owned()), None),
+        (Some(reason), _) => (ContactState::SecretMissing, Some(reason.clone()), None),
+        (None, Some(Err(reason))) => (ContactState::Failing, Some(reason.to_owned()), None),
         // An older binary has noted the failure. It writes only the status, which therefore stays.
-        (None, None) if known.as_ref().is_some_and(|known| known.state == Condition::Failing) => return None,
+        (None, None) if known.as_ref().is_some_and(|known| known.state == ContactState::Failing) => {
+            return None;
+        }
         (None, _) => match facts.unreadable_elsewhere.get(&contact.revision) {
-            Some((node, reason)) => (Condition::SecretMissing, Some(reason.clone()), Some(*node)),
+            Some((node, reason)) => (ContactState::SecretMissing, Some(reason.clone()), Some(*node)),
             None if missing_on.is_some_and(|node| facts.silent.contains(&node)) => return None,
-            None => (Condition::Ready, None, None),
+            None => (ContactState::Ready, None, None),
         },
     };
     if known.is_some_and(|known| (known.state, &known.reason) == (state, &reason)) {
@@ -112,14 +128,14 @@ fn news_of(contact: &Resource, facts: &Facts) -> Option<StatusUpdate> {
 /// whose secret is gone, because the next secret may work.
 pub(super) fn forgotten<'a>(
     contacts: impl Iterator<Item = &'a Arc<Resource>>,
-    facts: &Facts,
+    facts: &ContactFacts,
 ) -> Vec<DetailUpdate> {
     let mut kept = 0;
     let is_failing = |contact: &Resource| {
-        ContactStatus::of(contact).is_some_and(|status| status.state == Condition::Failing)
+        ContactStatus::of(contact).is_some_and(|status| status.state == ContactState::Failing)
     };
     let forget = |contact: &Arc<Resource>| {
-        let (last, detail) = Heard::of(contact)?;
+        let (last, detail) = LastDelivery::of(contact)?;
         let has_failed = last.verdict(contact).is_some_and(|verdict| verdict.is_err());
         let is_kept = match has_failed {
             true => !facts.unreadable.contains_key(&contact.revision),
@@ -130,7 +146,7 @@ pub(super) fn forgotten<'a>(
                 kept <= KEPT_MAX
             }
         };
-        (!is_kept).then(|| heard::update(contact, Arc::clone(&detail.text), true))
+        (!is_kept).then(|| last_delivery::update(contact, Arc::clone(&detail.text), true))
     };
     contacts.filter_map(forget).collect()
 }
@@ -141,10 +157,10 @@ mod tests {
     use starling_domain::ResourceKey;
     use starling_domain::resources::Detail;
 
+    use super::super::delivery_error::DeliveryError;
     use super::super::message::{Message, example};
-    use super::super::not_told::NotTold;
     use super::*;
-    use crate::resources::Unreadable;
+    use crate::resources::SecretError;
 
     const REVISION: LogIndex = LogIndex::new(7);
 
@@ -160,14 +176,19 @@ mod tests {
                     if reason.is_empty() { String::new() } else { format!(r#","reason":"{reason}""#) };
                 format!(r#"{{"state":"{state}","since":"then"{reason}}}"#).into()
             }),
-            is_going: false,
+            is_terminating: false,
             details: Default::default(),
         }
     }
 
     /// Applies the result of a message to the contact. Returns false if there was nothing to write.
-    fn hear(contact: &mut Resource, message: &Message, outcome: Result<(), NotTold>, index: u64) -> bool {
-        let Some(update) = heard::news(contact, contact, message, &outcome) else {
+    fn hear(
+        contact: &mut Resource,
+        message: &Message,
+        outcome: Result<(), DeliveryError>,
+        index: u64,
+    ) -> bool {
+        let Some(update) = last_delivery::changed(contact, contact, message, &outcome) else {
             return false;
         };
         let detail = Detail { text: update.text, index: LogIndex::new(index), at: Default::default() };
@@ -179,26 +200,26 @@ mod tests {
         Message::test("1".to_owned(), "ops", Default::default())
     }
 
-    fn refused(text: &str) -> Result<(), NotTold> {
-        Err(NotTold::Unreachable(text.to_owned()))
+    fn refused(text: &str) -> Result<(), DeliveryError> {
+        Err(DeliveryError::Unreachable(text.to_owned()))
     }
 
-    fn said(contact: &Resource, facts: &Facts) -> Option<String> {
-        let news = news([Arc::new(contact.clone())].iter(), facts);
+    fn said(contact: &Resource, facts: &ContactFacts) -> Option<String> {
+        let news = changes([Arc::new(contact.clone())].iter(), facts);
         news.first().map(|update| update.status.to_string())
     }
 
-    fn now() -> Facts {
-        Facts { now: "now".to_owned(), ..Facts::default() }
+    fn now() -> ContactFacts {
+        ContactFacts { now: "now".to_owned(), ..ContactFacts::default() }
     }
 
     #[test]
     fn the_status_follows_from_the_last_message_and_the_secrets() {
         let missing = |why: &str| BTreeMap::from([(REVISION, why.to_owned())]);
-        let here = || Facts { unreadable: missing("X is not set"), ..now() };
+        let here = || ContactFacts { unreadable: missing("X is not set"), ..now() };
         let elsewhere = || {
             let unreadable_elsewhere = BTreeMap::from([(REVISION, (2, "node 2: X is not set".to_owned()))]);
-            Facts { unreadable_elsewhere, ..now() }
+            ContactFacts { unreadable_elsewhere, ..now() }
         };
         let ready = r#"{"state":"ready","since":"now","lastMessage":0}"#;
         let ready_again = r#"{"state":"ready","since":"now","lastMessage":9}"#;
@@ -237,8 +258,8 @@ mod tests {
         contact.status = Some(
             r#"{"state":"secretMissing","since":"then","reason":"X","missingOn":2,"lastMessage":0}"#.into(),
         );
-        assert_eq!(said(&contact, &Facts { silent: BTreeSet::from([2]), ..now() }), None);
-        let heard = said(&contact, &Facts { silent: BTreeSet::from([3]), ..now() });
+        assert_eq!(said(&contact, &ContactFacts { silent: BTreeSet::from([2]), ..now() }), None);
+        let heard = said(&contact, &ContactFacts { silent: BTreeSet::from([3]), ..now() });
         assert_eq!(heard.unwrap(), r#"{"state":"ready","since":"now","lastMessage":0}"#);
     }
 
@@ -266,7 +287,7 @@ mod tests {
     #[test]
     fn tests_and_reminders_are_written_down_if_they_change_something_and_the_history_always() {
         let mut contact = contact(Some(("ready", "")));
-        let alert = example(super::super::message::Condition::Problem);
+        let alert = example(super::super::message::SubjectState::Problem);
         for (message, outcome, is_written) in [
             (test(), Ok(()), false),
             (test(), refused("500"), true),
@@ -275,8 +296,8 @@ mod tests {
             (test(), Ok(()), false),
             (alert.clone(), Ok(()), true),
             (alert.clone(), Ok(()), false),
-            (alert, Err(NotTold::Secret(Unreadable::Variable("X".to_owned()))), true),
-            (test(), Err(NotTold::Secret(Unreadable::Variable("X".to_owned()))), false),
+            (alert, Err(DeliveryError::Secret(SecretError::Variable("X".to_owned()))), true),
+            (test(), Err(DeliveryError::Secret(SecretError::Variable("X".to_owned()))), false),
         ] {
             let case = format!("{:?} {outcome:?}", message.condition);
             assert_eq!(hear(&mut contact, &message, outcome, 9), is_written, "{case}");
@@ -289,11 +310,11 @@ mod tests {
         hear(&mut failing, &test(), refused("500"), 9);
         let failing = [Arc::new(failing)];
         assert_eq!(forgotten(failing.iter(), &now()), []);
-        let here = Facts { unreadable: BTreeMap::from([(REVISION, "gone".to_owned())]), ..now() };
+        let here = ContactFacts { unreadable: BTreeMap::from([(REVISION, "gone".to_owned())]), ..now() };
         assert_eq!(forgotten(failing.iter(), &here).len(), 1);
 
         let mut told = contact(Some(("ready", "")));
-        hear(&mut told, &example(super::super::message::Condition::Problem), Ok(()), 9);
+        hear(&mut told, &example(super::super::message::SubjectState::Problem), Ok(()), 9);
         let many: Vec<_> = (0..KEPT_MAX + 5).map(|_| Arc::new(told.clone())).collect();
         assert_eq!(forgotten(many.iter(), &now()).len(), 5);
     }

@@ -1,10 +1,9 @@
 //! Reads the manifests of models and rollouts, field by field. Each error has the path of its field.
 
-pub mod aliases;
 pub mod comparison;
 pub mod conditions;
+pub mod envelope;
 pub mod fence;
 pub mod reader;
 pub mod rollout;
 pub mod values;
-pub mod whole;

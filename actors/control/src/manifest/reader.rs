@@ -9,10 +9,10 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
 use super::values::shown;
-use crate::nearest::did_you_mean;
-use crate::resources::FieldError;
+use crate::resources::{FieldError, FieldErrorKind};
+use crate::suggestions::did_you_mean;
 
-pub type Read<T> = Result<T, FieldError>;
+pub type Parsed<T> = Result<T, FieldError>;
 
 /// Name of the last variant of an enum that is chosen by the form of the value, not by a word in it. The other
 /// variants are called `object`, or by the fields of which the object must have one, such as `outputs|others`.
@@ -39,11 +39,11 @@ const EXAMPLES: &[&str] = &[
 ];
 
 /// Reads a document. `written` is the same document, with numbers and booleans as the texts in the file.
-pub fn read<'a, T: Deserialize<'a>>(document: &'a Value, written: &'a Value) -> Read<T> {
+pub fn read<'a, T: Deserialize<'a>>(document: &'a Value, written: &'a Value) -> Parsed<T> {
     T::deserialize(Field { value: document, written }).map_err(|error| {
         let name = error.path.rsplit('.').next();
         match EXAMPLES.iter().find(|example| example.split(':').next() == name) {
-            Some(example) if error.problem == "is missing" => {
+            Some(example) if error.kind == FieldErrorKind::Missing => {
                 FieldError::new(error.path, format!("is missing; write `{example}`"))
             }
             _ => error,
@@ -76,7 +76,7 @@ impl<'a> Field<'a> {
         Entries { rest, written: self.written, current: ("", self) }
     }
 
-    fn count(self) -> Read<u64> {
+    fn count(self) -> Parsed<u64> {
         let number = match self.value {
             Value::Number(number) => number.as_u64(),
             Value::String(text) => text.replace('_', "").parse().ok(),
@@ -95,7 +95,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the chosen one of the alternatives, written as a word or as the only field of an object.
-    fn choice(self, known: &[&str]) -> Read<Choice<'a>> {
+    fn choice(self, known: &[&str]) -> Parsed<Choice<'a>> {
         let (word, content) = match (self.value, self.written) {
             (Value::Object(fields), _) => {
                 let mut entries = self.entries();
@@ -121,7 +121,7 @@ impl<'a> Field<'a> {
 impl<'de> Deserializer<'de> for Field<'de> {
     type Error = FieldError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         match self.value {
             Value::Object(_) => visitor.visit_map(self.entries()),
             Value::Array(items) => {
@@ -131,7 +131,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
         }
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         match self.written {
             Value::String(text) => visitor.visit_borrowed_str(text),
             Value::Number(_) | Value::Bool(_) => visitor.visit_string(self.written.to_string()),
@@ -139,36 +139,36 @@ impl<'de> Deserializer<'de> for Field<'de> {
         }
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         visitor.visit_bool(self.value.as_bool().ok_or_else(|| self.wrong("true or false"))?)
     }
 
-    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         visitor.visit_u64(self.count()?)
     }
 
-    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         let small = u32::try_from(self.count()?);
         visitor.visit_u32(small.map_err(|_| self.wrong(&format!("at most {}", u32::MAX)))?)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Read<V::Value> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Parsed<V::Value> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         if self.value.is_array() { self.deserialize_any(visitor) } else { Err(self.wrong("a list")) }
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Read<V::Value> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
         if self.value.is_object() { visitor.visit_map(self.entries()) } else { Err(self.wrong("an object")) }
     }
 
@@ -177,7 +177,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Read<V::Value> {
+    ) -> Parsed<V::Value> {
         if self.value.is_null() { visitor.visit_map(self.entries()) } else { self.deserialize_map(visitor) }
     }
 
@@ -186,7 +186,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
         _: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Read<V::Value> {
+    ) -> Parsed<V::Value> {
         if variants.last() != Some(&OTHERWISE) {
             return visitor.visit_enum(self.choice(variants)?);
         }
@@ -211,15 +211,15 @@ struct Entries<'de> {
 impl<'de> MapAccess<'de> for Entries<'de> {
     type Error = FieldError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Read<Option<K::Value>> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Parsed<Option<K::Value>> {
         let Some((name, value)) = self.rest.next() else { return Ok(None) };
         let written = self.written.get(name).unwrap_or(value);
         self.current = (name.as_str(), Field { value, written });
-        let key: Read<K::Value> = seed.deserialize(BorrowedStrDeserializer::new(name));
+        let key: Parsed<K::Value> = seed.deserialize(BorrowedStrDeserializer::new(name));
         key.map(Some).map_err(|error| error.below(name))
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Read<V::Value> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Parsed<V::Value> {
         let (name, field) = self.current;
         seed.deserialize(field).map_err(|error| error.below(name))
     }
@@ -234,7 +234,7 @@ struct Items<'de> {
 impl<'de> SeqAccess<'de> for Items<'de> {
     type Error = FieldError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Read<Option<T::Value>> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Parsed<Option<T::Value>> {
         let Some((index, value)) = self.rest.next() else { return Ok(None) };
         let written = self.written.get(index).unwrap_or(value);
         let item = seed.deserialize(Field { value, written });
@@ -254,8 +254,8 @@ impl<'de> EnumAccess<'de> for Choice<'de> {
     type Error = FieldError;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Read<(V::Value, Self)> {
-        let variant: Read<V::Value> = seed.deserialize(BorrowedStrDeserializer::new(self.variant));
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Parsed<(V::Value, Self)> {
+        let variant: Parsed<V::Value> = seed.deserialize(BorrowedStrDeserializer::new(self.variant));
         Ok((variant?, self))
     }
 }
@@ -263,20 +263,24 @@ impl<'de> EnumAccess<'de> for Choice<'de> {
 impl<'de> VariantAccess<'de> for Choice<'de> {
     type Error = FieldError;
 
-    fn unit_variant(self) -> Read<()> {
+    fn unit_variant(self) -> Parsed<()> {
         let nothing = self.content.value.is_null();
         if nothing { Ok(()) } else { Err(self.content.wrong("left out").below(self.place)) }
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Read<T::Value> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Parsed<T::Value> {
         seed.deserialize(self.content).map_err(|error| error.below(self.place))
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Read<V::Value> {
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Parsed<V::Value> {
         self.content.deserialize_seq(visitor).map_err(|error| error.below(self.place))
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Read<V::Value> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Parsed<V::Value> {
         self.content.deserialize_struct("", fields, visitor).map_err(|error| error.below(self.place))
     }
 }

@@ -12,11 +12,12 @@ use starling_domain::PartsPerMillion;
 use starling_domain::rollouts::spec::{MaxDrop, Micro, Millis, Pause, WAIT_MAX};
 use starling_proto::admin::{DeviceKind, InstanceMode, WhenCutOff};
 
-use super::reader::Read;
+use super::reader::Parsed;
 use crate::duration::{self, Lasting};
-use crate::nearest::did_you_mean;
 use crate::percent::Percent;
 use crate::resources::FieldError;
+pub use crate::resources::shown;
+use crate::suggestions::did_you_mean;
 use crate::units::parse_bytes;
 
 /// A text as it is written, even where YAML sees a number or a truth value: `1.10`, `no`.
@@ -59,7 +60,7 @@ impl Words for DeviceKind {
 }
 
 /// One of the words of a type.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Word<T>(pub T);
 
 impl<'de, T: Words> Deserialize<'de> for Word<T> {
@@ -160,17 +161,17 @@ value! {
 }
 
 /// Parses a text that is no value of its own, such as the name of a field.
-pub fn parse<T: FromStr<Err: Display>>(text: &str) -> Read<T> {
+pub fn parse<T: FromStr<Err: Display>>(text: &str) -> Parsed<T> {
     text.parse::<T>().map_err(FieldError::custom)
 }
 
 /// Puts the place of a value before the path of its error.
-pub fn at<T>(place: &str, value: Read<T>) -> Read<T> {
+pub fn at<T>(place: &str, value: Parsed<T>) -> Parsed<T> {
     value.map_err(|error| error.below(place))
 }
 
 /// Converts the elements of a list, which may be absent.
-pub fn each<Form, T>(forms: Option<Vec<Form>>, convert: impl Fn(Form) -> Read<T>) -> Read<Vec<T>> {
+pub fn each<Form, T>(forms: Option<Vec<Form>>, convert: impl Fn(Form) -> Parsed<T>) -> Parsed<Vec<T>> {
     let forms = forms.into_iter().flatten().enumerate();
     forms.map(|(index, form)| at(&format!("[{index}]"), convert(form))).collect()
 }
@@ -181,16 +182,6 @@ pub fn millis(Lasting(time): Lasting) -> Millis {
 
 pub fn portion_or_all(portion: Option<Portion>) -> PartsPerMillion {
     portion.map_or(PartsPerMillion::WHOLE, |portion| portion.0)
-}
-
-pub fn shown(value: &Value) -> String {
-    match value {
-        Value::Null => "empty".to_owned(),
-        Value::String(text) => format!("'{text}'"),
-        Value::Array(_) => "a list".to_owned(),
-        Value::Object(_) => "an object".to_owned(),
-        other => other.to_string(),
-    }
 }
 
 /// Returns a number in plain digits: `1_000` becomes 1000.

@@ -16,12 +16,12 @@ use starling_domain::{Model, Ordinal, Rollout, RolloutName, State};
 
 use super::describe::{guardrail_verdict, verdict_of};
 use super::measures::{Measures, weights_in_force};
-use super::plan::{ArmsLook, Plan, label};
+use super::plan::{ArmsAnalysis, RolloutPlan, label};
 use super::report::GateVerdict;
-use super::rounds::Looked;
+use super::rounds::PlannedRollout;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::Traffic;
-use starling_serving::traffic::{Cell, Ledger};
+use starling_serving::traffic::{Ledger, TrafficCell};
 
 /// Most rollouts that have series of their own, in order of model.
 pub const ROLLOUTS_MAX: usize = 1_000;
@@ -50,12 +50,11 @@ pub struct RolloutMetrics {
     pub steps: IntCounterVec,
     /// Duration of one pass over the rollouts that are due.
     pub pass: Histogram,
-    shown: Mutex<HashMap<RolloutName, Shown>>,
+    shown: Mutex<HashMap<RolloutName, RolloutSeries>>,
 }
 
-/// The series of one rollout.
 #[derive(Debug, Default)]
-struct Shown {
+struct RolloutSeries {
     /// The rollout whose rewards are shown. They are not added up again while it has not changed.
     rewards_of: Weak<Rollout>,
     model: String,
@@ -69,7 +68,7 @@ struct ShownArm {
     labels: [String; 4],
     /// All requests to the version on this node so far, those before the rollout included. This total only
     /// grows, even when epochs are merged.
-    counted: Cell,
+    counted: TrafficCell,
 }
 
 impl RolloutMetrics {
@@ -182,7 +181,7 @@ impl RolloutMetrics {
         }
     }
 
-    fn show(&self, state: &State, rollout: &Arc<Rollout>, traffic: &Traffic, shown: &mut Shown) {
+    fn show(&self, state: &State, rollout: &Arc<Rollout>, traffic: &Traffic, shown: &mut RolloutSeries) {
         let Some(model) = state.models.get(rollout.spec.model.as_str()) else { return };
         shown.model = model.name.to_string();
         let newest = Arc::downgrade(rollout);
@@ -226,7 +225,7 @@ impl RolloutMetrics {
     }
 
     /// Adds the requests since the last call.
-    fn count(&self, arm: &mut ShownArm, cell: Cell) {
+    fn count(&self, arm: &mut ShownArm, cell: TrafficCell) {
         let labels = arm.labels.each_ref().map(String::as_str);
         let more = |now: u64, before: u64| now.saturating_sub(before);
         self.requests.with_label_values(&labels).inc_by(more(cell.requests, arm.counted.requests));
@@ -241,8 +240,7 @@ impl RolloutMetrics {
         arm.counted = cell;
     }
 
-    /// Shows the results of the leader's look.
-    pub fn looked(&self, model: &Model, looked: &Looked) {
+    pub fn set_results(&self, model: &Model, looked: &PlannedRollout) {
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(shown) = shown.get_mut(&looked.rollout.name) else { return };
         let name = looked.rollout.name.as_str();
@@ -254,7 +252,7 @@ impl RolloutMetrics {
             self.gate.with_label_values(&[&shown.model, version, name, gate]).set(*verdict);
         }
         shown.gates = verdicts.into_keys().collect();
-        let ArmsLook::Bandit(look) = &looked.plan.arms else { return };
+        let ArmsAnalysis::Bandit(look) = &looked.plan.arms else { return };
         for (version, outlook) in &look.arms {
             let Some(arm) = shown.arms.get(version) else { continue };
             let labels = arm.labels.each_ref().map(String::as_str);
@@ -272,7 +270,7 @@ impl RolloutMetrics {
         self.gate.reset();
     }
 
-    fn forget(&self, name: &RolloutName, gone: &Shown) {
+    fn forget(&self, name: &RolloutName, gone: &RolloutSeries) {
         // If a series does not exist, it need not be removed.
         for arm in gone.arms.values() {
             let labels = arm.labels.each_ref().map(String::as_str);
@@ -296,9 +294,9 @@ impl RolloutMetrics {
 
 /// Verdicts of the gates that have an effect, by version and name. Of several gates with the same name, the
 /// worst verdict is used.
-fn gate_verdicts(model: &Model, plan: &Plan) -> BTreeMap<(String, String), i64> {
+fn gate_verdicts(model: &Model, plan: &RolloutPlan) -> BTreeMap<(String, String), i64> {
     let gates = plan.gates.iter();
-    let gates = gates.map(|gate| (gate.version(), gate.what().into_owned(), verdict_of(gate)));
+    let gates = gates.map(|gate| (gate.version(), gate.name().into_owned(), verdict_of(gate)));
     let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
     let guardrails = guardrails
         .map(|guarded| (guarded.version, guarded.guardrail.metric.to_string(), guardrail_verdict(guarded)));
@@ -316,6 +314,19 @@ fn gate_verdicts(model: &Model, plan: &Plan) -> BTreeMap<(String, String), i64> 
     verdicts
 }
 
+/// Registers the counter of notifications by outcome.
+pub(crate) fn webhook_outcomes(registry: &Registry) -> Result<IntCounterVec, prometheus::Error> {
+    let outcomes = Opts::new(
+        "starling_rollout_webhooks_total",
+        "Notifications of rollouts and alerts by outcome (delivered, retried, given_up, obsolete) and why they \
+         failed: refused, too_many, timeout, unreachable, certificate, address",
+    );
+    let outcomes = IntCounterVec::new(outcomes, &["outcome", "reason"])?;
+    registry.register(Box::new(outcomes.clone()))?;
+    outcomes.with_label_values(&["delivered", ""]);
+    Ok(outcomes)
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -323,7 +334,7 @@ mod tests {
     use std::time::Duration;
 
     use starling_domain::RolloutCommand;
-    use starling_domain::rollouts::commands::Step;
+    use starling_domain::rollouts::commands::StepHeader;
     use starling_domain::rollouts::spec::{GateTest, Micro, Strategy};
 
     use super::super::testing::{
@@ -332,7 +343,7 @@ mod tests {
     use super::*;
     use starling_serving::fault::Fault;
     use starling_serving::traffic::stage_traffic::stage_starts;
-    use starling_serving::traffic::{CellKey, Ending, TrafficRecorder};
+    use starling_serving::traffic::{CellKey, RequestOutcome, TrafficRecorder};
 
     fn ledger(world: &World) -> Ledger {
         let mut ledger = Ledger::default();
@@ -363,7 +374,7 @@ mod tests {
         metrics.probability_best.with_label_values(&of_arm);
         metrics.gate.with_label_values(&["digits", "v2", "digits-v2", "errorRate"]);
         metrics.steps.with_label_values(&["advance", "taken"]);
-        crate::notifier::outcomes(&registry).unwrap();
+        webhook_outcomes(&registry).unwrap();
         let known: BTreeSet<String> =
             registry.gather().iter().map(|family| family.name().to_owned()).collect();
         let named = named_in_the_dashboard();
@@ -431,12 +442,12 @@ mod tests {
         let recorder = TrafficRecorder::default();
         let version = VersionId { model_id: world.model_id(), ordinal: CANDIDATE };
         // This request came before the rollout.
-        recorder.record(CellKey { version, epoch: 1 }, Ending::Failed(Fault::Version));
+        recorder.record(CellKey { version, epoch: 1 }, RequestOutcome::Failed(Fault::Version));
         for round in 0..300 {
             world.pass(Duration::from_secs(60));
             let rollout = world.rollout();
             let candidate = if round % 2 == 0 { 600_000 } else { 500_000 };
-            let step = Step {
+            let step = StepHeader {
                 name: rollout.name.clone(),
                 expected_revision: rollout.revision,
                 why: String::new(),
@@ -445,7 +456,7 @@ mod tests {
             let weights = vec![(STABLE, ppm(1_000_000 - candidate)), (CANDIDATE, ppm(candidate))];
             world.apply(RolloutCommand::Publish { step, weights }).unwrap();
             let epoch = world.rollout().epochs.last().unwrap().epoch.get();
-            recorder.record(CellKey { version, epoch }, Ending::Answered(Duration::from_millis(1)));
+            recorder.record(CellKey { version, epoch }, RequestOutcome::Answered(Duration::from_millis(1)));
             let own = recorder.read_by_stage(&stage_starts(&world.cluster.state));
             world.traffic.requests = own.cells().map(|(key, cell)| (*key, cell.clone())).collect();
             metrics.observe(&world.cluster.state, &own);
@@ -470,12 +481,12 @@ mod tests {
         let look = |world: &mut World| {
             let rollout = world.rollout();
             let measures = world.measures();
-            Looked { rollout, measures, plan: world.look() }
+            PlannedRollout { rollout, measures, plan: world.look() }
         };
         look(&mut world);
         let looked = look(&mut world);
         metrics.observe(&world.cluster.state, &ledger(&world));
-        metrics.looked(world.cluster.state.models.get("digits").unwrap(), &looked);
+        metrics.set_results(world.cluster.state.models.get("digits").unwrap(), &looked);
         let families = registry.gather();
         let family = families.iter().find(|family| family.name() == "starling_rollout_gate").unwrap();
         let shown: Vec<(String, f64)> = family

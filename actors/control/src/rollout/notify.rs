@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use starling_domain::rollouts::spec::Micro;
-use starling_domain::rollouts::{Ending, Measure, RolloutSpec};
+use starling_domain::rollouts::{Measure, RolloutOutcome, RolloutSpec};
 use starling_domain::{Event, LogIndex, ModelName, RolloutEvent, RolloutName, State};
 use starling_raft::log::history::HistoryRecord;
 
-use super::past_plan::{History, past_plan};
-use super::plan::ending_in_words;
-use crate::contacts::message::{Condition, Message, Severity};
+use super::past_plan::{AuditHistory, past_plan};
+use super::plan::outcome_name;
+use crate::contacts::message::{Message, Severity, SubjectState};
 use crate::contacts::slack::escaped;
 
 /// Returns the messages about one event, each with its receiver. The receivers are those in the plan of the
@@ -19,22 +19,22 @@ use crate::contacts::slack::escaped;
 pub(crate) async fn messages(
     record: &HistoryRecord,
     state: &State,
-    history: &impl History,
+    history: &impl AuditHistory,
 ) -> std::io::Result<Vec<(String, Message)>> {
     let Event::Rollout(event) = &record.event else { return Ok(Vec::new()) };
     let (name, happened, why, evidence, condition) = match event {
         RolloutEvent::RolloutFinished { name, ending, why, evidence, .. } => {
             let condition = match ending {
-                Ending::RolledBack => Condition::Problem,
-                _ => Condition::Over,
+                RolloutOutcome::RolledBack => SubjectState::Problem,
+                _ => SubjectState::Over,
             };
-            (name, ending_in_words(*ending), why, evidence, condition)
+            (name, outcome_name(*ending), why, evidence, condition)
         }
         RolloutEvent::RolloutHeld { name, why, evidence } => {
-            (name, "held", why, evidence, Condition::Problem)
+            (name, "held", why, evidence, SubjectState::Problem)
         }
         RolloutEvent::RolloutArmsQuarantined { name, why, evidence, .. } => {
-            (name, "arms taken out", why, evidence, Condition::Problem)
+            (name, "arms taken out", why, evidence, SubjectState::Problem)
         }
         _ => return Ok(Vec::new()),
     };
@@ -78,7 +78,7 @@ pub(super) async fn plan_at(
     name: &RolloutName,
     at: LogIndex,
     state: &State,
-    history: &impl History,
+    history: &impl AuditHistory,
 ) -> std::io::Result<Option<RolloutSpec>> {
     match state.rollouts.get(name.as_str()).filter(|rollout| rollout.started_at <= at) {
         Some(rollout) => Ok(Some(rollout.spec.clone())),
@@ -121,11 +121,9 @@ mod tests {
 
     use super::super::testing::{CANDIDATE, World, bandit, canary, max_error_rate, spec};
     use super::*;
-    use crate::contacts::outbox::Notification;
-    use crate::notifier::of_records;
 
     /// Returns the events of the world, a few at a time.
-    impl History for World {
+    impl AuditHistory for World {
         async fn page(&self, from: LogIndex) -> std::io::Result<Vec<HistoryRecord>> {
             let later = self.cluster.events.iter().filter(|(context, _)| context.log_index >= from);
             Ok(later.take(2).map(|(context, event)| HistoryRecord::new(context, event.clone())).collect())
@@ -133,14 +131,14 @@ mod tests {
     }
 
     /// Returns the messages about the events of the last log entry.
-    fn told(world: &World) -> Vec<Notification> {
+    fn told(world: &World) -> Vec<(String, Message)> {
         told_of(world, world.cluster.index)
     }
 
-    fn told_of(world: &World, index: u64) -> Vec<Notification> {
+    fn told_of(world: &World, index: u64) -> Vec<(String, Message)> {
         let of_entry = world.cluster.events.iter().filter(|(context, _)| context.log_index.get() == index);
         let records = of_entry.map(|(context, event)| HistoryRecord::new(context, event.clone()));
-        block_on(of_records(&records.collect::<Vec<_>>(), &world.cluster.state, world)).unwrap()
+        records.flat_map(|record| block_on(messages(&record, &world.cluster.state, world)).unwrap()).collect()
     }
 
     #[test]
@@ -152,7 +150,7 @@ mod tests {
         world.requests(CANDIDATE, 12, 12, Duration::from_millis(1));
         let command = world.look().command.unwrap();
         world.apply(command).unwrap();
-        let body = told(&world)[0].message.details.clone();
+        let body = told(&world)[0].1.details.clone();
         assert_eq!(body["event"], "arms taken out");
         assert!(body["why"].as_str().unwrap().starts_with("error rate: v2 is at 100% ("), "{body}");
     }
@@ -169,9 +167,9 @@ mod tests {
         let command = world.look().command.unwrap();
         world.apply(command).unwrap();
         let told = told(&world);
-        let urls: Vec<&str> = told.iter().map(|notification| notification.to.as_str()).collect();
+        let urls: Vec<&str> = told.iter().map(|(to, _)| to.as_str()).collect();
         assert_eq!(urls, ["http://one.example/hook", "http://two.example/hook"]);
-        let body = told[0].message.details.clone();
+        let body = told[0].1.details.clone();
         assert_eq!(body["event"], "rolled back");
         let text = body["text"].as_str().unwrap();
         assert!(
@@ -200,9 +198,9 @@ mod tests {
             let name = world.rollout().name.clone();
             world.apply(RolloutCommand::Abort { name, why: why.to_owned() }).unwrap();
             let told = told(&world);
-            assert_eq!(told[0].message.details["text"], expected);
-            assert_eq!(told[1].to, "contact:ops");
-            assert!(expected.ends_with(&escaped(&told[1].message.why)));
+            assert_eq!(told[0].1.details["text"], expected);
+            assert_eq!(told[1].0, "contact:ops");
+            assert!(expected.ends_with(&escaped(&told[1].1.why)));
         }
     }
 
@@ -226,7 +224,7 @@ mod tests {
 
         let told = told_of(&world, aborted);
         assert_eq!(told.len(), 1, "{told:?}");
-        assert_eq!(told[0].to, "http://first.example/hook");
-        assert_eq!(told[0].message.details["event"], "aborted");
+        assert_eq!(told[0].0, "http://first.example/hook");
+        assert_eq!(told[0].1.details["event"], "aborted");
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
-use starling_node::job_runs::Seen;
+use starling_node::job_runs::RunView;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::steer_job_request::Action;
 use starling_proto::admin::{GetResourceRequest, PutResourceRequest};
@@ -70,7 +70,7 @@ async fn own_name(
             Err(status) => return Err(status.into()),
         };
         let does: Value = serde_json::from_str(&known.document).unwrap_or_default();
-        let works = Seen::all(&known).iter().any(|seen| !seen.run.state.is_over());
+        let works = RunView::all(&known).iter().any(|seen| !seen.run.state.is_over());
         let listed = |one: &Value| if one.is_array() { one.clone() } else { json!([one]) };
         let differs = |name: &str| listed(&does["spec"][name]) != listed(&spec[name]);
         let is_other = ["model", "from", "to"].into_iter().any(differs);

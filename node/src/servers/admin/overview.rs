@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_control::alerts::readings::Sight;
+use starling_control::alerts::readings::EvaluationContext;
 use starling_control::alerts::{findings, found};
+use starling_control::catalog::KINDS;
 use starling_domain::{Model, NodeId, State};
 use starling_proto::admin::{Finding, OverviewResponse, SignalsRequest, SignalsResponse};
 use starling_proto::peer::NodeReport;
@@ -14,10 +15,10 @@ use tonic::Status;
 
 use super::cluster::missing_voters;
 use super::visible::is_visible;
-use super::{Caller, lists, what_changed};
+use super::{Caller, lists, recent_changes};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
-use crate::servers::node::Running;
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::RunningNode;
 
 /// Most of the caller's time that the request to the leader may take.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,13 +43,14 @@ pub(super) async fn overview(
         Err(error) => return Ok(without_quorum(running, &models, &format!("The last read failed: {error}"))),
     };
     hear_everybody(running, &state).await;
-    let reports = running.inference.reports().look(LEADER_TIMEOUT.min(timeout / 2)).await;
+    let reports = running.inference.reports().cached(LEADER_TIMEOUT.min(timeout / 2)).await;
     let live = live(running);
     let known = reports.as_ref().ok().map(|reports| reports.as_slice());
     let heard = known.unwrap_or_default();
-    let mut findings = with_sight(running, &state, &live, heard, &models, |mut sight| findings(&mut sight));
+    let mut findings =
+        with_context(running, &state, &live, heard, &models, |mut context| findings(&mut context));
     findings.extend(broken_links(running));
-    what_changed::add(&node.known_changes, running, &state, &mut findings).await;
+    recent_changes::add(&node.change_cache, running, &state, &mut findings).await;
     if let Err(error) = &reports {
         let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
         findings.push(found("requestRate", "traffic".to_owned(), why, command));
@@ -59,14 +61,14 @@ pub(super) async fn overview(
 }
 
 /// Shows what this node knows by itself, which may be out of date.
-fn without_quorum(running: &Running, models: &ModelPatterns, way_out: &str) -> OverviewResponse {
+fn without_quorum(running: &RunningNode, models: &ModelPatterns, way_out: &str) -> OverviewResponse {
     let (state, live) = (running.consensus.applied().state, live(running));
     let mut all = vec![cut_off(way_out)];
-    all.extend(with_sight(running, &state, &live, &[], models, |mut sight| findings(&mut sight)));
+    all.extend(with_context(running, &state, &live, &[], models, |mut context| findings(&mut context)));
     OverviewResponse { findings: all, ..counted(&state, &live, None, models) }
 }
 
-fn broken_links(running: &Running) -> Vec<Finding> {
+fn broken_links(running: &RunningNode) -> Vec<Finding> {
     let finding = |(from, to): &(NodeId, NodeId)| {
         let address = running.peers.address(*to).map(|address| format!(" at {address}")).unwrap_or_default();
         let why = format!(
@@ -90,17 +92,17 @@ pub(super) async fn signals(
 ) -> Result<SignalsResponse, Status> {
     let running = node.running()?;
     let state = lists::state(running, false, timeout / 2).await?.state;
-    let reports = running.inference.reports().look(LEADER_TIMEOUT.min(timeout / 2)).await;
+    let reports = running.inference.reports().cached(LEADER_TIMEOUT.min(timeout / 2)).await;
     let reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
-    let signals = with_sight(running, &state, &live(running), &reports, &models, |mut sight| {
-        starling_control::alerts::values(&mut sight, &request.about)
+    let signals = with_context(running, &state, &live(running), &reports, &models, |mut context| {
+        starling_control::alerts::values(&mut context, &request.about)
     });
     Ok(SignalsResponse { signals })
 }
 
 /// Waits until a node that has just started hears of the other members. Otherwise they would be reported as
 /// missing.
-async fn hear_everybody(running: &Running, state: &State) {
+async fn hear_everybody(running: &RunningNode, state: &State) {
     let left = EVERYBODY_HEARD_WITHIN.saturating_sub(running.joined_at.elapsed());
     let mut health = running.peers.health();
     let everybody =
@@ -110,24 +112,26 @@ async fn hear_everybody(running: &Running, state: &State) {
 }
 
 /// Members that are in contact with the leader; without one, those that this node hears through gossip.
-pub(super) fn live(running: &Running) -> BTreeSet<NodeId> {
+pub(super) fn live(running: &RunningNode) -> BTreeSet<NodeId> {
     running.peers.health().borrow().in_contact()
 }
 
 /// Passes everything that alerts evaluate, as this node and the leader know it, to a function. A caller whose
 /// token is for some models gets nothing about others.
-pub(super) fn with_sight<T>(
-    running: &Running,
+pub(super) fn with_context<T>(
+    running: &RunningNode,
     state: &State,
     live: &BTreeSet<NodeId>,
     reports: &[NodeReport],
     models: &ModelPatterns,
-    look: impl FnOnce(Sight<'_>) -> T,
+    look: impl FnOnce(EvaluationContext<'_>) -> T,
 ) -> T {
     let health = running.peers.health().borrow().clone();
     let absences = |model: &Model| running.inference.absences(state, &health.healthy, model);
     let is_visible = |thing: &str| is_visible(thing, state, models);
-    look(Sight::new(state, live, reports, &absences).with_health(&health).only(&is_visible))
+    look(
+        EvaluationContext::new(KINDS, state, live, reports, &absences).with_health(&health).only(&is_visible),
+    )
 }
 
 /// Finding for a node without a quorum.

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use futures::Stream;
 use jiff::Timestamp;
-use starling_control::alerts::ends::token_status;
-use starling_control::alerts::readings::Sight;
-use starling_control::alerts::{self, Alert, Current};
+use starling_control::alerts::readings::EvaluationContext;
+use starling_control::alerts::{self, Alert, CurrentValues};
+use starling_control::catalog::{KINDS, find_kind, notices, summary_of};
 use starling_control::jobs::Job;
-use starling_control::nearest::did_you_mean;
-use starling_control::resources::document::summary_of;
-use starling_control::resources::{Document, KINDS, Kind, KnownKind, notices};
+use starling_control::resources::{Document, Kind};
+use starling_control::suggestions::did_you_mean;
+use starling_control::tokens::token_status;
 use starling_domain::resources::{Detail, DetailUpdate, Expected, Resource as Declared};
 use starling_domain::{
     Command, EntryContext, Event, KindName, LogIndex, Rejection, ResourceCommand, ResourceEvent, ResourceKey,
@@ -25,17 +25,18 @@ use starling_raft::log::history::HistoryRecord;
 use tokio::sync::mpsc::Sender;
 use tonic::{Request, Response, Status};
 
-use super::pages::{Of, page, page_back};
+use super::pages::{EventFilter, page, page_back};
 use super::visible::is_visible;
-use super::writes::{self, Write};
+use super::writes::{self, AdminWrite};
 use super::{
-    AdminService, Caller, automations, invalid, jobs, lists, overview, progress, resource_rights, streams,
+    AdminService, Caller, automations, invalid, jobs, lists, overview, progress, resource_permissions,
+    streams,
 };
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
@@ -117,16 +118,16 @@ impl AdminService {
         self.on_control(caller.timeout, async move {
             let key = key(&request.kind, &request.name)?;
             let state = node.running()?.consensus.applied().state;
-            resource_rights::check(&caller, &state, &key, None)?;
-            let notice = notices::of_delete(&key, &state).unwrap_or_default();
-            let has_work = KnownKind::called(&request.kind).is_some_and(|kind| kind.has_work);
+            resource_permissions::check(&caller, &state, &key, None)?;
+            let notice = notices::on_delete(&key, &state).unwrap_or_default();
+            let has_finalizer = find_kind(&request.kind).is_some_and(|kind| kind.has_finalizer);
             let uid = (request.uid > 0).then(|| LogIndex::new(request.uid));
-            let command = Command::Resource(ResourceCommand::Delete { key, uid, at_once: !has_work });
+            let command = Command::Resource(ResourceCommand::Delete { key, uid, at_once: !has_finalizer });
             if request.dry_run {
                 let changed = !would_cause(&node, &caller, &command).await?.is_empty();
                 return Ok(WriteResponse { changed, notice, ..WriteResponse::default() });
             }
-            let write = Write::new(&request.request_id, command)?;
+            let write = AdminWrite::new(&request.request_id, command)?;
             Ok(WriteResponse { notice, ..writes::answer(&writes::submit(&node, &caller, write).await?) })
         })
         .await
@@ -163,7 +164,7 @@ impl AdminService {
             let running = node.running()?;
             let applied = lists::state(running, false, timeout).await?;
             find(&applied.state, &key("Contact", &name)?)?;
-            let told = running.resources.teller.test(&name).await;
+            let told = running.resources.dispatcher.test(&name).await;
             let problem = told.err().map(|error| error.to_string()).unwrap_or_default();
             Ok(TestContactResponse { node_id: running.consensus.node_id().get(), problem })
         })
@@ -177,7 +178,7 @@ impl AdminService {
         let Caller { timeout, models, .. } = self.caller(&request)?;
         let (node, document) = (self.node.clone(), request.into_inner().document);
         self.on_control(timeout, async move {
-            let Document { text, .. } = Document::read(json(&document)?).map_err(invalid)?;
+            let Document { text, .. } = Document::read(json(&document)?, KINDS).map_err(invalid)?;
             let condition = alerts::condition_of(&text).map_err(invalid)?;
             let running = node.running()?;
             let state = lists::state(running, false, timeout / 2).await?.state;
@@ -185,11 +186,12 @@ impl AdminService {
             let reports = running.inference.reports().ask_for_windows(&condition.windows(), within).await;
             let reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
             let live = overview::live(running);
-            let readings = overview::with_sight(running, &state, &live, &reports, &models, |mut sight| {
-                alerts::test(&condition, &mut sight)
-            });
+            let readings =
+                overview::with_context(running, &state, &live, &reports, &models, |mut context| {
+                    alerts::test(&condition, &mut context)
+                });
             let readings = readings.into_iter().map(|(about, says, holds)| Reading { about, says, holds });
-            let problem = alerts::why_blind(&condition, &state).unwrap_or_default();
+            let problem = alerts::cannot_fire(&condition, &state).unwrap_or_default();
             Ok(TestAlertResponse { readings: readings.collect(), problem })
         })
         .await
@@ -223,17 +225,18 @@ async fn put(
     caller: Caller,
     request: PutResourceRequest,
 ) -> Result<PutResourceResponse, Status> {
-    let Document { key, text, needs, .. } = Document::read(json(&request.document)?).map_err(invalid)?;
+    let Document { key, text, needs, .. } =
+        Document::read(json(&request.document)?, KINDS).map_err(invalid)?;
     let expected = match request.expected_revision {
         None => Expected::Anything,
         Some(0) => Expected::Nothing,
         Some(revision) => Expected::Revision(LogIndex::new(revision)),
     };
-    resource_rights::check(&caller, &node.running()?.consensus.applied().state, &key, Some(&text))?;
+    resource_permissions::check(&caller, &node.running()?.consensus.applied().state, &key, Some(&text))?;
     let (kind, name) = (key.kind.to_string(), key.name.to_string());
     let running = node.running()?;
     // Called after this node has caught up, so that it knows a model that was pushed a moment ago.
-    let notice = || notices::of_put(&key, &text, &running.consensus.applied().state).unwrap_or_default();
+    let notice = || notices::on_apply(&key, &text, &running.consensus.applied().state).unwrap_or_default();
     let put = ResourceCommand::Put { key: key.clone(), document: Arc::clone(&text), needs, expected };
     let command = Command::Resource(put);
     if request.dry_run {
@@ -246,7 +249,7 @@ async fn put(
             notice: notice(),
         });
     }
-    let write = Write::new(&request.request_id, command)?;
+    let write = AdminWrite::new(&request.request_id, command)?;
     let accepted = writes::submit(node, &caller, write).await?;
     let (changed, log_index) = (accepted.changed, accepted.log_index.get());
     Ok(PutResourceResponse { kind, name, changed, log_index, notice: notice() })
@@ -255,22 +258,22 @@ async fn put(
 /// Puts the current value of each subject of an alert into `why`, and the value in the Raft log into `recorded`.
 /// If the leader does not respond, `why` says that there is no current data.
 async fn add_current_values(
-    running: &Running,
+    running: &RunningNode,
     state: &State,
     models: &ModelPatterns,
     (alert, details): (&Declared, &mut [ResourceDetail]),
     timeout: Duration,
 ) {
-    let reports = running.inference.reports().look(timeout).await.unwrap_or_default();
+    let reports = running.inference.reports().cached(timeout).await.unwrap_or_default();
     let live = overview::live(running);
-    let current = |mut sight: Sight<'_>| Current::of(alert, &mut sight);
-    let Some(current) = overview::with_sight(running, state, &live, &reports, models, current) else {
+    let current = |mut context: EvaluationContext<'_>| CurrentValues::of(alert, &mut context);
+    let Some(current) = overview::with_context(running, state, &live, &reports, models, current) else {
         return;
     };
     for detail in details.iter_mut().filter(|detail| is_visible(&detail.about, state, models)) {
         let Ok(serde_json::Value::Object(mut fields)) = serde_json::from_str(&detail.json) else { continue };
         let Some(recorded) = fields.remove("why") else { continue };
-        let why = current.in_words(&detail.about, recorded.as_str().unwrap_or_default());
+        let why = current.describe(&detail.about, recorded.as_str().unwrap_or_default());
         fields.extend([("why".to_owned(), why.into()), ("recorded".to_owned(), recorded)]);
         detail.json = serde_json::Value::Object(fields).to_string();
     }
@@ -298,7 +301,7 @@ async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<
 }
 
 fn kind(name: &str) -> Result<KindName, Status> {
-    let known = KnownKind::called(name).ok_or_else(|| {
+    let known = find_kind(name).ok_or_else(|| {
         let known: Vec<&str> = KINDS.iter().map(|kind| kind.plural).collect();
         let meant = did_you_mean(name, known.iter().copied());
         Status::invalid_argument(format!("there is no kind '{name}'; known are {}{meant}", known.join(", ")))
@@ -348,7 +351,7 @@ fn shown(declared: &Declared) -> Resource {
         revision: declared.revision.get(),
         document: declared.document.to_string(),
         status,
-        going: declared.is_going,
+        going: declared.is_terminating,
         summary: summary_of(declared),
         details: Vec::new(),
     }
@@ -377,7 +380,7 @@ async fn send_changes(
     let (mut applied, mut from) = (running.consensus.watch_applied(), request.after_index + 1);
     loop {
         applied.mark_unchanged();
-        let records = page(running, Of::Audit, from, EVENTS_PAGE).await?;
+        let records = page(running, EventFilter::Audit, from, EVENTS_PAGE).await?;
         let is_end = records.is_empty();
         for record in records {
             from = record.log_index.get() + 1;

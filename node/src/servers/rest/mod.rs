@@ -31,11 +31,10 @@ use tower_http::decompression::RequestDecompressionLayer;
 use super::endpoints::{REST_INFER, REST_INFER_VERSION, SIGNED};
 use super::unsupported::Unsupported;
 use super::{Node, grpc, health};
-use crate::ui;
 
 pub(super) use error::RestError;
 
-/// All routes of the REST port.
+/// All routes of the REST port, except those of the web UI.
 pub(super) fn router(node: &Arc<Node>) -> Router {
     let decompression = RequestDecompressionLayer::new().pass_through_unaccepted(true);
     Router::new()
@@ -47,6 +46,7 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .route("/v1/embeddings", post(texts::embeddings::answer))
         .route("/v1/feedback", post(feedback::record))
         .route("/v1/models", get(models::list_as_openai))
+        .route("/v1/models/{model}", get(models::retrieve_as_openai))
         .route("/v1/query", post(query::answer))
         .route("/v1/rerank", post(texts::rerank::answer))
         .route("/v2", get(server_metadata))
@@ -86,7 +86,6 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .layer(decompression)
         .layer(map_request(name_encoding_as_decompression_does))
         .with_state(node.clone())
-        .merge(ui::router(node))
 }
 
 /// Leads browsers to the pages. Everybody else is told about the protocol.
