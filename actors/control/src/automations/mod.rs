@@ -96,6 +96,7 @@ pub struct Trigger {
 /// Who may start a run by a webhook, besides those with a token of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Incoming")]
 pub struct WebhookTrigger {
     /// The secret with which GitHub or MLflow signs its webhooks.
     #[serde(default)]
@@ -147,6 +148,7 @@ pub struct Push {
 /// The rollout of the version.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as { template: careful }")]
+#[schemars(rename = "RolloutLike")]
 pub struct RolloutAction {
     /// The name of a Template.
     pub template: String,
