@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use starling_node::input_tensors::{self, RawTensor};
+use starling_node::tensor_json::null_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -150,6 +151,10 @@ fn request_document(document: Value, signature: &[TensorMetadata]) -> Result<Req
         }
         (Err(Value::Object(object)), _) => (object.into_iter().collect(), false),
         (Err(list), [only]) => (vec![(only.name.clone(), list)], false),
+        // The query of some text models is optional.
+        (Err(list), [query, text]) if query.name == "query" && text.name == "text" => {
+            (vec![(text.name.clone(), list)], false)
+        }
         (Err(_), several) => {
             return Err(format!(
                 "the model has {} inputs ({}); --input takes an object with a value or a list for each",
@@ -176,17 +181,17 @@ fn is_request(object: &Map<String, Value>, signature: &[TensorMetadata]) -> bool
 fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferInputTensor, Bytes), String> {
     let InputDocument { name, datatype, shape, parameters: given, data, is_by_row } = input;
     let spec = signature.iter().find(|spec| spec.name == name);
-    let datatype =
-        datatype.or_else(|| spec.map(|spec| spec.datatype.clone())).ok_or_else(|| {
-            match signature.is_empty() {
-                true => nothing_known(),
-                false => format!("the model has no input '{name}'; it has {}", names(signature)),
-            }
-        })?;
+    let mut datatype = datatype.or_else(|| spec.map(|spec| spec.datatype.clone())).ok_or_else(|| {
+        match signature.is_empty() {
+            true => nothing_known(),
+            false => format!("the model has no input '{name}'; it has {}", names(signature)),
+        }
+    })?;
     let mut data = data.ok_or_else(|| format!("input '{name}' has no data; a file holds it as JSON"))?;
     if matches!(&datatype[..], "FP16" | "BF16" | "FP32" | "FP64") {
         name_gaps(&mut data);
     }
+    let nulls = fill_nulls(&mut data, &mut datatype);
     let expected = spec.map_or(&[][..], |spec| &spec.shape);
     let RawTensor { shape, bytes } = match shape {
         Some(shape) => input_tensors::as_written(data, &datatype, shape),
@@ -194,7 +199,8 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
         None => input_tensors::from_json(data, &datatype, expected),
     }
     .map_err(|reason| format!("input '{name}': {reason}"))?;
-    let parameters = parameters(given)?;
+    let mut parameters = parameters(given)?;
+    parameters.extend(null_parameters(&datatype, &nulls));
     Ok((InferInputTensor { name, datatype, shape, parameters, contents: None }, bytes.into()))
 }
 
@@ -205,6 +211,34 @@ fn name_gaps(data: &mut Value) {
         Value::Null => *data = Value::from("NaN"),
         _ => {}
     }
+}
+
+/// Replaces the nulls among other types as REST does, and returns their positions.
+fn fill_nulls(data: &mut Value, datatype: &mut String) -> Vec<usize> {
+    fn collect<'a>(data: &'a mut Value, elements: &mut Vec<&'a mut Value>) {
+        match data {
+            Value::Array(values) => values.iter_mut().for_each(|value| collect(value, elements)),
+            element => elements.push(element),
+        }
+    }
+    let mut elements = Vec::new();
+    collect(data, &mut elements);
+    let nulls: Vec<usize> = (0..elements.len()).filter(|position| elements[*position].is_null()).collect();
+    if nulls.is_empty() {
+        return nulls;
+    }
+    let is_text = datatype == "BYTES";
+    for element in elements {
+        match element {
+            Value::Null => *element = Value::from(if is_text { "" } else { "NaN" }),
+            Value::Bool(flag) if datatype == "BOOL" => *element = Value::from(u8::from(*flag)),
+            _ => {}
+        }
+    }
+    if !is_text {
+        "FP64".clone_into(datatype);
+    }
+    nulls
 }
 
 fn names(signature: &[TensorMetadata]) -> String {
@@ -288,6 +322,17 @@ mod tests {
         let numbers = signature(&[("x", "FP32", &[-1])]);
         let refused = RequestFile::of_texts(vec!["late".to_owned()]).request("m", "", &numbers).unwrap_err();
         assert_eq!(refused.to_string(), "--text: input 'x': datatype is FP32, data has strings");
+    }
+
+    #[test]
+    fn a_null_is_marked_for_the_version_to_take_or_refuse() {
+        let model = signature(&[("plan", "BYTES", &[-1]), ("paid", "BOOL", &[-1])]);
+        let rows = json!([{"plan": "pro", "paid": null}, {"plan": null, "paid": true}]);
+        let request = build_request(rows, &model).unwrap();
+        for input in &request.inputs {
+            assert_eq!(input.datatype, if input.name == "plan" { "BYTES" } else { "FP64" });
+            assert!(input.parameters.contains_key("starling_null"), "{input:?}");
+        }
     }
 
     #[test]
@@ -414,7 +459,6 @@ mod tests {
                 churn(),
                 "row 2 and those before it differ in their columns: look at 'paid'",
             ),
-            (r#"{"contract": null}"#, churn(), "input 'Contract': data has a null; "),
             (
                 r#"{"sepal": 5.1}"#,
                 iris,

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_domain::Signature;
 use starling_domain::models::{TensorSpec, VersionSettings};
@@ -11,22 +11,23 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::bundle::ModelKind;
 use super::devices::Device;
-use super::oversize::Oversize;
+use super::oversize::SplitRequest;
 use super::probe_request;
+use super::row_batching::RowBatching;
 use super::row_influence::Influence;
-use super::rows_together::RowsTogether;
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::runtime::NotAModel;
-use super::session::{ModelSession, Ran};
+use super::session::{ModelSession, RunOutput};
 use super::session_options::SessionOptions;
 use super::session_pool::{Processes, SessionPool, processes_max};
 pub use super::tensor::check::TableInput;
-use super::tensor::check::{CheckedInput, CheckedRequest, InputData, check, check_rows};
+use super::tensor::check::{CheckedInput, CheckedRequest, InputData, check_rows};
 use super::tensor::columns_out::OutputColumn;
-use super::tensor::respond::{respond, shape_of};
+use super::tensor::input_rules::InputRules;
+use super::tensor::respond::{keep_lists, respond, shape_of};
 use super::{signature, trial};
-use crate::factors::{Explainer, Factors, Runs, Target};
+use crate::factors::{Attribution, Explainer, ModelRunner};
 use crate::scheduling::batcher::row_ranges;
 use crate::{InferError, Inspection, OnnxRuntime, machine};
 
@@ -34,13 +35,16 @@ use crate::{InferError, Inspection, OnnxRuntime, machine};
 pub struct LocalModel {
     name: String,
     signature: Signature,
+    input_rules: InputRules,
+    /// The first row of a Python model's sample.
+    sample: Option<CheckedRequest>,
     device: Device,
     /// Most rows in one run, as far as the user or the version has limited them.
     rows_max: usize,
     /// Reason why rows run one by one until somebody declares that they are independent.
     undeclared: Option<String>,
     /// Set if the model declares a single answer, but gave one for each of a few rows.
-    rows_together: Option<RowsTogether>,
+    rows_together: Option<RowBatching>,
     /// Number of sessions that share a batch of a table. Texts take so long that a table of a single batch
     /// would leave the others without work.
     sessions_per_batch: usize,
@@ -109,14 +113,18 @@ impl LocalModel {
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
         let sessions_per_batch =
             if first.is_fully_declared() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
+        let input_rules = first.input_rules();
+        let sample = first.sample();
         idle.push(first);
         Ok(Self {
             name: path.display().to_string(),
             signature,
+            input_rules,
+            sample,
             device: options.device,
             rows_max: rows_max.map_or(usize::MAX, |rows| rows.max(1) as usize),
             undeclared,
-            rows_together: may_run_together.then(RowsTogether::untried),
+            rows_together: may_run_together.then(RowBatching::untried),
             sessions_per_batch,
             stop: RunStop::new().map_err(|error| NotAModel(error.to_string()))?,
             sessions: SessionPool::new(idle, processes),
@@ -127,10 +135,20 @@ impl LocalModel {
         &self.signature
     }
 
+    /// Whether every input may have missing values, and integers may have fractions.
+    pub fn takes_gaps(&self) -> bool {
+        self.input_rules.is_table
+    }
+
+    /// Whether a table has an output with several values as a list, also if it has a column for each class.
+    pub fn keeps_lists(&self) -> bool {
+        self.input_rules.accepts_null
+    }
+
     /// Whether the rows of a table may run together. Requests share runs by the signature alone, as in a
     /// node.
     pub fn takes_many_rows(&self) -> bool {
-        self.signature.batchable || self.rows_together.as_ref().is_some_and(RowsTogether::are_allowed)
+        self.signature.batchable || self.rows_together.as_ref().is_some_and(RowBatching::are_allowed)
     }
 
     /// Most rows in one run, if they may run together.
@@ -151,13 +169,19 @@ impl LocalModel {
         }
     }
 
-    /// Returns the inputs of a row with made-up values, to measure the model without real ones. `None` if an input
-    /// is too large for that.
-    pub fn made_up_row(&self) -> Option<Vec<TableInput>> {
-        let made_up = probe_request::made_up(&self.signature)?.inputs;
-        let given = |(spec, input): (&TensorSpec, CheckedInput)| match input.data {
-            InputData::Raw(raw) => Some(TableInput { name: spec.name.clone(), shape: input.shape, raw }),
-            InputData::Typed(_) | InputData::Absent => None,
+    /// Returns the first row of the model's own sample or else made-up values, to try the model without real
+    /// rows. `None` if an input is too large for that.
+    pub fn synthetic_row(&self) -> Option<Vec<TableInput>> {
+        let synthetic = probe_request::synthetic(&self.signature);
+        let is_raw = |sample: &&CheckedRequest| {
+            !sample.inputs.iter().any(|input| matches!(input.data, InputData::Floats(_)))
+        };
+        let made_up = &self.sample.as_ref().filter(is_raw).or(synthetic.as_ref())?.inputs;
+        let given = |(spec, input): (&TensorSpec, &CheckedInput)| match &input.data {
+            InputData::Raw(raw) => {
+                Some(TableInput { name: spec.name.clone(), shape: input.shape.clone(), raw: raw.clone() })
+            }
+            InputData::Typed(_) | InputData::Floats(_) | InputData::Absent => None,
         };
         Some(self.signature.inputs.iter().zip(made_up).filter_map(given).collect())
     }
@@ -165,7 +189,16 @@ impl LocalModel {
     /// Answers rows of a table with all outputs, in the order of the signature. An `InvalidArgument` may also
     /// ask for fewer rows at once; a single row is always run. Blocking, also while all sessions are busy.
     pub fn infer_rows(&self, inputs: Vec<TableInput>) -> Result<Vec<OutputColumn>, InferError> {
-        let request = Arc::new(check_rows(&self.name, &self.signature, inputs)?);
+        self.infer_checked_rows(check_rows(&self.name, &self.signature, inputs)?)
+    }
+
+    /// Like [`Self::infer_rows`], for rows whose types differ from those of the signature.
+    pub fn infer_converted_rows(&self, rows: ModelInferRequest) -> Result<Vec<OutputColumn>, InferError> {
+        self.infer_checked_rows(self.input_rules.check(&self.name, &self.signature, rows)?)
+    }
+
+    fn infer_checked_rows(&self, request: CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
+        let request = Arc::new(request);
         let run = |request: &Arc<CheckedRequest>| self.run_alone(request);
         let mut columns = match &self.rows_together {
             Some(rows_together) => rows_together.answer(&self.signature.inputs, &request, run)?,
@@ -183,23 +216,42 @@ impl LocalModel {
         &self,
         explainer: &Explainer,
         inputs: Vec<TableInput>,
-        target: Option<&Target>,
         seed: u64,
-    ) -> Result<Vec<Factors>, InferError> {
-        let request = check_rows(&self.name, &self.signature, inputs)?;
+    ) -> Result<Vec<Attribution>, InferError> {
+        self.explain_checked(explainer, check_rows(&self.name, &self.signature, inputs)?, seed)
+    }
+
+    /// Like [`Self::explain`], for rows whose types may differ from those of the signature.
+    pub fn explain_request(
+        &self,
+        explainer: &Explainer,
+        rows: ModelInferRequest,
+        seed: u64,
+    ) -> Result<Vec<Attribution>, InferError> {
+        self.explain_checked(explainer, self.input_rules.check(&self.name, &self.signature, rows)?, seed)
+    }
+
+    fn explain_checked(
+        &self,
+        explainer: &Explainer,
+        request: CheckedRequest,
+        seed: u64,
+    ) -> Result<Vec<Attribution>, InferError> {
         let row_bytes = request.bytes() / request.rows.max(1);
         let rows_max = self.rows_max.min(self.run_bytes() / row_bytes.max(1));
         let mut run = |rows: CheckedRequest| {
-            let rows = Arc::new(rows);
-            self.run_alone(&rows).map(|columns| respond(&self.signature, &rows, &columns, None))
+            let (rows, began) = (Arc::new(rows), Instant::now());
+            let columns = self.run_alone(&rows)?;
+            Ok((respond(&self.signature, &rows, &columns, None), began.elapsed()))
         };
-        explainer.explain(request, target, seed, &mut Runs { rows_max, run: &mut run })
+        let mut runner = ModelRunner { rows_max, call_time_max: Duration::MAX, run: &mut run };
+        explainer.explain(request, seed, &mut runner)
     }
 
     fn run_in_parts(&self, whole: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
         let rounds = whole.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
         let max_rows = whole.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
-        let parts: Vec<_> = Oversize::new(whole, &self.signature).parts(max_rows).map(Arc::new).collect();
+        let parts: Vec<_> = SplitRequest::new(whole, &self.signature).parts(max_rows).map(Arc::new).collect();
         let answers = thread::scope(|scope| {
             let running: Vec<_> =
                 parts.iter().map(|part| scope.spawn(move || self.run_alone(part))).collect();
@@ -217,7 +269,7 @@ impl LocalModel {
 
     /// Answers each request as if it were alone. Adjacent requests that fit together share a run. Blocking.
     pub fn infer_all(&self, requests: Vec<ModelInferRequest>) -> Vec<Result<ModelInferResponse, InferError>> {
-        let check = |request| check(&self.name, &self.signature, request).map(Arc::new);
+        let check = |request| self.input_rules.check(&self.name, &self.signature, request).map(Arc::new);
         let checked: Vec<Result<Arc<CheckedRequest>, InferError>> = requests.into_iter().map(check).collect();
         let fitting: Vec<Arc<CheckedRequest>> = checked.iter().flatten().cloned().collect();
         let together = fitting.chunk_by(|one, next| one.fits_with(next));
@@ -227,7 +279,11 @@ impl LocalModel {
         });
         let mut answers = runs.flat_map(|requests| self.run_together(requests));
         let answer = |request: Result<_, _>| {
-            request.and_then(|_| answers.next().unwrap_or(Err(InferError::Cancelled)))
+            let mut response = request.and_then(|_| answers.next().unwrap_or(Err(InferError::Cancelled)))?;
+            if self.keeps_lists() {
+                keep_lists(&mut response);
+            }
+            Ok(response)
         };
         checked.into_iter().map(answer).collect()
     }
@@ -258,17 +314,18 @@ impl LocalModel {
     }
 
     /// Returns `None` after `stop`.
-    fn run(&self, requests: &[Arc<CheckedRequest>]) -> Option<Result<Ran, RunError>> {
+    fn run(&self, requests: &[Arc<CheckedRequest>]) -> Option<Result<RunOutput, RunError>> {
         let mut session = match self.sessions.take()? {
             Ok(session) => session,
             Err(reason) => return Some(Err(RunError::Failed(reason))),
         };
         session.fill(requests);
         let ran = session.run(&self.stop);
+        let has_raised = ran.is_err() && session.process_bytes().is_some() && session.loss().is_none();
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {
-            // Rows that end the process are found like those that the model refuses.
-            Err(RunError::Failed(reason)) if is_replaced => Err(RunError::Invalid(reason)),
+            // Rows that raise any exception or end the process are found like those that the model refuses.
+            Err(RunError::Failed(reason)) if has_raised || is_replaced => Err(RunError::Invalid(reason)),
             ran => ran,
         })
     }

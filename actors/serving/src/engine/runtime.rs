@@ -11,30 +11,38 @@ use ort::environment::Environment;
 use ort::logging::LogLevel;
 use prometheus::IntCounter;
 use starling_domain::models::VersionSettings;
+use starling_domain::{FeatureLevel, Signature};
 
-use super::bundle::ModelKind;
+use super::bundle::{BundleError, ModelKind};
 use super::devices::Device;
 use super::library_search::{self, Candidates};
 use super::python::settings::PythonSettings;
-use super::runtime_words::RuntimeWords;
+use super::runtime_log::RuntimeLog;
 use super::session::ModelSession;
 use super::session_options;
 use super::signature::{self, Inspection};
+use super::trees::TREE_ENGINE_SINCE;
 use crate::VersionKey;
+
+/// Feature level from which nodes load a version with the signature that it was registered with.
+const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
 
 /// The loaded library, and the equipment of its sessions. Cheap to clone.
 #[derive(Clone)]
 pub struct OnnxRuntime {
     loaded: Arc<Loaded>,
-    equipment: Arc<Equipment>,
-    pub(super) words: Arc<RuntimeWords>,
+    equipment: Arc<OrtOptions>,
+    pub(super) words: Arc<RuntimeLog>,
     /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
     pub(super) texts_cut: Option<IntCounter>,
+    has_older_nodes: bool,
+    /// False while some nodes of the cluster lack the tree engine.
+    pub(crate) has_tree_engine: bool,
 }
 
 /// Devices and libraries that the sessions of a node may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Equipment {
+pub struct OrtOptions {
     /// Devices in order of preference. There is at least one.
     pub devices: Vec<Device>,
     /// Whether CUDA may compute FP32 products in the faster and less precise format TF32.
@@ -46,9 +54,11 @@ pub struct Equipment {
     pub has_data_beside: bool,
     /// `None` if no Python model may run here.
     pub python: Option<PythonSettings>,
+    /// Signature of the registered version that is opened; `None` for a new push or a local file.
+    pub registered: Option<Arc<Signature>>,
 }
 
-impl Default for Equipment {
+impl Default for OrtOptions {
     fn default() -> Self {
         let custom_op_libraries = Vec::new();
         Self {
@@ -57,6 +67,7 @@ impl Default for Equipment {
             custom_op_libraries,
             has_data_beside: false,
             python: None,
+            registered: None,
         }
     }
 }
@@ -65,7 +76,7 @@ impl Default for Equipment {
 /// loader.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct CannotEquip(String);
+pub struct RuntimeSetupError(String);
 
 struct Loaded {
     environment: Environment,
@@ -105,11 +116,11 @@ impl OnnxRuntime {
     }
 
     /// Returns the same library with this equipment, after trying every device and library. Blocking.
-    pub fn equip(&self, equipment: Equipment) -> Result<Self, CannotEquip> {
+    pub fn with_options(&self, equipment: OrtOptions) -> Result<Self, RuntimeSetupError> {
         let equipped = Self { equipment: Arc::new(equipment), ..self.clone() };
-        session_options::check_custom_operators(&equipped).map_err(CannotEquip)?;
+        session_options::check_custom_operators(&equipped).map_err(RuntimeSetupError)?;
         for device in equipped.devices() {
-            session_options::check_device(&equipped, *device).map_err(CannotEquip)?;
+            session_options::check_device(&equipped, *device).map_err(RuntimeSetupError)?;
         }
         Ok(equipped)
     }
@@ -122,8 +133,41 @@ impl OnnxRuntime {
     /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
     /// carry the name of the version.
     pub(crate) fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
-        let words = Arc::new(RuntimeWords::about(version));
+        let words = Arc::new(RuntimeLog::about(version));
         Self { words, texts_cut: Some(texts_cut), ..self.clone() }
+    }
+
+    /// Returns the same library for opening a version that was registered with this signature, perhaps by an
+    /// earlier release.
+    pub(crate) fn with_registered(self, signature: Arc<Signature>) -> Self {
+        let equipment = Arc::new(OrtOptions { registered: Some(signature), ..(*self.equipment).clone() });
+        Self { equipment, ..self }
+    }
+
+    /// The signature of the registered version that is being opened. An engine must then declare exactly these
+    /// inputs and outputs, and must not refuse anything that an earlier release accepted.
+    pub(crate) fn registered(&self) -> Option<&Signature> {
+        self.equipment.registered.as_deref()
+    }
+
+    /// Returns the same library for inspecting a push to a cluster whose lowest feature level is `lowest`.
+    pub fn for_cluster_at(self, lowest: FeatureLevel) -> Self {
+        Self {
+            has_older_nodes: lowest < REGISTERED_SIGNATURES_SINCE,
+            has_tree_engine: lowest >= TREE_ENGINE_SINCE,
+            ..self
+        }
+    }
+
+    /// Whether some nodes load a version only if their own engine declares the same signature. An engine must then
+    /// add no inputs or outputs.
+    pub(crate) fn has_older_nodes(&self) -> bool {
+        self.has_older_nodes
+    }
+
+    /// Returns the engine that runs the model here. Blocking.
+    pub fn kind_of(&self, path: &Path) -> Result<ModelKind, BundleError> {
+        ModelKind::running(path, self.registered(), self.has_tree_engine)
     }
 
     /// Devices for sessions, in order of preference.
@@ -135,6 +179,7 @@ impl OnnxRuntime {
     pub(crate) fn devices_for(&self, kind: ModelKind) -> &[Device] {
         match (kind, self.python()) {
             (ModelKind::Python, Some(python)) => &python.devices,
+            (ModelKind::Trees, _) => &[Device::Cpu],
             _ => self.devices(),
         }
     }
@@ -223,7 +268,14 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
     let version = version_of(path);
     tracing::info!(path = %path.display(), version, "loaded ONNX Runtime");
     let loaded = Arc::new(Loaded { environment, path: path.to_owned(), version });
-    Ok(OnnxRuntime { loaded, equipment: Arc::default(), words: Arc::default(), texts_cut: None })
+    Ok(OnnxRuntime {
+        loaded,
+        equipment: Arc::default(),
+        words: Arc::default(),
+        texts_cut: None,
+        has_older_nodes: false,
+        has_tree_engine: true,
+    })
 }
 
 /// Reads the version from the names of the library's symbols, such as `VERS_1.32.0`, which stand near the
