@@ -12,6 +12,7 @@ const UNCLEAR_VALUE: &str = "unclear_value";
 const ABSENT_IN: &str = "absent_in";
 const HAS_OPEN_ORDER: &str = "has_open_order";
 const WRITTEN_AS: &str = "written_as";
+const IMAGE_FILES: &str = "image_files";
 
 /// Facts that decide whether a column may feed an input.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -63,6 +64,16 @@ impl Traits {
 pub(crate) fn written(name: &str, kind: ColumnType) -> Field {
     let metadata = HashMap::from([(WRITTEN_AS.to_owned(), kind.name().to_owned())]);
     Field::new(name, DataType::Utf8, true).with_metadata(metadata)
+}
+
+/// A column with the bytes of image files.
+pub(crate) fn images(name: &str) -> Field {
+    Field::new(name, DataType::Binary, true).with_metadata(HashMap::from([(IMAGE_FILES.to_owned(), String::new())]))
+}
+
+/// Such a column feeds a bytes input, and is too large to be copied to the output unless the user asks for it.
+pub(crate) fn holds_images(field: &Field) -> bool {
+    field.metadata().contains_key(IMAGE_FILES)
 }
 
 /// Type of the values that a text column holds; `None` if they are ordinary texts.

@@ -10,15 +10,15 @@ use starling_proto::inference::ModelInferResponse;
 
 use super::batcher;
 use super::local::reply_queues::RunReplies;
-use super::queue::{ArrivalKind, Job, Taken};
+use super::queue::{ArrivalKind, QueuedRequest, TakeResult};
 use super::run_slot::RunSlot;
 use crate::InferError;
-use crate::answer::Answer;
 use crate::engine::input_lengths;
 use crate::engine::run_error::RunError;
-use crate::engine::session::{ModelSession, Ran};
+use crate::engine::session::{ModelSession, RunOutput};
 use crate::engine::tensor::check::CheckedRequest;
 use crate::engine::tensor::respond::respond;
+use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
 
@@ -30,27 +30,25 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 pub(crate) const PANICKING_ID: &str = "panic, please";
 
 /// Runs the batches of a version with one session.
-pub(crate) struct Worker<'a> {
+pub(crate) struct BatchWorker<'a> {
     pub version: &'a ServedVersion,
     pub slot: &'a RunSlot,
     pub session: &'a mut ModelSession,
 }
 
-/// Reason why a worker has stopped taking batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stopped {
+pub(crate) enum StopReason {
     /// No request has come for a while.
     Idle,
     /// The queue is drained, or the slot is closed.
     ForGood,
 }
 
-/// Outcome of a batch.
-pub(crate) enum Served {
+pub(crate) enum BatchOutcome {
     /// The requests are answered.
-    Answered(Measured),
+    Answered(TimingScope),
     /// The slot was closed before the run began.
-    NotBegun(Vec<Job>),
+    NotBegun(Vec<QueuedRequest>),
     /// The slot was closed during the run, or is closed by the end of the instance. The closer has the
     /// requests.
     Closed,
@@ -58,7 +56,7 @@ pub(crate) enum Served {
 
 /// The runs that a measured time applies to.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Measured {
+pub(crate) enum TimingScope {
     /// Runs of this many rows.
     Rows(usize),
     /// Runs of this many rows take at least this time. The run may have been ended early, because no caller
@@ -72,60 +70,63 @@ pub(crate) enum Measured {
 struct Group {
     jobs: Range<usize>,
     began_input: Instant,
-    outcome: Result<Ran, RunError>,
+    outcome: Result<RunOutput, RunError>,
 }
 
-impl Worker<'_> {
+impl BatchWorker<'_> {
     /// Runs batches for as long as there are any. Blocks.
-    pub(crate) fn work(&mut self) -> Stopped {
+    pub(crate) fn work(&mut self) -> StopReason {
         let queue = &self.version.queue;
         let (mut idle_max, mut has_run_requests) = (IDLE_MAX, false);
         loop {
             let limits = self.version.batch_limits();
             let jobs = match queue.take_within(limits, idle_max, || self.slot.is_closed()) {
-                Taken::Batch(jobs) => jobs,
-                Taken::Nothing => return Stopped::Idle,
-                Taken::End => return Stopped::ForGood,
+                TakeResult::Batch(jobs) => jobs,
+                TakeResult::Nothing => return StopReason::Idle,
+                TakeResult::End => return StopReason::ForGood,
             };
             let began = Instant::now();
             match self.serve(jobs) {
-                Served::Answered(measured) => {
-                    queue.note_run(began.elapsed(), measured);
+                BatchOutcome::Answered(measured) => {
+                    queue.record_run(began.elapsed(), measured);
                     // No request follows a probe. A node that loads many versions would pile up threads.
-                    has_run_requests |= !matches!(measured, Measured::Nothing);
+                    has_run_requests |= !matches!(measured, TimingScope::Nothing);
                     idle_max = if has_run_requests { IDLE_MAX } else { Duration::ZERO };
                 }
-                Served::NotBegun(jobs) => {
-                    queue.put_back(jobs);
-                    return Stopped::ForGood;
+                BatchOutcome::NotBegun(jobs) => {
+                    queue.requeue(jobs);
+                    return StopReason::ForGood;
                 }
-                Served::Closed => return Stopped::ForGood,
+                BatchOutcome::Closed => return StopReason::ForGood,
             }
         }
     }
 
     /// Runs one batch and answers its requests. Blocks.
-    pub(crate) fn serve(&mut self, jobs: Vec<Job>) -> Served {
+    pub(crate) fn serve(&mut self, jobs: Vec<QueuedRequest>) -> BatchOutcome {
         let taken = Instant::now();
         let requests: Vec<Arc<CheckedRequest>> = jobs.iter().map(|job| Arc::clone(&job.request)).collect();
         if let Err(jobs) = self.slot.begin(jobs) {
-            return Served::NotBegun(jobs);
+            return BatchOutcome::NotBegun(jobs);
         }
         let groups = self.run(&requests, taken);
         if groups.iter().any(|group| group.outcome.is_err()) && self.session.loss().is_some() {
             // The instance ends as well, and passes the requests on.
-            return Served::Closed;
+            return BatchOutcome::Closed;
         }
-        let Some(jobs) = self.slot.finish() else { return Served::Closed };
+        let Some(jobs) = self.slot.finish() else { return BatchOutcome::Closed };
         let rows = requests.iter().map(|request| request.rows).sum();
-        let mut asked = jobs.iter().filter(|job| job.kind != ArrivalKind::Probe);
+        // The large batches of an explanation must not raise the estimates by which requests are refused.
+        let is_large_copy =
+            |job: &QueuedRequest| job.kind == ArrivalKind::Copy && job.request.rows > self.version.max_batch;
+        let mut asked = jobs.iter().filter(|job| job.kind != ArrivalKind::Probe && !is_large_copy(job));
         let measured = match asked.clone().any(|job| !job.reply.is_closed()) {
-            true => Measured::Rows(rows),
-            false if asked.next().is_some() => Measured::AtLeast(rows),
-            false => Measured::Nothing,
+            true => TimingScope::Rows(rows),
+            false if asked.next().is_some() => TimingScope::AtLeast(rows),
+            false => TimingScope::Nothing,
         };
         self.answer(jobs, groups);
-        Served::Answered(measured)
+        BatchOutcome::Answered(measured)
     }
 
     /// Runs all requests together. If that fails, runs them one by one, so that a bad request does not fail
@@ -160,7 +161,7 @@ impl Worker<'_> {
         groups
     }
 
-    fn run_alone(&mut self, request: &Arc<CheckedRequest>) -> Result<Ran, RunError> {
+    fn run_alone(&mut self, request: &Arc<CheckedRequest>) -> Result<RunOutput, RunError> {
         self.run_together(std::slice::from_ref(request)).map_err(|error| {
             match self.mistake_of_caller(request, &error) {
                 Some(mistake) => RunError::WrongInput(format!("{mistake}: {error}")),
@@ -188,27 +189,27 @@ impl Worker<'_> {
         self.run_together(&[Arc::new(evened)]).is_ok().then_some(difference)
     }
 
-    fn run_together(&mut self, requests: &[Arc<CheckedRequest>]) -> Result<Ran, RunError> {
+    fn run_together(&mut self, requests: &[Arc<CheckedRequest>]) -> Result<RunOutput, RunError> {
         #[cfg(test)]
         assert!(requests.iter().all(|request| request.id != PANICKING_ID), "as asked for");
         self.session.fill(requests);
-        let _at_work = self.version.suspect.at_work();
+        let _at_work = self.version.suspect.is_working();
         self.session.run(&self.slot.stop)
     }
 
     fn outputs_have_all_rows(
         &self,
         requests: &[Arc<CheckedRequest>],
-        outcome: &Result<Ran, RunError>,
+        outcome: &Result<RunOutput, RunError>,
     ) -> bool {
         let rows: usize = requests.iter().map(|request| request.rows).sum();
         outcome.as_ref().is_ok_and(|ran| ran.columns.iter().all(|column| column.rows() == Some(rows)))
     }
 
-    fn answer(&self, jobs: Vec<Job>, groups: Vec<Group>) {
+    fn answer(&self, jobs: Vec<QueuedRequest>, groups: Vec<Group>) {
         let mut jobs = jobs.into_iter();
         for group in groups {
-            let jobs: Vec<Job> = jobs.by_ref().take(group.jobs.len()).collect();
+            let jobs: Vec<QueuedRequest> = jobs.by_ref().take(group.jobs.len()).collect();
             match group.outcome {
                 Ok(ran) => self.answer_group(jobs, group.began_input, &ran),
                 Err(error) => self.refuse_group(jobs, &error),
@@ -216,7 +217,7 @@ impl Worker<'_> {
         }
     }
 
-    fn answer_group(&self, jobs: Vec<Job>, began_input: Instant, ran: &Ran) {
+    fn answer_group(&self, jobs: Vec<QueuedRequest>, began_input: Instant, ran: &RunOutput) {
         let rows: usize = jobs.iter().map(|job| job.request.rows).sum();
         let responses = self.responses(&jobs, ran);
         let answered_at = Instant::now();
@@ -227,7 +228,7 @@ impl Worker<'_> {
             ..Phases::default()
         };
         let mut metrics = None;
-        if !jobs.iter().all(|job| job.kind.is_unasked()) {
+        if !jobs.iter().all(|job| job.kind.is_internal()) {
             self.version.statistics.run(&run_phases, rows);
             metrics = self.version.metrics.of_requests();
         }
@@ -242,10 +243,10 @@ impl Worker<'_> {
                 compute_input: run_phases.compute_input + job.check,
                 ..run_phases
             };
-            if let Some(metrics) = metrics.filter(|_| !job.kind.is_unasked()) {
+            if let Some(metrics) = metrics.filter(|_| !job.kind.is_internal()) {
                 metrics.queue_seconds.observe(phases.queue.as_secs_f64());
             }
-            let answer = Answer {
+            let answer = TimedResponse {
                 response,
                 queue: phases.queue,
                 compute_input: phases.compute_input,
@@ -260,10 +261,10 @@ impl Worker<'_> {
         post.send();
     }
 
-    fn responses(&self, jobs: &[Job], ran: &Ran) -> Vec<ModelInferResponse> {
+    fn responses(&self, jobs: &[QueuedRequest], ran: &RunOutput) -> Vec<ModelInferResponse> {
         let ranges = batcher::row_ranges(jobs.iter().map(|job| job.request.rows));
         let alone = jobs.len() == 1;
-        let respond_to = |(job, rows): (&Job, &Range<usize>)| {
+        let respond_to = |(job, rows): (&QueuedRequest, &Range<usize>)| {
             let rows = (!alone).then_some(rows);
             let mut response = respond(&self.version.effective, &job.request, &ran.columns, rows);
             response.model_name = self.version.model().to_owned();
@@ -273,7 +274,7 @@ impl Worker<'_> {
         jobs.iter().zip(&ranges).map(respond_to).collect()
     }
 
-    fn refuse_group(&self, jobs: Vec<Job>, error: &RunError) {
+    fn refuse_group(&self, jobs: Vec<QueuedRequest>, error: &RunError) {
         for job in jobs {
             let text = format!("model '{}' cannot be run with this request: ", self.version.model());
             let _ = job.reply.send(Err(match error {

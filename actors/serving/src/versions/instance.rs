@@ -1,7 +1,7 @@
 //! Supervises one instance: an actor that limits the time of its runs. The actor ends with the instance, and
 //! the instance with the actor, and no request is lost by it.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::InferError;
 use crate::engine::bundle::ModelKind;
 use crate::engine::devices::Device;
 use crate::engine::session::ModelSession;
-use crate::scheduling::queue::Job;
+use crate::scheduling::queue::QueuedRequest;
 
 /// A request is not tried again after this many instances ended by themselves while they ran it, because it
 /// may be the cause. Instances that were killed do not count.
@@ -21,9 +21,8 @@ const LOST_INSTANCES_MAX: u32 = 2;
 /// Longest time between two checks of how long a run takes.
 const WATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 
-/// Reason why an instance ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum InstanceExit {
     /// The queue is drained, and no work is left.
     Drained,
     /// A run took too long and was ended.
@@ -34,22 +33,22 @@ pub(crate) enum Ending {
 
 /// State of an instance that the version's actor can see.
 pub(crate) struct InstanceLife {
-    ending: Mutex<Option<Ending>>,
+    ending: Mutex<Option<InstanceExit>>,
     /// Whether the session is open, so that the instance has begun to work.
-    pub at_work: AtomicBool,
+    pub is_working: AtomicBool,
     /// Device on which the session runs.
     pub device: Device,
 }
 
 impl InstanceLife {
     pub(crate) fn new(device: Device) -> Self {
-        Self { ending: Mutex::new(None), at_work: AtomicBool::new(false), device }
+        Self { ending: Mutex::new(None), is_working: AtomicBool::new(false), device }
     }
 
     /// Reason for the end. If the instance itself has not given one, it was killed.
-    pub(crate) fn ending(&self) -> Ending {
+    pub(crate) fn ending(&self) -> InstanceExit {
         let ending = self.ending.lock().unwrap_or_else(PoisonError::into_inner);
-        ending.clone().unwrap_or_else(|| Ending::Died("it was killed".to_owned()))
+        ending.clone().unwrap_or_else(|| InstanceExit::Died("it was killed".to_owned()))
     }
 
     /// False if the instance was killed.
@@ -57,7 +56,7 @@ impl InstanceLife {
         self.ending.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
-    fn end(&self, ending: Ending) {
+    fn end(&self, ending: InstanceExit) {
         *self.ending.lock().unwrap_or_else(PoisonError::into_inner) = Some(ending);
     }
 }
@@ -76,8 +75,7 @@ pub(crate) enum InstanceMessage {
     ThreadStarted,
     /// Checks how long the current run takes.
     Watch,
-    /// The instance has ended.
-    Ended(Ending),
+    Ended(InstanceExit),
 }
 
 /// Dropping it returns the requests of the instance to the queue. Requests that have lost too many instances
@@ -131,8 +129,8 @@ impl Actor for InstanceActor {
             InstanceMessage::Ended(ending) => {
                 state.instance.life.end(ending.clone());
                 match ending {
-                    Ending::Died(reason) => Err(reason.into()),
-                    Ending::Drained | Ending::TimedOut => {
+                    InstanceExit::Died(reason) => Err(reason.into()),
+                    InstanceExit::Drained | InstanceExit::TimedOut => {
                         myself.stop(None);
                         Ok(())
                     }
@@ -153,11 +151,11 @@ impl InstanceState {
     /// Answers the requests of the run or returns them to the queue, without waiting for the thread.
     fn give_up_run(&self) {
         let InstanceThread { version, life, .. } = &*self.instance;
-        life.end(Ending::TimedOut);
-        version.queue.put_back(version.after_ended_run(self.close()));
+        life.end(InstanceExit::TimedOut);
+        version.queue.requeue(version.after_ended_run(self.close()));
     }
 
-    fn close(&self) -> Vec<Job> {
+    fn close(&self) -> Vec<QueuedRequest> {
         let jobs = self.instance.slot.close();
         self.instance.version.queue.wake_all();
         jobs
@@ -176,14 +174,15 @@ impl Drop for InstanceState {
                 job.alone |= are_several;
             }
         }
-        let (again, lost): (Vec<Job>, Vec<Job>) =
+        let (again, lost): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
             jobs.into_iter().partition(|job| job.lost_instances < LOST_INSTANCES_MAX);
         // The last output of a process often names the line of the model.
         let why = match (version.plan.kind, life.ending()) {
-            (ModelKind::Python, Ending::Died(reason)) => format!(": {reason}"),
+            (ModelKind::Python, InstanceExit::Died(reason)) => format!(": {reason}"),
             _ => String::new(),
         };
         for job in lost {
+            version.fatal_runs.fetch_add(1, Relaxed);
             let text = format!(
                 "{LOST_INSTANCES_MAX} instances of model '{}' ended while they ran this request; it is not tried again{why}",
                 version.model()
@@ -191,7 +190,7 @@ impl Drop for InstanceState {
             let _ = job.reply.send(Err(InferError::Internal(text)));
         }
         if !again.is_empty() {
-            version.queue.put_back(again);
+            version.queue.requeue(again);
         }
     }
 }

@@ -12,23 +12,24 @@ use starling_domain::models::VersionSettings;
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::Suspect;
-use super::in_flight_ages::Stretch;
+use super::example_input::ExampleInput;
+use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
-use super::own_sample::OwnSample;
-use super::version_pulse::VersionPulse;
-use crate::answer::Answer;
+use super::version_liveness::VersionLiveness;
 use crate::engine::bundle::ModelKind;
 use crate::engine::devices;
 use crate::engine::devices::Device;
 use crate::engine::session_options::SessionOptions;
-use crate::engine::tensor::check;
-use crate::engine::tensor::restore::Unplaced;
-use crate::request_terms::RequestTerms;
+use crate::engine::tensor::input_rules::InputRules;
+use crate::engine::tensor::respond::keep_lists;
+use crate::engine::tensor::restore::OverflowRequest;
+use crate::queue_policy::QueuePolicy;
 use crate::scheduling::local::{Lanes, UsualSize};
 use crate::scheduling::queue::{
-    Arrival, ArrivalKind, BatchLimits, COPY_CLASS, Job, QueueDefaults, QueueRules, RequestQueue,
+    Arrival, ArrivalKind, BatchLimits, COPY_CLASS, QueueDefaults, QueueRules, QueuedRequest, RequestQueue,
 };
-use crate::scheduling::run_pace::Crew;
+use crate::scheduling::wait_estimator::Parallelism;
+use crate::timed_response::TimedResponse;
 use crate::traffic::metrics::VersionMetrics;
 use crate::traffic::run_statistics::RunStatistics;
 use crate::version_key::VersionKey;
@@ -59,6 +60,10 @@ pub(crate) struct VersionPlan {
     pub settings: VersionSettings,
     /// Set by the actor of the version, because only the loaded model shows it.
     pub unbatched: Option<Unbatched>,
+    /// Set by the actor of the version, for a tree model.
+    pub engine_note: Option<String>,
+    /// Set by the actor of the version, like `unbatched`.
+    pub input_rules: InputRules,
     /// Bounds of this node for versions that do not set their own.
     pub queue_defaults: QueueDefaults,
     /// Cores of the data plane; 0 if there is none.
@@ -118,7 +123,6 @@ impl VersionPlan {
         self.kind != ModelKind::Python && self.session_options(device).may_be_shared(&self.runtime)
     }
 
-    /// Options for opening sessions on a device.
     pub(crate) fn session_options(&self, device: Device) -> SessionOptions {
         SessionOptions {
             threads: self.settings.threads.max(1) as usize,
@@ -134,11 +138,10 @@ impl VersionPlan {
         devices::choose(devices, self.settings.device).map_err(|error| error.to_string())
     }
 
-    /// Rules for a queue that is served by this number of instances.
     pub(crate) fn queue_rules(&self, instances: usize, max_rows: usize) -> QueueRules {
         let (max_requests, max_time) = self.queue_defaults.bounds(self.settings.max_queue);
         let model = self.key.model.to_string();
-        QueueRules { model, max_requests, max_time, crew: Crew { instances, max_rows } }
+        QueueRules { model, max_requests, max_time, parallelism: Parallelism { instances, max_rows } }
     }
 
     pub(crate) fn max_run_time(&self) -> Duration {
@@ -155,23 +158,22 @@ impl VersionPlan {
     }
 }
 
-/// Reason why this node did not answer a request.
 #[derive(Debug)]
-pub(crate) struct NotAnswered {
+pub(crate) struct ServeError {
     pub error: InferError,
     /// Set if another node may run the request, because there was no room for it here, or the version was
     /// unloaded before it ran.
-    pub unplaced: Option<Unplaced>,
+    pub overflow: Option<OverflowRequest>,
 }
 
-impl From<InferError> for NotAnswered {
+impl From<InferError> for ServeError {
     fn from(error: InferError) -> Self {
-        Self { error, unplaced: None }
+        Self { error, overflow: None }
     }
 }
 
-impl From<NotAnswered> for InferError {
-    fn from(not_answered: NotAnswered) -> Self {
+impl From<ServeError> for InferError {
+    fn from(not_answered: ServeError) -> Self {
         not_answered.error
     }
 }
@@ -192,14 +194,16 @@ pub(crate) struct ServedVersion {
     pub statistics: RunStatistics,
     pub metrics: VersionMetrics,
     pub suspect: Suspect,
-    pub pulse: VersionPulse,
-    pub own_sample: OwnSample,
+    pub liveness: VersionLiveness,
+    pub example_input: ExampleInput,
     /// Set when outputs did not have the rows of their batch.
     pub concatenation_off: AtomicBool,
     /// Number of instances, including those that were given up during a run and whose thread is still in it.
     pub live_workers: AtomicUsize,
     /// Number of dedicated instances that can run requests.
     pub open_sessions: AtomicUsize,
+    /// Number of requests and copies that failed because their run crashed an instance or had to be ended.
+    pub fatal_runs: AtomicUsize,
     in_flight: AtomicUsize,
     failure: ArcSwapOption<String>,
 }
@@ -213,7 +217,7 @@ impl ServedVersion {
         lanes: Option<Lanes>,
     ) -> Self {
         let effective = Signature { batchable: plan.batching(), ..(*plan.signature).clone() };
-        let pulse = VersionPulse::new(&effective, plan.max_run_time());
+        let liveness = VersionLiveness::new(&effective, plan.max_run_time());
         let queue = RequestQueue::new(plan.queue_rules(plan.instances_in_all(), max_batch));
         let measured_rows = plan.unbatched.as_ref().map_or(1, |unbatched| unbatched.measured_rows);
         Self {
@@ -227,11 +231,12 @@ impl ServedVersion {
             statistics: RunStatistics::new(max_batch),
             metrics,
             suspect: Suspect::of(&plan.key),
-            pulse,
-            own_sample: OwnSample::default(),
+            liveness,
+            example_input: ExampleInput::default(),
             concatenation_off: AtomicBool::new(false),
             live_workers: AtomicUsize::new(0),
             open_sessions: AtomicUsize::new(0),
+            fatal_runs: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             failure: ArcSwapOption::empty(),
             plan,
@@ -260,7 +265,7 @@ impl ServedVersion {
         request: ModelInferRequest,
         arrived: Instant,
         deadline: Option<Instant>,
-    ) -> impl Future<Output = Result<Answer, NotAnswered>> + Send {
+    ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
         let mut in_flight = InFlight::enter(self, arrived);
         let checked = self.check(request, arrived, deadline);
         async move {
@@ -271,13 +276,13 @@ impl ServedVersion {
             in_flight.has_ended();
             match (&outcome, &checked) {
                 (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request) => {
-                    self.pulse.has_answered(&arrival.request, Instant::now());
+                    self.liveness.has_answered(&arrival.request, Instant::now());
                 }
-                (Ok(_), _) => self.pulse.ages.succeed(Instant::now()),
-                (Err(NotAnswered { error, .. }), _) => {
+                (Ok(_), _) => self.liveness.ages.succeed(Instant::now()),
+                (Err(ServeError { error, .. }), _) => {
                     self.statistics.failure(arrived.elapsed(), error);
                     self.metrics.refused(error);
-                    self.pulse.doubt();
+                    self.liveness.mark_suspect();
                 }
             }
             outcome
@@ -290,17 +295,17 @@ impl ServedVersion {
         arrived: Instant,
         deadline: Option<Instant>,
     ) -> Result<Arrival, InferError> {
-        let terms = RequestTerms::read(self.model(), &self.plan.settings, &request.parameters)?;
-        let request = Arc::new(check::check(self.model(), &self.effective, request)?);
+        let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters)?;
+        let request = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
         Ok(Arrival { request, check: arrived.elapsed(), terms, deadline, kind: ArrivalKind::Asked })
     }
 
-    async fn run_or_give_back(&self, arrival: &Arrival) -> Result<Answer, NotAnswered> {
+    async fn run_or_give_back(&self, arrival: &Arrival) -> Result<TimedResponse, ServeError> {
         self.run(arrival).await.map_err(|error| {
             let may_run_elsewhere =
                 matches!(error, InferError::Overloaded { .. } | InferError::Unavailable(_));
-            let unplaced = || Unplaced { request: Arc::clone(&arrival.request), terms: arrival.terms };
-            NotAnswered { error, unplaced: may_run_elsewhere.then(unplaced) }
+            let overflow = || OverflowRequest { request: Arc::clone(&arrival.request), terms: arrival.terms };
+            ServeError { error, overflow: may_run_elsewhere.then(overflow) }
         })
     }
 
@@ -310,23 +315,27 @@ impl ServedVersion {
         &self,
         request: ModelInferRequest,
         deadline: Instant,
-    ) -> Result<Answer, InferError> {
+    ) -> Result<TimedResponse, InferError> {
         let began = Instant::now();
-        let terms = RequestTerms { class: COPY_CLASS, timeout: None };
-        let checked = Arc::new(check::check(self.model(), &self.effective, request)?);
+        let terms = QueuePolicy { class: COPY_CLASS, timeout: None };
+        let checked = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
         let (check, kind) = (began.elapsed(), ArrivalKind::Copy);
         self.run(&Arrival { request: checked, check, terms, deadline: Some(deadline), kind }).await
     }
 
-    async fn run(&self, arrival: &Arrival) -> Result<Answer, InferError> {
-        match self.is_oversize(&arrival.request) {
+    async fn run(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
+        let mut answer = match self.is_oversize(&arrival.request) {
             true => Box::pin(self.answer_oversize(arrival)).await,
             false => self.answer_whole(arrival).await,
+        };
+        if let (Ok(answer), ModelKind::Python | ModelKind::Trees) = (&mut answer, self.plan.kind) {
+            keep_lists(&mut answer.response);
         }
+        answer
     }
 
     /// Answers a request that has no more rows than a run may have.
-    pub(crate) async fn answer_whole(&self, arrival: &Arrival) -> Result<Answer, InferError> {
+    pub(crate) async fn answer_whole(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
         match &self.lanes {
             Some(lanes) => lanes.answer(self, arrival).await,
             None => self.queue.answer(arrival).await,
@@ -346,12 +355,12 @@ impl ServedVersion {
             return true;
         }
         let instances = self.plan.instances_in_all();
-        self.in_flight() > instances && self.queue.asked_len() > instances * self.max_batch
+        self.in_flight() > instances && self.queue.live_len() > instances * self.max_batch
     }
 
     /// Handles a run that was ended because it took too long, and returns the requests that must run again. A
     /// single request fails. If there were several, any of them may be the cause, so each runs again alone.
-    pub(crate) fn after_ended_run(&self, mut jobs: Vec<Job>) -> Vec<Job> {
+    pub(crate) fn after_ended_run(&self, mut jobs: Vec<QueuedRequest>) -> Vec<QueuedRequest> {
         let max_run_time = self.plan.max_run_time();
         tracing::warn!(
             model = self.model(),
@@ -364,6 +373,7 @@ impl ServedVersion {
             return jobs;
         }
         for job in jobs {
+            self.fatal_runs.fetch_add(1, Relaxed);
             let text = format!(
                 "the run of model '{}' took longer than its max_run_time of {max_run_time:?} and was ended",
                 self.model()
@@ -388,7 +398,7 @@ impl ServedVersion {
     /// Gives the version up. Waiting and new requests get the reason.
     pub(crate) fn fail(&self, reason: &str) {
         self.failure.store(Some(Arc::new(reason.to_owned())));
-        self.pulse.doubt();
+        self.liveness.mark_suspect();
         self.queue.fail(reason);
         if let Some(lanes) = &self.lanes {
             lanes.fail(reason);
@@ -401,7 +411,7 @@ impl ServedVersion {
 struct InFlight<'a> {
     version: &'a ServedVersion,
     arrived: Instant,
-    stretch: Stretch,
+    stretch: AgeBucket,
     ended: bool,
 }
 
@@ -409,8 +419,8 @@ impl<'a> InFlight<'a> {
     fn enter(version: &'a ServedVersion, arrived: Instant) -> Self {
         version.in_flight.fetch_add(1, Relaxed);
         version.metrics.in_flight.inc();
-        version.pulse.attention.ask();
-        Self { version, arrived, stretch: version.pulse.ages.enter(arrived), ended: false }
+        version.liveness.watch_signal.request();
+        Self { version, arrived, stretch: version.liveness.ages.enter(arrived), ended: false }
     }
 
     fn has_ended(&mut self) {
@@ -422,7 +432,7 @@ impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.version.in_flight.fetch_sub(1, Relaxed);
         self.version.metrics.in_flight.dec();
-        self.version.pulse.ages.leave(self.stretch);
+        self.version.liveness.ages.leave(self.stretch);
         if !self.ended {
             self.version.statistics.failure(self.arrived.elapsed(), &InferError::Cancelled);
         }

@@ -27,7 +27,7 @@ Exit codes with --wait:
 Without --wait, the exit code does not depend on the rollout's state.
 
 Example: starling rollout status digits-v2 -o json --wait --timeout 2h")]
-pub struct StatusArgs {
+pub struct RolloutStatusArgs {
     /// Name of the rollout
     name: String,
     /// Output format
@@ -46,11 +46,17 @@ pub struct StatusArgs {
 
 /// Prints the state once, for people.
 pub(super) async fn show(server: &str, name: String) -> Result<(), CliError> {
-    let args = StatusArgs { name, output: OutputFormat::Table, wait: false, timeout: 0, stale: false };
+    let args = RolloutStatusArgs { name, output: OutputFormat::Table, wait: false, timeout: 0, stale: false };
     print(server, &ask(server, &args, ANSWER_LIMIT).await?, &args, ANSWER_LIMIT).await
 }
 
-pub(super) async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
+/// Waits like `rollout status --wait`. `timeout` is in milliseconds.
+pub async fn wait_for_outcome(server: &str, name: String, timeout: u64) -> Result<(), CliError> {
+    run(server, RolloutStatusArgs { name, output: OutputFormat::Table, wait: true, timeout, stale: false })
+        .await
+}
+
+pub(super) async fn run(server: &str, args: RolloutStatusArgs) -> Result<(), CliError> {
     let deadline = Instant::now() + Duration::from_millis(args.timeout);
     let left = || deadline.saturating_duration_since(Instant::now());
     let mut last_failure = None;
@@ -64,7 +70,7 @@ pub(super) async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> 
                 }
             }
             // While the command waits, a node may restart or a leader may be elected.
-            Err(error) if args.wait && error.may_pass() && Instant::now() < deadline => {
+            Err(error) if args.wait && error.is_transient() && Instant::now() < deadline => {
                 last_failure = Some(error)
             }
             Err(error) => return Err(last_failure.take().unwrap_or(error)),
@@ -78,7 +84,7 @@ fn answer_limit(waits: bool, left: Duration) -> Duration {
     if waits { left.clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT) } else { ANSWER_LIMIT }
 }
 
-async fn ask(server: &str, args: &StatusArgs, limit: Duration) -> Result<Rollout, CliError> {
+async fn ask(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<Rollout, CliError> {
     let request = GetRolloutRequest { name: args.name.clone(), stale: args.stale };
     let answer = async { Ok(rollouts(server).await?.get_rollout(request).await?.into_inner()) };
     // Without this limit, a node that hangs would block the command for ever.
@@ -88,10 +94,15 @@ async fn ask(server: &str, args: &StatusArgs, limit: Duration) -> Result<Rollout
     })
 }
 
-async fn print(server: &str, rollout: &Rollout, args: &StatusArgs, limit: Duration) -> Result<(), CliError> {
+async fn print(
+    server: &str,
+    rollout: &Rollout,
+    args: &RolloutStatusArgs,
+    limit: Duration,
+) -> Result<(), CliError> {
     match args.output {
         OutputFormat::Table | OutputFormat::Wide => {
-            let gates = gate_lines::ask(server, &rollout.name, args.stale, limit).await;
+            let gates = gate_lines::fetch(server, &rollout.name, args.stale, limit).await;
             output::print_line(&[view::lines(rollout), gates].concat().join("\n"))
         }
         OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, rollout),
@@ -109,7 +120,7 @@ pub(super) fn outcome(rollout: &Rollout) -> Result<(), CliError> {
     match (rollout.phase(), rollout.ending()) {
         (RolloutPhase::Finished, RolloutEnding::Promoted | RolloutEnding::Completed) => Ok(()),
         (RolloutPhase::Finished, ending) => {
-            Err(CliError::WentBack(format!("rollout {name} was {}{why}", words::ending_words(ending))))
+            Err(CliError::WentBack(format!("rollout {name} was {}{why}", words::outcome_name(ending))))
         }
         (RolloutPhase::Held, _) => Err(CliError::NeedsAPerson(format!(
             "rollout {name} is held{why}; `starling rollout resume|promote|abort {name}` decides"
