@@ -23,31 +23,33 @@ use std::time::Instant;
 use clap::Args;
 use clap::builder::PossibleValue;
 use starling_control::jobs::{
-    Format, GOES_ROUND, Values, Write, check_source, check_target, dead_letters, goes_round,
+    Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
 };
 use starling_rows::RowsError;
-use starling_rows::mapping::{self, Wishes, plan};
-use starling_rows::model::Model;
+use starling_rows::mapping::{self, MapOptions, plan};
+use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
-use starling_rows::scoring::{Receiver, Scorer, score};
-use starling_rows::sink::{self, Existing, Sink, Target};
+use starling_rows::scoring::{RowReceiver, RowScorer, score};
+use starling_rows::sink::{self, IfExists, Sink, SinkTarget};
 use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_rows::stream::{Start, Stream};
 use starling_rows::{database, memory};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::{bundle, preload, text_locale};
 use starling_serving::machine;
-use starling_serving::{Equipment, MAX_BATCH_MAX, PythonSettings};
+use starling_serving::{OrtOptions, MAX_BATCH_MAX, PythonSettings};
 
-use self::answers::{By, MessageAnswers};
-use self::explained::{Compared, Explained};
+use self::answers::{ModelLocation, MessageAnswers};
+use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
 use self::progress::Progress;
 use self::scored_by::{OfCluster, ScoredBy};
 use self::stream_progress::StreamProgress;
+use super::artefact::LocalArtefact;
 use super::interruption::unless_interrupted;
-use super::word::word;
+use super::enum_arg::enum_parser;
 use super::{CliError, output};
 use crate::worker::idle_priority;
+use starling_node::version_settings::ModelOptions;
 use starling_node::{python, scratch};
 
 /// Name of a folder in the temporary folder of a command.
@@ -65,6 +67,7 @@ Examples:
   starling run ./churn/ --from customers.csv --to scores.parquet
   starling run churn --from 'data/*.parquet' --to scores/ --where 'age > 18'
   starling run digits.onnx --from images.parquet --to - --map pixels=X
+  starling run ./classifier/ --from photos/ --to labels.csv
   starling run churn --from s3://lake/new/ --to s3://lake/scores/ --on-cluster
   starling run churn --query 'SELECT inputs.* FROM churn' --to replay.parquet";
 
@@ -74,7 +77,7 @@ Examples:
 pub struct RunArgs {
     /// A model file or folder, or the name of a deployed model
     model: String,
-    /// Input files, patterns or folders (Parquet, Avro, CSV or JSON Lines); - reads standard input
+    /// Input files, patterns or folders (Parquet, Avro, CSV, JSON Lines or images); - reads standard input
     #[arg(long, value_name = "FILE", required_unless_present = "query", num_args = 1..)]
     from: Vec<String>,
     /// Output file, folder/ or Delta table; - writes to standard output
@@ -100,30 +103,31 @@ pub struct RunArgs {
     #[arg(long, value_name = "COLUMN,…", value_delimiter = ',')]
     text: Vec<String>,
     /// CSV options, if they are not detected correctly: delimiter=';' decimal=, names=no quotes=no
-    /// encoding=windows-1252 missing='?'
+    /// encoding=windows-1252 missing='?', and sheet=NAME for a workbook
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     csv: Vec<(String, String)>,
     /// For a Kafka topic: the field of each message that holds the row, such as after
     #[arg(long, value_name = "FIELD")]
     value: Option<String>,
-    /// Add the N largest feature attributions (SHAP values) to each prediction: factor_1, factor_1_value, …
-    #[arg(long, value_name = "N", conflicts_with = "on_cluster", value_parser = clap::value_parser!(u16).range(1..=100))]
-    factors: Option<u16>,
-    /// Background data for --factors [default: the rows that the cluster stores for the version]
-    #[arg(long, value_name = "FILE", requires = "factors")]
-    background: Option<PathBuf>,
+    #[command(flatten)]
+    factors: FactorArgs,
     /// Maximum rows per model call. A value above 1 also declares that rows do not affect each other's
     /// predictions, which custom Python code needs to be batched [default: automatic]
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_BATCH_MAX)))]
     max_batch: Option<u32>,
+    #[command(flatten)]
+    options: ModelOptions,
+    /// The model together with its options, if it has any
+    #[arg(skip)]
+    bundle: Option<String>,
     /// Show the column mapping and the first predictions, and write nothing
     #[arg(long)]
     dry_run: bool,
     /// Output format [default: by the file extension; Parquet for folders, CSV for standard output]
-    #[arg(long, value_parser = word::<Format>(["parquet", "csv", "ndjson", "avro", "delta"]))]
+    #[arg(long, value_parser = enum_parser::<Format>(["parquet", "csv", "ndjson", "avro", "delta"]))]
     format: Option<Format>,
     /// What to do if the output exists [default: replace a file, append to a table, fail for a non-empty folder]
-    #[arg(long, value_parser = word::<Write>([
+    #[arg(long, value_parser = enum_parser::<Write>([
         PossibleValue::new("append").help("Keep the existing rows"),
         PossibleValue::new("replace").help("Replace them once the new output is complete"),
         PossibleValue::new("fail").help("Fail without writing anything"),
@@ -165,24 +169,34 @@ fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Scores rows. If it is interrupted, it leaves no files behind.
-pub fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
+pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
+    if !args.options.is_empty() && (args.on_cluster || !args.is_of_file()) {
+        let why = "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
+        return Err(CliError::Local(why.to_owned()));
+    }
     if args.on_cluster {
         return super::on_runtime(on_cluster::run(server, args));
     }
     if !args.is_of_topic() {
-        idle_priority::give_way();
+        idle_priority::enter();
     }
-    // `lend` must be called while the process has a single thread.
+    // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
-    if let Err(reason) = text_locale::lend(&scratch.path().join(LOCALE)) {
+    if let Err(reason) = text_locale::ensure(&scratch.path().join(LOCALE)) {
         output::remark(&format!("models that take texts apart may not run: {reason}"));
     }
-    database::know(databases()?);
+    database::configure(databases()?);
     if let Some(bytes) = machine::memory_bytes() {
-        memory::know(bytes);
+        memory::set_limit(bytes);
     }
     if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {
         output::remark(&format!("{}: {unused}", args.model));
+    }
+    if !args.options.is_empty() {
+        let model = Path::new(&args.model);
+        let bundle = scratch.path().join("model.tar");
+        LocalArtefact::read_with_options(model, &[], None, &args.options)?.save(&bundle)?;
+        args.bundle = Some(bundle.display().to_string());
     }
     let target = target(&args)?;
     let quarantine = Arc::new(quarantine(&args, target.as_ref())?);
@@ -222,7 +236,7 @@ fn databases() -> Result<BTreeMap<String, PathBuf>, CliError> {
 
 /// Reads the custom operators in `STARLING_CUSTOM_OP_LIBRARIES=FILE,…` and what Python models need, as nodes do,
 /// and loads the libraries that the operators need.
-fn equipment(device: Device) -> Result<Equipment, CliError> {
+fn equipment(device: Device) -> Result<OrtOptions, CliError> {
     let named = |variable: &str| -> Vec<PathBuf> {
         let files = std::env::var(variable).unwrap_or_default();
         files.split(',').map(str::trim).filter(|file| !file.is_empty()).map(PathBuf::from).collect()
@@ -253,13 +267,13 @@ fn equipment(device: Device) -> Result<Equipment, CliError> {
             )));
         }
     };
-    Ok(Equipment { devices: vec![device], cuda_tf32, custom_op_libraries, has_data_beside: true, python })
+    Ok(OrtOptions { devices: vec![device], cuda_tf32, custom_op_libraries, has_data_beside: true, python, registered: None })
 }
 
 async fn run_to_the_end(
     server: &str,
     mut args: RunArgs,
-    target: Option<Target>,
+    target: Option<SinkTarget>,
     quarantine: Arc<Quarantine>,
     loaded: &OnceLock<Arc<ScoredBy>>,
 ) -> Result<(), CliError> {
@@ -271,16 +285,11 @@ async fn run_to_the_end(
     }
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let equipment = equipment(args.device)?;
-    let compared = match args.factors {
-        None => None,
-        Some(top) => {
-            let (model, background) = ((args.model.as_str(), args.version.as_str()), args.background.take());
-            Some(Compared::find(server, model, args.is_of_file(), top.into(), background).await?)
-        }
-    };
-    let version = compared.as_ref().and_then(|compared| compared.version.as_ref()).unwrap_or(&args.version);
+    let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
+    let factors = FactorPlan::of(&args.factors, server, deployed).await?;
+    let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
     let of_cluster = OfCluster { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
-    let model = Arc::new(ScoredBy::open(&args.model, of_cluster, equipment, threads).await?);
+    let model = Arc::new(ScoredBy::open(args.model_to_open(), of_cluster, equipment, threads).await?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
     let recorded = match args.query.take_if(|_| args.from.is_empty()) {
@@ -288,15 +297,15 @@ async fn run_to_the_end(
         None => None,
     };
     args.from.extend(recorded.iter().map(|file| file.path().display().to_string()));
-    let wishes = args.wishes();
-    let mut texts = plan::texts(model.inputs(), &wishes);
+    let options = args.options();
+    let mut texts = plan::texts(model.inputs(), &options);
     texts.extend(args.text.iter().map(|column| column.to_lowercase()));
     let limit =
         if args.dry_run { Some(args.limit.unwrap_or(ROWS_SHOWN).min(ROWS_SHOWN)) } else { args.limit };
     let known_rows = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
     let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
-    let keeps_texts = target.as_ref().is_some_and(Target::is_of_texts);
+    let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
     let (from, filter, query) = (args.from, args.r#where, args.query);
     let selection = Selection { from, filter, query, limit, texts, csv, keeps_texts };
     for read in [&selection.from[..], std::slice::from_ref(&args.model)] {
@@ -307,13 +316,17 @@ async fn run_to_the_end(
         output::remark(note);
     }
     model.remark_on_batching();
-    let mapping = plan::plan(&source.columns(), model.inputs(), &wishes, mapping::Rows::OfTable)?;
-    let model: Arc<dyn Model> = match compared {
+    let mapping = plan::plan(&source.columns(), model.inputs(), &options, mapping::RowSource::OfTable)?;
+    let explained = match factors {
+        None => None,
+        Some(factors) => Some(Arc::new(ExplainedModel::new(Arc::clone(&model), factors).await?)),
+    };
+    let model: Arc<dyn RowModel> = match explained.clone() {
         None => model,
-        Some(compared) => Arc::new(Explained::new(model, compared).await?),
+        Some(explained) => explained,
     };
     let Some(target) = target else {
-        return summary::dry_run(source, Scorer { model, mapping, quarantine, watch: None }, threads).await;
+        return summary::dry_run(source, RowScorer { model, mapping, quarantine, watch: None }, threads).await;
     };
     let progress = Progress::new(
         source.known_rows().map(known_rows),
@@ -321,8 +334,8 @@ async fn run_to_the_end(
         Arc::clone(&quarantine),
     );
     let begun = Instant::now();
-    let fed = mapping.in_words(model.inputs());
-    let scorer = Scorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None };
+    let fed = mapping.describe(model.inputs());
+    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None };
     let mut answers = Answers { target, sink: None, progress, rows: 0 };
     let outcome = score(source, scorer, threads, &mut answers).await;
     let Answers { sink, progress, rows, .. } = answers;
@@ -350,13 +363,17 @@ async fn run_to_the_end(
     if let Some(sink) = sink {
         sink.finish().await?;
     }
-    summary::print(rows, begun.elapsed(), &fed, &quarantine)
+    summary::print(rows, begun.elapsed(), &fed, &quarantine)?;
+    if let Some(explained) = explained {
+        explained.warn_of_failures();
+    }
+    Ok(())
 }
 
 /// Refuses answers and bad rows that would replace one of these files.
 async fn require_apart(
     read: &[String],
-    target: Option<&Target>,
+    target: Option<&SinkTarget>,
     quarantine: &Quarantine,
 ) -> Result<(), CliError> {
     if let Some(target) = target {
@@ -364,7 +381,7 @@ async fn require_apart(
     }
     let Some(path) = quarantine.path() else { return Ok(()) };
     let path = path.display().to_string();
-    let bad_rows = Target::parse(&path, Some(sink::Format::Ndjson), None)?;
+    let bad_rows = SinkTarget::parse(&path, Some(sink::SinkFormat::Ndjson), None)?;
     bad_rows.require_apart(read).await.map_err(|_| {
         CliError::Local(format!(
             "{path}: the bad rows would take the place of a file that is read; --quarantine names another one"
@@ -373,11 +390,15 @@ async fn require_apart(
 }
 
 impl RunArgs {
-    fn wishes(&self) -> Wishes {
+    fn options(&self) -> MapOptions {
         // `--keep ''` keeps none.
         let named =
             |columns: &Vec<String>| columns.iter().filter(|column| !column.is_empty()).cloned().collect();
-        Wishes { maps: self.map.clone(), keep: self.keep.as_ref().map(named) }
+        MapOptions { maps: self.map.clone(), keep: self.keep.as_ref().map(named) }
+    }
+
+    fn model_to_open(&self) -> &str {
+        self.bundle.as_ref().unwrap_or(&self.model)
     }
 
     /// Whether the model is a file, and not a model of the cluster.
@@ -399,7 +420,7 @@ impl RunArgs {
     /// Whether each row is answered on its own.
     fn is_plain(&self) -> bool {
         let is_whole = self.r#where.is_none() && self.query.is_none() && self.limit.is_none();
-        !self.dry_run && is_whole && self.factors.is_none()
+        !self.dry_run && is_whole && self.factors.top.is_none()
     }
 }
 
@@ -409,19 +430,19 @@ async fn answers(server: &str, args: &RunArgs) -> Result<MessageAnswers, CliErro
             let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
             return Err(CliError::Local(why.to_owned()));
         }
-        false => By::cluster(server, &args.model, &args.version).await?,
+        false => ModelLocation::cluster(server, &args.model, &args.version).await?,
         true => {
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
             let equipment = equipment(args.device)?;
             let of_file = OfCluster { max_batch: args.max_batch, ..OfCluster::NONE };
-            let model = ScoredBy::open(&args.model, of_file, equipment, threads).await?;
+            let model = ScoredBy::open(args.model_to_open(), of_file, equipment, threads).await?;
             model.remark_on_batching();
-            By::Here(Arc::new(model))
+            ModelLocation::Here(Arc::new(model))
         }
     };
-    let wishes = args.wishes();
+    let options = args.options();
     let (runtime, part) = (tokio::runtime::Handle::current(), args.value.clone());
-    Ok(MessageAnswers { runtime, by, wishes, values: Values::Json, part })
+    Ok(MessageAnswers { runtime, by, options, values: Values::Json, part })
 }
 
 /// Runs until Ctrl-C. Messages that were answered by then are neither lost nor answered again.
@@ -433,8 +454,8 @@ async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
     }
     check_source(&from).map_err(|problem| CliError::Local(format!("--from {problem}")))?;
     check_target(&to).map_err(|problem| CliError::Local(format!("--to {problem}")))?;
-    if goes_round(&from, &to, None) {
-        return Err(CliError::Local(format!("--from {GOES_ROUND}")));
+    if reads_own_output(&from, &to, None) {
+        return Err(CliError::Local(format!("--from {READS_OWN_OUTPUT}")));
     }
     let answers = answers(server, &args).await?;
     let names = group::names(&args.model, args.is_of_file(), &from, &to);
@@ -466,7 +487,7 @@ fn begin_again() -> ! {
     std::process::exit(i32::from(starling_node::exit::FAILED))
 }
 
-fn target(args: &RunArgs) -> Result<Option<Target>, CliError> {
+fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
     let Some(to) = args.to.as_ref().filter(|_| !args.dry_run) else { return Ok(None) };
     let is_topic = |address: &String| starling_rows::stream::is_topic(address);
     match (args.from.iter().any(is_topic), is_topic(to)) {
@@ -478,24 +499,24 @@ fn target(args: &RunArgs) -> Result<Option<Target>, CliError> {
 }
 
 /// The destination of a command or of a job.
-pub(crate) fn target_of(to: &str, format: Option<Format>, write: Option<Write>) -> Result<Target, RowsError> {
+pub(crate) fn target_of(to: &str, format: Option<Format>, write: Option<Write>) -> Result<SinkTarget, RowsError> {
     let format = format.map(|format| match format {
-        Format::Parquet => sink::Format::Parquet,
-        Format::Csv => sink::Format::Csv,
-        Format::Ndjson => sink::Format::Ndjson,
-        Format::Avro => sink::Format::Avro,
-        Format::Delta => sink::Format::Delta,
+        Format::Parquet => sink::SinkFormat::Parquet,
+        Format::Csv => sink::SinkFormat::Csv,
+        Format::Ndjson => sink::SinkFormat::Ndjson,
+        Format::Avro => sink::SinkFormat::Avro,
+        Format::Delta => sink::SinkFormat::Delta,
     });
     let existing = write.map(|write| match write {
-        Write::Append => Existing::Append,
-        Write::Replace => Existing::Replace,
-        Write::Fail => Existing::Refuse,
+        Write::Append => IfExists::Append,
+        Write::Replace => IfExists::Replace,
+        Write::Fail => IfExists::Refuse,
     });
-    Target::parse(to, format, existing)
+    SinkTarget::parse(to, format, existing)
 }
 
-fn quarantine(args: &RunArgs, target: Option<&Target>) -> Result<Quarantine, CliError> {
-    let answers = target.and_then(Target::path);
+fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<Quarantine, CliError> {
+    let answers = target.and_then(SinkTarget::path);
     answers.map_or(Ok(()), output::require_replaceable)?;
     let path = match &args.quarantine {
         _ if args.dry_run => None,
@@ -523,13 +544,13 @@ fn beside(answers: &Path) -> PathBuf {
 
 /// Opens the output with the first answers, because they determine its columns.
 struct Answers {
-    target: Target,
+    target: SinkTarget,
     sink: Option<Sink>,
     progress: Progress,
     rows: u64,
 }
 
-impl Receiver for Answers {
+impl RowReceiver for Answers {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let sink = match &mut self.sink {
             Some(sink) => sink,
