@@ -229,7 +229,9 @@ class OutputSchemas(unittest.TestCase):
         self.client.set_compatibility("canary-closed-scores-value", "BACKWARD")
         with self.assertRaisesRegex(AssertionError, "job 'canary-protobuf' .* cannot compare compiled Protobuf schemas"):
             apply("Rollout", "second", canary)
-        self.client.set_compatibility("canary-protobuf-scores-value", "NONE")
+        self.client.set_compatibility(level="NONE")
+        for name in "canary-avro", "canary-open":
+            self.client.set_compatibility(f"{name}-scores-value", "BACKWARD")
         apply("Rollout", "second", canary)
         self.assertEqual({len(self.client.get_versions(f"{name}-scores-value")) for name in formats}, {1})
 

@@ -340,7 +340,7 @@ impl RegistryClient {
             }
             // Apicurio 3.0 stores compiled Protobuf schemas, but fails whenever it compares one. Retrying is useless.
             StatusCode::INTERNAL_SERVER_ERROR if body.is_some() && message.starts_with("Syntax error in") => {
-                let why = "it cannot compare compiled Protobuf schemas; set the subject's compatibility to NONE";
+                let why = "it cannot compare compiled Protobuf schemas; turn compatibility checks off";
                 RegistryError::Rejected(why.to_owned())
             }
             _ => unavailable(format!("{status} {message}")),
