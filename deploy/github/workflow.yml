@@ -18,6 +18,8 @@ jobs:
         with:
           model: models/churn.onnx
           against: https://starling.example.com:8001/churn
+          # Lets the first version pass. Remove it afterwards, so that a wrong name in `against` fails.
+          args: --allow-new-model
           slower-than-live: 20%
           labels: models/holdout.parquet
           min: auc=0.8

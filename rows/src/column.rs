@@ -68,7 +68,8 @@ pub(crate) fn written(name: &str, kind: ColumnType) -> Field {
 
 /// A column with the bytes of image files.
 pub(crate) fn images(name: &str) -> Field {
-    Field::new(name, DataType::Binary, true).with_metadata(HashMap::from([(IMAGE_FILES.to_owned(), String::new())]))
+    Field::new(name, DataType::Binary, true)
+        .with_metadata(HashMap::from([(IMAGE_FILES.to_owned(), String::new())]))
 }
 
 /// Such a column feeds a bytes input, and is too large to be copied to the output unless the user asks for it.

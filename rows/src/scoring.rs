@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::RowsError;
 use crate::mapping::{Mapping, from_tensors, to_tensors};
-use crate::model::{Model, RunFailure, Tensor, TensorSpec};
+use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
 use crate::source::{PlacedBatch, Source};
 
@@ -29,23 +29,22 @@ const RUN_ROWS_MIN: usize = 64;
 const BATCHES_AHEAD: usize = 2;
 
 /// Function that is called before each run of a model, with the positions of its rows among all rows read.
-pub type Watch = Box<dyn Fn(std::ops::Range<u64>) + Send + Sync>;
+pub type BatchHook = Box<dyn Fn(std::ops::Range<u64>) + Send + Sync>;
 
 /// A model with the columns that feed it.
-pub struct Scorer {
-    /// The model that scores the rows.
-    pub model: Arc<dyn Model>,
+pub struct RowScorer {
+    pub model: Arc<dyn RowModel>,
     /// Columns that feed the model.
     pub mapping: Mapping,
     /// Quarantine for rows that the model cannot score.
     pub quarantine: Arc<Quarantine>,
     /// Function that is called before each run.
-    pub watch: Option<Watch>,
+    pub watch: Option<BatchHook>,
 }
 
 /// Receives the scored rows in their order.
 #[allow(async_fn_in_trait)]
-pub trait Receiver {
+pub trait RowReceiver {
     /// Receives a batch with the copied columns and the answers.
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError>;
 }
@@ -54,9 +53,9 @@ pub trait Receiver {
 /// them one after the other.
 pub async fn score(
     source: Source,
-    scorer: Scorer,
+    scorer: RowScorer,
     threads: usize,
-    receiver: &mut impl Receiver,
+    receiver: &mut impl RowReceiver,
 ) -> Result<(), RowsError> {
     let scorer = Arc::new(scorer);
     let columns = source.columns_kept(&scorer.mapping.kept);
@@ -95,7 +94,7 @@ type Answered = Result<Option<RecordBatch>, RowsError>;
 
 /// Sends the answers to the batches in their order.
 async fn answer_all(
-    scorer: Arc<Scorer>,
+    scorer: Arc<RowScorer>,
     threads: usize,
     mut batches: mpsc::Receiver<Result<PlacedBatch, RowsError>>,
     answers: mpsc::Sender<Answered>,
@@ -123,7 +122,7 @@ async fn answer_all(
 pub async fn quarantine_all(
     source: Source,
     mapping: &Mapping,
-    inputs: &[TensorSpec],
+    inputs: &[ColumnSpec],
     quarantine: &Quarantine,
     reason: &str,
 ) -> Result<(), RowsError> {
@@ -138,7 +137,7 @@ pub async fn quarantine_all(
     Ok(())
 }
 
-impl Scorer {
+impl RowScorer {
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
     fn answer(&self, placed: &PlacedBatch) -> Result<Option<RecordBatch>, RowsError> {
         // Indexes of the rows that are not rejected.
@@ -228,7 +227,7 @@ impl Scorer {
 
     fn answer_to_nothing(&self, kept: Vec<FieldRef>) -> Result<RecordBatch, RowsError> {
         let kept = RecordBatch::new_empty(Arc::new(Schema::new(kept)));
-        let output = |spec: &TensorSpec| Tensor {
+        let output = |spec: &ColumnSpec| Tensor {
             name: spec.name.clone(),
             element: spec.element,
             shape: std::iter::once(0).chain(spec.row_axes().iter().map(|axis| (*axis).max(0))).collect(),
@@ -241,11 +240,13 @@ impl Scorer {
         answers.beside(kept)
     }
 
-    /// Outputs whose number of values may differ from row to row, because that of the inputs may.
+    /// Outputs whose number of values may differ from row to row, because that of the inputs may, and those
+    /// that the model wants as lists.
     fn lists(&self) -> Vec<String> {
-        let varies = |spec: &&TensorSpec| spec.row_axes().contains(&-1);
+        let varies = |spec: &&ColumnSpec| spec.row_axes().contains(&-1);
         let do_inputs = self.model.inputs().iter().any(|input| varies(&input));
-        let outputs = self.model.outputs().iter().filter(varies).filter(|_| do_inputs);
+        let is_kept = |spec: &&ColumnSpec| self.model.keeps_lists() && !matches!(spec.row_axes(), [] | [1]);
+        let outputs = self.model.outputs().iter().filter(|spec| do_inputs && varies(spec) || is_kept(spec));
         outputs.map(|output| output.name.clone()).collect()
     }
 
@@ -316,24 +317,24 @@ mod tests {
     use datafusion::arrow::datatypes::Float32Type;
 
     use super::*;
-    use crate::mapping::Feed;
+    use crate::mapping::InputColumns;
     use crate::model::Element;
     use crate::source::{BATCH_ROWS, Selection};
 
     /// Doubles numbers, and refuses rows with negative ones. The first row is answered only after the first
     /// of the second batch.
     struct Doubles {
-        specs: [TensorSpec; 1],
+        specs: [ColumnSpec; 1],
         second_has_run: (std::sync::mpsc::Sender<()>, Mutex<std::sync::mpsc::Receiver<()>>),
         largest_run: Mutex<usize>,
     }
 
-    impl Model for Doubles {
-        fn inputs(&self) -> &[TensorSpec] {
+    impl RowModel for Doubles {
+        fn inputs(&self) -> &[ColumnSpec] {
             &self.specs
         }
 
-        fn outputs(&self) -> &[TensorSpec] {
+        fn outputs(&self) -> &[ColumnSpec] {
             &self.specs
         }
 
@@ -367,7 +368,7 @@ mod tests {
 
     struct All(Vec<f32>);
 
-    impl Receiver for All {
+    impl RowReceiver for All {
         async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
             let answers = rows.column_by_name("twice").unwrap().as_primitive::<Float32Type>();
             self.0.extend(answers.values());
@@ -384,17 +385,22 @@ mod tests {
         let selection = Selection { from: vec![file.path().display().to_string()], ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, 1));
         let source = Source::open(&selection, Arc::clone(&quarantine)).await.unwrap();
-        let spec =
-            TensorSpec { name: "x".to_owned(), element: Element::Fp32, shape: vec![-1, 1], optional: false };
+        let spec = ColumnSpec {
+            name: "x".to_owned(),
+            element: Element::Fp32,
+            shape: vec![-1, 1],
+            optional: false,
+            takes_gaps: false,
+        };
         let (sender, receiver) = std::sync::mpsc::channel();
         let model = Arc::new(Doubles {
             specs: [spec],
             second_has_run: (sender, Mutex::new(receiver)),
             largest_run: Mutex::new(0),
         });
-        let mapping = Mapping { feeds: vec![Feed::Column("x".to_owned())], kept: Vec::new() };
-        let scorer = Scorer {
-            model: Arc::clone(&model) as Arc<dyn Model>,
+        let mapping = Mapping { feeds: vec![InputColumns::Column("x".to_owned())], kept: Vec::new() };
+        let scorer = RowScorer {
+            model: Arc::clone(&model) as Arc<dyn RowModel>,
             mapping,
             quarantine: Arc::clone(&quarantine),
             watch: None,

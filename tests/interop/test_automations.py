@@ -179,6 +179,10 @@ class OneNode(unittest.TestCase):
         _, called = outside.of("/repos/acme/churn/dispatches")[0]
         self.assertEqual(called["event_type"], "starling")
         self.assertEqual(called["client_payload"]["message"]["event"], "test")
+        # GitHub redirects calls for a repository that was renamed.
+        outside.answers["/repos/acme/churn/dispatches"] = [(307, {"location": "/repositories/7/dispatches"}, "")]
+        self.node.run("contact", "test", "pipeline")
+        self.assertEqual(outside.of("/repositories/7/dispatches")[0][1]["event_type"], "starling")
 
 
 class ThreeNodes(unittest.TestCase):

@@ -115,6 +115,9 @@ class WorkflowTest(unittest.TestCase):
             return job.result()
 
     def test_a_model_is_judged_and_rolled_out_from_its_first_version_on(self):
+        code, output = self.judge(args="")
+        self.assertEqual(code, 4, output)
+        (self.folder / "GITHUB_OUTPUT").unlink(missing_ok=True)
         code, output = self.judge()
         self.assertEqual(code, 0, output)
         self.assertIn("there is no live version", output)

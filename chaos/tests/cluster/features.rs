@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use starling_chaos::cluster::{Cluster, ClusterConfig, START_LIMIT};
+use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::scenarios::{SETTLE_LIMIT, STOP_LIMIT};
 use starling_chaos::wait;
 
 use crate::{my_turn, site};
 
 /// Feature level of this binary.
-const LEVEL: u32 = 12;
+const LEVEL: u32 = 13;
 /// A feature level that this binary does not support yet.
 const NEXT_LEVEL: u32 = LEVEL + 1;
 /// Many times the interval at which the leader checks its members.
@@ -19,7 +19,7 @@ const WATCHED: Duration = Duration::from_secs(3);
 #[tokio::test]
 async fn the_feature_level_rises_only_once_every_voter_has_it() -> Result<()> {
     let _turn = my_turn().await;
-    let mut cluster = Cluster::empty(&site()?, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let next = NEXT_LEVEL.to_string();
     let announcing = ["--announce-feature-level", &next];
     for args in [&[][..], &announcing, &announcing] {

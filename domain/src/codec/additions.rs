@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::numbers::{Found, Grown};
+use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
 use crate::models::Origin;
-use crate::rollouts::commands::Step;
+use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
 use crate::rollouts::spec::{Description, Guardrail, Micro, Millis, MissingReward, Strategy};
 use crate::rollouts::{Measure, RewardCell, RewardTotals, RolloutSpec};
@@ -17,8 +17,7 @@ use crate::{
 };
 
 /// Highest feature level that this binary can read and decide.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(12);
-/// Newest version of the state.
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(13);
 pub(super) const STATE_NEWEST: u16 = 12;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
@@ -27,7 +26,7 @@ type HeldAgainst = Vec<(Option<Micro>, Option<PartsPerMillion>)>;
 
 /// The fields that version 1 of a plan lacks.
 #[derive(Encode, Decode)]
-pub(super) struct MoreOfSpec {
+pub(super) struct SpecAdditions {
     /// Windows of the rollout's own gates, then of those of each step.
     windows: Vec<Millis>,
     missing: Option<MissingReward>,
@@ -39,14 +38,14 @@ pub(super) struct MoreOfSpec {
 #[derive(Encode, Decode)]
 struct MoreOfRollout {
     name: RolloutName,
-    spec: Option<MoreOfSpec>,
+    spec: Option<SpecAdditions>,
     quarantined: BTreeSet<Ordinal>,
     held_against: HeldAgainst,
     /// Rewards for guardrails, with the index of the metric.
     cells: Vec<(u8, RewardCell, RewardTotals)>,
 }
 
-impl MoreOfSpec {
+impl SpecAdditions {
     fn of<V>(spec: &RolloutSpec<V>) -> Self {
         let (expected_loss, guardrails) = match &spec.strategy {
             Strategy::AbTest(experiment) => (None, experiment.guardrails.clone()),
@@ -70,17 +69,17 @@ stored_without!(
     description: Description::default()
 );
 
-impl<V> Grown for RolloutSpec<V> {
-    type More = MoreOfSpec;
+impl<V> Extended for RolloutSpec<V> {
+    type More = SpecAdditions;
 
     const NEWEST: u16 = 3;
 
-    fn more(&self) -> Option<MoreOfSpec> {
-        (!self.fits_feature_level_4()).then(|| MoreOfSpec::of(self))
+    fn more(&self) -> Option<SpecAdditions> {
+        (!self.fits_feature_level_4()).then(|| SpecAdditions::of(self))
     }
 
-    fn grown(mut self, more: Option<MoreOfSpec>) -> Self {
-        let Some(MoreOfSpec { windows, missing, expected_loss, guardrails }) = more else {
+    fn grown(mut self, more: Option<SpecAdditions>) -> Self {
+        let Some(SpecAdditions { windows, missing, expected_loss, guardrails }) = more else {
             if let Strategy::Bandit(bandit) = &mut self.strategy
                 && let Some(stop) = &mut bandit.stop
             {
@@ -111,16 +110,16 @@ impl<V> Grown for RolloutSpec<V> {
         if self.description.is_empty() {
             return self.more().iter().map(freeze).collect();
         }
-        vec![freeze(&MoreOfSpec::of(self)), freeze(&self.description)]
+        vec![freeze(&SpecAdditions::of(self)), freeze(&self.description)]
     }
 
-    fn with_parts(self, found: &mut Found<'_>) -> Result<Self, CodecError> {
+    fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
         let spec = self.grown(found.part_since(2)?);
         Ok(Self { description: found.part_since(3)?.unwrap_or_default(), ..spec })
     }
 }
 
-impl<T: Grown> Grown for Box<T> {
+impl<T: Extended> Extended for Box<T> {
     type More = T::More;
 
     const NEWEST: u16 = T::NEWEST;
@@ -137,12 +136,12 @@ impl<T: Grown> Grown for Box<T> {
         T::parts(self)
     }
 
-    fn with_parts(self, found: &mut Found<'_>) -> Result<Self, CodecError> {
+    fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
         T::with_parts(*self, found).map(Self::new)
     }
 }
 
-impl Grown for Vec<Measure> {
+impl Extended for Vec<Measure> {
     type More = HeldAgainst;
 
     fn more(&self) -> Option<HeldAgainst> {
@@ -158,7 +157,7 @@ impl Grown for Vec<Measure> {
     }
 }
 
-impl Grown for Step {
+impl Extended for StepHeader {
     type More = HeldAgainst;
 
     fn more(&self) -> Option<HeldAgainst> {
@@ -213,7 +212,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
 }
 
 /// Reads the parts that later versions add to the state.
-pub(super) fn add_parts(state: &mut State, found: &mut Found<'_>) -> Result<(), CodecError> {
+pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result<(), CodecError> {
     if found.version >= 3 {
         for (model, rules, shadows) in found.next_of_state::<Vec<_>>()? {
             change_route(state, model, |route| (route.rules, route.shadows) = (rules, shadows))?;
@@ -266,7 +265,7 @@ pub(super) fn add_parts(state: &mut State, found: &mut Found<'_>) -> Result<(), 
     }
     if found.version >= 10 {
         for (model, ordinal, bytes) in found.next_of_state::<Vec<_>>()? {
-            state.models.limit_memory(&model, ordinal, bytes);
+            state.models.restore_setting(&model, ordinal, |settings| settings.max_memory_bytes = Some(bytes));
         }
     }
     if found.version >= 11 {

@@ -15,7 +15,7 @@ use serde::Serialize;
 pub use commands::{ModelCommand, ModelEvent};
 pub(super) use deciding::decide;
 pub(super) use evolving::evolve;
-pub use origin::{ORIGINS_SINCE, Origin};
+pub use origin::{FINGERPRINTS_SINCE, ORIGINS_SINCE, Origin};
 pub use settings::{
     DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, Oversize, PRIORITY_LEVELS_MAX, QUEUE_TIMEOUT_MICROS_MAX,
     VersionSettings,
@@ -122,7 +122,6 @@ impl Models {
         }
     }
 
-    /// Ordinal for the next version of this name.
     fn next_ordinal(&self, name: &ModelName) -> Ordinal {
         let living = self.by_name.get(name).map(|model| model.next_ordinal);
         living.or_else(|| self.retired.get(name).copied()).unwrap_or(Ordinal::new(1))
@@ -133,9 +132,14 @@ impl Models {
         self.update_version(name, ordinal, |version| version.phase = Phase::Retired);
     }
 
-    /// Sets the memory limit of a version, for snapshots.
-    pub(crate) fn limit_memory(&mut self, name: &ModelName, ordinal: Ordinal, bytes: u64) {
-        self.update_version(name, ordinal, |version| version.settings.max_memory_bytes = Some(bytes));
+    /// Restores a setting that snapshots store apart from its version.
+    pub(crate) fn restore_setting(
+        &mut self,
+        name: &ModelName,
+        ordinal: Ordinal,
+        set: impl FnOnce(&mut VersionSettings),
+    ) {
+        self.update_version(name, ordinal, |version| set(&mut version.settings));
     }
 
     /// Notes where a version came from, for snapshots and folding.

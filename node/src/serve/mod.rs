@@ -3,14 +3,14 @@
 
 mod args;
 mod certificate_health;
-mod conditions;
-mod equip;
+mod component_configs;
 mod job_places;
 mod listen;
 mod non_voting;
 mod non_voting_dir;
 mod open_files;
 mod running;
+mod runtime_setup;
 mod stop;
 pub mod tls;
 
@@ -20,14 +20,14 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 pub use args::ServeArgs;
-use starling_raft::flock::make_data_dir;
+use starling_raft::cluster_node::make_data_dir;
 use starling_serving::engine::text_locale;
 
 use crate::config::Settings;
 use crate::telemetry::{self, Exporter, Gpus};
 use crate::{data_plane, scratch, servers};
-use equip::{Equipped, equipped};
 use listen::Listeners;
+use runtime_setup::{LoadedRuntime, load};
 use tls::NodeTls;
 
 /// Threads for Raft, gossip and administration, which need little and are separate from the data plane.
@@ -37,7 +37,7 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reason why a node does not start, with a way to correct it, in one line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CannotStart {
+pub(crate) enum StartupError {
     /// Only a person can correct the cause. Another start would fail in the same way.
     #[error("{0}")]
     AsItIsSet(String),
@@ -46,7 +46,7 @@ pub(crate) enum CannotStart {
     AsThingsAre(String),
 }
 
-impl CannotStart {
+impl StartupError {
     /// Tells a service manager, such as systemd, whether another start makes sense.
     fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self {
@@ -75,44 +75,44 @@ pub fn run(args: ServeArgs) -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             let one_line = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-            telemetry::say(&format!("starling: {one_line}"));
+            telemetry::write_stderr(&format!("starling: {one_line}"));
             error.exit_code()
         }
     }
 }
 
 /// Runs the same command line again under the same process id. Returns only if that fails.
-fn replace_process(environment: Vec<(OsString, OsString)>) -> CannotStart {
+fn replace_process(environment: Vec<(OsString, OsString)>) -> StartupError {
     let error = match std::env::current_exe() {
         Ok(program) => {
             Command::new(program).args(std::env::args_os().skip(1)).env_clear().envs(environment).exec()
         }
         Err(error) => error,
     };
-    CannotStart::AsThingsAre(format!(
+    StartupError::AsThingsAre(format!(
         "this node was removed from its cluster and cannot restart itself: {error}; start it again, and it joins as a new member"
     ))
 }
 
-fn start(args: ServeArgs) -> Result<Ending, CannotStart> {
+fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     let settings =
-        crate::config::resolve(&args.given()).map_err(|error| CannotStart::AsItIsSet(error.to_string()))?;
+        crate::config::resolve(&args.given()).map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
     let listeners = Listeners::bind(&settings)?;
     let tls = NodeTls::find(&settings, listeners.host, &listeners.addresses)?;
     let was_member = non_voting_dir::prepare(&settings.data_dir, settings.non_voting)?;
     // The locale is set before any thread starts, and lies in a folder that other users cannot read.
-    let locale =
-        make_data_dir(&settings.data_dir).and_then(|()| text_locale::lend(&settings.data_dir.join("locale")));
+    let locale = make_data_dir(&settings.data_dir)
+        .and_then(|()| text_locale::ensure(&settings.data_dir.join("locale")));
     let scratch = scratch::of_node(&settings.data_dir);
     let gpus = Gpus::find();
     let gpu_count = gpus.as_ref().map_or(0, Gpus::count);
-    let Equipped { onnx, unusable_gpus } = equipped(&settings, listeners.host, gpu_count)?;
+    let LoadedRuntime { onnx, unusable_gpus } = load(&settings, listeners.host, gpu_count)?;
     // Logging starts only here, so that a node that cannot start prints a single line.
     let (exporter, exported_lines, wrong_variables) = Exporter::of_environment();
     telemetry::start_logs(&settings.log_format, &settings.log_level, exported_lines)
-        .map_err(CannotStart::AsItIsSet)?;
+        .map_err(StartupError::AsItIsSet)?;
     for reason in wrong_variables {
-        tracing::warn!(reason, "a variable of OpenTelemetry is wrong");
+        tracing::warn!(reason, "an OpenTelemetry variable is invalid or not supported");
     }
     if was_member {
         tracing::info!(
@@ -152,9 +152,9 @@ fn start(args: ServeArgs) -> Result<Ending, CannotStart> {
         .thread_name("control")
         .enable_all()
         .build()
-        .map_err(|error| CannotStart::AsThingsAre(format!("no threads for the control runtime: {error}")))?;
+        .map_err(|error| StartupError::AsThingsAre(format!("no threads for the control runtime: {error}")))?;
     let large_messages = servers::large_message_runtime(data_plane::thread_count(&settings))
-        .map_err(|error| CannotStart::AsThingsAre(format!("no threads for large messages: {error}")))?;
+        .map_err(|error| StartupError::AsThingsAre(format!("no threads for large messages: {error}")))?;
     let exports = exporter.tasks.clone();
     // The task is spawned so that it runs on a worker thread, like the tasks that it starts.
     let node = runtime.spawn(running::run(

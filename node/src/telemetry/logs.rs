@@ -14,7 +14,8 @@ use super::otlp::LogExportLayer;
 
 /// Log levels for libraries. Some of them log ordinary events as warnings: openraft warns at every heartbeat
 /// that a dead peer does not answer. Directives of the user take precedence.
-const QUIET_LIBRARIES: &str = "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
+const QUIET_LIBRARIES: &str =
+    "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
 /// Crates that had another name in earlier releases: filters that people wrote then still work.
 const FORMER_TARGETS: [(&str, &str); 3] = [

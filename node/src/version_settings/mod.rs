@@ -13,8 +13,8 @@ use clap::{ArgAction, Args};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_control::duration;
-use starling_control::resources::aliases::with_aliases;
 use starling_control::manifest::values::{Micros, Size, Word, Words};
+use starling_control::resources::aliases::with_aliases;
 use starling_domain::models;
 use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionSettings};
 

@@ -92,7 +92,8 @@ fn listed(values: ArrayRef, length: usize, count: usize) -> ArrayRef {
 
 /// Counts the values of a tensor that are NaN or infinite.
 pub fn non_finite_values(output: &Tensor) -> usize {
-    let values = output.element.is_float().then(|| crate::compare::numbers(&elements(output).ok()?)).flatten();
+    let values =
+        output.element.is_float().then(|| crate::compare::numbers(&elements(output).ok()?)).flatten();
     values.into_iter().flatten().filter(|value| !value.is_finite()).count()
 }
 

@@ -12,11 +12,11 @@ use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use datafusion::parquet::errors::ParquetError;
 use datafusion::prelude::{SessionConfig, SessionContext};
 
-use super::condition::Condition;
-use super::finding::Found;
+use super::condition::RowCondition;
+use super::search::SearchResult;
 use crate::RowsError;
-use crate::mapping::{self, Wishes, plan, to_tensors};
-use crate::model::{Tensor, TensorSpec};
+use crate::mapping::{self, MapOptions, plan, to_tensors};
+use crate::model::{ColumnSpec, Tensor};
 
 /// Recorded rows with the inputs that a model takes from them.
 #[derive(Debug, Default)]
@@ -37,8 +37,8 @@ pub struct Cases {
 /// condition means.
 pub async fn take(
     file: &Path,
-    left_out: Option<&Condition>,
-    inputs: &[TensorSpec],
+    left_out: Option<&RowCondition>,
+    inputs: &[ColumnSpec],
 ) -> Result<Cases, RowsError> {
     let mut rows = read(file)?;
     if let Some(condition) = left_out {
@@ -56,8 +56,8 @@ pub async fn take(
     let places: Vec<usize> = (0..given.num_columns()).filter(is_given).collect();
     let columns: Vec<ArrayRef> = places.iter().map(|place| Arc::clone(given.column(*place))).collect();
     let fields: Vec<_> = places.iter().map(|place| Arc::clone(&given.fields()[*place])).collect();
-    let wishes = Wishes { maps: Vec::new(), keep: Some(Vec::new()) };
-    let feeds = plan::plan(&fields, inputs, &wishes, mapping::Rows::OfTable)?.feeds;
+    let options = MapOptions { maps: Vec::new(), keep: Some(Vec::new()) };
+    let feeds = plan::plan(&fields, inputs, &options, mapping::RowSource::OfTable)?.feeds;
     let mut asked = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
     let mut unfit = None;
     while rows.num_rows() > 0 {
@@ -88,10 +88,10 @@ fn read(file: &Path) -> Result<RecordBatch, RowsError> {
     Ok(concat_batches(&schema, &batches)?)
 }
 
-async fn without(rows: &RecordBatch, condition: &Condition) -> Result<RecordBatch, RowsError> {
+async fn without(rows: &RecordBatch, condition: &RowCondition) -> Result<RecordBatch, RowsError> {
     let mut config = SessionConfig::new();
     config.options_mut().sql_parser.enable_ident_normalization = false;
-    let mut found = Found::default();
+    let mut found = SearchResult::default();
     found.add(&SessionContext::new_with_config(config).read_batch(rows.clone())?, condition).await?;
     let decisions = texts(rows, "decision")?;
     let stays = decisions.iter().map(|decision| Some(!found.decisions.contains(decision)));
@@ -121,11 +121,17 @@ mod tests {
 
     use super::*;
     use crate::model::Element;
-    use crate::record::Rows;
+    use crate::record::RecordRows;
     use crate::record::requests::tests::{one, singles, text};
 
-    fn spec(name: &str, element: Element, shape: &[i64]) -> TensorSpec {
-        TensorSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional: false }
+    fn spec(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
+        ColumnSpec {
+            name: name.to_owned(),
+            element,
+            shape: shape.to_vec(),
+            optional: false,
+            takes_gaps: false,
+        }
     }
 
     #[tokio::test]
@@ -136,7 +142,7 @@ mod tests {
             of.version = "v2".to_owned();
             of
         };
-        let rows = Rows::Predictions(vec![
+        let rows = RecordRows::Predictions(vec![
             of("A", 41.0),
             of("B", 7.5),
             one("C", 1, vec![text("job", &[1], "c-17")]),
@@ -153,7 +159,7 @@ mod tests {
         assert_eq!(all.inputs[0].shape, [3, 1]);
         assert_eq!(all.inputs[0].raw[..8], [41.0_f32.to_le_bytes(), 7.5_f32.to_le_bytes()].concat());
 
-        let condition = Condition::parse("inputs.job = 'c-17'", |_| String::new()).unwrap();
+        let condition = RowCondition::parse("inputs.job = 'c-17'", |_| String::new()).unwrap();
         let left = take(&file, Some(&condition), &inputs).await.unwrap();
         assert_eq!(left.decisions, ["A", "B"]);
         // The remaining rows can be read again.

@@ -26,7 +26,6 @@ const NOT_IN_NAMES: &[char] = &[' ', ',', ';', '{', '}', '(', ')', '\n', '\t', '
 
 /// A recorded request with its decision and its answer.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[allow(missing_docs)]
 pub struct Recorded {
     /// Microseconds since 1970.
     pub time: i64,
@@ -48,17 +47,16 @@ pub struct Recorded {
     pub error: Option<String>,
     /// Number of rows in the request.
     pub rows: usize,
-    pub parameters: Vec<Value>,
-    pub inputs: Vec<Value>,
-    pub outputs: Vec<Value>,
+    pub parameters: Vec<RecordedValue>,
+    pub inputs: Vec<RecordedValue>,
+    pub outputs: Vec<RecordedValue>,
 }
 
 /// A tensor, or a single value for all rows of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Value {
+pub struct RecordedValue {
     /// Name that the model or the client uses.
     pub name: String,
-    /// Element type.
     pub element: Element,
     /// Nesting depth of the lists in one row; 0 for a plain value.
     pub depth: usize,
@@ -68,10 +66,8 @@ pub struct Value {
     pub raw: Bytes,
 }
 
-/// The answer of a shadow to a copy of a request.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[allow(missing_docs)]
-pub struct ShadowAnswer {
+pub struct ShadowOutput {
     /// Microseconds since 1970.
     pub time: i64,
     pub decision: String,
@@ -82,13 +78,11 @@ pub struct ShadowAnswer {
     /// Difference from the live answer; `None` if both agree.
     pub difference: Option<String>,
     pub rows: usize,
-    pub outputs: Vec<Value>,
+    pub outputs: Vec<RecordedValue>,
 }
 
-/// Feedback on a decision.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[allow(missing_docs)]
-pub struct Reward {
+pub struct RecordedReward {
     /// Microseconds since 1970.
     pub time: i64,
     pub decision: String,
@@ -100,18 +94,17 @@ pub struct Reward {
     pub verdict: String,
 }
 
-/// Rows for one table of the record.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Rows {
+pub enum RecordRows {
     /// Predictions of a single model.
     Predictions(Vec<Recorded>),
     /// Answers of the shadows of all models.
-    Shadows(Vec<ShadowAnswer>),
+    Shadows(Vec<ShadowOutput>),
     /// Feedback on the decisions of all models.
-    Rewards(Vec<Reward>),
+    Rewards(Vec<RecordedReward>),
 }
 
-impl Rows {
+impl RecordRows {
     /// Converts the rows for a table that already has these columns.
     pub(super) fn batch(&self, table: &Schema) -> Result<RecordBatch, RowsError> {
         match self {
@@ -135,13 +128,13 @@ impl HasRows for Recorded {
     }
 }
 
-impl HasRows for ShadowAnswer {
+impl HasRows for ShadowOutput {
     fn rows(&self) -> usize {
         self.rows
     }
 }
 
-impl HasRows for Reward {
+impl HasRows for RecordedReward {
     fn rows(&self) -> usize {
         1
     }
@@ -178,7 +171,7 @@ fn predictions(recorded: &[Recorded], table: &Schema) -> Result<RecordBatch, Row
     gathered(columns)
 }
 
-fn shadows(answers: &[ShadowAnswer], table: &Schema) -> Result<RecordBatch, RowsError> {
+fn shadows(answers: &[ShadowOutput], table: &Schema) -> Result<RecordBatch, RowsError> {
     let mut columns = vec![
         ("time", times(answers, |one| one.time)),
         ("decision", texts(answers, |one| Some(&one.decision))),
@@ -193,7 +186,7 @@ fn shadows(answers: &[ShadowAnswer], table: &Schema) -> Result<RecordBatch, Rows
     gathered(columns)
 }
 
-fn rewards_columns(rewards: &[Reward]) -> Columns<'static> {
+fn rewards_columns(rewards: &[RecordedReward]) -> Columns<'static> {
     vec![
         ("time", times(rewards, |one| one.time)),
         ("decision", texts(rewards, |one| Some(&one.decision))),
@@ -238,7 +231,7 @@ fn add_named<T: HasRows>(
     columns: &mut Columns<'_>,
     name: &'static str,
     all: &[T],
-    values: fn(&T) -> &[Value],
+    values: fn(&T) -> &[RecordedValue],
     table: &Schema,
 ) -> Result<(), RowsError> {
     let known = match table.field_with_name(name).map(Field::data_type) {
@@ -253,7 +246,7 @@ fn add_named<T: HasRows>(
 /// different types, a later type gets a field of its own, such as `age_text`.
 fn named_values<T: HasRows>(
     all: &[T],
-    values: fn(&T) -> &[Value],
+    values: fn(&T) -> &[RecordedValue],
     mut fields: Vec<FieldRef>,
 ) -> Result<Option<ArrayRef>, RowsError> {
     let mut columns: IndexMap<(&str, Element, usize), Gathered> = IndexMap::new();
@@ -304,7 +297,7 @@ pub(super) fn type_name(data_type: &DataType) -> String {
 }
 
 /// Lengths of the lists in one row, the outermost first. `None` if the value does not match its shape.
-fn lengths(value: &Value, rows: usize) -> Option<Vec<usize>> {
+fn lengths(value: &RecordedValue, rows: usize) -> Option<Vec<usize>> {
     let inner = match value.shape.split_first() {
         None => return Some(Vec::new()),
         Some((first, inner)) if *first == rows => inner,
@@ -336,7 +329,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    fn add(&mut self, before: usize, rows: usize, value: &Value, lengths: &[usize]) {
+    fn add(&mut self, before: usize, rows: usize, value: &RecordedValue, lengths: &[usize]) {
         let is_of_all = value.shape.is_empty();
         let own = if is_of_all { 1 } else { rows as u32 };
         self.lengths.resize(lengths.len(), Vec::new());
@@ -385,17 +378,17 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub fn singles(name: &str, depth: usize, shape: &[usize], values: &[f32]) -> Value {
+    pub fn singles(name: &str, depth: usize, shape: &[usize], values: &[f32]) -> RecordedValue {
         let raw = values.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>().into();
-        Value { name: name.into(), element: Element::Fp32, depth, shape: shape.into(), raw }
+        RecordedValue { name: name.into(), element: Element::Fp32, depth, shape: shape.into(), raw }
     }
 
-    pub fn text(name: &str, shape: &[usize], text: &str) -> Value {
+    pub fn text(name: &str, shape: &[usize], text: &str) -> RecordedValue {
         let raw = [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat().into();
-        Value { name: name.into(), element: Element::Bytes, depth: 0, shape: shape.into(), raw }
+        RecordedValue { name: name.into(), element: Element::Bytes, depth: 0, shape: shape.into(), raw }
     }
 
-    pub fn one(decision: &str, rows: usize, inputs: Vec<Value>) -> Recorded {
+    pub fn one(decision: &str, rows: usize, inputs: Vec<RecordedValue>) -> Recorded {
         Recorded { decision: decision.into(), outcome: "OK".into(), rows, inputs, ..Recorded::default() }
     }
 

@@ -7,8 +7,8 @@ pub(crate) mod delta;
 mod encoder;
 mod file;
 mod folder;
+mod overwrite_check;
 mod parquet_file;
-mod spared_input;
 mod staged;
 mod text_file;
 mod unmarked_text;
@@ -26,7 +26,7 @@ use self::delta::DeltaSink;
 use self::file::FileSink;
 use self::folder::FolderSink;
 pub use self::staged::{
-    RunKey, StagedSink, commit, files_read, note_files_read, require_free, stage_bad_rows, stage_input,
+    RunKey, StagedSink, commit, files_read, require_free, save_files_read, stage_bad_rows, stage_input,
 };
 use crate::RowsError;
 use crate::database;
@@ -35,10 +35,8 @@ use crate::storage::{Folder, is_in_bucket};
 /// Name of the only piece of a run that a single process writes.
 const PIECE: &str = "0";
 
-/// Format of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum Format {
+pub enum SinkFormat {
     Parquet,
     Csv,
     Ndjson,
@@ -46,9 +44,8 @@ pub enum Format {
     Delta,
 }
 
-/// Treatment of output that exists already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Existing {
+pub enum IfExists {
     /// Keeps the existing rows and adds the new ones.
     Append,
     /// Removes the existing rows once the new ones are complete.
@@ -57,7 +54,7 @@ pub enum Existing {
     Refuse,
 }
 
-impl Format {
+impl SinkFormat {
     /// Ending of the files in a folder.
     fn ending(self) -> &'static str {
         match self {
@@ -69,13 +66,12 @@ impl Format {
     }
 }
 
-/// Destination of the output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct SinkTarget {
     destination: Destination,
     /// `None` if the format depends on the files in the bucket, or for a database.
-    format: Option<Format>,
-    existing: Option<Existing>,
+    format: Option<SinkFormat>,
+    existing: Option<IfExists>,
 }
 
 /// A file or folder is named as the user wrote it: by a path, or by an address in a bucket.
@@ -87,10 +83,14 @@ enum Destination {
     Table(database::DatabaseAddress),
 }
 
-impl Target {
+impl SinkTarget {
     /// Parses the destination. `-` is standard output. An existing folder, or a name that ends with `/`, is a
     /// folder. The ending of a file selects the format, unless `format` is given.
-    pub fn parse(to: &str, format: Option<Format>, existing: Option<Existing>) -> Result<Self, RowsError> {
+    pub fn parse(
+        to: &str,
+        format: Option<SinkFormat>,
+        existing: Option<IfExists>,
+    ) -> Result<Self, RowsError> {
         let to = to.strip_prefix("file://").unwrap_or(to);
         let path = Path::new(to);
         if let Some(table) = database::DatabaseAddress::parse(to) {
@@ -109,24 +109,24 @@ impl Target {
         let is_table = path.join("_delta_log").is_dir();
         let destination = match to {
             "-" => Destination::Stdout,
-            _ if to.ends_with('/') || path.is_dir() || format == Some(Format::Delta) => {
+            _ if to.ends_with('/') || path.is_dir() || format == Some(SinkFormat::Delta) => {
                 Destination::Folder(to.to_owned())
             }
             _ => Destination::File(to.to_owned()),
         };
         let format = match (&destination, format) {
-            (Destination::Folder(_), None) if is_table => Some(Format::Delta),
+            (Destination::Folder(_), None) if is_table => Some(SinkFormat::Delta),
             (Destination::Folder(_), None) if is_in_bucket(to) => None,
-            (Destination::Folder(_), None) => Some(Format::Parquet),
-            (Destination::Folder(_), Some(format)) if is_table && format != Format::Delta => {
+            (Destination::Folder(_), None) => Some(SinkFormat::Parquet),
+            (Destination::Folder(_), Some(format)) if is_table && format != SinkFormat::Delta => {
                 return Err(RowsError::file(to, "it is a Delta table; other files would not belong to it"));
             }
             (_, Some(format)) => Some(format),
-            (Destination::Stdout, None) => Some(Format::Csv),
+            (Destination::Stdout, None) => Some(SinkFormat::Csv),
             (Destination::Table(_), None) => None,
             (Destination::File(_), None) => Some(format_of(path)?),
         };
-        if destination == Destination::Stdout && format == Some(Format::Delta) {
+        if destination == Destination::Stdout && format == Some(SinkFormat::Delta) {
             return Err(RowsError::file("standard output", "a Delta table is a folder"));
         }
         Ok(Self { destination, format, existing })
@@ -134,7 +134,7 @@ impl Target {
 
     /// Whether the output is text, so that copied columns can keep the text of the file.
     pub fn is_of_texts(&self) -> bool {
-        matches!(self.format, Some(Format::Csv | Format::Ndjson))
+        matches!(self.format, Some(SinkFormat::Csv | SinkFormat::Ndjson))
     }
 
     /// The file or folder; `None` for standard output. For an address in a bucket, only its last part; for a
@@ -151,7 +151,7 @@ impl Target {
     }
 
     /// The folder that several processes write to, and its format.
-    async fn shared_folder(&self) -> Result<(Folder, Format), RowsError> {
+    async fn shared_folder(&self) -> Result<(Folder, SinkFormat), RowsError> {
         match &self.destination {
             Destination::Folder(name) => self.folder(name).await,
             Destination::Stdout => Err(RowsError::file("-", "several nodes write to a folder")),
@@ -162,25 +162,25 @@ impl Target {
         }
     }
 
-    async fn folder(&self, name: &str) -> Result<(Folder, Format), RowsError> {
+    async fn folder(&self, name: &str) -> Result<(Folder, SinkFormat), RowsError> {
         let folder = Folder::open(name)?;
         let format = match self.format {
             Some(format) => format,
-            None if folder.is_table().await? => Format::Delta,
-            None => Format::Parquet,
+            None if folder.is_table().await? => SinkFormat::Delta,
+            None => SinkFormat::Parquet,
         };
         Ok((folder, format))
     }
 }
 
-fn format_of(path: &Path) -> Result<Format, RowsError> {
+fn format_of(path: &Path) -> Result<SinkFormat, RowsError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.trim_end_matches(".gz").trim_end_matches(".zst");
     match name.rsplit_once('.').map(|(_, ending)| ending) {
-        Some("parquet" | "pq") => Ok(Format::Parquet),
-        Some("csv" | "tsv" | "txt") => Ok(Format::Csv),
-        Some("ndjson" | "jsonl" | "json") => Ok(Format::Ndjson),
-        Some("avro") => Ok(Format::Avro),
+        Some("parquet" | "pq") => Ok(SinkFormat::Parquet),
+        Some("csv" | "tsv" | "txt") => Ok(SinkFormat::Csv),
+        Some("ndjson" | "jsonl" | "json") => Ok(SinkFormat::Ndjson),
+        Some("avro") => Ok(SinkFormat::Avro),
         _ => Err(RowsError::file(
             path.display(),
             "its ending does not say which format it shall have: .parquet, .csv, .ndjson or .avro, or --format; a folder ends with /",
@@ -192,24 +192,23 @@ fn format_of(path: &Path) -> Result<Format, RowsError> {
 pub struct Sink(Kind);
 
 enum Kind {
-    Stdout(Encoder, Arc<AtomicBool>),
+    Stdout(FileEncoder, Arc<AtomicBool>),
     File(FileSink),
     Folder(FolderSink),
     Delta(Box<DeltaSink>),
     /// The rows form a single piece, which is committed as soon as it is complete.
-    Table(StagedSink, Target, RunKey),
+    Table(StagedSink, SinkTarget, RunKey),
 }
 
 impl Sink {
-    /// Opens the target for rows of this schema.
-    pub async fn open(target: &Target, schema: SchemaRef) -> Result<Self, RowsError> {
-        let Target { destination, format, existing } = target;
+    pub async fn open(target: &SinkTarget, schema: SchemaRef) -> Result<Self, RowsError> {
+        let SinkTarget { destination, format, existing } = target;
         Ok(Self(match destination {
             Destination::Stdout => {
                 let reader_is_gone = Arc::default();
                 let stdout = Stdout { reader_is_gone: Arc::clone(&reader_is_gone) };
-                let format = format.unwrap_or(Format::Csv);
-                let encoder = Encoder::new(format, &schema, Path::new(""), Box::new(stdout));
+                let format = format.unwrap_or(SinkFormat::Csv);
+                let encoder = FileEncoder::new(format, &schema, Path::new(""), Box::new(stdout));
                 Kind::Stdout(encoder.map_err(|error| stdout_error(error, &reader_is_gone))?, reader_is_gone)
             }
             Destination::Table(table) => {
@@ -219,14 +218,14 @@ impl Sink {
                 Kind::Table(StagedSink::open(target, &run, PIECE, schema).await?, target.clone(), run)
             }
             Destination::File(name) => {
-                let format = format.unwrap_or(Format::Parquet);
+                let format = format.unwrap_or(SinkFormat::Parquet);
                 Kind::File(FileSink::new(name, format, *existing, &schema).await?)
             }
             Destination::Folder(name) => {
                 let is_new = !is_in_bucket(name) && !Path::new(name).exists();
                 let (folder, format) = target.folder(name).await?;
                 match format {
-                    Format::Delta => {
+                    SinkFormat::Delta => {
                         Kind::Delta(Box::new(DeltaSink::open(folder, is_new, *existing, schema).await?))
                     }
                     _ => Kind::Folder(FolderSink::new(folder, is_new, format, *existing, schema).await?),
@@ -235,7 +234,6 @@ impl Sink {
         }))
     }
 
-    /// Writes a batch of rows.
     pub async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         match &mut self.0 {
             Kind::Stdout(encoder, reader_is_gone) => tokio::task::block_in_place(|| {
@@ -291,12 +289,11 @@ fn stdout_error(error: RowsError, reader_is_gone: &AtomicBool) -> RowsError {
     if reader_is_gone.load(Ordering::Relaxed) { RowsError::NobodyReads } else { error }
 }
 
-pub(crate) use self::encoder::Encoder;
+pub(crate) use self::encoder::FileEncoder;
 pub(crate) use self::text_file::as_json;
 
-/// A Parquet encoder for a file.
-pub(crate) fn parquet(schema: &SchemaRef, name: &Path, out: encoder::Out) -> Result<Encoder, RowsError> {
-    Encoder::new(Format::Parquet, schema, name, out)
+pub(crate) fn parquet(schema: &SchemaRef, name: &Path, out: encoder::Out) -> Result<FileEncoder, RowsError> {
+    FileEncoder::new(SinkFormat::Parquet, schema, name, out)
 }
 
 #[cfg(test)]

@@ -17,16 +17,16 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::record::Cases;
 use starling_raft::consensus::AppliedState;
 
-use super::cases::{kept_out, recorded_inputs, take};
-use super::keeper::{Record, RecordError, RecordKeeper};
+use super::cases::{recorded_inputs, redacted_inputs, take};
+use super::inference_log::{InferenceLog, InferenceLogInner, RecordError};
 use super::{Capture, peers};
 use crate::factors::Factors;
-use crate::factors::frozen::{self, Frozen};
+use crate::factors::frozen::{self, StoredBackground};
 use crate::resources::all_of;
 use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
 use starling_serving::Inference;
-use starling_serving::explaining::{Basis, table_inputs};
+use starling_serving::explaining::{ExplanationSetup, table_inputs};
 use starling_serving::factors::Background;
 use starling_serving::routing::routing_table::VersionId;
 
@@ -39,18 +39,17 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
 /// Identifies the sources of a basis: the background's digest, and the revisions of `Factors` and `Capture`.
 type MadeOf = (String, LogIndex, Option<LogIndex>);
-type Known = HashMap<VersionId, (MadeOf, Arc<Basis>)>;
+type BackgroundCache = HashMap<VersionId, (MadeOf, Arc<ExplanationSetup>)>;
 
 /// The background of a version, with the declaration of its factors.
 pub struct VersionBackground {
     pub factors: Factors,
-    /// SHA-256 of the background.
     pub sha256: String,
     /// The inputs of all its rows.
     pub inputs: ModelInferRequest,
 }
 
-impl RecordKeeper {
+impl InferenceLog {
     /// Returns the background of a version, or the reason why there is none.
     pub async fn background(
         &self,
@@ -68,7 +67,7 @@ impl RecordKeeper {
         let frozen = frozen::of_version(&declared, version);
         let frozen = frozen.ok_or_else(|| why_not_frozen(&declared, version))?;
         let cases = self.record.read_background(&frozen.sha256).await?;
-        let inputs = allowed(cases, &kept_out(state, model.name.as_str(), version));
+        let inputs = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
         Ok(VersionBackground { factors, sha256: frozen.sha256, inputs })
     }
 }
@@ -82,18 +81,17 @@ pub(super) fn declared(state: &State) -> Vec<(Arc<Resource>, Factors, Arc<Model>
     all_of::<Factors>(state).filter_map(of_model).collect()
 }
 
-/// Whether something has changed that concerns backgrounds.
-pub(super) fn is_news(before: &State, applied: &AppliedState) -> bool {
+pub(super) fn has_changed(before: &State, applied: &AppliedState) -> bool {
     !applied.state.resources.is_same(&before.resources) || applied.state.models != before.models
 }
 
-impl Record {
+impl InferenceLogInner {
     fn background(&self, sha256: &str) -> PathBuf {
         self.folder.join(BACKGROUNDS).join(sha256)
     }
 
     /// Writes a background that the log is to name next. Returns its digest.
-    pub(super) fn keep_background(&self, cases: &Cases) -> io::Result<String> {
+    pub(super) fn save_background(&self, cases: &Cases) -> io::Result<String> {
         let content = cases.encode_to_vec();
         let sha256 = digest(&content);
         let place = self.background(&sha256);
@@ -155,7 +153,7 @@ impl Record {
             tracing::warn!(%error, "backgrounds of factors cannot be listed");
             BTreeSet::new()
         });
-        let (mut applied, mut known) = (self.consensus.watch_applied(), Known::default());
+        let (mut applied, mut known) = (self.consensus.watch_applied(), BackgroundCache::default());
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             let now: BTreeSet<String> = all_of::<Factors>(&state)
@@ -168,7 +166,7 @@ impl Record {
             }
             named = now;
             let is_whole = self.give_bases(&state, &inference, &mut known).await;
-            let news = applied.wait_for(|applied| is_news(&state, applied));
+            let news = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
                 news = news => if news.is_err() { return },
                 () = tokio::time::sleep(TRY_AGAIN), if !is_whole => {}
@@ -184,10 +182,10 @@ impl Record {
     }
 
     /// Returns false if a background is missing that the log names.
-    async fn give_bases(&self, state: &State, inference: &Inference, known: &mut Known) -> bool {
+    async fn give_bases(&self, state: &State, inference: &Inference, known: &mut BackgroundCache) -> bool {
         let captures: BTreeMap<&str, LogIndex> =
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
-        let (mut bases, mut still_known, mut is_whole) = (HashMap::new(), Known::default(), true);
+        let (mut bases, mut still_known, mut is_whole) = (HashMap::new(), BackgroundCache::default(), true);
         for (declared, factors, model) in declared(state) {
             let capture = captures.get(model.name.as_str()).copied();
             for version in model.versions.values() {
@@ -209,7 +207,7 @@ impl Record {
             }
         }
         *known = still_known;
-        inference.explaining().go_by(bases);
+        inference.explaining().set_rules(bases);
         is_whole
     }
 
@@ -219,13 +217,17 @@ impl Record {
         factors: &Factors,
         model: &Model,
         version: &Version,
-        frozen: &Frozen,
-    ) -> Result<Arc<Basis>, String> {
+        frozen: &StoredBackground,
+    ) -> Result<Arc<ExplanationSetup>, String> {
         let cases = self.read_background(&frozen.sha256).await?;
-        let inputs = table_inputs(&allowed(cases, &kept_out(state, model.name.as_str(), version)));
+        let inputs = table_inputs(&allowed(cases, &redacted_inputs(state, model.name.as_str(), version)));
         let background = Background::new(&version.signature, inputs).map_err(|error| error.to_string())?;
-        let groups = factors.groups.clone();
-        Ok(Arc::new(Basis::new(factors.top as usize, groups, frozen.sha256.clone(), background)))
+        Ok(Arc::new(ExplanationSetup::new(
+            factors.top as usize,
+            factors.options(),
+            frozen.sha256.clone(),
+            background,
+        )))
     }
 
     /// Writes changed backgrounds to the log. Returns false if that fails; their new files are then gone.
@@ -236,7 +238,8 @@ impl Record {
                 continue;
             }
             let new = details.iter().filter(|update| !update.is_last);
-            for frozen in new.filter_map(|update| serde_json::from_str::<Frozen>(&update.text).ok()) {
+            for frozen in new.filter_map(|update| serde_json::from_str::<StoredBackground>(&update.text).ok())
+            {
                 let _ = self.drop_background(&frozen.sha256);
             }
             return false;
@@ -267,8 +270,8 @@ impl Record {
                 let update = match left.decisions.len() as u64 {
                     0 => frozen::removal(&declared, version),
                     rows => {
-                        let sha256 = self.keep_background(&left)?;
-                        Frozen { sha256, rows, ..frozen }.update(version, &declared)
+                        let sha256 = self.save_background(&left)?;
+                        StoredBackground { sha256, rows, ..frozen }.update(version, &declared)
                     }
                 };
                 if !self.set_backgrounds(update.as_slice()).await {

@@ -18,7 +18,8 @@ const ADDED_BYTES_MAX: usize = 16 << 20;
 
 /// Names two columns of a table that have different numbers of rows.
 pub(crate) fn uneven_columns(specs: &[TensorSpec], request: &CheckedRequest) -> Option<String> {
-    let mut columns = specs.iter().zip(&request.inputs).map(|(spec, input)| (&spec.name, rows_of(input)));
+    let given = specs.iter().zip(&request.inputs).filter(|(_, input)| !input.is_absent());
+    let mut columns = given.map(|(spec, input)| (&spec.name, rows_of(input)));
     let (first, rows) = columns.next()?;
     let (other, other_rows) = columns.find(|(_, other_rows)| *other_rows != rows)?;
     Some(format!(
@@ -92,6 +93,7 @@ fn repeated(
     let raw = match &input.data {
         InputData::Raw(raw) => raw.clone(),
         InputData::Typed(contents) => message_tensors::encode(data_type, contents)?,
+        InputData::Floats(_) => return None,
         InputData::Absent => return Some(CheckedInput::absent()),
     };
     if shape == input.shape {

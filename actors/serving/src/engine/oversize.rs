@@ -11,13 +11,13 @@ use crate::engine::tensor::bytes_elements;
 use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
 /// A request that is being divided into parts.
-pub(crate) struct Oversize<'a> {
+pub(crate) struct SplitRequest<'a> {
     request: &'a CheckedRequest,
     /// For each input, the offset of each row in bytes; `None` if all rows have the same length.
     row_starts: Vec<Option<Vec<usize>>>,
 }
 
-impl<'a> Oversize<'a> {
+impl<'a> SplitRequest<'a> {
     /// The `request` must be concatenable, so that axis 0 of every input is the rows.
     pub(crate) fn new(request: &'a CheckedRequest, signature: &Signature) -> Self {
         let starts = |(input, data_type): (&CheckedInput, DataType)| match &input.data {
@@ -53,6 +53,10 @@ impl<'a> Oversize<'a> {
                 }
                 (InputData::Raw(raw), Some(starts)) => {
                     InputData::Raw(raw.slice(starts[rows.start]..starts[rows.end]))
+                }
+                (InputData::Floats(raw), _) => {
+                    let row_bytes = raw.len() / whole.rows;
+                    InputData::Floats(raw.slice(rows.start * row_bytes..rows.end * row_bytes))
                 }
                 (InputData::Absent, _) => InputData::Absent,
                 (InputData::Typed(contents), _) => {
@@ -207,13 +211,13 @@ mod tests {
                 outputs: vec![InferOutputTensor { contents: Some(contents), ..output }],
                 ..ModelInferResponse::default()
             },
-            InputData::Absent => panic!("nothing was left out"),
+            InputData::Floats(_) | InputData::Absent => panic!("nothing was left out"),
         }
     }
 
     fn there_and_back(request: &CheckedRequest, data_type: DataType, max_rows: usize) -> ModelInferResponse {
         let signature = signature(data_type);
-        let parts: Vec<CheckedRequest> = Oversize::new(request, &signature).parts(max_rows).collect();
+        let parts: Vec<CheckedRequest> = SplitRequest::new(request, &signature).parts(max_rows).collect();
         let rows: Vec<usize> = parts.iter().map(|part| part.rows).collect();
         assert!(rows.iter().all(|rows| (1..=max_rows).contains(rows)), "{rows:?}");
         join(parts.into_iter().map(echo).collect(), &rows).unwrap()
@@ -224,7 +228,7 @@ mod tests {
         let raw = InputData::Raw(vec![0; 7 * 2 * 4].into());
         let whole = request(7, raw);
         let signature = signature(DataType::Fp32);
-        let parts: Vec<CheckedRequest> = Oversize::new(&whole, &signature).parts(3).collect();
+        let parts: Vec<CheckedRequest> = SplitRequest::new(&whole, &signature).parts(3).collect();
         assert_eq!(parts.iter().map(|part| part.rows).collect::<Vec<_>>(), [3, 3, 1]);
         assert_eq!(parts[2].inputs[0].shape, [1, 2]);
         assert_eq!(parts[2].inputs[0].elements, 2);

@@ -16,8 +16,8 @@ use super::runtime::NotAModel;
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
 use super::tensor::data_type::from_runtime;
-use super::trial::{self, Finding};
-use super::{category_rows, declared_batching, golden, idle_settings};
+use super::trial::{self, TrialResult};
+use super::{category_rows, declared_batching, golden, unused_settings};
 use crate::OnnxRuntime;
 
 /// If a model has more inputs with defaults than this, they are its weights.
@@ -42,8 +42,9 @@ pub(crate) fn read(
     let mut session = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
     if session.is_fully_declared() {
         let signature = session.declared().clone();
-        golden::try_on(&mut session, &signature, path).map_err(|error| NotAModel(error.to_string()))?;
-        let notice = idle_settings::notice(settings, signature.batchable);
+        golden::try_on(runtime, &mut session, &signature, path)
+            .map_err(|error| NotAModel(error.to_string()))?;
+        let notice = unused_settings::notice(settings, signature.batchable);
         return Ok((Inspection { notice, signature }, session));
     }
     let samples = golden::rows(path, session.declared());
@@ -63,7 +64,10 @@ pub(crate) fn read(
     }
     let mut signature = complete(session.declared().clone(), session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
-    let mut notices = vec![idle_settings::notice(settings, signature.batchable), unused_code];
+    let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code];
+    if settings.max_memory_bytes.is_some() && session.process_bytes().is_none() {
+        notices.push(Some("maxMemory has no effect, because the tree engine starts no process".to_owned()));
+    }
     if signature.batchable {
         let is_refuted = finding.influence == Influence::Gross;
         let is_trusted = session.has_independent_rows() && !is_refuted;
@@ -73,7 +77,7 @@ pub(crate) fn read(
         let undeclared = declared_batching::notice(session.may_mix_rows(), settings).filter(|_| !is_refuted);
         notices.push(undeclared.or(notice));
     }
-    golden::try_on(&mut session, &signature, path).map_err(|error| NotAModel(error.to_string()))?;
+    golden::try_on(runtime, &mut session, &signature, path).map_err(|error| NotAModel(error.to_string()))?;
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     Ok((Inspection { signature, notice }, session))
@@ -183,7 +187,7 @@ fn one_symbol(inputs: &[Outlet]) -> bool {
 
 /// Adds ranks and numbers of classes, which only a run shows. Afterwards, `batchable` says whether the axes
 /// allow batches.
-fn complete(mut signature: Signature, kinds: &[OutputKind], finding: &Finding) -> Signature {
+fn complete(mut signature: Signature, kinds: &[OutputKind], finding: &TrialResult) -> Signature {
     let seen_shapes = finding.output_shapes.iter().zip(kinds);
     for (spec, (seen, kind)) in signature.outputs.iter_mut().zip(seen_shapes) {
         match (kind, seen.as_slice()) {

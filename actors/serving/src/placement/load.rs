@@ -10,7 +10,7 @@ use starling_raft::artefacts::{ArtefactError, ArtefactStore};
 use super::placement_plan::{LoadOrder, Urgency};
 use super::readiness_view::LoadFailure;
 use crate::engine::bundle;
-use crate::engine::giving_way::beside_requests;
+use crate::engine::thread_priority::in_background;
 use crate::versions::supervisor::LoadRequest;
 use crate::{InferError, InferenceConfig, LoadedVersion, VersionHost};
 
@@ -21,6 +21,7 @@ pub(super) async fn load(
     order: LoadOrder,
     settings: VersionSettings,
     timeout: Duration,
+    has_tree_engine: bool,
 ) -> Result<Arc<LoadedVersion>, LoadFailure> {
     let version = &order.version;
     let again = |reason: String| LoadFailure { reason, refused: false };
@@ -32,7 +33,8 @@ pub(super) async fn load(
         .map_err(|error| again(error.to_string()))?;
     let signature = Arc::new(version.signature.clone());
     let is_awaited = order.urgency == Urgency::Requested;
-    let request = LoadRequest { key: order.key, file: path, signature, settings, is_awaited };
+    let request =
+        LoadRequest { key: order.key, file: path, signature, settings, is_awaited, has_tree_engine };
     match tokio::time::timeout(timeout, host.load_as(request)).await {
         // A version counts as ready only if an inference through its queue has worked.
         Ok(Ok(loaded)) => match loaded.probe().await {
@@ -64,7 +66,7 @@ async fn sound_file(
     let check = move || store.check(digest);
     let checked = match order.urgency {
         Urgency::Requested => tokio::task::spawn_blocking(check).await,
-        Urgency::Needed | Urgency::Spare => beside_requests(check).await,
+        Urgency::Needed | Urgency::Spare => in_background(check).await,
     };
     match checked.map_err(|panic| format!("checking its file panicked: {panic}"))? {
         Ok(()) => Ok(file),

@@ -17,15 +17,16 @@ use tokio::time::Instant;
 
 use super::load::{load, with_node_defaults};
 use super::model_changes::ModelChanges;
-use super::nodes::{Nodes, Silences};
+use super::nodes::{PlacementNodes, SilentNodes};
 use super::placement_plan::{
-    LoadOrder, LocalModel, LocalPhase, PlacementInput, PlacementPlan, Urgency, plan,
+    LoadOrder, LocalPhase, LocalState, PlacementInput, PlacementPlan, Urgency, plan,
 };
 use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
-use super::usage::Usage;
+use super::usage::VersionUsage;
 use crate::backoff::Backoff;
+use crate::engine::trees::TREE_ENGINE_SINCE;
 use crate::explaining::Explaining;
 use crate::request::catching_up::CatchingUp;
 use crate::routing::routing_table::VersionId;
@@ -80,7 +81,7 @@ pub(crate) struct PlacementFollower {
     /// Is told which versions are loaded, and which have failed.
     pub board: Arc<ReadinessBoard>,
     /// Knows which versions get requests.
-    pub usage: Arc<Usage>,
+    pub usage: Arc<VersionUsage>,
     /// Is told which versions are unloaded, because explainers hold sessions of their own.
     pub explaining: Arc<Explaining>,
     /// Knows which versions must not be loaded again at once.
@@ -190,7 +191,7 @@ impl Entry {
         let times = match &self.phase {
             Phase::Loaded { version, release_at, recent } => {
                 let is_old_at = if let Recent::Since(since) = recent { Some(*since + idle) } else { None };
-                [*release_at, is_old_at, (!version.is_well()).then_some(now + LOOK_AGAIN)]
+                [*release_at, is_old_at, (!version.is_healthy()).then_some(now + LOOK_AGAIN)]
             }
             Phase::Failed { retry_at, .. } => [Some(*retry_at), None, None],
             Phase::Queued(_) | Phase::Loading | Phase::Unloading => return None,
@@ -201,12 +202,13 @@ impl Entry {
     /// A loaded version that does not work is reported to other nodes as failed.
     fn add_to(&self, report: &mut NodeReadiness, id: VersionId) {
         match &self.phase {
-            Phase::Loaded { version, .. } => match version.ailment() {
+            Phase::Loaded { version, .. } => match version.problem() {
                 None => {
                     report.loaded.insert(id, u32::try_from(version.max_batch()).unwrap_or(u32::MAX));
                     report
                         .batching_notices
                         .extend(version.batching_notice().map(|text| (id, text.to_owned())));
+                    report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));
                 }
                 Some(reason) => {
                     report.failed.insert(id, LoadFailure { reason, refused: false });
@@ -232,8 +234,8 @@ impl PlacementFollower {
         let mut health = self.peers.health();
         let mut view = self.board.watch_view();
         let mut version_health = self.local.watch_health();
-        let (mut changes, mut silences) = (ModelChanges::default(), Silences::default());
-        let (mut work, mut known_nodes) = (Work::default(), Nodes::default());
+        let (mut changes, mut silences) = (ModelChanges::default(), SilentNodes::default());
+        let (mut work, mut known_nodes) = (Work::default(), PlacementNodes::default());
         loop {
             let now = Instant::now();
             let state = Arc::clone(&applied.borrow_and_update().state);
@@ -325,9 +327,9 @@ impl PlacementFollower {
                 work.recent.push_back((name.clone(), *id));
             }
         }
-        let local = LocalModel {
+        let local = LocalState {
             versions: model.entries.iter().map(|(id, entry)| (*id, entry.local_phase(idle, now))).collect(),
-            is_out_of_patience: model.turn_at.is_some_and(|at| at <= now),
+            is_overdue: model.turn_at.is_some_and(|at| at <= now),
         };
         self.carry_out(work, &mut model, plan(input, name, &local), now);
         for (id, entry) in &model.entries {
@@ -385,7 +387,7 @@ impl PlacementFollower {
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
             ticket.1
-        } else if let Some(rest) = self.crashes.rest(&order.key, std::time::Instant::now()) {
+        } else if let Some(rest) = self.crashes.cooldown(&order.key, std::time::Instant::now()) {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason = rest.reason, "version is not loaded");
             let failure = LoadFailure { reason: rest.reason.clone(), refused: false };
             entry.phase = Phase::Failed { failure, retry_at: rest.until.into() };
@@ -412,9 +414,12 @@ impl PlacementFollower {
                 (self.artefacts.clone(), self.host.clone(), self.config.load_timeout);
             let settings = with_node_defaults(order.version.settings, &self.config);
             let (model, id) = (order.key.model.clone(), order.id);
+            let state = self.consensus.applied().state;
+            let has_tree_engine =
+                state.members.iter().all(|member| member.max_feature_level >= TREE_ENGINE_SINCE);
             work.loads_running += 1;
             work.spawn(model, id, async move {
-                Done::Load(load(artefacts, host, order, settings, timeout).await)
+                Done::Load(load(artefacts, host, order, settings, timeout, has_tree_engine).await)
             });
         }
     }

@@ -30,6 +30,8 @@ pub struct NodeReadiness {
     pub loaded: OrdMap<VersionId, u32>,
     /// Loaded versions that are not batched for lack of a declaration, each with the advice for the user.
     pub batching_notices: OrdMap<VersionId, String>,
+    /// Loaded tree models, each with the engine that runs it and the reason.
+    pub engines: OrdMap<VersionId, String>,
     /// Versions that could not be loaded or do not work.
     pub failed: OrdMap<VersionId, LoadFailure>,
     /// Versions that are being fetched or loaded, perhaps after a failure.
@@ -51,15 +53,14 @@ pub struct NodeLoad {
 #[derive(Debug)]
 pub struct Outstanding(Arc<NodeLoad>);
 
-/// A node that has a version loaded.
 #[derive(Debug, Clone)]
-pub struct Holder {
+pub struct Replica {
     pub node_id: NodeId,
     pub load: Arc<NodeLoad>,
 }
 
 #[derive(Debug, Clone)]
-struct Known {
+struct NodeEntry {
     readiness: Arc<NodeReadiness>,
     load: Arc<NodeLoad>,
 }
@@ -67,8 +68,8 @@ struct Known {
 /// Reports of all nodes. The view is immutable, except for the loads.
 #[derive(Debug, Clone, Default)]
 pub struct ReadinessView {
-    by_node: BTreeMap<NodeId, Known>,
-    holders: OrdMap<VersionId, Arc<[Holder]>>,
+    by_node: BTreeMap<NodeId, NodeEntry>,
+    holders: OrdMap<VersionId, Arc<[Replica]>>,
 }
 
 impl NodeLoad {
@@ -98,6 +99,7 @@ impl NodeReadiness {
         let mut changed = BTreeSet::new();
         changed.extend(differences(&older.loaded, &self.loaded).map(|(id, _)| *id));
         changed.extend(differences(&older.batching_notices, &self.batching_notices).map(|(id, _)| *id));
+        changed.extend(differences(&older.engines, &self.engines).map(|(id, _)| *id));
         changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
         for item in older.loading.diff(&self.loading).chain(older.in_use.diff(&self.in_use)) {
             let (DiffItem::Add(id) | DiffItem::Remove(id)) = item;
@@ -110,6 +112,7 @@ impl NodeReadiness {
     pub fn remove(&mut self, id: VersionId) {
         self.loaded.remove(&id);
         self.batching_notices.remove(&id);
+        self.engines.remove(&id);
         self.failed.remove(&id);
         self.loading.remove(&id);
         self.in_use.remove(&id);
@@ -129,10 +132,10 @@ impl ReadinessView {
         let before = known.map(|known| known.readiness.loaded.clone()).unwrap_or_default();
         let mut view = self.clone();
         for (version, _) in differences(&before, &readiness.loaded) {
-            let holder = Holder { node_id, load: Arc::clone(&load) };
+            let holder = Replica { node_id, load: Arc::clone(&load) };
             view.set_holder(*version, node_id, readiness.loaded.contains_key(version).then_some(holder));
         }
-        view.by_node.insert(node_id, Known { readiness: Arc::new(readiness), load });
+        view.by_node.insert(node_id, NodeEntry { readiness: Arc::new(readiness), load });
         Some(view)
     }
 
@@ -147,9 +150,9 @@ impl ReadinessView {
         Some(view)
     }
 
-    fn set_holder(&mut self, version: VersionId, node_id: NodeId, holder: Option<Holder>) {
+    fn set_holder(&mut self, version: VersionId, node_id: NodeId, holder: Option<Replica>) {
         let others = self.holders(version).iter().filter(|other| other.node_id != node_id);
-        let mut holders: Vec<Holder> = others.cloned().chain(holder).collect();
+        let mut holders: Vec<Replica> = others.cloned().chain(holder).collect();
         holders.sort_unstable_by_key(|holder| holder.node_id);
         match holders.is_empty() {
             true => self.holders.remove(&version),
@@ -193,7 +196,7 @@ impl ReadinessView {
     }
 
     /// Returns the nodes that have a version loaded, in order of id.
-    pub fn holders(&self, version: VersionId) -> &[Holder] {
+    pub fn holders(&self, version: VersionId) -> &[Replica] {
         self.holders.get(&version).map_or(&[], |holders| holders)
     }
 
@@ -232,6 +235,11 @@ impl ReadinessView {
             .map(String::as_str)
     }
 
+    /// Says which engine runs a tree model, as reported by any node that has it loaded.
+    pub fn engine(&self, version: VersionId) -> Option<&str> {
+        self.by_node.values().find_map(|known| known.readiness.engines.get(&version)).map(String::as_str)
+    }
+
     /// Returns a node that could not load the version, and the reason.
     pub fn failure(&self, version: VersionId) -> Option<(NodeId, &LoadFailure)> {
         self.by_node
@@ -242,7 +250,7 @@ impl ReadinessView {
 
 /// Draws two candidates at random, and returns the one with the lower load. This is nearly as good as
 /// comparing all candidates, and keeps nodes from all choosing the same one. `random` is any number.
-pub fn less_loaded_of_two(candidates: &[Holder], random: u64) -> Option<&Holder> {
+pub fn less_loaded_of_two(candidates: &[Replica], random: u64) -> Option<&Replica> {
     let count = candidates.len() as u64;
     if count == 0 {
         return None;
@@ -279,10 +287,10 @@ mod tests {
         NodeReadiness { loaded, ..NodeReadiness::default() }
     }
 
-    fn holder(id: u64, in_flight: u32) -> Holder {
+    fn holder(id: u64, in_flight: u32) -> Replica {
         let load = NodeLoad::default();
         load.reported.store(in_flight, Ordering::Relaxed);
-        Holder { node_id: node(id), load: Arc::new(load) }
+        Replica { node_id: node(id), load: Arc::new(load) }
     }
 
     #[test]

@@ -20,7 +20,8 @@ impl NodeReadiness {
             message.in_use.extend(self.in_use.contains(&id).then_some(wire_id));
             if let Some(&max_batch) = self.loaded.get(&id) {
                 let batching_notice = self.batching_notices.get(&id).cloned().unwrap_or_default();
-                message.loaded.push(LoadedVersion { model_id, ordinal, max_batch, batching_notice });
+                let engine = self.engines.get(&id).cloned().unwrap_or_default();
+                message.loaded.push(LoadedVersion { model_id, ordinal, max_batch, batching_notice, engine });
             }
             if let Some(LoadFailure { reason, refused }) = self.failed.get(&id).cloned() {
                 message.failed.push(FailedVersion { model_id, ordinal, reason, refused });
@@ -42,6 +43,7 @@ impl NodeReadiness {
         for version in &message.loaded {
             let id = id(version.model_id, version.ordinal);
             self.loaded.insert(id, version.max_batch);
+            self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
             if !version.batching_notice.is_empty() {
                 self.batching_notices.insert(id, version.batching_notice.clone());
             }
@@ -69,6 +71,7 @@ mod tests {
         report.loading.extend((state == 1).then_some(id));
         report.loaded.extend((2..5).contains(&state).then_some((id, state)));
         report.batching_notices.extend((state == 4).then(|| (id, "not batched".to_owned())));
+        report.engines.extend((state == 3).then(|| (id, "trees".to_owned())));
         let failure = LoadFailure { reason: "no such operator".to_owned(), refused: state == 5 };
         report.failed.extend((state >= 5).then_some((id, failure)));
     }

@@ -13,21 +13,21 @@ use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
-use starling_raft::flock::Vital;
+use starling_raft::cluster_node::Vital;
 
-use super::served_version::{NotAnswered, ServedVersion};
+use super::served_version::{ServeError, ServedVersion};
 use super::supervisor::{
     InferenceSupervisor, LoadRequest, SupervisorArguments, SupervisorMessage, VersionTable,
 };
 use super::version_actor::VersionMessage;
-use super::version_pulse::VersionPulse;
-use crate::answer::Answer;
-use crate::engine::tensor::restore::Unplaced;
+use super::version_liveness::VersionLiveness;
+use crate::engine::tensor::restore::OverflowRequest;
 use crate::scheduling::queue::QueueDefaults;
+use crate::timed_response::TimedResponse;
 use crate::traffic::metrics::InferenceMetrics;
-use crate::traffic::run_statistics::Failures;
+use crate::traffic::run_statistics::FailureCounts;
 use crate::version_key::VersionKey;
-use crate::versions::account::Account;
+use crate::versions::request_timer::RequestTimer;
 use crate::{InferError, OnnxRuntime};
 
 /// Longest time of a load, which reads a file, maps it and runs the model a few times. A load that takes
@@ -69,36 +69,36 @@ impl LoadedVersion {
         &self,
         request: ModelInferRequest,
         deadline: Option<Instant>,
-    ) -> Result<Answer, InferError> {
-        let (answer, account) = self.infer_on_account(request, Instant::now(), deadline).await?;
+    ) -> Result<TimedResponse, InferError> {
+        let (answer, account) = self.infer_timed(request, Instant::now(), deadline).await?;
         drop(account);
         Ok(answer)
     }
 
     /// Does the same as [`LoadedVersion::infer`] for a request that came at `arrived`. The request is counted
     /// when the account is dropped, and all the time until then belongs to it.
-    pub(crate) fn infer_on_account(
+    pub(crate) fn infer_timed(
         &self,
         request: ModelInferRequest,
         arrived: Instant,
         deadline: Option<Instant>,
-    ) -> impl Future<Output = Result<(Answer, Account), NotAnswered>> + Send {
+    ) -> impl Future<Output = Result<(TimedResponse, RequestTimer), ServeError>> + Send {
         let answer = self.version.infer(request, arrived, deadline);
         async move {
             let answer = answer.await?;
-            let account = Account::open(Arc::clone(&self.version), arrived, &answer);
+            let account = RequestTimer::open(Arc::clone(&self.version), arrived, &answer);
             Ok((answer, account))
         }
     }
 
     /// The sample that was pushed with the version.
-    pub(crate) fn own_sample(&self) -> ModelSampleResponse {
-        ModelSampleResponse { inputs: self.version.own_sample.inputs() }
+    pub(crate) fn example_input(&self) -> ModelSampleResponse {
+        ModelSampleResponse { inputs: self.version.example_input.inputs() }
     }
 
     /// Restores a request for which this node had no room, so that another node can run it.
-    pub(crate) fn restore(&self, unplaced: &Unplaced) -> ModelInferRequest {
-        unplaced.restore(self.key.model.as_str(), &self.signature)
+    pub(crate) fn restore(&self, overflow: &OverflowRequest) -> ModelInferRequest {
+        overflow.restore(self.key.model.as_str(), &self.signature)
     }
 
     /// Answers a copy of a request for a shadow. Errors are those of [`LoadedVersion::infer`]; `Overloaded`
@@ -156,7 +156,7 @@ impl LoadedVersion {
     }
 
     /// Number of requests that were not answered, by reason.
-    pub fn failures(&self) -> Failures {
+    pub fn failures(&self) -> FailureCounts {
         self.version.statistics.failures()
     }
 
@@ -168,6 +168,11 @@ impl LoadedVersion {
     /// Says why a Python model is not batched and how to change that; `None` if it needs no declaration.
     pub(crate) fn batching_notice(&self) -> Option<&str> {
         self.version.plan.unbatched.as_ref().map(|unbatched| unbatched.notice.as_str())
+    }
+
+    /// For a tree model: the engine that runs it, and why.
+    pub(crate) fn engine_note(&self) -> Option<&str> {
+        self.version.plan.engine_note.as_deref()
     }
 
     /// Reason why requests wait longer than usual; `None` if they do not.
@@ -184,41 +189,41 @@ impl LoadedVersion {
     /// Sends an inference through the queue, like a request. The error is the reason why it did not work.
     /// Takes no longer than a request may.
     pub(crate) async fn probe(&self) -> Result<(), String> {
-        self.version.pulse.probe(&self.version.queue).await
+        self.version.liveness.probe(&self.version.queue).await
     }
 
-    pub(super) fn pulse(&self) -> &VersionPulse {
-        &self.version.pulse
+    pub(super) fn liveness(&self) -> &VersionLiveness {
+        &self.version.liveness
     }
 
     /// Longest time that a request can be in flight here.
-    pub(crate) fn patience(&self) -> Duration {
-        self.version.pulse.patience(&self.version.queue)
+    pub(crate) fn max_in_flight(&self) -> Duration {
+        self.version.liveness.max_in_flight(&self.version.queue)
     }
 
     /// Returns the time of the latest answer, and the age of the oldest request in flight.
-    pub(crate) fn liveness(&self, now: Instant) -> (Option<Instant>, Option<Duration>) {
-        let ages = &self.version.pulse.ages;
+    pub(crate) fn activity(&self, now: Instant) -> (Option<Instant>, Option<Duration>) {
+        let ages = &self.version.liveness.ages;
         (ages.last_success(), ages.oldest(now))
     }
 
     /// Whether the version works, as far as the latest requests and probes have shown. Wait-free.
-    pub fn is_well(&self) -> bool {
-        self.version.pulse.is_well() && self.version.failure().is_none()
+    pub fn is_healthy(&self) -> bool {
+        self.version.liveness.is_healthy() && self.version.failure().is_none()
     }
 
     /// Reason why the version does not work; `None` if it works.
-    pub fn ailment(&self) -> Option<String> {
-        self.failure().or_else(|| self.version.pulse.ailment().map(|reason| reason.to_string()))
+    pub fn problem(&self) -> Option<String> {
+        self.failure().or_else(|| self.version.liveness.problem().map(|reason| reason.to_string()))
     }
 
     /// Sets the reason why the version does not work, or `None`. Returns true if its health has changed.
-    pub(crate) fn set_ailment(&self, ailment: Option<String>) -> bool {
-        let is_well = ailment.is_none();
-        let changed = self.version.pulse.set_ailment(ailment.clone());
-        self.version.metrics.healthy.set(i64::from(is_well));
+    pub(crate) fn set_problem(&self, problem: Option<String>) -> bool {
+        let is_healthy = problem.is_none();
+        let changed = self.version.liveness.set_problem(problem.clone());
+        self.version.metrics.healthy.set(i64::from(is_healthy));
         let (model, version) = (&self.key.model, &self.key.ordinal);
-        match ailment {
+        match problem {
             _ if !changed => {}
             Some(reason) => {
                 tracing::warn!(%model, %version, reason, "a version does not work here; it is left out")
@@ -300,7 +305,8 @@ impl VersionHost {
         signature: Arc<Signature>,
         settings: VersionSettings,
     ) -> Result<Arc<LoadedVersion>, InferError> {
-        self.load_as(LoadRequest { key, file, signature, settings, is_awaited: false }).await
+        self.load_as(LoadRequest { key, file, signature, settings, is_awaited: false, has_tree_engine: true })
+            .await
     }
 
     /// Like [`Self::load`], for a version that requests may be waiting for.

@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SupervisionEvent};
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
-use starling_raft::flock::Vital;
+use starling_raft::cluster_node::Vital;
 
 use super::host::LoadedVersion;
 use super::instance_thread::ThreadStarter;
@@ -22,7 +22,8 @@ use super::served_version::VersionPlan;
 use super::version_actor::{VersionActor, VersionArguments, VersionMessage};
 use crate::engine::bundle::ModelKind;
 use crate::engine::freed_memory;
-use crate::engine::freed_memory::GIVE_BACK_AFTER;
+use crate::engine::freed_memory::RELEASE_AFTER;
+use crate::engine::tensor::input_rules::InputRules;
 use crate::scheduling::queue::QueueDefaults;
 use crate::traffic::metrics::InferenceMetrics;
 use crate::version_key::VersionKey;
@@ -58,6 +59,8 @@ pub(crate) enum SupervisorMessage {
 }
 
 pub(crate) struct LoadRequest {
+    /// Whether all nodes of the cluster have the tree engine.
+    pub has_tree_engine: bool,
     pub key: VersionKey,
     pub file: PathBuf,
     pub signature: Arc<Signature>,
@@ -126,7 +129,7 @@ impl Actor for InferenceSupervisor {
             SupervisorMessage::Unload { key, reply } => state.unload(&key, reply),
             SupervisorMessage::GiveBackMemory => {
                 state.memory_is_due = false;
-                freed_memory::give_back();
+                freed_memory::release();
             }
         }
         Ok(())
@@ -167,15 +170,19 @@ impl SupervisorState {
         }
         // A version that has failed makes room for the new attempt.
         self.take_out(&request.key, None);
-        let LoadRequest { key, file, signature, settings, is_awaited } = request;
+        let LoadRequest { key, file, signature, settings, is_awaited, has_tree_engine } = request;
+        let mut runtime = self.runtime.for_version(key.clone(), self.metrics.texts_cut(&key));
+        runtime.has_tree_engine = has_tree_engine;
         let plan = VersionPlan {
             key: key.clone(),
-            runtime: self.runtime.for_version(key.clone(), self.metrics.texts_cut(&key)),
+            runtime: runtime.with_registered(Arc::clone(&signature)),
             file,
             kind: ModelKind::Onnx,
             signature,
             settings,
             unbatched: None,
+            engine_note: None,
+            input_rules: InputRules::default(),
             queue_defaults: self.queue_defaults,
             cores: self.cores,
             starter: self.starter.clone(),
@@ -223,7 +230,7 @@ impl SupervisorState {
 
     fn give_back_memory_soon(&mut self, myself: &ActorRef<SupervisorMessage>) {
         if !std::mem::replace(&mut self.memory_is_due, true) {
-            myself.send_after(GIVE_BACK_AFTER, || SupervisorMessage::GiveBackMemory);
+            myself.send_after(RELEASE_AFTER, || SupervisorMessage::GiveBackMemory);
         }
     }
 

@@ -13,19 +13,19 @@ use starling_domain::models::InstanceMode;
 use super::crashes::Suspect;
 use super::golden_requests;
 use super::host::LoadedVersion;
-use super::instance::{Ending, InstanceActor, InstanceArguments, InstanceLife, InstanceMessage};
+use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLife, InstanceMessage};
 use super::instance_failures::InstanceFailures;
 use super::served_version::{ServedVersion, Unbatched, VersionPlan};
 use super::supervisor::SupervisorMessage;
 use crate::engine::bundle::{ModelFiles, ModelKind};
 use crate::engine::declared_batching;
 use crate::engine::devices::Device;
-use crate::engine::giving_way::beside_requests;
 use crate::engine::runtime::panic_text;
 use crate::engine::session::ModelSession;
 use crate::engine::session_options::SessionOptions;
 use crate::engine::tensor::check::CheckedRequest;
-use crate::scheduling::local::{Facts, LOOK_EVERY, Lanes, Mode, choose};
+use crate::engine::thread_priority::in_background;
+use crate::scheduling::local::{LOOK_EVERY, Lanes, Mode, ModeInput, choose};
 use crate::traffic::metrics::InferenceMetrics;
 use crate::versions::warm_up::{warm_up, warm_up_another};
 
@@ -156,7 +156,7 @@ impl VersionState {
         let Phase::Planned(planned) = &mut self.phase else { return Ok(()) };
         let Some(planned) = planned.take() else { return Ok(()) };
         let (mut plan, metrics) = *planned;
-        plan.kind = kind_of(plan.file.clone()).await;
+        plan.kind = kind_of(plan.runtime.clone(), plan.file.clone()).await;
         let key = plan.key.clone();
         // A failure ends the actor. The supervisor passes the reason on.
         let devices = plan.devices()?;
@@ -166,19 +166,20 @@ impl VersionState {
         let starts_no_threads = plan.may_share_sessions(first_device);
         let open = move || open_and_warm(plan, first_device);
         let opened = match starts_no_threads && !is_awaited {
-            true => beside_requests(open).await,
+            true => in_background(open).await,
             false => tokio::task::spawn_blocking(open).await,
         };
         let Opened { plan, session, max_batch, lanes, one_row } = opened??;
         let instances = plan.instances_in_all();
         let sample = session.sample();
+        let correction = session.correction().map(str::to_owned);
         let mode = if lanes.is_some() { Mode::Local } else { Mode::Dedicated };
         let (max_bytes, metrics) = (session.shared_bytes_max(), metrics.of_version(&key));
         let version = Arc::new(ServedVersion::new(plan, max_batch, max_bytes, metrics, lanes));
         if let Some(lanes) = &version.lanes {
             let myself = myself.clone();
             // Sending fails only after the actor has ended, when nothing runs here any more.
-            lanes.call_when_used(move || drop(myself.cast(VersionMessage::WatchLanes)));
+            lanes.on_use(move || drop(myself.cast(VersionMessage::WatchLanes)));
         }
         self.phase = Phase::Served(Arc::clone(&version));
         let mut further: Vec<_> = (1..instances).map(|_| session.another()).collect();
@@ -187,12 +188,12 @@ impl VersionState {
             self.start_instance(myself, &version, *device, further.pop().flatten()).await?;
         }
         if let Some(sample) = &sample {
-            version.own_sample.offer(&version.effective, sample);
+            version.example_input.offer(&version.effective, sample);
         }
-        golden_requests::reproduce(&version).await?;
+        golden_requests::reproduce(&version, correction.as_deref()).await?;
         if let Some(sample) = sample {
             let concatenable = version.effective.batchable;
-            version.pulse.probe_with(Arc::new(CheckedRequest { concatenable, ..sample }));
+            version.liveness.probe_with(Arc::new(CheckedRequest { concatenable, ..sample }));
         }
         tracing::info!(
             model = version.model(),
@@ -226,27 +227,27 @@ impl VersionState {
     fn instance_ended(&mut self, myself: &ActorRef<VersionMessage>, life: &InstanceLife) {
         let Phase::Served(version) = &self.phase else { return };
         let ending = life.ending();
-        if ending == Ending::Drained {
+        if ending == InstanceExit::Drained {
             self.finish_draining(myself);
             return;
         }
-        if life.at_work.load(Relaxed) {
+        if life.is_working.load(Relaxed) {
             self.fruitless_restarts = 0;
         } else {
             self.fruitless_restarts += 1;
         }
         // An instance that was killed says nothing about the version. The kill was a drill, or a fault of the
         // node.
-        let too_many =
-            life.ended_by_itself() && self.failures.note(Instant::now(), version.pulse.ages.last_success());
+        let too_many = life.ended_by_itself()
+            && self.failures.record(Instant::now(), version.liveness.ages.last_success());
         if too_many || self.fruitless_restarts > FRUITLESS_RESTARTS_MAX {
             let reason = format!(
                 "version {} of model '{}' cannot be kept running: {}",
                 version.plan.key.ordinal,
                 version.model(),
                 match ending {
-                    Ending::Died(reason) => reason,
-                    Ending::TimedOut | Ending::Drained => "its runs do not end".to_owned(),
+                    InstanceExit::Died(reason) => reason,
+                    InstanceExit::TimedOut | InstanceExit::Drained => "its runs do not end".to_owned(),
                 }
             );
             tracing::error!(model = version.model(), version = %version.plan.key.ordinal, "{reason}");
@@ -255,7 +256,7 @@ impl VersionState {
             return;
         }
         let delay = match ending {
-            Ending::TimedOut => Duration::ZERO,
+            InstanceExit::TimedOut => Duration::ZERO,
             _ => restart_delay(self.fruitless_restarts),
         };
         tracing::warn!(
@@ -325,7 +326,7 @@ impl VersionState {
                 Err(reason) => lanes.close(version, &reason),
             }
         }
-        if lanes.need_another_look() {
+        if lanes.needs_check() {
             let period = version.plan.watch_period(LOOK_EVERY);
             myself.send_after(period, || VersionMessage::WatchLanes);
         }
@@ -358,14 +359,14 @@ struct Opened {
 }
 
 /// If the file cannot be read, opening it says why.
-async fn kind_of(file: PathBuf) -> ModelKind {
-    let kind = tokio::task::spawn_blocking(move || ModelKind::of(&file).ok()).await;
+async fn kind_of(runtime: crate::OnnxRuntime, file: PathBuf) -> ModelKind {
+    let kind = tokio::task::spawn_blocking(move || runtime.kind_of(&file).ok()).await;
     kind.ok().flatten().unwrap_or(ModelKind::Onnx)
 }
 
 fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String> {
     plan.check_settings()?;
-    let _at_work = Suspect::of(&plan.key).at_work();
+    let _at_work = Suspect::of(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let options = plan.session_options(device);
         let mut session = ModelSession::open(&plan.runtime, &plan.file, &options)?;
@@ -377,6 +378,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         }
     }));
     let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
+    plan.input_rules = session.input_rules();
+    plan.engine_note = session.engine_note().map(str::to_owned);
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());
     let notice =
@@ -386,7 +389,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     }
     plan.unbatched = notice.map(|notice| Unbatched { notice, measured_rows: best.rows });
     let local_rows = max_batch(&plan, short.unwrap_or(best).rows);
-    let facts = Facts {
+    let facts = ModeInput {
         one_row: times.one_row(),
         full_batch: times.of(local_rows).filter(|_| short.is_some()),
         file_bytes: ModelFiles::at(&plan.file).and_then(|files| files.size_bytes()).unwrap_or(u64::MAX),
@@ -431,7 +434,7 @@ fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize
 }
 
 fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
-    let _at_work = Suspect::of(&plan.key).at_work();
+    let _at_work = Suspect::of(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut session = ModelSession::open(&plan.runtime, &plan.file, &SessionOptions::INSPECTION)?;
         warm_up_another(&mut session, max_batch, plan.max_run_time());

@@ -14,7 +14,7 @@ use super::super::connection::admin;
 use super::super::get::{percent, placement};
 use super::super::output::OutputFormat;
 use super::super::resource::resources;
-use super::super::{CliError, captured_names, output, route_words, version_settings};
+use super::super::{CliError, captured_names, output, route_text, version_settings};
 use super::example_request::{self, SHORT_BYTES_MAX};
 use super::{plots, signals};
 
@@ -63,7 +63,7 @@ pub async fn describe(
     if only_example {
         return output::print_line(&example_request::of_version(server, version).await?.to_string());
     }
-    let series = plots::ask(server, About::Model(name.to_owned())).await;
+    let series = plots::fetch(server, About::Model(name.to_owned())).await;
     if let Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) = format {
         let described = Described { model: &model, version: &version.label, series };
         return output::print_document(format, &described);
@@ -88,13 +88,14 @@ pub async fn describe(
                 lines.extend(section("replicas", std::iter::once(placement(&model))));
             }
             if let Some(route) = &model.route {
-                let beside = route_words::lines(route);
+                let beside = route_text::lines(route);
                 lines.extend(section("route", beside.into_iter()));
             }
             lines.extend(section("capture", unknown_names(server, &model).await.into_iter()));
         }
         Some(_) => lines.extend(section("version", facts(&model, version).into_iter())),
     }
+    lines.extend(section("engine", engine_lines(&model, wanted.map(|_| version)).into_iter()));
     lines.extend(section("batching", batching_lines(&model, wanted.map(|_| version)).into_iter()));
     lines.extend(plots::section(&series, wanted.map_or("", |_| version.label.as_str())));
     let now = match wanted {
@@ -206,11 +207,18 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
         format!("size       {}", indicatif::HumanBytes(version.size_bytes)),
         format!("sha256     {}", version.sha256),
     ];
-    if let Some(Origin { source, run }) = &version.origin {
+    if let Some(Origin { source, run, .. }) = &version.origin {
         let run = if run.is_empty() { String::new() } else { format!(", run {run}") };
         facts.push(format!("from       {source}{run}"));
     }
     facts
+}
+
+/// Says which engine runs this version of a tree model; `None` for all versions.
+fn engine_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
+    let versions = only.map_or(&model.versions[..], std::slice::from_ref);
+    let trees = versions.iter().filter(|version| !version.engine.is_empty());
+    trees.map(|version| format!("{}: {}", version.label, version.engine)).collect()
 }
 
 /// Says why this version is not batched and how to change that; `None` for all versions.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use starling_control::duration;
-use starling_rows::features::{self, Feature, Features};
-use starling_statistics::drift::{Drift, Measure, Values, drift};
+use starling_rows::features::{self, Feature, FeatureSet};
+use starling_statistics::drift::{ColumnValues, Drift, DriftMethod, drift};
 use tempfile::NamedTempFile;
 
 use super::super::interruption::unless_interrupted;
@@ -54,10 +54,11 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
             "--against must be longer than --last: it is what came before".to_owned(),
         ));
     }
-    let times = Times { against: args.against, last: args.last };
+    let times = DriftPeriods { against: args.against, last: args.last };
     let condition = args.r#where.as_deref();
-    let looked = look(&args.model, times, condition, async |sql| recorded(server, sql).await).await?;
-    let Looked { columns: mut found, left_out, .. } = looked;
+    let looked =
+        compare_periods(&args.model, times, condition, async |sql| recorded(server, sql).await).await?;
+    let DriftReport { columns: mut found, left_out, .. } = looked;
     found.sort_by_key(|(_, drift)| !drift.has_drifted);
     let drifted = found.iter().filter(|(_, drift)| drift.has_drifted).count();
     if args.output != OutputFormat::Table && args.output != OutputFormat::Wide {
@@ -85,14 +86,13 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
 /// The recent period is the time `last` before now. The earlier one begins `against` before now and ends
 /// where the recent one begins.
 #[derive(Debug, Clone, Copy)]
-pub struct Times {
+pub struct DriftPeriods {
     pub against: Duration,
     pub last: Duration,
 }
 
-/// The differences between two periods.
 #[derive(Debug)]
-pub struct Looked {
+pub struct DriftReport {
     /// Every input and output that the model had in both periods.
     pub columns: Vec<(String, Drift)>,
     /// Number of rows in the recent period.
@@ -102,12 +102,12 @@ pub struct Looked {
 }
 
 /// Compares the inputs and outputs of two periods. `ask` runs SQL and returns the answer as a Parquet file.
-pub async fn look(
+pub async fn compare_periods(
     model: &str,
-    Times { against, last }: Times,
+    DriftPeriods { against, last }: DriftPeriods,
     condition: Option<&str>,
     ask: impl AsyncFn(String) -> Result<NamedTempFile, CliError>,
-) -> Result<Looked, CliError> {
+) -> Result<DriftReport, CliError> {
     let ago = |time: Duration| format!("now() - interval '{} seconds'", time.as_secs());
     let condition = condition.map(|condition| format!(" AND ({condition})")).unwrap_or_default();
     let table = |time: String| format!("\"{model}\" WHERE outcome = 'OK' AND {time}{condition}");
@@ -121,7 +121,7 @@ pub async fn look(
     let mut found = Vec::new();
     for (name, reference) in &before.by_name {
         let Some(current) = now.by_name.get(name) else { continue };
-        let mut compare = |name: String, reference: &Values, current: &Values| {
+        let mut compare = |name: String, reference: &ColumnValues, current: &ColumnValues| {
             if !is_empty(reference) && !is_empty(current) {
                 let drift = drift(reference, current);
                 found.push((
@@ -137,18 +137,18 @@ pub async fn look(
         }
     }
     let left_out = before.left_out.into_iter().chain(now.left_out).collect();
-    Ok(Looked { columns: found, rows, left_out })
+    Ok(DriftReport { columns: found, rows, left_out })
 }
 
 /// `table` selects the rows of a period, and `when` describes the period in words.
 async fn features_of(
     (table, when): (String, String),
     ask: &impl AsyncFn(String) -> Result<NamedTempFile, CliError>,
-) -> Result<(Features, u64), CliError> {
+) -> Result<(FeatureSet, u64), CliError> {
     let counted = ask(format!("SELECT count(*) AS rows FROM {table}")).await?;
     let counted = features::read(counted.path().display().to_string()).await?;
     let rows = match counted.by_name.get("rows") {
-        Some(Feature { values: Values::Numbers(numbers), .. }) => {
+        Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
             numbers.first().copied().unwrap_or_default()
         }
         _ => 0.0,
@@ -168,29 +168,29 @@ async fn features_of(
 }
 
 /// Counts the values that are present and those that are missing.
-fn presence(feature: &Feature) -> Values {
+fn presence(feature: &Feature) -> ColumnValues {
     let there = match &feature.values {
-        Values::Numbers(numbers) => numbers.len() as u64,
-        Values::Words(words) => words.values().sum(),
+        ColumnValues::Numbers(numbers) => numbers.len() as u64,
+        ColumnValues::Words(words) => words.values().sum(),
     };
     let counts = [("there", there), ("missing", feature.missing)];
     let counts = counts.into_iter().filter(|(_, count)| *count > 0);
-    Values::Words(counts.map(|(word, count)| (word.to_owned(), count)).collect())
+    ColumnValues::Words(counts.map(|(word, count)| (word.to_owned(), count)).collect())
 }
 
-fn is_empty(values: &Values) -> bool {
+fn is_empty(values: &ColumnValues) -> bool {
     match values {
-        Values::Numbers(numbers) => numbers.is_empty(),
-        Values::Words(words) => words.is_empty(),
+        ColumnValues::Numbers(numbers) => numbers.is_empty(),
+        ColumnValues::Words(words) => words.is_empty(),
     }
 }
 
-fn word(measure: Measure) -> &'static str {
+fn word(measure: DriftMethod) -> &'static str {
     match measure {
-        Measure::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
-        Measure::Wasserstein => "Wasserstein distance",
-        Measure::ChiSquared => "chi-squared p",
-        Measure::Proportions => "z-test p",
-        Measure::JensenShannon => "Jensen-Shannon distance",
+        DriftMethod::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
+        DriftMethod::Wasserstein => "Wasserstein distance",
+        DriftMethod::ChiSquared => "chi-squared p",
+        DriftMethod::Proportions => "z-test p",
+        DriftMethod::JensenShannon => "Jensen-Shannon distance",
     }
 }

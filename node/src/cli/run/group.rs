@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 /// Number of bytes that a name has of the hash of the file's path.
 const BYTES: usize = 4;
 
-pub(super) struct Names {
+pub(super) struct GroupNames {
     /// Name that earlier versions of Starling gave the group. It is the same for all files with the same
     /// name. A group that has committed offsets under this name keeps it.
     pub before: String,
@@ -15,7 +15,7 @@ pub(super) struct Names {
 }
 
 /// `is_file` says that `model` is a path, and not the name of a model in the cluster.
-pub(super) fn names(model: &str, is_file: bool, from: &str, to: &str) -> Names {
+pub(super) fn names(model: &str, is_file: bool, from: &str, to: &str) -> GroupNames {
     let path = Path::new(model);
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let topic = |address: &str| address.rsplit('/').next().unwrap_or_default().to_owned();
@@ -28,7 +28,7 @@ pub(super) fn names(model: &str, is_file: bool, from: &str, to: &str) -> Names {
             name(&format!("{stem}-{}", &hash[..2 * BYTES]))
         }
     };
-    Names { before: name(&stem), now }
+    GroupNames { before: name(&stem), now }
 }
 
 #[cfg(test)]

@@ -37,16 +37,16 @@ use starling_rows::{database, memory};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::{bundle, preload, text_locale};
 use starling_serving::machine;
-use starling_serving::{OrtOptions, MAX_BATCH_MAX, PythonSettings};
+use starling_serving::{MAX_BATCH_MAX, OrtOptions, PythonSettings};
 
-use self::answers::{ModelLocation, MessageAnswers};
+use self::answers::{MessageAnswers, ModelLocation};
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
 use self::progress::Progress;
 use self::scored_by::{OfCluster, ScoredBy};
 use self::stream_progress::StreamProgress;
 use super::artefact::LocalArtefact;
-use super::interruption::unless_interrupted;
 use super::enum_arg::enum_parser;
+use super::interruption::unless_interrupted;
 use super::{CliError, output};
 use crate::worker::idle_priority;
 use starling_node::version_settings::ModelOptions;
@@ -171,7 +171,8 @@ fn pair(text: &str) -> Result<(String, String), String> {
 /// Scores rows. If it is interrupted, it leaves no files behind.
 pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if !args.options.is_empty() && (args.on_cluster || !args.is_of_file()) {
-        let why = "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
+        let why =
+            "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
         return Err(CliError::Local(why.to_owned()));
     }
     if args.on_cluster {
@@ -267,7 +268,14 @@ fn equipment(device: Device) -> Result<OrtOptions, CliError> {
             )));
         }
     };
-    Ok(OrtOptions { devices: vec![device], cuda_tf32, custom_op_libraries, has_data_beside: true, python, registered: None })
+    Ok(OrtOptions {
+        devices: vec![device],
+        cuda_tf32,
+        custom_op_libraries,
+        has_data_beside: true,
+        python,
+        registered: None,
+    })
 }
 
 async fn run_to_the_end(
@@ -326,7 +334,8 @@ async fn run_to_the_end(
         Some(explained) => explained,
     };
     let Some(target) = target else {
-        return summary::dry_run(source, RowScorer { model, mapping, quarantine, watch: None }, threads).await;
+        return summary::dry_run(source, RowScorer { model, mapping, quarantine, watch: None }, threads)
+            .await;
     };
     let progress = Progress::new(
         source.known_rows().map(known_rows),
@@ -499,7 +508,11 @@ fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
 }
 
 /// The destination of a command or of a job.
-pub(crate) fn target_of(to: &str, format: Option<Format>, write: Option<Write>) -> Result<SinkTarget, RowsError> {
+pub(crate) fn target_of(
+    to: &str,
+    format: Option<Format>,
+    write: Option<Write>,
+) -> Result<SinkTarget, RowsError> {
     let format = format.map(|format| match format {
         Format::Parquet => sink::SinkFormat::Parquet,
         Format::Csv => sink::SinkFormat::Csv,

@@ -7,13 +7,13 @@ use starling_domain::models::TensorSpec as DeclaredTensor;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::admin::pull_version_response::Header;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_rows::model::{MISSING_TEXT, Element, RowModel, RunFailure, Tensor, ColumnSpec};
+use starling_rows::model::{ColumnSpec, Element, MISSING_TEXT, RowModel, RunFailure, Tensor};
 use starling_serving::engine::bundle::{self, ModelKind};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::local_model::{LocalModel, TableInput};
 use starling_serving::explaining::to_wire;
 use starling_serving::factors::{Background, Explainer, FactorOptions};
-use starling_serving::{OrtOptions, InferError, OnnxRuntime};
+use starling_serving::{InferError, OnnxRuntime, OrtOptions};
 use tempfile::TempDir;
 
 use super::super::{CliError, output, pull, table_request};
@@ -145,8 +145,9 @@ impl ScoredBy {
             input.data_type = starling_domain::models::DataType::Fp64;
         }
         let background = Background::new(&given, background);
-        let opened = background
-            .and_then(|background| Explainer::open(&self.runtime, &self.path, signature, background, options));
+        let opened = background.and_then(|background| {
+            Explainer::open(&self.runtime, &self.path, signature, background, options)
+        });
         opened.map_err(|error| CliError::No(format!("the answers cannot be explained: {error}")))
     }
 
@@ -157,7 +158,8 @@ impl ScoredBy {
         inputs: Vec<Tensor>,
         top: usize,
     ) -> Result<AnswerFactors, RunFailure> {
-        let factors = self.model.explain_request(explainer, table_request::request(inputs), 0).map_err(failure)?;
+        let factors =
+            self.model.explain_request(explainer, table_request::request(inputs), 0).map_err(failure)?;
         Ok(to_wire(self.model.signature(), explainer, "", factors, top))
     }
 
@@ -226,7 +228,8 @@ fn open(
                 (model, Some(folder))
             }
         };
-    let kind = ModelKind::running(&path, equipment.registered.as_deref(), true).map_err(|error| wrong(error.to_string()))?;
+    let kind = ModelKind::running(&path, equipment.registered.as_deref(), true)
+        .map_err(|error| wrong(error.to_string()))?;
     if matches!(kind, ModelKind::Python) && !may_be_code {
         return Err(CliError::Local(format!(
             "{name} is a Python model: its code would run here, with all your rights. --trust-code lets it"

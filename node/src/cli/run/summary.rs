@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use indicatif::{HumanCount, HumanDuration};
 use starling_rows::RowsError;
-use starling_rows::mapping::Feed;
+use starling_rows::mapping::InputColumns;
+use starling_rows::pretty_table::shown;
 use starling_rows::quarantine::Quarantine;
-use starling_rows::scoring::{Receiver, Scorer, score};
-use starling_rows::shown::shown;
+use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::source::{RecordBatch, Source};
 
 use super::super::{CliError, output};
@@ -27,7 +27,7 @@ pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantin
         plural(rows)
     ));
     output::remark(&format!("the model read {fed}"));
-    quarantine.passed().said().iter().for_each(|said| output::remark(said));
+    quarantine.passed().notes().iter().for_each(|said| output::remark(said));
     let kept = quarantine.finish()?;
     if let Some(first) = quarantine.first() {
         let they = if quarantine.count() == 1 { "It is" } else { "They are" };
@@ -40,11 +40,11 @@ pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantin
 }
 
 /// Prints which columns feed which inputs, then some answers.
-pub(super) async fn dry_run(source: Source, scorer: Scorer, threads: usize) -> Result<(), CliError> {
+pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -> Result<(), CliError> {
     let inputs = scorer.model.inputs().iter().zip(&scorer.mapping.feeds);
     let rows = inputs.map(|(input, feed)| {
         let from = match feed {
-            Feed::Default => "its default".to_owned(),
+            InputColumns::Default => "its default".to_owned(),
             _ => feed.columns().join(", "),
         };
         vec![input.name.clone(), format!("{} {:?}", input.element.name(), input.shape), from]
@@ -69,7 +69,7 @@ pub(super) async fn dry_run(source: Source, scorer: Scorer, threads: usize) -> R
 
 struct Shown(Vec<RecordBatch>);
 
-impl Receiver for Shown {
+impl RowReceiver for Shown {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         self.0.push(rows);
         Ok(())

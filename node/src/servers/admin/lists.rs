@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_domain::models::{DeviceKind, InstanceMode, Oversize, TensorSpec, VersionSettings};
+use starling_domain::models::TensorSpec;
 use starling_domain::{Member, Model, Phase, Rejection, Route, State, Version};
 use starling_proto::admin::{
-    BatchingSettings, DeviceKind as DeviceKindWire, InstanceMode as InstanceModeWire, ListModelsResponse,
-    ListNodesResponse, ListRequest, ListRoutesResponse, ListVersionsResponse, Model as ModelWire,
-    Node as NodeWire, NodeLoad, Origin as OriginWire, Route as RouteWire, Tensor, Version as VersionWire,
-    VersionAbsence, VersionSettings as VersionSettingsWire,
+    ListModelsResponse, ListNodesResponse, ListRequest, ListRoutesResponse, ListVersionsResponse,
+    Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire, Route as RouteWire, Tensor,
+    Version as VersionWire, VersionAbsence,
 };
 use starling_proto::peer::NodeReport;
 use starling_raft::consensus::{AppliedState, RaftStatus};
@@ -24,11 +23,16 @@ use tonic::Status;
 use super::overview::{LEADER_TIMEOUT, per_second};
 use super::{Caller, invalid, route_out};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::{infer_status, propose_status, read_status};
-use crate::servers::node::Running;
+use crate::servers::node::RunningNode;
+use crate::version_settings;
 
-pub(super) async fn state(running: &Running, stale: bool, timeout: Duration) -> Result<AppliedState, Status> {
+pub(super) async fn state(
+    running: &RunningNode,
+    stale: bool,
+    timeout: Duration,
+) -> Result<AppliedState, Status> {
     if stale {
         return Ok(running.consensus.applied());
     }
@@ -136,7 +140,7 @@ pub(super) async fn nodes(
     let mut nodes = all_nodes(running, &applied.state);
     if !request.stale {
         // The list is of use without the load too.
-        let reports = running.inference.reports().look(LEADER_TIMEOUT.min(timeout / 2)).await;
+        let reports = running.inference.reports().cached(LEADER_TIMEOUT.min(timeout / 2)).await;
         add_load(&mut nodes, &reports.unwrap_or_default());
     }
     Ok(ListNodesResponse { nodes, applied_index: applied.index.get() })
@@ -161,7 +165,7 @@ fn add_load(nodes: &mut [NodeWire], reports: &[NodeReport]) {
 }
 
 /// All members, with what Raft and gossip on this node report about each.
-pub(super) fn all_nodes(running: &Running, state: &State) -> Vec<NodeWire> {
+pub(super) fn all_nodes(running: &RunningNode, state: &State) -> Vec<NodeWire> {
     let status = running.consensus.status();
     let health = running.peers.health().borrow().clone();
     let live = running.peers.live();
@@ -202,7 +206,7 @@ fn route_wire(state: &State, model: &Model, route: &Route) -> RouteWire {
     RouteWire { owner: owner(state, model.name.as_str()), ..route_out::route(model, route) }
 }
 
-fn versions_wire(running: &Running, state: &State, model: &Model) -> Vec<VersionWire> {
+fn versions_wire(running: &RunningNode, state: &State, model: &Model) -> Vec<VersionWire> {
     let healthy = running.peers.health().borrow().healthy.clone();
     let mut absences = running.inference.absences(state, &healthy, model);
     let versions = model.versions.values().map(|version| {
@@ -214,7 +218,7 @@ fn versions_wire(running: &Running, state: &State, model: &Model) -> Vec<Version
     versions.collect()
 }
 
-fn version_wire(running: &Running, model: &Model, version: &Version) -> VersionWire {
+fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> VersionWire {
     let loaded_on = running.inference.loaded_on(model.name.as_str(), version.ordinal.get());
     let missing_somewhere = || {
         let failure = running.inference.load_failure(model.name.as_str(), version.ordinal.get());
@@ -236,7 +240,7 @@ fn version_wire(running: &Running, model: &Model, version: &Version) -> VersionW
         size_bytes: version.size_bytes,
         phase: phase.into(),
         reason,
-        settings: Some(settings_wire(&version.settings)),
+        settings: Some(version_settings::from_stored(&version.settings)),
         inputs: version
             .signature
             .inputs
@@ -248,47 +252,16 @@ fn version_wire(running: &Running, model: &Model, version: &Version) -> VersionW
         loaded_on: loaded_on.into_iter().map(|node_id| node_id.get()).collect(),
         missing_on: Vec::new(),
         idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
+        engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),
         batching_notice: running
             .inference
             .batching_notice(model.name.as_str(), version.ordinal.get())
             .unwrap_or_default(),
         origin: version.origin.as_deref().map(|origin| OriginWire {
-            source: origin.source.clone(),
+            source: origin.address().to_owned(),
+            fingerprint: origin.fingerprint().to_owned(),
             run: origin.run.clone().unwrap_or_default(),
         }),
-    }
-}
-
-pub(super) fn settings_wire(settings: &VersionSettings) -> VersionSettingsWire {
-    VersionSettingsWire {
-        batching: Some(BatchingSettings {
-            max_batch: settings.max_batch,
-            max_queue_delay_us: settings.max_queue_delay_micros,
-            disabled: settings.batching_disabled,
-            refuse_oversize: settings.oversize == Oversize::Refuse,
-        }),
-        instances: settings.instances,
-        max_queue: settings.max_queue,
-        max_run_time_ms: settings.max_run_time_millis,
-        threads: settings.threads,
-        spinning: settings.spinning,
-        mode: match settings.mode {
-            InstanceMode::Auto => InstanceModeWire::Auto,
-            InstanceMode::Local => InstanceModeWire::Local,
-            InstanceMode::Dedicated => InstanceModeWire::Dedicated,
-        }
-        .into(),
-        device: match settings.device {
-            DeviceKind::Any => DeviceKindWire::Any,
-            DeviceKind::Cpu => DeviceKindWire::Cpu,
-            DeviceKind::Gpu => DeviceKindWire::Gpu,
-        }
-        .into(),
-        priority_levels: settings.priority_levels,
-        default_priority_level: settings.default_priority_level,
-        queue_timeout_us: settings.queue_timeout_micros,
-        quiet: settings.quiet,
-        max_memory_bytes: settings.max_memory_bytes.unwrap_or_default(),
     }
 }
 

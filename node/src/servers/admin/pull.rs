@@ -17,20 +17,20 @@ use tonic::Status;
 
 use super::{invalid, lists, streams};
 use crate::servers::Node;
-use crate::servers::asker::ModelPatterns;
+use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::{artefact_status, propose_status};
 use crate::servers::node::Starting;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
 
-type Answer = Result<PullVersionResponse, Status>;
+type ChunkResult = Result<PullVersionResponse, Status>;
 
 pub(super) fn stream(
     node: &Arc<Node>,
     request: PullVersionRequest,
     timeout: Duration,
-) -> Result<impl Stream<Item = Answer> + use<>, Starting> {
+) -> Result<impl Stream<Item = ChunkResult> + use<>, Starting> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
         send(&node, &request, timeout, &sender).await
     })
@@ -40,7 +40,7 @@ async fn send(
     node: &Node,
     request: &PullVersionRequest,
     timeout: Duration,
-    sender: &Sender<Answer>,
+    sender: &Sender<ChunkResult>,
 ) -> Result<(), Status> {
     let running = node.running()?;
     let applied = lists::state(running, false, timeout).await?;
@@ -57,6 +57,7 @@ async fn send(
         size_bytes: version.size_bytes,
         max_memory_bytes: version.settings.max_memory_bytes.unwrap_or_default(),
         declared_rows: declared_rows(&version.settings).unwrap_or_default(),
+        signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
     };
     let gone =
         |error: std::io::Error| Status::unavailable(format!("the file cannot be read: {error}; try again"));

@@ -9,16 +9,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
-use starling_domain::models::{DeviceKind, InstanceMode, Origin, Oversize, VersionSettings};
+use starling_domain::models::{FINGERPRINTS_SINCE, Origin, VersionSettings};
 use starling_domain::{
     ArtefactDigest, Command, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature, State,
     VersionLabel, VersionRef,
 };
 use starling_proto::admin::push_version_request::{Header, Part};
-use starling_proto::admin::{
-    DeviceKind as DeviceKindWire, InstanceMode as InstanceModeWire, PushVersionRequest, PushVersionResponse,
-    VersionSettings as VersionSettingsWire,
-};
+use starling_proto::admin::{PushVersionRequest, PushVersionResponse};
 use starling_raft::artefacts::{ArtefactError, ArtefactStore, Upload};
 use starling_raft::consensus::ProposeError;
 use starling_serving::engine::bundle::{self, ModelKind};
@@ -29,8 +26,8 @@ use uuid::Uuid;
 use super::{Caller, invalid, pushed_kind, request_id};
 use crate::servers::Node;
 use crate::servers::errors::{artefact_status, propose_status, read_status};
-use crate::servers::node::Running;
-use crate::version_limits;
+use crate::servers::node::RunningNode;
+use crate::version_settings;
 
 /// The checked first message of the stream.
 #[derive(Debug, PartialEq, Eq)]
@@ -86,12 +83,15 @@ pub(super) async fn push(
 
 /// Notes where a version came from. Returns a notice if that fails, because the version is there all the same.
 async fn keep_origin(
-    running: &Running,
+    running: &RunningNode,
     caller: &Caller,
     pushed: &PushVersionResponse,
     origin: Origin,
 ) -> Option<String> {
     let model = pushed.model.parse().ok()?;
+    let state = running.consensus.applied().state;
+    let has_older_node = state.members.iter().any(|member| member.max_feature_level < FINGERPRINTS_SINCE);
+    let origin = if has_older_node { Origin::new(origin.address(), origin.run.clone(), "") } else { origin };
     let command = ModelCommand::SetOrigin { model, ordinal: Ordinal::new(pushed.ordinal), origin };
     let (principal, request_id) = (&caller.principal, RequestId::new(Uuid::now_v7()));
     let proposed = running.consensus.propose(principal, request_id, Command::Model(command), caller.timeout);
@@ -102,7 +102,7 @@ async fn keep_origin(
 /// Deletes the failed version that has the label of the new one, and returns a notice about it. If a route
 /// names the failed version, it stays, and the log refuses the new one.
 async fn replace_failed(
-    running: &Running,
+    running: &RunningNode,
     caller: &Caller,
     announced: &Announcement,
     digest: ArtefactDigest,
@@ -146,46 +146,18 @@ fn announcement(header: Header, max_artefact_bytes: u64) -> Result<Announcement,
     }
     let optional = |text: String| Some(text).filter(|text| !text.is_empty());
     let wanted = header.settings.unwrap_or_default();
-    version_limits::check(&wanted).map_err(invalid)?;
+    version_settings::check_new(&wanted).map_err(invalid)?;
     Ok(Announcement {
         model: header.model.parse().map_err(invalid)?,
         label: optional(header.label).map(|label| label.parse()).transpose().map_err(invalid)?,
-        settings: settings(wanted),
+        settings: version_settings::to_stored(wanted),
         digest: optional(header.sha256).map(|digest| digest.parse()).transpose().map_err(invalid)?,
         size_bytes: header.size_bytes,
         request_id: request_id(&header.request_id)?,
-        origin: header.origin.map(|origin| Origin { source: origin.source, run: optional(origin.run) }),
+        origin: header
+            .origin
+            .map(|origin| Origin::new(&origin.source, optional(origin.run), &origin.fingerprint)),
     })
-}
-
-fn settings(wire: VersionSettingsWire) -> VersionSettings {
-    let batching = wire.batching.unwrap_or_default();
-    VersionSettings {
-        max_batch: batching.max_batch,
-        max_queue_delay_micros: batching.max_queue_delay_us,
-        batching_disabled: batching.disabled,
-        instances: wire.instances,
-        max_queue: wire.max_queue,
-        max_run_time_millis: wire.max_run_time_ms,
-        threads: wire.threads,
-        spinning: wire.spinning,
-        mode: match wire.mode() {
-            InstanceModeWire::Auto => InstanceMode::Auto,
-            InstanceModeWire::Local => InstanceMode::Local,
-            InstanceModeWire::Dedicated => InstanceMode::Dedicated,
-        },
-        device: match wire.device() {
-            DeviceKindWire::Any => DeviceKind::Any,
-            DeviceKindWire::Cpu => DeviceKind::Cpu,
-            DeviceKindWire::Gpu => DeviceKind::Gpu,
-        },
-        oversize: if batching.refuse_oversize { Oversize::Refuse } else { Oversize::Split },
-        priority_levels: wire.priority_levels,
-        default_priority_level: wire.default_priority_level,
-        queue_timeout_micros: wire.queue_timeout_us,
-        quiet: wire.quiet,
-        max_memory_bytes: Some(wire.max_memory_bytes).filter(|bytes| *bytes > 0),
-    }
 }
 
 async fn receive(
@@ -215,18 +187,17 @@ async fn receive(
 /// Reads the file or bundle with its engine. Returns its signature, or the reason why it is refused.
 async fn inspect(
     node: &Node,
-    running: &Running,
+    running: &RunningNode,
     caller: &Caller,
     upload: &mut Upload,
     settings: VersionSettings,
 ) -> Result<Inspection, Status> {
     let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
-    let onnx = node.onnx.clone();
     let artefacts = running.artefacts.clone();
     // The cluster's own level follows a moment after a node has started.
     let levels = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let readable = levels(&running.consensus.applied().state).unwrap_or_default();
-    let code = caller.code;
+    let (onnx, code) = (node.onnx.clone().for_cluster_at(readable), caller.code);
     let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, readable);
     let inspected =
         tokio::task::spawn_blocking(move || inspect_unpacked(&onnx, &artefacts, &file, &settings, check))
@@ -251,7 +222,7 @@ fn inspect_unpacked(
     let refused =
         |reason: &dyn Display| Status::invalid_argument(format!("not a model that can be served: {reason}"));
     let read = |path: &Path| {
-        check(&ModelKind::of(path).map_err(|error| refused(&error))?)?;
+        check(&onnx.kind_of(path).map_err(|error| refused(&error))?)?;
         onnx.inspect(path, settings).map_err(|reason| refused(&reason))
     };
     if !bundle::is_bundle(file).map_err(|error| Status::internal(error.to_string()))? {
@@ -270,7 +241,7 @@ fn inspect_unpacked(
 }
 
 async fn register(
-    running: &Running,
+    running: &RunningNode,
     caller: &Caller,
     announced: Announcement,
     digest: ArtefactDigest,
@@ -321,7 +292,11 @@ async fn register(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-    use starling_proto::admin::BatchingSettings;
+    use starling_domain::models::{DeviceKind, InstanceMode, Oversize};
+    use starling_proto::admin::{
+        BatchingSettings, DeviceKind as DeviceKindWire, InstanceMode as InstanceModeWire,
+        VersionSettings as VersionSettingsWire,
+    };
     use tonic::Code;
 
     use super::*;
@@ -394,6 +369,6 @@ mod tests {
             quiet: true,
             max_memory_bytes: Some(2 << 30),
         };
-        assert_eq!(settings(wire), expected);
+        assert_eq!(version_settings::to_stored(wire), expected);
     }
 }

@@ -6,14 +6,14 @@ use starling_serving::engine::bundle::ModelKind;
 use tonic::Status;
 
 use super::invalid;
-use crate::servers::code_right::CodeRight;
+use crate::servers::code_permission::CodePermission;
 use crate::servers::errors::propose_status;
 
 /// `readable` is the highest feature level that every node supports.
 pub(super) fn check(
     kind: &ModelKind,
     settings: &VersionSettings,
-    code: CodeRight,
+    code: CodePermission,
     readable: FeatureLevel,
 ) -> Result<(), Status> {
     let (needed, is_code) = (OTHER_ENGINES_SINCE, matches!(kind, ModelKind::Python));
@@ -26,7 +26,7 @@ pub(super) fn check(
     if !matches!(kind, ModelKind::Onnx) && readable < needed {
         return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current: readable }.into()));
     }
-    if !is_code && settings.max_memory_bytes.is_some() {
+    if !is_code && *kind != ModelKind::Trees && settings.max_memory_bytes.is_some() {
         return Err(invalid("maxMemory (--max-memory) is for Python models, and this is none; leave it out"));
     }
     Ok(())
@@ -37,14 +37,14 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::servers::code_right::NoCode;
+    use crate::servers::code_permission::CodeForbidden;
 
     #[test]
     fn python_takes_the_right_to_push_code_and_nodes_that_know_it() {
         let (old, new) = (FeatureLevel::new(9), FeatureLevel::new(10));
         let plain = VersionSettings::default();
         let limited = VersionSettings { max_memory_bytes: Some(1 << 30), ..plain };
-        let nobody = Err(NoCode::NoToken);
+        let nobody = Err(CodeForbidden::NoToken);
         for (kind, settings, code, readable, expected) in [
             (ModelKind::Onnx, plain, nobody, old, None),
             (ModelKind::Onnx, limited, Ok(()), new, Some((Code::InvalidArgument, "is for Python models"))),

@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
+use starling_domain::Signature;
+use starling_trees::TreeError;
+
 use super::python_form::PythonForm;
 use super::{BundleError, is_bundle, text_files};
+use crate::engine::trees;
 
-/// An engine for models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModelKind {
     /// ONNX Runtime. It also gets everything that no other engine knows, and says what is wrong with it.
@@ -14,6 +17,8 @@ pub enum ModelKind {
     Python,
     /// ONNX Runtime behind a tokenizer: a model that reads texts, in a folder as Hugging Face has it.
     Text,
+    /// The tree engine, for an XGBoost or LightGBM file. Only [`Self::running`] returns it.
+    Trees,
 }
 
 impl ModelKind {
@@ -31,6 +36,21 @@ impl ModelKind {
             _ if text_files::is_text_model(path) => Self::Text,
             Some(_) => Self::Python,
             None => Self::Onnx,
+        })
+    }
+
+    /// Like [`Self::of`], but reads an XGBoost or LightGBM file to find out whether it runs without Python. A damaged
+    /// file counts as [`Self::Trees`], which refuses it. `registered` is the signature of a stored version. Blocking.
+    pub fn running(
+        path: &Path,
+        registered: Option<&Signature>,
+        has_tree_engine: bool,
+    ) -> Result<Self, BundleError> {
+        let kind = Self::of(path)?;
+        let booster = (kind == Self::Python).then(|| trees::open_booster(path, registered, has_tree_engine));
+        Ok(match booster.flatten() {
+            Some(Ok(_) | Err(TreeError::Invalid(_))) => Self::Trees,
+            Some(Err(TreeError::Unsupported(_))) | None => kind,
         })
     }
 }

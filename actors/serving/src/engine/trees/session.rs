@@ -57,8 +57,9 @@ impl TreeSession {
 
     /// Made-up rows would not do for a model that refuses unknown categories.
     pub(in crate::engine) fn sample(&self) -> Option<CheckedRequest> {
-        let input =
-            |place: usize| (self.model.sample.inputs[place].shape.clone(), self.input_of(&self.model.sample, place));
+        let input = |place: usize| {
+            (self.model.sample.inputs[place].shape.clone(), self.input_of(&self.model.sample, place))
+        };
         let inputs = (0..self.model.declared.inputs.len()).map(input);
         self.model.categories.iter().any(Option::is_some).then(|| request(inputs.collect()))
     }

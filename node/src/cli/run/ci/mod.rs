@@ -77,6 +77,9 @@ pub struct CiArgs {
     /// https://HOST:PORT/churn
     #[arg(long, value_name = "MODEL")]
     against: Option<String>,
+    /// With --against: pass if the cluster does not have the model yet. Without this flag, a mistyped name is an error
+    #[arg(long)]
+    allow_new_model: bool,
     /// With --against: replay the requests of this period
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
     last: Duration,
@@ -200,6 +203,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         name => live_version(
             ScoredBy::downloaded(name, of_cluster, equipment, threads).await,
             &candidate,
+            args.allow_new_model,
             report,
         )?,
     };
@@ -255,10 +259,11 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
 fn live_version(
     downloaded: Result<ScoredBy, CliError>,
     candidate: &ScoredBy,
+    may_be_new: bool,
     report: &mut Report,
 ) -> Result<Option<Arc<ScoredBy>>, CliError> {
     let live = match downloaded {
-        Err(CliError::Refused(status)) if status.code() == Code::NotFound => {
+        Err(CliError::Refused(status)) if may_be_new && status.code() == Code::NotFound => {
             let why = format!("there is no live version, so nothing was compared: {}", status.message());
             report.add(Check::informational(ANSWERS, why));
             return Ok(None);
