@@ -7,6 +7,8 @@ use crate::{Link, TreeError};
 const DEPTH_MAX: usize = 256;
 /// Most paths to a split, counted over all trees. Splits that several branches share count once for each.
 const PATHS_MAX: usize = 1 << 24;
+/// Limits the memory that a small file with shared subtrees can take.
+const PATHS_PER_SPLIT_MAX: usize = 16;
 const SUMS_MAX: usize = 1 << 16;
 /// LightGBM treats numbers up to this size as zero.
 pub(crate) const NEAR_ZERO: f64 = 1e-35_f32 as f64;
@@ -223,6 +225,9 @@ fn depth_of(roots: &[Next], splits: &[Split], leaves: usize) -> Result<usize, Tr
         if depth == DEPTH_MAX || paths > PATHS_MAX {
             let limits = format!("{DEPTH_MAX} levels or {PATHS_MAX} splits");
             return Err(TreeError::Unsupported(format!("its trees have more than {limits}")));
+        }
+        if paths > PATHS_PER_SPLIT_MAX * splits.len().max(DEPTH_MAX) {
+            return Err(TreeError::Unsupported("its trees share too many subtrees".to_owned()));
         }
         pending.extend([(split.passed, depth + 1), (split.failed, depth + 1)]);
     }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde_json::Value;
 
-use super::{Booster, CategoryValues, check_features, invalid, unsupported};
+use super::{Booster, CategoryValues, FEATURES_MAX, check_features, invalid, unsupported};
 use crate::ensemble::NEAR_ZERO;
 use crate::{Categories, Ensemble, Link, Next, Score, Split, Test, TreeError, Weight};
 
@@ -63,7 +63,8 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
         return Err(unsupported("its format is newer than that of LightGBM 4"));
     }
     let feature_count = header.number("max_feature_idx")? + 1;
-    let names: Vec<String> = header.text("feature_names").split(' ').map(str::to_owned).collect();
+    let names: Vec<String> =
+        header.text("feature_names").split(' ').take(FEATURES_MAX + 1).map(str::to_owned).collect();
     check_features(feature_count, Some(&names))?;
     let outputs = header.number("num_tree_per_iteration")?;
     let trees = model.matches("\nTree=").count();
@@ -131,13 +132,13 @@ fn categories(trailer: &str, feature_infos: &str) -> Result<Vec<(usize, Category
     let features: Vec<usize> = features.map_while(|feature| feature.parse().ok()).collect();
     // The parameter leaves ordered categories out, and may name columns of plain integers. The codes that a feature
     // had in training, such as `-1:0:2:1`, must therefore fit its list.
-    let infos: Vec<&str> = feature_infos.split(' ').collect();
+    let infos: Vec<&str> = feature_infos.split(' ').take(FEATURES_MAX).collect();
     let has_codes_of = |(feature, list): (&usize, &Vec<Value>)| {
         let is_code = |code: &str| code.parse::<i64>().is_ok_and(|code| code < list.len() as i64);
         infos.get(*feature).is_some_and(|info| *info == "none" || info.split(':').all(is_code))
     };
     if features.len() != lists.len()
-        || !features.is_sorted()
+        || !features.is_sorted_by(|one, next| one < next)
         || !features.iter().zip(&lists).all(has_codes_of)
     {
         return Err(unsupported("it does not say which features its pandas categories belong to"));

@@ -20,6 +20,7 @@ pub struct Booster {
     /// `None` if the model was trained on a matrix without column names.
     pub feature_names: Option<Vec<String>>,
     /// The features that were trained on a pandas categorical, with their categories in the order of the codes.
+    /// Sorted by feature.
     pub categories: Vec<(usize, CategoryValues)>,
     /// Whether the library predicts the index of the largest score, and not the scores.
     pub predicts_best_class: bool,

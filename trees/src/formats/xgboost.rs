@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
 use super::{Booster, CategoryValues, check_features, invalid, ubjson, unsupported};
@@ -18,6 +19,11 @@ const CATEGORY_WORDS_MAX: usize = 1 << 24;
 #[derive(Deserialize)]
 struct File {
     learner: Learner,
+    version: Vec<i64>,
+}
+
+#[derive(Deserialize)]
+struct Version {
     version: Vec<i64>,
 }
 
@@ -73,9 +79,10 @@ struct Encoding {
     values: Vec<i64>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
+/// The lists of the nodes are required, so that a file of empty trees cannot take hundreds of times its size.
+#[derive(Deserialize)]
 struct Tree {
+    #[serde(default)]
     tree_param: BTreeMap<String, String>,
     left_children: Vec<i32>,
     right_children: Vec<i32>,
@@ -83,12 +90,18 @@ struct Tree {
     /// The threshold of a split, or the value of a leaf.
     split_conditions: Vec<Option<f32>>,
     default_left: Vec<Flag>,
+    #[serde(default)]
     split_type: Vec<u8>,
+    #[serde(default)]
     categories: Vec<u32>,
+    #[serde(default)]
     categories_nodes: Vec<u32>,
+    #[serde(default)]
     categories_segments: Vec<usize>,
+    #[serde(default)]
     categories_sizes: Vec<usize>,
     /// The values of leaves with several outputs.
+    #[serde(default)]
     leaf_weights: Vec<f32>,
 }
 
@@ -102,7 +115,12 @@ enum Flag {
 /// # Errors
 /// The file is damaged, or uses something that only XGBoost itself can run.
 pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
-    let File { learner, version } = parse(bytes)?;
+    let file = parse::<File>(bytes);
+    // A later release may have another layout, which is no sign of damage.
+    let version = match &file {
+        Ok(file) => file.version.clone(),
+        Err(error) => parse::<Version>(bytes).map_err(|_| error.clone())?.version,
+    };
     if version.first().is_none_or(|major| *major > MAJOR_VERSION_MAX) {
         return Err(unsupported(format!("it was saved by a release of XGBoost after {MAJOR_VERSION_MAX}.x")));
     }
@@ -113,7 +131,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         gradient_booster,
         learner_model_param,
         objective,
-    } = learner;
+    } = file?.learner;
     let feature_count = parameter(&learner_model_param, "num_feature")?.unwrap_or(0);
     let feature_names = Some(feature_names).filter(|names| !names.is_empty());
     check_features(feature_count, feature_names.as_ref())?;
@@ -160,7 +178,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     })
 }
 
-fn parse(bytes: &[u8]) -> Result<File, TreeError> {
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TreeError> {
     if !bytes.get(1).is_some_and(|second| *second == b'"' || second.is_ascii_whitespace()) {
         return ubjson::from_slice(bytes).map_err(|error| invalid(error.to_string()));
     }

@@ -7,6 +7,8 @@ use crate::{Ensemble, Next, Split, Test, TreeError};
 
 /// Most leaf values of a model. A tree has one for each of its leaves and each sum that it adds to.
 const VALUES_MAX: usize = 1 << 26;
+/// Most columns of keys. Each takes up to 2 KiB during a call.
+const SOURCES_MAX: usize = 1 << 16;
 /// A block reads this many values from the start of a tree's table, however few leaves the tree has.
 pub(super) const BLOCK_LEAVES_MAX: usize = 256;
 
@@ -84,6 +86,11 @@ pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<F>, TreeErro
                 branches,
             });
             pending.extend([(right, depth + 1, Some((index, 1))), (left, depth + 1, Some((index, 0)))]);
+        }
+        if sources.len() > SOURCES_MAX {
+            return Err(TreeError::Unsupported(format!(
+                "it tests more than {SOURCES_MAX} features and sets of categories"
+            )));
         }
         leaves.add_tree(ensemble, &reached)?;
         trees.push(tree);

@@ -98,12 +98,15 @@ fn cycles_and_indices_out_of_range_are_named() {
         ("[1,3,-1,-1,-1]", "[1,5,-1,-1,-1]", "leads to no node"),
         ("[1,3,-1,-1,-1]", "[1,3,-1]", "different lengths"),
         ("\"split_indices\":[1,0", "\"split_indices\":[1,2", "tests feature 2 of 2"),
+        ("\"trees\":[", "\"trees\":[{},", "missing field"),
         ("\"tree_info\":[0]", "\"tree_info\":[1]", "belongs to no output"),
         ("\"num_class\":\"0\"", "\"num_class\":\"4000000000\"", "4000000000 outputs"),
     ] {
         let reason = refusal(read_xgboost(xgboost().to_string().replace(from, to).as_bytes()));
         assert!(reason.contains(expected), "{to}: {reason}");
     }
+    let twice = LIGHTGBM.replace("feature: 1]", "feature: 1,1]").replace("]]", "], [7, 8]]");
+    assert!(matches!(read_lightgbm(twice.as_bytes()), Err(TreeError::Unsupported(_))));
 }
 
 #[test]

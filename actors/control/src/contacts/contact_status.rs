@@ -1,5 +1,5 @@
 //! Determines the status of contacts from the result of the last message, which the log keeps, and from the
-//! secrets that nodes can read. Pure.
+//! secrets that nodes can read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

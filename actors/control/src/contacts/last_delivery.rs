@@ -1,5 +1,5 @@
 //! The result of the last message to a contact. The log keeps it as a detail of the contact, so that a new
-//! result replaces the one before, whichever node writes it. Pure.
+//! result replaces the one before, whichever node writes it.
 
 use std::sync::Arc;
 

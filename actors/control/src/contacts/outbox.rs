@@ -1,6 +1,6 @@
 //! Notifications that are still to be sent. Each webhook and contact has its own queue in the order of the
 //! log, so that none waits for another. If a notification fails, it is tried again for a day. If it arrives
-//! and gets no answer, it is tried only twice more. Pure.
+//! and gets no answer, it is tried only twice more.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub enum SendOutcome {
     Retried,
     /// The notification will not be tried again.
     GivenUp,
-    /// The problem was over before anybody had heard of it, so nobody is told.
+    /// The problem ended before it was reported, so nothing is sent.
     Obsolete,
 }
 

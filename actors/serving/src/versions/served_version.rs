@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use starling_domain::Signature;
-use starling_domain::models::VersionSettings;
+use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::Suspect;
@@ -135,7 +135,9 @@ impl VersionPlan {
     /// Devices on which the version runs. Each device has its own sessions.
     pub(crate) fn devices(&self) -> Result<Vec<Device>, String> {
         let devices = self.runtime.devices_for(self.kind);
-        devices::choose(devices, self.settings.device).map_err(|error| error.to_string())
+        // Python runs XGBoost and LightGBM files on the CPU too, whatever their version asks for.
+        let wanted = if self.kind == ModelKind::Trees { DeviceKind::Cpu } else { self.settings.device };
+        devices::choose(devices, wanted).map_err(|error| error.to_string())
     }
 
     pub(crate) fn queue_rules(&self, instances: usize, max_rows: usize) -> QueueRules {

@@ -15,6 +15,7 @@ use starling_control::manifest::rollout::VersionChoice;
 use starling_control::sources::{Buckets, identity};
 use starling_control::tokens::Role;
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
+use starling_domain::models::FINGERPRINTS_SINCE;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::{Ordinal, Phase, Principal, RolloutName, Version};
 use starling_proto::admin::push_version_request::{Header, Part};
@@ -99,6 +100,15 @@ impl Deploy for Deployer {
             let taken: Vec<(&str, bool)> =
                 versions.iter().map(|one| (one.label.as_str(), is_same(one))).collect();
             let label = version.source.label_for(&package.sha256, &taken);
+            // An older leader compares only the default label, and would roll out the version that has it.
+            let has_older_node =
+                state.members.iter().any(|member| member.max_feature_level < FINGERPRINTS_SINCE);
+            if has_older_node && label != version.source.default_label {
+                let taken = &version.source.default_label;
+                return Err(StepError::transient(format!(
+                    "another model has the label {taken}; it gets a new label once all nodes are upgraded"
+                )));
+            }
             if let Some(existing) = versions.iter().find(|one| one.label.as_str() == label) {
                 return Ok(PushOutcome { label, ordinal: Some(existing.ordinal) });
             }

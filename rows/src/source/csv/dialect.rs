@@ -117,15 +117,22 @@ fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
 fn layout(lines: &str, said: &CsvForm) -> Result<CsvLayout, String> {
     let has_quotes = said.quotes.unwrap_or(true);
     let style = Style { has_quotes, has_backslashes: has_quotes && are_escaped(lines)?, ..Style::PLAIN };
-    let layout = CsvLayout::of(lines, said.delimiter, style).ok_or(NO_ROWS)?;
+    let delimiter = said.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
+    let layout = CsvLayout::of(lines, delimiter, style).ok_or(NO_ROWS)?;
     let is_doubtful = said.quotes.is_none() && !style.has_backslashes;
     if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
         // If quotes are part of the texts, all rows have the same width once quotes are read as plain
         // characters.
-        let plain = CsvLayout::of(lines, said.delimiter, Style { has_quotes: false, ..style });
+        let plain = CsvLayout::of(lines, delimiter, Style { has_quotes: false, ..style });
         return Ok(plain.filter(CsvLayout::is_even).unwrap_or(layout));
     }
     Ok(layout)
+}
+
+/// Recognises the default of R's `write.table` by its header: `"age" "income"`.
+fn has_quoted_names_between_spaces(lines: &str) -> bool {
+    let names = lines.lines().next().and_then(|line| line.strip_prefix('"')?.strip_suffix('"'));
+    names.is_some_and(|names| names.contains("\" \"") && names.split("\" \"").all(|name| !name.contains('"')))
 }
 
 /// `further` holds values from other parts of the file. They may show that whole numbers have fractions or
@@ -209,6 +216,17 @@ mod tests {
         let dialect = of(lines);
         let (names, kinds) = dialect.columns.into_iter().map(|column| (column.name, column.kind)).unzip();
         (dialect.delimiter.into(), names, kinds)
+    }
+
+    #[test]
+    fn the_default_of_r_has_spaces_between_values_and_row_names() {
+        use ColumnType::{Number, Text};
+        let (delimiter, names, kinds) =
+            told("\"fee\" \"my plan\"\n\"1\" 2.5 \"a b\"\n\"2\" NA \"c\"\n\"3\" 3 \"d\"\n");
+        assert_eq!(
+            (delimiter, names.join(","), kinds),
+            (' ', "column_1,fee,my plan".to_owned(), vec![Text, Number, Text])
+        );
     }
 
     #[test]

@@ -151,7 +151,14 @@ pub(super) fn find(
         }
     }
     match (header, first_row) {
-        (Some(header), _) => with_header(records, header, width),
+        (Some(header), _) => {
+            let mut names = header.names.iter().filter(|name| !name.trim().is_empty());
+            let is_assumed = has_names.is_none() && names.all(|name| any_number(name).is_some());
+            let mut preamble = with_header(records, header, width)?;
+            let note = "its first line of numbers is read as column names; --csv names=no reads it as a row";
+            preamble.notes.extend(is_assumed.then(|| note.to_owned()));
+            Ok(preamble)
+        }
         (None, Some(row)) => {
             let mut notes = Vec::from_iter(title_note(row.index));
             notes.push("its columns have no names; they are called column_1 and so on".to_owned());

@@ -40,7 +40,8 @@ impl ModelKind {
     }
 
     /// Like [`Self::of`], but reads an XGBoost or LightGBM file to find out whether it runs without Python. A damaged
-    /// file counts as [`Self::Trees`], which refuses it. `registered` is the signature of a stored version. Blocking.
+    /// file counts as [`Self::Trees`], which refuses it, unless other files come with it, because those may be code.
+    /// `registered` is the signature of a stored version. Blocking.
     pub fn running(
         path: &Path,
         registered: Option<&Signature>,
@@ -49,8 +50,9 @@ impl ModelKind {
         let kind = Self::of(path)?;
         let booster = (kind == Self::Python).then(|| trees::open_booster(path, registered, has_tree_engine));
         Ok(match booster.flatten() {
-            Some(Ok(_) | Err(TreeError::Invalid(_))) => Self::Trees,
-            Some(Err(TreeError::Unsupported(_))) | None => kind,
+            Some(Ok(_)) => Self::Trees,
+            Some(Err(TreeError::Invalid(_))) if trees::is_booster_alone(path) => Self::Trees,
+            _ => kind,
         })
     }
 }

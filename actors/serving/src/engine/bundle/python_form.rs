@@ -223,6 +223,10 @@ mod tests {
         ] {
             assert_eq!(kind(files), Ok(expected), "{files:?}");
         }
+        let running =
+            |files: &[(&str, &str)]| ModelKind::running(folder_with(files).path(), None, true).unwrap();
+        assert_eq!(running(&[("cut.txt", booster)]), ModelKind::Trees);
+        assert_eq!(running(&[("cut.txt", booster), ("lightgbm.py", "")]), ModelKind::Python);
         assert_eq!(
             kind(&[("one.txt", booster), ("two.txt", booster)]).unwrap_err(),
             "the folder has 2 files that may be the model; a model.py beside them says how they work together"

@@ -114,7 +114,7 @@ pub(super) fn write(folder: &ModelFolder<'_>) -> Result<WrittenGraph, String> {
         states = graph.dense(&states, PROJECTION)?;
     }
     let tokens_max = config.positions().unwrap_or(POSITIONS_MAX);
-    let watch_signal = SelfAttention::new(
+    let attention = SelfAttention::new(
         &mut graph,
         &tokens,
         tokens_max,
@@ -123,8 +123,7 @@ pub(super) fn write(folder: &ModelFolder<'_>) -> Result<WrittenGraph, String> {
     )?;
     for layer in 0..sizes.layers {
         let name = |part: &str| format!("{}{layer}.{part}", kind.layers);
-        let attended =
-            watch_signal.write(&mut graph, &states, [kind.query, kind.key, kind.value].map(name))?;
+        let attended = attention.write(&mut graph, &states, [kind.query, kind.key, kind.value].map(name))?;
         let attended = graph.dense(&attended, &name(kind.attended))?;
         let sum = graph.operator("Add", &[&attended, &states], vec![]);
         states = graph.norm(&sum, &name(kind.attended_norm), sizes.epsilon)?;

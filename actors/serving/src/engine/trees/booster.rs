@@ -19,7 +19,7 @@ use crate::engine::tensor::bytes_elements;
 use crate::engine::tensor::input_rules::InputRules;
 
 /// Reading takes several times the file's size in memory.
-const FILE_BYTES_MAX: u64 = 512 << 20;
+const FILE_BYTES_MAX: u64 = 256 << 20;
 const BEST_ITERATION: &str = "it now stops at its best iteration, as the class that saved it does";
 
 pub(super) struct BoosterFile {
@@ -65,8 +65,13 @@ impl BoosterFile {
 
     /// A sample changes the signature. Requirements and modules are code, which must not come along with a model that
     /// needs no right to push code.
-    fn check_is_alone(&self, path: &Path) -> Result<(), TreeError> {
-        let files = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    pub(super) fn check_is_alone(&self, path: &Path) -> Result<(), TreeError> {
+        if self.file == path {
+            return Ok(());
+        }
+        let entries = std::fs::read_dir(path).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+        let entries = entries.map_err(|error| unsupported(format!("its folder cannot be read: {error}")))?;
+        let files = entries.iter().map(std::fs::DirEntry::path);
         let mut others =
             files.filter(|file| *file != self.file && file.extension().is_none_or(|ending| ending != "md"));
         match others.find(|file| !file.ends_with(OPTIONS_FILE) && !file.ends_with(GOLDEN_FOLDER)) {
@@ -98,8 +103,9 @@ impl BoosterFile {
         {
             return Err(unsupported("it was registered with another signature; push it again"));
         }
-        let values_of = |input| {
-            booster.categories.iter().find(|(feature, _)| *feature == input).map(|(_, values)| values)
+        let values_of = |input: usize| {
+            let found = booster.categories.binary_search_by_key(&input, |(feature, _)| *feature);
+            found.ok().map(|index| &booster.categories[index].1)
         };
         let sample = declared.inputs.iter().enumerate().map(|(input, spec)| {
             let shape: Vec<i64> = spec.shape.iter().map(|length| length.abs()).collect();

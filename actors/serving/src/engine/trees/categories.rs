@@ -32,7 +32,10 @@ impl CategoryCodes {
     pub(crate) fn code(&self, data_type: DataType, element: &[u8]) -> Option<f64> {
         match (data_type, float(data_type, element)) {
             (DataType::Bytes, _) if element == MISSING_TEXT => Some(f64::NAN),
-            (DataType::Bytes, _) => self.strings.get(element).copied(),
+            // As in the Python loader, an empty string is missing unless it is a category.
+            (DataType::Bytes, _) => {
+                self.strings.get(element).copied().or_else(|| element.is_empty().then_some(f64::NAN))
+            }
             (_, Some(number)) if number.is_nan() => Some(number),
             (_, Some(number)) => {
                 self.integers.get(&(number as i128)).copied().filter(|_| number.fract() == 0.0)

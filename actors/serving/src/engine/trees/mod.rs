@@ -57,6 +57,11 @@ fn check_is_wanted(path: &Path, is_enabled: bool) -> Result<(), TreeError> {
     Err(TreeError::Unsupported(reason))
 }
 
+/// Whether `path` is an XGBoost or LightGBM file, or a folder that has one and nothing that could be code. Blocking.
+pub(super) fn is_booster_alone(path: &Path) -> bool {
+    booster::BoosterFile::at(path).is_some_and(|file| file.check_is_alone(path).is_ok())
+}
+
 /// Compiles the XGBoost or LightGBM file at `path`, or returns `None` if it is no such file. `registered` is the
 /// signature of a stored version, which is never refused as invalid. Blocking.
 pub(super) fn open_booster(

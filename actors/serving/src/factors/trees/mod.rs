@@ -178,7 +178,13 @@ fn columns_of_inputs(background: &Table) -> Vec<Option<Features>> {
 
 /// Matches features with inputs by name, because a sample may have given the inputs another order.
 fn of_booster(booster: Booster, signature: &Signature, background: &Table) -> Option<(Ensemble, Categories)> {
-    let Booster { ensemble: mut trees, feature_count, feature_names, categories, .. } = booster;
+    let Booster {
+        ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, ..
+    } = booster;
+    if predicts_best_class {
+        // The trees can explain only the probabilities that `XGBClassifier` adds to such a model.
+        trees.link = Link::Softmax;
+    }
     // LightGBM writes underscores for spaces.
     let input_of = |name: &String| {
         signature.inputs.iter().position(|spec| spec.name == *name || spec.name.replace(' ', "_") == *name)

@@ -14,6 +14,7 @@ const MODES: [&str; 7] =
     ["BRANCH_LEQ", "BRANCH_LT", "BRANCH_GTE", "BRANCH_GT", "BRANCH_EQ", "BRANCH_NEQ", "BRANCH_MEMBER"];
 const MEMBER: usize = 6;
 const LEAF: &str = "LEAF";
+const SCORES_MAX: usize = 1 << 16;
 
 /// Element types of tensors.
 const FP32: i32 = 1;
@@ -110,6 +111,9 @@ fn weights_of_nodes(
 }
 
 fn scores(count: usize, bases: &[f64]) -> Option<Vec<Score>> {
+    if count > SCORES_MAX {
+        return None;
+    }
     let base = |sum: usize| if bases.is_empty() { Some(0.0) } else { bases.get(sum).copied() };
     (0..count).map(|sum| Some(Score { base: base(sum)?, sum, factor: 1.0 })).collect()
 }

@@ -12,6 +12,8 @@ const PASSED_ON_BY: [&str; 8] =
 
 /// Most features of an ensemble.
 const FEATURES_MAX: usize = 1 << 16;
+/// Most operators between an input and the ensemble. They are followed by recursion.
+const DEPTH_MAX: usize = 64;
 
 /// Number of FP32 among the element types of ONNX.
 const FP32: i64 = 1;
@@ -38,7 +40,7 @@ pub(crate) fn find<'a>(
         return None;
     }
     let (before, after) = (&graph.node[..place], &graph.node[place + 1..]);
-    let features = features(before, signature, inputs, ensemble.input.first()?)?;
+    let features = features(before, signature, inputs, ensemble.input.first()?, 0)?;
     // A classifier gives the class first.
     let scores = ensemble.output.last()?;
     are_passed_on(after, scores).then_some((ensemble, features))
@@ -50,6 +52,7 @@ fn features(
     signature: &Signature,
     inputs: &[Option<Features>],
     value: &str,
+    depth: usize,
 ) -> Option<Features> {
     if let Some(place) = signature.inputs.iter().position(|spec| spec.name == value) {
         return inputs[place]
@@ -57,8 +60,9 @@ fn features(
             .filter(|input| !matches!(input.data_type, DataType::Bytes | DataType::Bool));
     }
     let place = nodes.iter().rposition(|node| node.output.iter().any(|output| output == value))?;
-    let node = &nodes[place];
-    let mut operands = node.input.iter().map(|input| features(&nodes[..place], signature, inputs, input));
+    let node = nodes.get(place).filter(|_| depth < DEPTH_MAX)?;
+    let mut operands =
+        node.input.iter().map(|input| features(&nodes[..place], signature, inputs, input, depth + 1));
     let attribute = |name: &str| node.attribute.iter().find(|attribute| attribute.name == name);
     match node.op_type.as_str() {
         "Identity" => operands.next()?,
