@@ -480,10 +480,12 @@ fn answers_of_those_who_wait_while_it_is_given_up(
     let (_, version) = node.inference.inner.local.all().remove(0);
     eventually("its instance waits for work", || version.idle_instances() == 1);
     let running = ask(100_000_000);
-    // A request is in flight before it is queued, and until then another one might overtake it.
-    eventually("one runs", || version.idle_instances() == 0 && node.inference.in_flight() == 1);
+    // An instance stops being idle while its thread starts, and the request is still queued then.
+    eventually("one runs", || {
+        version.idle_instances() == 0 && version.in_flight() == 1 && version.waiting_requests() == 0
+    });
     let waiting: Vec<_> = (0..5).map(|_| ask(1)).collect();
-    eventually("the others wait", || node.inference.in_flight() == 6);
+    eventually("the others wait", || version.waiting_requests() == 5);
     version.fail("it is broken");
     let answers = waiting.into_iter().map(|answer| node.runtime.block_on(answer).unwrap()).collect();
     running.abort();

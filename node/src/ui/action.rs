@@ -62,7 +62,7 @@ impl PageAction<'_> {
         let class = class(self.class);
         html! {
             button type="button" class=[class] popovertarget=(id) { (self.button) }
-            div.api id=(id) popover {
+            div.ask id=(id) popover {
                 h2 { (self.question) }
                 p { (self.follows) }
                 (command(&self.command))

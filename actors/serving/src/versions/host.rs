@@ -240,6 +240,12 @@ impl LoadedVersion {
         matches!(killed, Ok(ractor::rpc::CallResult::Success(true)))
     }
 
+    /// Number of requests that wait for a dedicated instance.
+    #[cfg(test)]
+    pub(crate) fn waiting_requests(&self) -> usize {
+        self.version.queue.len()
+    }
+
     /// Number of dedicated instances that wait for work.
     #[cfg(test)]
     pub(crate) fn idle_instances(&self) -> usize {
