@@ -336,7 +336,8 @@ mod tests {
             assert!(refused.ends_with("what its requests look like; leave the sample out"), "{refused}");
         }
         assert_eq!(sample_name(&sample).ok(), Some("sample.csv"));
-        for (name, problem) in [("model.py", "must end in .csv or .json"), ("none.json", "is no file")] {
+        let endings = "must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx";
+        for (name, problem) in [("model.py", endings), ("none.json", "is no file")] {
             let refused = sample_name(&folder.path().join(name)).err().unwrap().to_string();
             assert!(refused.ends_with(problem), "{refused}");
         }

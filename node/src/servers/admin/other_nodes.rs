@@ -108,7 +108,9 @@ pub(super) fn others(running: &RunningNode) -> Vec<NodeId> {
 }
 
 pub(super) fn client(running: &RunningNode, node_id: NodeId) -> Result<OtherNode, Status> {
-    if !running.peers.live().borrow().contains_key(&node_id) {
+    // Just after a node has joined, the leader may know of it before gossip does.
+    let is_healthy = running.peers.health().borrow().healthy.contains(&node_id);
+    if !is_healthy && !running.peers.live().borrow().contains_key(&node_id) {
         return Err(Status::unavailable("nothing is heard of it"));
     }
     let channel = running.peers.channel(node_id).map_err(|error| Status::unavailable(error.to_string()))?;
