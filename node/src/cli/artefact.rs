@@ -12,14 +12,13 @@ use starling_node::version_settings::{ModelOptions, VersionSpec};
 use starling_proto::admin::Origin;
 use starling_serving::SAMPLE_TABLES;
 use starling_serving::engine::bundle;
-use starling_serving::engine::bundle::{BundleError, Contents, ModelKind};
+use starling_serving::engine::bundle::{BundleError, Contents, ModelKind, OPTIONS_FILE};
 use tempfile::NamedTempFile;
 
 use super::{CliError, text_input};
 
 /// A file that only models for texts have.
 const MODEL_CONFIG: &str = "config.json";
-const OPTIONS_FILE: &str = "starling.json";
 
 /// A model on this machine, hashed before it is sent.
 #[derive(Clone)]

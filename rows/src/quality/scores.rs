@@ -31,7 +31,7 @@ pub(super) struct Scores {
     distances: f64,
     /// The first and the last value of the newest row.
     newest: (f64, f64),
-    /// Those of all rows, and whether the row has the label of the first one.
+    /// For each row: its first and last value, and whether it has the same label as the first row.
     kept: Vec<(f64, f64, bool)>,
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-pub(super) const OPTIONS_FILE: &str = "starling.json";
+pub(super) use starling_serving::engine::bundle::OPTIONS_FILE;
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) struct LiveOptions {

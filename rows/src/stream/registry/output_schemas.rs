@@ -106,7 +106,7 @@ impl OutputSchemas {
         Ok([frame::of(schema.id), (schema.encoder)(row, &values).map_err(unfit)?].concat())
     }
 
-    /// Returns the schema for these output fields. The registry is asked only about new ones.
+    /// Returns the schema for these output fields. Only new fields cause a request to the registry.
     pub(super) fn resolve(
         &mut self,
         registry: &dyn Registry,

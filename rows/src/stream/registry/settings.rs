@@ -88,7 +88,7 @@ pub(in crate::stream) struct RegistrySettings {
     pub(super) bearer: Option<Bearer>,
     /// Headers that Confluent Cloud requires beside a token.
     pub(super) headers: Vec<(&'static str, String)>,
-    /// Whether the registry is asked to normalize output schemas.
+    /// Whether the registry normalizes output schemas.
     pub(super) normalizes: bool,
     pub(super) validates_json: bool,
     /// Whether new schemas are registered. If not, a user must register them first.

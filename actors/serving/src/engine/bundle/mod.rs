@@ -50,6 +50,8 @@ pub use unpack::{is_bundle, unpack};
 const MODEL: &str = "model.onnx";
 /// The code of a model of Python.
 const CODE: &str = "model.py";
+/// The file in a model's folder that holds its options, such as `pooling` or `engine`.
+pub const OPTIONS_FILE: &str = "starling.json";
 pub(crate) const GOLDEN_FOLDER: &str = "golden";
 /// Most files in a bundle.
 const MEMBERS_MAX: usize = 10_000;

@@ -46,8 +46,8 @@ impl Contents {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
                 let mut members = members_of_graph(&files)?;
-                let options = trees::requested_engine(path).map(|_| path.join(trees::OPTIONS_FILE));
-                members.extend(options.map(|file| (trees::OPTIONS_FILE.to_owned(), file)));
+                let options = trees::requested_engine(path).map(|_| path.join(super::OPTIONS_FILE));
+                members.extend(options.map(|file| (super::OPTIONS_FILE.to_owned(), file)));
                 (files.model, members, files.golden)
             }
             ModelKind::Text => {

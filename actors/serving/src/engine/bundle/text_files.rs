@@ -33,7 +33,7 @@ pub(crate) const SPECIAL_TOKENS: &str = "special_tokens_map.json";
 pub(crate) const ADDED_TOKENS: &str = "added_tokens.json";
 pub(crate) const TRANSFORMER_CONFIG: &str = "sentence_bert_config.json";
 pub(crate) const PIPELINE_CONFIG: &str = "config_sentence_transformers.json";
-pub(crate) const OPTIONS: &str = "starling.json";
+pub(crate) const OPTIONS: &str = super::OPTIONS_FILE;
 /// Files of other libraries. They are sent along so that the node can refuse the folder, and are never read.
 pub(crate) const SETFIT_FILES: [&str; 2] = ["config_setfit.json", "model_head.pkl"];
 pub(crate) const ADAPTER_CONFIG: &str = "adapter_config.json";

@@ -52,7 +52,7 @@ pub(in crate::engine) struct PythonSession {
     correction: Option<String>,
     /// For each output, the JSON list of the classes that its columns stand for.
     classes: Vec<Option<Arc<str>>>,
-    /// Whatever the next run has beyond the tensors of the signature.
+    /// Data of the next run that is not a tensor of the signature, such as its parameters.
     extras: RunExtras,
     /// Reason why the contents for the next run must not reach the process.
     wrong_input: Option<String>,

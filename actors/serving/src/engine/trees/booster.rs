@@ -10,10 +10,10 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
 use starling_trees::{Link, Scorer, TreeError};
 
+use super::CategoryCodes;
 use super::model::{Output, OutputContents, TreeModel, encode};
 use super::session::request;
-use super::{CategoryCodes, OPTIONS_FILE};
-use crate::engine::bundle::{GOLDEN_FOLDER, Library, PythonForm};
+use crate::engine::bundle::{GOLDEN_FOLDER, Library, OPTIONS_FILE, PythonForm};
 use crate::engine::output_kind::OutputKind;
 use crate::engine::tensor::bytes_elements;
 use crate::engine::tensor::input_rules::InputRules;

@@ -18,11 +18,10 @@ pub(crate) use categories::CategoryCodes;
 pub(super) use model::TreeModel;
 pub(super) use session::TreeSession;
 
-use super::bundle::ModelKind;
+use super::bundle::{ModelKind, OPTIONS_FILE};
 
 /// Feature level from which every node has the tree engine.
 pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
-pub(super) const OPTIONS_FILE: &str = "starling.json";
 
 /// The part of `starling.json` that chooses an engine.
 #[derive(Deserialize)]
