@@ -72,7 +72,6 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), BenchError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn access(headers: &[&str]) -> ServerAccess {

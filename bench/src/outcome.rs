@@ -178,7 +178,6 @@ fn micros(duration: Duration) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn slice_of(latencies_us: &[u64]) -> TimeSlice {

@@ -10,12 +10,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use servers::{Behaviour, Reaction, StubServer};
-use starling_bench::BenchError;
-use starling_bench::generator;
 use starling_bench::load::{Arrivals, EndCondition, LoadProtocol, LoadSpec, Spacing};
 use starling_bench::outcome::BenchResult;
 use starling_bench::payload::{Inputs, Payload, random_request};
 use starling_bench::server::{InputSpec, ModelInputs};
+use starling_bench::{BenchError, generator};
 
 fn payload(protocol: LoadProtocol, server: &str) -> Arc<Payload> {
     let input = InputSpec { name: "x".into(), datatype: "FP32".into(), shape: vec![-1, 4] };

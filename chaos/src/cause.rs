@@ -1,8 +1,7 @@
 //! Classifies the errors of a call, as far as the caller can distinguish them.
 
 use std::error::Error;
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use tonic::{Code, Status};
 
@@ -95,8 +94,6 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::time::Duration;
 
     use starling_proto::inference::ServerLiveRequest;

@@ -4,10 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use bytes::{BufMut, Bytes, BytesMut};
-use starling_proto::inference::ModelInferRequest;
-use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 /// Name of the model in every scenario.
 pub const MODEL: &str = "digits";
@@ -129,8 +128,6 @@ fn parameter(response: &ModelInferResponse, name: &str) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -257,8 +257,6 @@ impl Direction {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::reserved_port::ReservedPort;
 

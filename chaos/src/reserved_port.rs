@@ -33,8 +33,6 @@ impl ReservedPort {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::net::TcpStream;
 
     use super::*;

@@ -330,8 +330,6 @@ fn split<'a>(what: &'static str, bytes: &'a [u8]) -> Result<PartReader<'a>, Code
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

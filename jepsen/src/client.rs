@@ -167,7 +167,6 @@ pub fn was_never_sent(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -91,7 +91,6 @@ pub fn check(history: &[StreamEvent]) -> StreamVerdict {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn judged(read: &[(u64, &str)]) -> String {

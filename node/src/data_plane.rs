@@ -365,7 +365,6 @@ async fn serve_core(mut connections: mpsc::Receiver<Connection>, end: Cancellati
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::io::{Read, Write};
 
     use axum::Router;

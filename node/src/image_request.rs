@@ -55,7 +55,6 @@ pub fn add_images(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn input(name: &str, datatype: &str, shape: &[i64]) -> TensorMetadata {

@@ -171,7 +171,6 @@ fn strings(mut bytes: &[u8]) -> Result<Vec<Value>, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

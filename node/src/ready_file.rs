@@ -29,7 +29,6 @@ pub(crate) fn write(path: &Path, content: &ReadyFile) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     #[test]

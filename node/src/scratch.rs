@@ -1,11 +1,10 @@
 //! Chooses the folder for temporary files of this process and of the processes that it starts.
 #![allow(unsafe_code)]
 
-use std::env;
 use std::ffi::OsStr;
-use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use tempfile::TempDir;
 
@@ -108,8 +107,6 @@ fn point_to(folder: &Path) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

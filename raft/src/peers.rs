@@ -254,8 +254,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::peer::ProbeRequest;
     use starling_proto::peer::membership_client::MembershipClient;
     use tokio::net::{TcpListener, TcpStream};

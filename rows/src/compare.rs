@@ -194,7 +194,6 @@ pub(crate) fn numbers(column: &ArrayRef) -> Option<Vec<f64>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::sync::Arc;
 
     use datafusion::arrow::array::{Float32Array, StringArray};

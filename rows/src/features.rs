@@ -118,7 +118,6 @@ fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::array::{ListArray, StringArray};
     use datafusion::arrow::datatypes::Int64Type;
 

@@ -201,7 +201,6 @@ fn ask(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::model::Element;
 

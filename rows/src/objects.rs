@@ -62,7 +62,6 @@ fn opened(address: &str, overrides: &[(String, String)]) -> Result<(ObjectBucket
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use object_store::PutPayload;
 
     use super::*;

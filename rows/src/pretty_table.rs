@@ -41,7 +41,6 @@ fn cut(mut value: String) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::array::ListArray;
     use datafusion::arrow::datatypes::Float32Type;
 

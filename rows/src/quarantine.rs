@@ -246,7 +246,6 @@ pub(crate) fn values_of(batch: &RecordBatch, row: usize) -> Map<String, Value> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

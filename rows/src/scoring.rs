@@ -310,7 +310,6 @@ impl<'a> Answers<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::sync::Mutex;
 
     use datafusion::arrow::array::AsArray;

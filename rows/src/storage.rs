@@ -481,7 +481,6 @@ pub(crate) async fn list(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
 

@@ -68,7 +68,6 @@ fn step_up(p_values: &[f64], ascending: &[usize], factor: f64) -> Vec<f64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     #[test]

@@ -284,7 +284,6 @@ fn proportions(reference: &BTreeMap<String, u64>, current: &BTreeMap<String, u64
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn counts(counts: &[(&str, u64)]) -> ColumnValues {

@@ -132,7 +132,6 @@ impl SequentialSampleRatio {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn stratum(counts: &[u64], weights: &[f64]) -> StratumCounts {

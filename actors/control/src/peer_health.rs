@@ -65,8 +65,6 @@ fn choose(ordinary: impl Iterator<Item = NodeId>, health: &ClusterHealth, from: 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -171,8 +171,6 @@ fn check(body: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use serde_json::json;
 
     use super::*;

@@ -298,7 +298,6 @@ impl Drop for PendingCapture<'_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::sync::Mutex;
 
     use starling_proto::inference::InferParameter;

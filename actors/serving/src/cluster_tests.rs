@@ -1,8 +1,6 @@
 //! Tests three nodes in one process, with real logs, gossip, channels and models. Each has a separate
 //! runtime, so that it can be killed like a process.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;

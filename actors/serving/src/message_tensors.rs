@@ -108,8 +108,6 @@ fn narrowed<W: Copy, N: TryFrom<W>>(values: &[W], mut put: impl FnMut(N)) -> Opt
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn raw_of(datatype: &str, shape: &[i64], contents: InferTensorContents) -> Option<Vec<u8>> {

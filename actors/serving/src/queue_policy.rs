@@ -70,8 +70,6 @@ fn whole_number(key: &str, parameter: &InferParameter) -> Result<u64, InferError
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn three_classes() -> VersionSettings {

@@ -188,8 +188,6 @@ impl Drop for OpenSpan {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::time::Duration;
 
     use starling_proto::inference::ModelInferResponse;

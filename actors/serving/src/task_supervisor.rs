@@ -60,8 +60,6 @@ impl Drop for TaskSupervisor {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use tokio::sync::mpsc;
 
     use super::*;

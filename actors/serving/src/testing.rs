@@ -1,7 +1,5 @@
 //! Helpers for the tests of this folder: ONNX Runtime and the small models.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

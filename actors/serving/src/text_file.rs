@@ -62,7 +62,6 @@ pub fn utf8(mut source: impl Read) -> io::Result<impl Read> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     const TEXT: &str = "name: Müller\r\nprice: 5 €\r\n";

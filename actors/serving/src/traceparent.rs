@@ -52,8 +52,6 @@ fn hexadecimal(text: &str, digits: usize) -> Option<u128> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     /// The expected results are those of OpenTelemetry for Python.

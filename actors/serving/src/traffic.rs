@@ -351,8 +351,6 @@ impl TrafficRecorder {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn key(model_id: u64, ordinal: u64, epoch: u64) -> CellKey {

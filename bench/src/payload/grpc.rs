@@ -51,7 +51,6 @@ fn timeout_text(deadline: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

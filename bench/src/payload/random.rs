@@ -153,7 +153,6 @@ fn text(random: &mut StdRng) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::server::InputSpec;
 

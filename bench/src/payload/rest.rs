@@ -149,7 +149,6 @@ fn texts(mut raw: &[u8]) -> Result<Vec<Value>, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 
     use super::*;

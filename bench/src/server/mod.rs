@@ -194,7 +194,6 @@ impl ServedModel {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn spent(count: u64, micros: u64) -> TimeSpent {

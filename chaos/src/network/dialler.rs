@@ -88,8 +88,6 @@ fn as_in_table(address: SocketAddr) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::net::{TcpListener, TcpStream};
 
     use super::*;

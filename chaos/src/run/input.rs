@@ -58,7 +58,6 @@ fn encode(data: &Value, datatype: &str, bytes: &mut Vec<u8>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

@@ -23,11 +23,10 @@ use anyhow::{Context, Result, bail};
 
 use crate::cause::Cause;
 use crate::cluster::{ClusterConfig, TestCluster};
-use crate::digits;
 use crate::load::{Draw, Load, LoadConfig, MissKind};
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
-use crate::wait;
+use crate::{digits, wait};
 
 /// Longest time until there is a new leader.
 pub const FAILOVER_LIMIT: Duration = Duration::from_secs(15);

@@ -9,11 +9,10 @@ use serde_json::Value;
 use starling_chaos::admin::channel;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::feedback;
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, over, starling, starling_exit};
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
-use starling_chaos::wait;
+use starling_chaos::{feedback, wait};
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 
 use crate::{my_turn, site};

@@ -9,11 +9,10 @@ use serde_json::Value;
 use starling_chaos::caller::{RetryingClient, Targets};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::feedback;
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, each_step_once, happened, history, over, starling, starling_exit};
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more, time_without_leader};
-use starling_chaos::wait;
+use starling_chaos::{feedback, wait};
 
 use crate::{my_turn, shared_library, site};
 

@@ -14,14 +14,12 @@ use starling_domain::{
     RequestId, ResourceCommand, State, WallTime,
 };
 
-use crate::fences;
 use crate::log::{
     SECOND_MICROS, cluster_id, configure_route, delete_model, delete_version, drain, join_at, mark_failed,
     mark_ready, model, raise, register, register_with, remove, request_id, rule, set_labels, set_placement,
     set_route, set_route_at, shadow, signature, undrain,
 };
-use crate::plans;
-use crate::resources;
+use crate::{fences, plans, resources};
 
 const MODELS: [&str; 3] = ["digits", "letters", "fraud"];
 const VERSIONS: [&str; 5] = ["v1", "v2", "v3", "1", "2"];

@@ -47,7 +47,6 @@ pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::admin::{BatchingSettings, Route, WeightedVersion};
 
     use super::*;

@@ -240,8 +240,6 @@ impl Write for Counted {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn testdata(name: &str) -> PathBuf {

@@ -88,7 +88,6 @@ fn row(run: AutomationRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -1,9 +1,8 @@
 //! Finds the user's token and trusted certificates: in the environment, from `starling login`, or from the
 //! cluster's secret if the user can read it.
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;

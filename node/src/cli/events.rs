@@ -142,8 +142,6 @@ pub fn wall_time(unix_micros: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn event(kind: &str, json: String) -> EventRecord {

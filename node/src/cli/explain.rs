@@ -4,10 +4,9 @@
 use clap::Args;
 use starling_proto::admin::{ExplainRequest, Explanation};
 
-use super::CliError;
 use super::connection::admin;
-use super::factors;
 use super::output::{self, OutputFormat};
+use super::{CliError, factors};
 
 #[derive(Debug, Args)]
 #[command(

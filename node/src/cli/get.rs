@@ -4,14 +4,10 @@ use clap::{Args, ValueEnum};
 use starling_node::rollout_text;
 use starling_proto::admin::{ListRequest, ListRolloutsRequest, Model, Node, Route, Version, VersionTraffic};
 
-use super::CliError;
 use super::connection::{admin, rollouts};
-use super::decisions;
 use super::listing::{self, Listing};
 use super::output::{self, OutputFormat};
-use super::resource;
-use super::route_text;
-use super::version_settings;
+use super::{CliError, decisions, resource, route_text, version_settings};
 
 pub(super) use super::percent::percent;
 pub(super) use super::route_text::weights;

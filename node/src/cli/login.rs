@@ -9,8 +9,7 @@ use starling_proto::admin::admin_client::AdminClient;
 
 use super::connection::connect_with;
 use super::credentials::{KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets};
-use super::known_nodes;
-use super::{CliError, output};
+use super::{CliError, known_nodes, output};
 
 /// Tokens of identity providers are long, because they name all groups of a user.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;

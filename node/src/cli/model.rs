@@ -23,7 +23,6 @@ use tonic::Code;
 use super::after_push::{same_version, traffic_hint};
 use super::artefact::LocalArtefact;
 use super::connection::{admin, new_request_id};
-use super::duration;
 use super::export_onnx::{self, ExportOnnxArgs};
 use super::golden::{self, GoldenArgs};
 use super::import_triton::{self, ImportTritonArgs};
@@ -31,7 +30,7 @@ use super::interruption::unless_interrupted;
 use super::pull::{self, PullArgs};
 use super::push_from::{self, LocalCopy};
 use super::wait_ready::wait_until_ready;
-use super::{CliError, output};
+use super::{CliError, duration, output};
 use crate::cli::connection::Channel;
 
 const CHUNK_BYTES: usize = 512 * 1024;

@@ -147,8 +147,6 @@ fn ours(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use clap::{CommandFactory, Parser};
 
     use super::super::Cli;

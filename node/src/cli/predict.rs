@@ -164,7 +164,6 @@ fn by_name(parameters: &HashMap<String, InferParameter>) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::inference::infer_parameter::ParameterChoice;
     use starling_proto::inference::model_infer_response::InferOutputTensor;
 

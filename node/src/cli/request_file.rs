@@ -281,7 +281,6 @@ fn parameter(value: &Value) -> Option<ParameterChoice> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

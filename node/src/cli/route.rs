@@ -9,13 +9,10 @@ use starling_proto::admin::{
 };
 
 use super::connection::{admin, new_request_id};
-use super::duration;
-use super::fenced_write;
 use super::get::weights as weights_shown;
 use super::output::OutputFormat;
 use super::percent::Percent;
-use super::route_text;
-use super::{CliError, output};
+use super::{CliError, duration, fenced_write, output, route_text};
 use crate::cli::connection::Channel;
 
 #[derive(Debug, Subcommand)]

@@ -54,7 +54,6 @@ fn schema(only: Option<&str>) -> Result<Value, CliError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -83,7 +83,6 @@ fn show(address: &str, args: &UiArgs) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -96,8 +96,6 @@ pub fn authority(secret: &ClusterSecret) -> Result<Authority, BadCertificate> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

@@ -50,8 +50,6 @@ impl Validity {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
     use super::*;

@@ -218,8 +218,6 @@ impl AsyncWrite for CoalescedStream {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::io::ErrorKind;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -65,7 +65,6 @@ pub(crate) fn spec_from_wire(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_domain::rollouts::spec::*;
     use starling_domain::routes::rules::{Attribute, Condition, Test};
     use starling_domain::routes::shadows::{Agreement, Comparison};

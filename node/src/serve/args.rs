@@ -97,7 +97,6 @@ impl FromArgMatches for ServeArgs {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn parse(words: &[&str]) -> Result<ServeArgs, clap::Error> {

@@ -180,8 +180,6 @@ fn feature_level(settings: &Settings) -> FeatureLevel {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -22,8 +22,6 @@ fn not_writable(places: &[String]) -> impl Iterator<Item = (&str, io::Error)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -163,7 +163,6 @@ fn host_and_port(host: &str, port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::collections::BTreeMap;
 
     use super::*;

@@ -138,8 +138,6 @@ fn write(data_dir: &Path, mark: &Mark) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use starling_raft::membership::identity::IdentityStore;
 
     use super::*;

@@ -113,8 +113,6 @@ fn of_driver(gpus: u32, visible: Option<&str>) -> Vec<Device> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::net::Ipv4Addr;
 
     use super::*;

@@ -233,8 +233,6 @@ fn names(settings: &Settings, addresses: &Addresses) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::net::Ipv4Addr;
     use std::os::unix::fs::PermissionsExt;
 

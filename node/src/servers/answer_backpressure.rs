@@ -296,7 +296,6 @@ impl HttpBody for SentBody {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use http_body_util::BodyExt;
 
     use super::*;

@@ -30,7 +30,6 @@ fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

@@ -352,7 +352,6 @@ pub(crate) fn least_role(call: &str) -> Option<Role> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::collections::BTreeSet;
 
     use axum::body::Body;

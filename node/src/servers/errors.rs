@@ -137,7 +137,6 @@ pub(super) fn artefact_status(error: &ArtefactError) -> Status {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_serving::error::Overload;
 
     use super::*;

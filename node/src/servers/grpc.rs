@@ -426,7 +426,6 @@ fn refused(error: InferError) -> Status {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     #[test]

@@ -76,7 +76,6 @@ fn failed(error: &dyn std::error::Error) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use http::{HeaderMap, HeaderValue};
 
     use super::*;

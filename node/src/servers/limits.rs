@@ -95,7 +95,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::convert::Infallible;
     use std::time::Duration;
 

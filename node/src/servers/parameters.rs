@@ -103,7 +103,6 @@ fn wrong(key: &str, expected: &str) -> InferError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 
     use super::*;

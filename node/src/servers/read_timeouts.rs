@@ -136,7 +136,6 @@ impl ReadTimer {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::convert::Infallible;
 
     use futures::{FutureExt, StreamExt};

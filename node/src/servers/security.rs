@@ -441,7 +441,6 @@ fn is_own_name(asked: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
     use crate::config::{RawSettings, resolve};
     use crate::servers::ResponseBudget;

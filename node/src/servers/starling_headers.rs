@@ -151,7 +151,6 @@ fn response_header(key: &str, choice: &ParameterChoice) -> Option<(HeaderName, H
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use proptest::prelude::*;
     use starling_domain::Principal;
     use starling_proto::inference::InferParameter;

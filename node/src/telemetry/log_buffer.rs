@@ -99,7 +99,6 @@ pub(crate) fn level_of(line: &str) -> Option<(Level, usize)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -1,6 +1,5 @@
 //! Tests all element types in both directions, and values that do not fit.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 use proptest::prelude::*;
 
 use super::*;

@@ -323,7 +323,6 @@ impl<T> LastAnswer<T> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::future::{pending, ready};
 
     use super::*;

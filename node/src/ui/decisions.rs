@@ -17,12 +17,11 @@ use super::admin_client::AdminApi;
 use super::factors::{self, are_declared};
 use super::formatting::{latency, moment};
 use super::frame::{Page, PageRequest};
-use super::layout;
 use super::parts::{self, Tone, heading, state};
-use super::query;
 use super::recorded::{Row, quoted, rows};
 use super::section::or_error;
 use super::view::PageContext;
+use super::{layout, query};
 
 /// Rows of one request that are shown.
 const ROWS_MAX: usize = 20;
@@ -226,7 +225,6 @@ pub(super) async fn page(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
     use starling_control::tokens::Role;
     use starling_proto::admin::{DecisionVariable, ExplainStep};

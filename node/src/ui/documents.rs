@@ -121,7 +121,6 @@ pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(kind): P
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
     use starling_control::tokens::Role;
     use starling_proto::admin;

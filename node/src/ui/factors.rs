@@ -93,7 +93,6 @@ fn signed_bar(share: f64) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
     use starling_proto::admin::Factor;
 

@@ -183,7 +183,6 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
     use tower::ServiceExt;
 

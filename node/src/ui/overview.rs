@@ -320,7 +320,6 @@ pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
 
     use super::*;

@@ -261,7 +261,6 @@ pub(crate) fn sparkline(values: &[f64]) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
 
     use super::*;

@@ -8,13 +8,12 @@ use starling_proto::admin;
 use tonic::Status;
 
 use super::admin_client::AdminApi;
-use super::documents;
 use super::frame::{Page, PageRequest};
 use super::parts::{Tone, breaks, command, nothing, state};
 use super::plot::sparkline;
-use super::rates;
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
+use super::{documents, rates};
 
 /// A kind of resources, and how its page is called.
 pub(super) struct KindPage {

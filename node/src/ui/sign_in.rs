@@ -14,8 +14,7 @@ use super::frame::PageRequest;
 use super::layout;
 use super::parts::command;
 use super::view::{COLOURS, TIMES};
-use crate::servers::session;
-use crate::servers::{self, Node, Peer};
+use crate::servers::{self, Node, Peer, session};
 
 const PREFERENCES_LAST: Duration = Duration::from_hours(365 * 24);
 

@@ -168,7 +168,6 @@ pub(super) async fn end(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
 
     use super::*;

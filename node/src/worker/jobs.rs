@@ -12,7 +12,6 @@ use starling_control::jobs::protocol::{
 };
 use starling_control::jobs::run::PARTITIONS_MAX;
 use starling_control::jobs::{Delivery, Job, dead_letters};
-use starling_rows::RowsError;
 use starling_rows::mapping::{self, MapOptions, Mapping, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
@@ -20,7 +19,7 @@ use starling_rows::scoring::{RowReceiver, RowScorer, quarantine_all, score};
 use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
 use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
 use starling_rows::stream::Stream;
-use starling_rows::{database, memory, storage};
+use starling_rows::{RowsError, database, memory, storage};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::{preload, text_locale};
 use starling_serving::{OrtOptions, PythonSettings, machine};

@@ -13,13 +13,12 @@ use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry;
 use starling_proto::record::{Prediction, Tensor};
-use starling_rows::RowsError;
-use starling_rows::memory;
 use starling_rows::model::Element;
 use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
 use starling_rows::record::table::RecordTable;
 use starling_rows::record::{RecordRows, Recorded, RecordedReward, RecordedValue, ShadowOutput};
 use starling_rows::sink::{self, RunKey};
+use starling_rows::{RowsError, memory};
 use starling_serving::machine;
 
 use super::{cases, emit, forget, read_request};

@@ -63,8 +63,6 @@ impl ArtefactRefs {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::sync::Arc;
 
     use super::*;

@@ -277,8 +277,6 @@ fn ranges(size_bytes: u64) -> VecDeque<(u64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

@@ -60,8 +60,6 @@ fn sync_folders(folder: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn scratch_with(incoming: &Path, text: &str) -> ScratchFolder {

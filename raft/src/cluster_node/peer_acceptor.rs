@@ -104,8 +104,6 @@ impl PeerAcceptor {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

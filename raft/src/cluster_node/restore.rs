@@ -240,8 +240,6 @@ fn refound(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use starling_domain::{Addresses, ClusterCommand, FeatureLevel, NodeUuid};
 

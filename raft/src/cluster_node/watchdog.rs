@@ -121,8 +121,6 @@ pub(super) async fn log_has_failed(mut fatal: watch::Receiver<Option<String>>) -
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[tokio::test]

@@ -283,8 +283,6 @@ fn snapshot_time_limit(size_bytes: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::sync::Arc;
 
     use bytes::Bytes;

@@ -235,8 +235,6 @@ pub(crate) fn time_until(deadline: Instant) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::peers::tls::PeerTls;
     use starling_domain::Rejection;

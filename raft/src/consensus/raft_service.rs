@@ -14,22 +14,19 @@ use starling_proto::peer::read_index_response::Result as WireReadIndex;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::proposals;
 use super::proposals::Proposal;
 use super::raft_status::LeaderContact;
 use super::raft_types::{SnapshotFile, TypeConfig};
 use super::stale_disk::StaleDiskState;
 use super::state_machine::SharedHistory;
-use super::wire;
+use super::{proposals, wire};
 use crate::consensus::Consensus;
 use crate::health::monitor::HealthMonitor;
-use crate::log::history_transfer;
-use crate::log::snapshot_stream;
 use crate::log::snapshot_stream::ReceiveError;
 use crate::log::snapshots::SnapshotDir;
+use crate::log::{history_transfer, snapshot_stream};
 use crate::peers::PEER_MESSAGE_BYTES_MAX;
-use starling_domain::codec;
-use starling_domain::{LogIndex, NodeId, Principal, RequestId};
+use starling_domain::{LogIndex, NodeId, Principal, RequestId, codec};
 
 /// Time limit for a caller that sets no deadline.
 const PROPOSE_TIMEOUT_MAX: Duration = Duration::from_secs(60);

@@ -128,8 +128,6 @@ fn status_of(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;

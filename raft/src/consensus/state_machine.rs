@@ -19,9 +19,8 @@ use super::wire::{Entry, LogId, SnapshotMeta, StoredMembership};
 use crate::consensus::AppliedState;
 use crate::log::history::{History, HistoryRecord};
 use crate::log::snapshots::{Snapshot, SnapshotDir};
-use starling_domain::codec;
 use starling_domain::codec::envelope::CommandEnvelope;
-use starling_domain::{ClusterCommand, Command, LogIndex, LogTime, State};
+use starling_domain::{ClusterCommand, Command, LogIndex, LogTime, State, codec};
 
 /// Most entries that are applied before the new state is published and the proposers are answered.
 const ENTRIES_PER_BATCH_MAX: usize = 256;
@@ -282,8 +281,6 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use bytes::Bytes;
     use openraft::entry::RaftEntry;
     use starling_proto::peer;

@@ -217,8 +217,6 @@ pub fn snapshot_meta_from_wire(meta: peer::SnapshotMeta) -> Result<SnapshotMeta,
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use bytes::Bytes;
 
     use super::*;

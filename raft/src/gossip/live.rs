@@ -97,8 +97,6 @@ pub(super) fn settle(own: &Incarnation, others: impl IntoIterator<Item = Incarna
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn node(node_id: u64, node_uuid: &str, generation: u64, port: u16) -> Incarnation {

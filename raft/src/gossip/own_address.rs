@@ -98,8 +98,6 @@ fn waits_for(name: &str, current: Option<SocketAddr>, error: Option<io::Error>) 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn address(last: u8) -> SocketAddr {

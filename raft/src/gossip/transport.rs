@@ -178,8 +178,6 @@ fn decode(payload: &[u8]) -> Option<ChitchatMessage> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use proptest::prelude::*;
     use uuid::Uuid;
 

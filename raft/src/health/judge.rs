@@ -130,8 +130,6 @@ pub(super) fn combine(local: &LocalKnowledge<'_>, verdict: Option<&HealthVerdict
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     const LEADER: NodeId = NodeId::new(1);

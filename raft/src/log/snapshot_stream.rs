@@ -149,8 +149,6 @@ fn digest(path: &Path) -> io::Result<([u8; 32], u64)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     async fn messages_of(size: usize) -> (tempfile::TempDir, Vec<peer::InstallSnapshotRequest>) {

@@ -171,8 +171,6 @@ fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::consensus::wire::log_id_from_wire;
     use starling_domain::FeatureLevel;

@@ -116,8 +116,6 @@ fn write(file: &Path, seconds: &Seconds) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {

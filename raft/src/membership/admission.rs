@@ -174,8 +174,6 @@ fn bounded(request: &JoinRequest) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::peer;
 
     use super::*;

@@ -296,8 +296,6 @@ fn unix_seconds() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn cluster(number: u128) -> ClusterId {

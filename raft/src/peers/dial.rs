@@ -53,8 +53,6 @@ pub fn dial(address: &str, tls: &PeerTls) -> Result<Channel, InvalidAddress> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[tokio::test]

@@ -115,8 +115,6 @@ impl PeerIdentity {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use tonic::Code;
     use uuid::Uuid;
 

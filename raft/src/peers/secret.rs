@@ -155,8 +155,6 @@ fn without_end(mut params: CertificateParams) -> CertificateParams {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

@@ -145,8 +145,6 @@ fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 

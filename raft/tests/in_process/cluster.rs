@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use starling_domain::{ClusterCommand, Command, FeatureLevel, LogIndex, MemberCommand, Principal, RequestId};
-use starling_raft::cluster_node::ClusterNodeConfig;
-use starling_raft::cluster_node::FatalKind;
+use starling_raft::cluster_node::{ClusterNodeConfig, FatalKind};
 use starling_raft::consensus::ProposeError;
 use uuid::Uuid;
 

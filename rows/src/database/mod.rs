@@ -197,7 +197,6 @@ impl std::fmt::Display for DatabaseAddress {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -151,7 +151,6 @@ pub(super) fn value(staged: &Field, of_table: Option<&Field>) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::array::{FixedSizeBinaryArray, Int64Array, UInt64Array};
 
     use super::*;

@@ -157,7 +157,6 @@ fn byte_strings(mut raw: &[u8]) -> Option<Vec<&[u8]>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::array::AsArray;
     use datafusion::arrow::datatypes::DataType;
 

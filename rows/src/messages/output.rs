@@ -65,7 +65,6 @@ fn push_value(values: &mut NullableEncoder<'_>, row: usize, text: &mut Vec<u8>) 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::model::Element;
 

@@ -1,7 +1,5 @@
 //! Tests the measures on probabilities, logits, classes and numbers.
 
-#![allow(clippy::unwrap_used)]
-
 use datafusion::arrow::array::{
     BooleanArray, Float32Array, Float64Array, Int64Array, ListArray, StringArray,
 };

@@ -116,7 +116,6 @@ fn as_parquet(rows: &RecordBatch) -> Result<Vec<u8>, RowsError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::datatypes::Schema;
 
     use super::*;

@@ -18,15 +18,13 @@ pub use search::{SearchResult, find};
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::path::Path;
     use std::time::Duration;
 
-    use super::RecordRows;
     use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
     use super::table::RecordTable;
-    use super::{RowCondition, SearchResult, find};
+    use super::{RecordRows, RowCondition, SearchResult, find};
     use crate::sink::{RunKey, SinkFormat};
 
     fn piece(number: i64) -> RunKey {

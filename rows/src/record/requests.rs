@@ -373,7 +373,6 @@ impl Gathered {
 
 #[cfg(test)]
 pub(super) mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::util::pretty::pretty_format_batches;
 
     use super::*;

@@ -383,7 +383,6 @@ pub(crate) fn register_stores() {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::fs;
     use std::path::Path;
 

@@ -28,9 +28,8 @@ use self::folder::FolderSink;
 pub use self::staged::{
     RunKey, StagedSink, commit, files_read, require_free, save_files_read, stage_bad_rows, stage_input,
 };
-use crate::RowsError;
-use crate::database;
 use crate::storage::{Folder, is_in_bucket};
+use crate::{RowsError, database};
 
 /// Name of the only piece of a run that a single process writes.
 const PIECE: &str = "0";

@@ -5,10 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::{Destination, IfExists, SinkTarget};
-use crate::RowsError;
-use crate::database;
 use crate::source::files_behind;
 use crate::storage::{ObjectBucket, is_in_bucket};
+use crate::{RowsError, database};
 
 impl SinkTarget {
     /// Refuses a target that would replace a file behind these addresses, also through another path or a
@@ -66,7 +65,6 @@ fn is_same_file(to: &Path, read: &Path, is_folder: bool) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[tokio::test]

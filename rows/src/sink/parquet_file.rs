@@ -150,7 +150,6 @@ fn properties(schema: &SchemaRef) -> Result<WriterProperties> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::ops::Range;
 
     use datafusion::arrow::array::{

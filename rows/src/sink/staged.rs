@@ -14,10 +14,9 @@ use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 use super::delta::{self, DeltaSink, Written};
 use super::folder::{CurrentFile, DONE, require_empty};
 use super::{Destination, IfExists, SinkFormat, SinkTarget};
-use crate::RowsError;
-use crate::database;
 use crate::source::Selection;
 use crate::storage::Folder;
+use crate::{RowsError, database};
 
 /// Folder for uncommitted files. Readers such as Spark skip names that begin with `_`.
 const STAGING: &str = "_starling";
@@ -362,7 +361,6 @@ async fn tidy(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::fs;
     use std::sync::Arc;
 

@@ -12,9 +12,8 @@ use datafusion::arrow::json::writer::{EncoderOptions, LineDelimited, WriterBuild
 use super::csv_text::as_text;
 use super::encoder::Out;
 use super::unmarked_text;
-use crate::RowsError;
-use crate::cores;
 use crate::written_numbers::WrittenNumbers;
+use crate::{RowsError, cores};
 
 /// A core formats at least this many rows. Of fewer, the cores would spend more time on sharing.
 const SHARED_ROWS: usize = 1_024;
@@ -162,7 +161,6 @@ impl Write for Packed {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::array::Int64Array;
 
     use super::*;

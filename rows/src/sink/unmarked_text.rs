@@ -42,7 +42,6 @@ fn read(bytes: &[u8]) -> Option<Option<&str>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use datafusion::arrow::array::BinaryArray;
 
     use super::*;

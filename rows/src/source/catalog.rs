@@ -19,15 +19,14 @@ use tempfile::TempDir;
 use super::csv::CsvForm;
 use super::files::{self, InputFile};
 use super::format::{self, InputFormat};
-use super::images;
 use super::parquet::table::{ParquetTable, TableSummary};
 use super::parquet::{self, arrow_file, avro_file};
 use super::partition::{self, PartitionColumn};
 use super::row_origins::RowOrigins;
 use super::slices::{self, Slice};
-use super::text;
 use super::text::opened::ByteSource;
 use super::text::table::{TextFormat, TextOptions, TextTable};
+use super::{images, text};
 use crate::RowsError;
 use crate::quarantine::Quarantine;
 use crate::storage::{FileHandle, ObjectBucket};
@@ -334,7 +333,6 @@ pub(super) async fn find(from: &[String], known: &[String]) -> Result<Vec<InputF
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::{Planner, Selection, Source};
     use super::*;
 

@@ -34,7 +34,6 @@ pub(super) async fn of(address: &str) -> Result<Vec<InputFile>, RowsError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::sink::delta::tests::make_table;
 

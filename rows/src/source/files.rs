@@ -200,7 +200,6 @@ fn partitions(path: &Path) -> Vec<(String, Option<String>)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn folder(files: &[&str]) -> tempfile::TempDir {

@@ -49,13 +49,10 @@ use self::text::hidden_columns;
 use self::text::opened::OpenedText;
 pub(crate) use self::text::table::unclear;
 use self::text::table::{TextFormat, TextOptions, TextTable};
-use crate::RowsError;
 use crate::column::{Traits, holds_images};
-use crate::database;
 use crate::mapping::UsedColumn;
-use crate::memory;
 use crate::quarantine::{Quarantine, RowOrigin, values_of};
-use crate::unknown_names;
+use crate::{RowsError, database, memory, unknown_names};
 
 /// Name of the table in SQL.
 pub const TABLE: &str = "input";

@@ -1,9 +1,8 @@
 //! Opens standard input and pipes, which can be read only once.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use tempfile::NamedTempFile;
 

@@ -66,7 +66,6 @@ pub(super) fn redacted(text: &str, secrets: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -120,7 +120,6 @@ fn scaled_to(left: f64, weights: &[f64], fixed: &[Option<f64>]) -> Vec<f64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use proptest::prelude::*;
 
     use super::*;

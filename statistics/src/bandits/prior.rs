@@ -86,7 +86,6 @@ impl RewardModel {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::discount::{ArmRewards, BatchNumber, Discount};
     use super::*;
     use crate::sums::{Fixed, Moments};

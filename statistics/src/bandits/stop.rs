@@ -94,7 +94,6 @@ impl StopCriteria {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn outlook(arm: u32, best: Option<f64>, loss: f64, samples: u64) -> ArmEstimate {

@@ -151,7 +151,6 @@ fn products_of_others(distributions: &[PanelValues], node: usize, products: &mut
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use statrs::distribution::{Beta, ContinuousCDF};
 
     use super::*;

@@ -58,7 +58,6 @@ pub fn largest_value_bounds_from(quantile: Probability, alpha: Alpha) -> Option<
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     #[test]

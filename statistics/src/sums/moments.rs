@@ -97,7 +97,6 @@ impl Moments {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn of(values: &[f64]) -> Moments {

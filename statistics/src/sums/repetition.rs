@@ -85,7 +85,6 @@ fn rewards_per_unit(clusters: &[Cluster; CLUSTERS], count: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
     use crate::sums::{Fixed, Stratum};
 

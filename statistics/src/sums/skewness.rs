@@ -76,7 +76,6 @@ fn squares_around(point: f64, sums: &Moments) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 

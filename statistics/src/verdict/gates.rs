@@ -74,7 +74,6 @@ fn rate(events: u64, trials: u64, bar: &Rigor) -> Result<(f64, Interval), Infere
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
     use crate::quantity::Alpha;
     use crate::verdict::RequiredEvidence;

@@ -88,7 +88,6 @@ fn enclose(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
     use crate::verdict::{RequiredEvidence, Verdict};
 

@@ -200,7 +200,6 @@ pub(super) fn measured(context: &mut EvaluationContext<'_>) -> Vec<(Signal, Stri
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::readings::tests::{live, no_absences, report};
     use super::*;
     use crate::test_states::TestState;

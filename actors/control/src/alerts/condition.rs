@@ -405,7 +405,6 @@ pub(super) fn read(yaml_like: serde_json::Value) -> Result<AlertCondition, Field
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

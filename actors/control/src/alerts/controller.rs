@@ -220,7 +220,6 @@ fn shown(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::ResourceKey;
 
     use super::*;

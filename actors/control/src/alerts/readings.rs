@@ -315,7 +315,6 @@ pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::peer::node_report::Window;
     use starling_proto::peer::node_report::window::Counts;
 

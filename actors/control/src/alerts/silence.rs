@@ -81,7 +81,6 @@ impl Kind for Silence {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::resources::{Document, KindInfo};
 

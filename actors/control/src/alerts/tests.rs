@@ -1,6 +1,5 @@
 //! Follows alerts through the log, from the first failed request to the last message, also when clocks and
 //! nodes fail.
-#![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
 

@@ -54,7 +54,6 @@ fn is_wanted(wanted: &str, about: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::readings::tests::{live, no_absences, report};
     use super::*;
     use crate::test_states::TestState;

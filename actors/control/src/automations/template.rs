@@ -103,7 +103,6 @@ impl JsonSchema for Template {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
     use starling_domain::rollouts::spec::{GateTest, Strategy};
 
     use super::*;

@@ -1,6 +1,5 @@
 //! Tests the decisions of the leader on a state that real commands have made. Each round begins with the log alone, as a
 //! new leader would.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

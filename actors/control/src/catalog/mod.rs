@@ -44,7 +44,6 @@ pub fn summary_of(resource: &Resource) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
     use super::*;

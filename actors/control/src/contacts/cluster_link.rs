@@ -90,7 +90,6 @@ impl ClusterLink {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::{LogIndex, ResourceKey};
     use uuid::Uuid;
 

@@ -153,7 +153,6 @@ pub(super) fn forgotten<'a>(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::ResourceKey;
     use starling_domain::resources::Detail;
 

@@ -149,7 +149,6 @@ impl Email {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::super::message::{SubjectState, example};

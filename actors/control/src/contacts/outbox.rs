@@ -207,8 +207,6 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use http::StatusCode;
 
     use super::super::message::{MessageAlert, Severity, example};

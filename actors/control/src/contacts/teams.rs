@@ -52,7 +52,6 @@ fn card(message: &Message) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::message::{SubjectState, example};
     use super::*;
 

@@ -92,7 +92,6 @@ fn digest_of_query(factors: &Factors) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::resources::Expected;
     use starling_domain::{Command, ResourceCommand, ResourceKey};
 

@@ -49,7 +49,6 @@ impl FromIterator<(DecisionNumber, LogTime)> for Ages {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn hour(hour: u64) -> LogTime {

@@ -197,7 +197,6 @@ pub(super) fn format_age(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);

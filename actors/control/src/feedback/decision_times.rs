@@ -58,7 +58,6 @@ impl DecisionTimes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn times(marks: &[(u32, u64, u64)]) -> DecisionTimes {

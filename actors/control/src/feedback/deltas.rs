@@ -151,7 +151,6 @@ pub fn cluster_of(feedback: &Feedback) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::testing::{decision, feedback};
     use super::*;
 

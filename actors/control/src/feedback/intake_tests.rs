@@ -1,8 +1,6 @@
 //! Tests several nodes that send each other feedback, with a log that can lose its quorum and homes that
 //! cannot be reached.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -151,7 +151,6 @@ impl RewardRule {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn rule(floor: f64, ceiling: f64, only_ends: bool) -> RewardRule {

@@ -143,7 +143,6 @@ impl Lane {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::memory_disk::MemoryStore;
     use super::super::testing::feedback;
     use super::*;

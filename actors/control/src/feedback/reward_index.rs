@@ -262,7 +262,6 @@ impl Chunk {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::memory_disk::MemoryStore;
     use super::super::testing::HOME;
     use super::*;

@@ -1,8 +1,6 @@
 //! Takes a home through crashes. Whatever is being written when the power fails, a reward is neither lost nor
 //! counted twice.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

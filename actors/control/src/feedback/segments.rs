@@ -213,7 +213,6 @@ fn whole_bytes(content: &[u8]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::memory_disk::MemoryStore;
     use super::*;
 

@@ -1,8 +1,6 @@
 //! Several nodes answer for a removed one, one after the other. In the end the log has the same sums as with
 //! a single home.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;

@@ -112,7 +112,6 @@ fn nothing_said() -> Ruling {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::testing::{OneRollout, feedback};
     use super::*;
 

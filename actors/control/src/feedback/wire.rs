@@ -91,7 +91,6 @@ fn word(what: &str, word: String) -> Result<String, Receipt> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::testing::{decision, feedback};
     use super::*;
 

@@ -1,5 +1,4 @@
 //! A server on loopback for tests. It gives prepared responses in turn, and keeps the requests.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
 //! Tests the client against real servers on loopback.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 

@@ -116,7 +116,6 @@ pub(super) fn check_placeholders(address: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::tests::job;
     use super::*;
 

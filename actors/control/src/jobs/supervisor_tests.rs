@@ -1,8 +1,6 @@
 //! Runs the real supervisor and actors on a node that the test controls. The JSON is that of release 4f25d02,
 //! whose nodes read and write it during a rolling upgrade.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,5 @@
 //! Tests the decisions of the leader against a small log.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -78,7 +78,6 @@ impl From<AgreementForm> for Agreement {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::super::reader;

@@ -56,7 +56,6 @@ fn name_of_metadata(name: &str) -> Parsed<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
     use super::super::reader;

@@ -292,7 +292,6 @@ fn decimal(text: &str) -> Option<Micro> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

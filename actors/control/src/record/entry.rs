@@ -246,7 +246,6 @@ fn texts(datatype: DataType, raw: &Bytes) -> Vec<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::PartsPerMillion;
 
     use super::*;

@@ -1,9 +1,8 @@
 //! `starling forget`: deletes rows from every part of the record, on all members of the cluster.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};

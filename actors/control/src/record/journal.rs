@@ -409,7 +409,6 @@ pub fn number_of(path: &Path) -> Option<(u32, i64)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::record::Reward;
     use starling_proto::record::entry::Entry as OneOf;
 

@@ -2,12 +2,11 @@
 //! query copies what is new.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use std::{fs, io};
 
 use bytes::BytesMut;
 use futures::Stream;

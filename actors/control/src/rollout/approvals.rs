@@ -157,7 +157,6 @@ fn message(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
     use futures::executor::block_on;

@@ -129,8 +129,6 @@ fn policy_of(rollout: &Rollout, bandit: &Bandit, pooled: &Moments) -> Result<Pol
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::rollouts::spec::Strategy;
 
     use super::super::testing::{CANDIDATE, STABLE, THIRD, World, bandit, ppm, spec};

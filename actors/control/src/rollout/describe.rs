@@ -224,8 +224,6 @@ fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::RolloutCommand;
 
     use super::super::testing::{CANDIDATE, STABLE, World, canary, experiment, spec};

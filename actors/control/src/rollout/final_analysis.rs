@@ -101,8 +101,6 @@ fn restore_counts(version: &mut VersionReport, kept: &Version) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::super::describe::describe;
     use super::super::testing::{CANDIDATE, STABLE, World, canary, max_error_rate};
     use super::*;

@@ -226,8 +226,6 @@ fn thin(points: &mut Vec<GatePoint>) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use super::super::testing::{CANDIDATE, STABLE, World, canary, max_error_rate, p99_ratio};

@@ -192,7 +192,6 @@ fn percent(share: f64, limit: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
     use starling_domain::rollouts::spec::{Gate, Micro, Millis};

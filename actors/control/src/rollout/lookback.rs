@@ -145,8 +145,6 @@ fn micros_between(before: LogTime, after: LogTime) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::super::testing::{CANDIDATE, World, canary};
     use super::*;
 

@@ -329,8 +329,6 @@ pub(crate) fn webhook_outcomes(registry: &Registry) -> Result<IntCounterVec, pro
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use starling_domain::RolloutCommand;

@@ -55,8 +55,6 @@ pub fn with_missing(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use starling_domain::RolloutCommand;

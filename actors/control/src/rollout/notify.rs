@@ -111,8 +111,6 @@ fn title(rollout: &RolloutName, model: &ModelName, happened: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use futures::executor::block_on;

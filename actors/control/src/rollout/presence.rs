@@ -102,8 +102,6 @@ impl Missed {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::Ordinal;
 
     use super::*;

@@ -78,8 +78,6 @@ fn turned_moments(reward: &Reward, moments: &Moments) -> Result<Moments, BanditE
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_statistics::bandits::BatchNumber;
 
     use super::*;

@@ -133,8 +133,6 @@ impl Rounds {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::collections::BTreeSet;
 
     use starling_domain::Ordinal;

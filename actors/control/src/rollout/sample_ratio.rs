@@ -52,8 +52,6 @@ fn buckets_of(table: &OwnershipTable, arm: Ordinal) -> impl Iterator<Item = std:
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::RolloutCommand;
     use starling_domain::rollouts::spec::Strategy;
 

@@ -1,5 +1,4 @@
 //! A rollout in a replicated state that real commands have made. The test sets the clock and the traffic.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::sync::Arc;
 use std::time::Duration;

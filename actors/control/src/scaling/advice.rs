@@ -49,7 +49,6 @@ impl<'a> Advisor<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::demand::tests::{report, state_with};
     use super::*;
 

@@ -151,7 +151,6 @@ fn correction(answered: f64, rejected: f64) -> f64 {
 
 #[cfg(test)]
 pub(super) mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::peer::node_report::window::Counts;
     use starling_proto::peer::node_report::{Window, load};
 

@@ -103,7 +103,6 @@ impl Stabilizer {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// Three voters and further non-voting nodes, all healthy.

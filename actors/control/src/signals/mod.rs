@@ -366,7 +366,6 @@ pub(crate) fn window_in_words(over: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

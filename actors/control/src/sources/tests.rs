@@ -1,7 +1,5 @@
 //! Sources against servers that give the recorded answers of real ones.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 

@@ -61,7 +61,6 @@ fn expiry(resource: &Resource) -> Option<Timestamp> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::collections::BTreeSet;
     use std::sync::Arc;
 

@@ -94,7 +94,6 @@ fn in_load_order(major: u32) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::fs;
     use std::process::Command;
 

@@ -96,8 +96,6 @@ fn list(devices: &[Device]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::Device::{Cpu, Cuda, TensorRt};
     use super::*;
 

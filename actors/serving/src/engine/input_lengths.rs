@@ -127,8 +127,6 @@ fn rows_of(input: &CheckedInput) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
-
     use super::*;
 
     /// Two UINT8 inputs, `a` and `b`, with open axes and the values 1, 2, 3 and so on.

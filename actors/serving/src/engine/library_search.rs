@@ -1,10 +1,9 @@
 //! Lists the places where `libonnxruntime.so` may be, in the order in which they are searched.
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 const LIBRARY: &str = "libonnxruntime.so";
 const PYTHON_ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -168,8 +167,6 @@ fn library_in(folder: &Path) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

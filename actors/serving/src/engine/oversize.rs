@@ -174,8 +174,6 @@ fn append_typed(contents: &mut InferTensorContents, more: InferTensorContents) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use proptest::prelude::*;
     use starling_domain::models::TensorSpec;
     use starling_proto::inference::model_infer_response::InferOutputTensor;

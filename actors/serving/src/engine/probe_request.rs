@@ -63,8 +63,6 @@ fn contents(data_type: DataType, elements: usize) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn signature(data_type: DataType, shape: &[i64]) -> Signature {

@@ -138,8 +138,6 @@ impl Rows {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::testing::{fp32_bytes, fp32_values};
 

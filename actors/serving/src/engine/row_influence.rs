@@ -194,8 +194,6 @@ fn largest_difference(data_type: DataType, one: &Bytes, other: &Bytes) -> Option
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     const INFINITE: f32 = f32::INFINITY;

@@ -158,8 +158,6 @@ fn cuda(runtime: &OnnxRuntime, number: u32) -> CUDA {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::path::PathBuf;
 
     use super::*;

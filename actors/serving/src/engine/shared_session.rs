@@ -61,8 +61,6 @@ impl DerefMut for SharedSession {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::thread;
 
     use crate::engine::run_stop::RunStop;

@@ -28,8 +28,6 @@ extern "C" fn forbid() {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::process::Command;
 
     const SWITCH: &str = "ORT_DISABLE_TELEMETRY";

@@ -2,12 +2,10 @@
 //! use only its letters and their cases. Those of `C.UTF-8` are the same.
 #![allow(unsafe_code)]
 
-use std::env;
 use std::ffi::{CStr, OsString};
-use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::{env, fs, io};
 
 const WANTED: &CStr = c"en_US.UTF-8";
 /// Folders of glibc's own `C.UTF-8`, in Debian and its relatives and in other distributions.

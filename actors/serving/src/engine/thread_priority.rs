@@ -2,9 +2,8 @@
 
 #![allow(unsafe_code)]
 
-use std::io;
 use std::panic::resume_unwind;
-use std::thread;
+use std::{io, thread};
 
 use tokio::task::JoinError;
 
@@ -72,8 +71,6 @@ async fn on_its_own_thread<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use rustix::process::getpriority_process;
 
     use super::*;

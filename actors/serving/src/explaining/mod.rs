@@ -196,7 +196,6 @@ fn wanted(parameters: &ParameterMap) -> Result<usize, InferError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::{Epoch, NodeId, Ordinal};
 
     use super::*;

@@ -159,8 +159,6 @@ impl Random {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::convert::Infallible;
 
     use proptest::prelude::*;

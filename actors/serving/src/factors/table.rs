@@ -7,13 +7,12 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
 use super::ExplainerError;
-use crate::InferError;
 use crate::engine::local_model::TableInput;
 use crate::engine::tensor::bytes_elements::{self, LENGTH_BYTES};
 use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::engine::tensor::data_type::element_bytes;
 use crate::engine::tensor::elements::{float, integer};
-use crate::message_tensors;
+use crate::{InferError, message_tensors};
 
 /// A longer value is a text and not a category. Its words would need factors of their own.
 const CATEGORY_BYTES_MAX: usize = 128;

@@ -1,8 +1,6 @@
 //! Compares factors with those of the Python package `shap`, and the exact factors of trees with those found
 //! by running the model.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use serde::Deserialize;
 use starling_domain::models::TensorSpec;
 

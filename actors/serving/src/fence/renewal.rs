@@ -219,8 +219,6 @@ fn obstacles(table: &RoutingTable, view: &ReadinessView) -> BTreeMap<u64, String
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn seconds(seconds: u64) -> Duration {

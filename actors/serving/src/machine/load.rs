@@ -161,7 +161,6 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::Ordinal;
 
     use super::*;

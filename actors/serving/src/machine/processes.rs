@@ -130,7 +130,6 @@ fn all_process_ids() -> HashSet<u32> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::{BufRead, BufReader};
     use std::process::{Command, Stdio};
 

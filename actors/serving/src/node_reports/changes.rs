@@ -73,8 +73,6 @@ fn version_of(counts: &Counts) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::time::{Duration, Instant};
 
     use proptest::prelude::*;

@@ -112,8 +112,6 @@ fn owed_file(file: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     fn told(through: u64, owed: &[u64]) -> NotifyProgress {

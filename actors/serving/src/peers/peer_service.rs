@@ -26,7 +26,6 @@ use super::forward_status::to_status;
 use crate::error::Overload;
 use crate::explaining::Explaining;
 use crate::fence::LeaseManager;
-use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::placement::readiness::{ANNOUNCE_INTERVAL, ReadinessBoard};
 use crate::placement::readiness_view::NodeReadiness;
@@ -37,7 +36,7 @@ use crate::scheduling::admission::Admission;
 use crate::spans::{OpenSpan, SpanQueue, SpanWork};
 use crate::traceparent::Traceparent;
 use crate::versions::local_versions::LocalVersions;
-use crate::{InferError, LoadedVersion};
+use crate::{InferError, LoadedVersion, machine};
 
 /// Time limit for a copy for a shadow if the sender sets no deadline.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);
@@ -271,8 +270,6 @@ impl PeerInference for PeerInferenceService {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[tokio::test]

@@ -56,8 +56,6 @@ pub fn absences(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
     use crate::test_states::TestState;

@@ -91,8 +91,6 @@ fn awaits_successor(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use imbl::OrdMap;
 
     use super::*;

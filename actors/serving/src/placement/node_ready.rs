@@ -165,8 +165,6 @@ pub(crate) fn why_missing(version: &RoutedVersion, view: &ReadinessView) -> Stri
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
     use crate::test_states::TestState;

@@ -70,8 +70,6 @@ impl SilentNodes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::placement::readiness_view::NodeReadiness;
     use crate::test_states::TestState;

@@ -200,8 +200,6 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::Ordinal;
 
     use super::*;

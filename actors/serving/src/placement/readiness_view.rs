@@ -267,8 +267,6 @@ pub fn less_loaded_of_two(candidates: &[Replica], random: u64) -> Option<&Replic
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use proptest::prelude::*;
     use starling_domain::Ordinal;
 

@@ -168,8 +168,6 @@ fn verdict(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::placement::readiness_view::NodeReadiness;
     use crate::test_states::TestState;

@@ -196,7 +196,6 @@ fn best<T>(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 
     use super::*;

@@ -160,8 +160,6 @@ pub fn boolean_parameter(parameters: &ParameterMap, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use proptest::prelude::*;
     use prost::Message;
     use starling_proto::inference::ModelInferResponse;

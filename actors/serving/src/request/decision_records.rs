@@ -353,8 +353,6 @@ fn number_of_this_thread() -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::collections::BTreeSet;
 
     use starling_proto::inference::InferParameter;

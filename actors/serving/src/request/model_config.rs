@@ -191,8 +191,6 @@ pub(crate) fn is_batched(version: &Version) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::NodeId;
     use starling_domain::models::VersionSettings;
 

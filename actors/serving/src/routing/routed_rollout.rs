@@ -90,8 +90,6 @@ impl RoutedRollout {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::collections::HashMap;
 
     use starling_domain::decision::Drawn;

@@ -97,8 +97,6 @@ fn draining(state: &State) -> BTreeSet<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::LogIndex;
 
     use super::*;

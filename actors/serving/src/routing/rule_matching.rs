@@ -180,8 +180,6 @@ fn text_of(choice: &ParameterChoice) -> Cow<'_, str> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::inference::InferParameter;
 
     use super::*;

@@ -190,8 +190,6 @@ fn typed_bytes(contents: &InferTensorContents) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::inference::model_infer_request::InferInputTensor;
 
     use super::*;

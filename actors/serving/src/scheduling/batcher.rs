@@ -77,8 +77,6 @@ pub(crate) fn row_ranges(rows: impl Iterator<Item = usize>) -> Vec<Range<usize>>
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use proptest::prelude::*;
 
     use super::*;

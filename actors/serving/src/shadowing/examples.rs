@@ -189,8 +189,6 @@ fn cut(text: &str, bytes_max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::NodeId;
     use starling_proto::inference::model_infer_response::InferOutputTensor;
 

@@ -173,8 +173,6 @@ impl<T: QueuedCopy> ShadowQueues<T> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::Ordinal;
 
     use super::*;

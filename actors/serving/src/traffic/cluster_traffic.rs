@@ -166,8 +166,6 @@ fn together<C: Counts>(ledgers: impl Iterator<Item = Ledger<C>>) -> BTreeMap<Cel
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use proptest::prelude::*;

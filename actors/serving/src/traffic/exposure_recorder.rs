@@ -85,8 +85,6 @@ impl ExposureRecorder {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::PartsPerMillion;
     use starling_domain::routes::rules::Rule;
 

@@ -41,8 +41,6 @@ impl<C: Collector> Collector for MetricAlias<C> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use prometheus::{IntCounterVec, Opts, Registry, TextEncoder};
 
     use super::*;

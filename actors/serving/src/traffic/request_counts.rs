@@ -126,8 +126,6 @@ impl Drop for CountGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use starling_domain::rollouts::spec::Strategy;

@@ -240,8 +240,6 @@ impl RequestMetrics {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use prometheus::TextEncoder;
 
     use super::*;

@@ -101,8 +101,6 @@ fn shadow_traffic_of(version: String, epoch: u64, cell: &ShadowCell) -> ShadowTr
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::time::Duration;
 
     use super::*;

@@ -232,8 +232,6 @@ impl RunStatistics {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
     use crate::error::Overload;
 

@@ -287,8 +287,6 @@ fn cut(name: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use proptest::prelude::*;
     use starling_proto::peer::NodeReport;
 

@@ -290,7 +290,6 @@ impl Tier {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::traffic::CellKey;
 

@@ -45,8 +45,6 @@ impl HealthSigns {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);

@@ -136,8 +136,6 @@ impl VersionLiveness {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::models::{DataType, TensorSpec};
 
     use super::*;

@@ -10,10 +10,9 @@ use super::super::connection::new_request_id;
 use super::super::route::{print_notice, set_fence, wire_weights};
 use super::super::wait_ready::wait_until_ready;
 use super::super::{CliError, fenced_write, model, output, route_text};
-use super::ApplyArgs;
-use super::diff;
 use super::manifest::ModelManifest;
 use super::plan::{ApplyPlan, ApplyStep};
+use super::{ApplyArgs, diff};
 use crate::cli::connection::Channel;
 
 /// Stops at the first failure. Applying the manifest again continues from there.

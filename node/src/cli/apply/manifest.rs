@@ -11,11 +11,10 @@ use starling_proto::admin::{RouteRule, RouteShadow, VersionSettings, WhenCutOff}
 use super::super::artefact::LocalArtefact;
 use super::super::percent::Percent;
 use super::super::text_input;
-use super::CliError;
 use super::lines::LineIndex;
 use super::reader::Parsed;
 use super::rollout::{self, RolloutManifest};
-use super::{model, raw_values};
+use super::{CliError, model, raw_values};
 use starling_control::catalog::KINDS;
 use starling_control::factors::Factors;
 use starling_control::record::Capture;
@@ -228,7 +227,6 @@ fn in_words(error: &serde_saphyr::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::VersionRef;
     use starling_domain::rollouts::spec::Strategy;
     use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode};

@@ -235,7 +235,6 @@ fn same_weights(wanted: &[(String, Percent)], current: &[WeightedVersion]) -> bo
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::admin::{Route, VersionSettings};
 
     use super::*;

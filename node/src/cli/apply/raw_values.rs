@@ -105,7 +105,6 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

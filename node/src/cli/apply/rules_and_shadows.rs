@@ -84,7 +84,6 @@ fn shadow(form: ShadowForm) -> Parsed<RouteShadow> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
     use super::super::super::route_text::{rule_line, shadow_line};

@@ -334,7 +334,6 @@ impl From<BenchError> for CliError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use clap::Parser;
 
     use super::*;

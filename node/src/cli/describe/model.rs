@@ -260,7 +260,6 @@ fn error_lines(errors: &[RequestError]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::admin::{Route, VersionAbsence, WeightedVersion};
 
     use super::*;

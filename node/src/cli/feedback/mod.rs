@@ -6,8 +6,7 @@ use clap::{Args, Subcommand};
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
 
-use super::connection;
-use super::{CliError, output};
+use super::{CliError, connection, output};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -141,7 +140,6 @@ fn is_fine(verdict: FeedbackVerdict) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use clap::Parser;
 
     use super::super::{Cli, CliCommand};

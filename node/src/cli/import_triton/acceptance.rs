@@ -20,7 +20,6 @@ pub fn check(model: &str, plan: &ImportPlan) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::path::Path;
 
     use super::super::repository;

@@ -436,7 +436,6 @@ fn unfit(field: &TextField, reason: &str) -> ImportError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::super::text_format::parse;
     use super::*;
     use crate::cli::version_settings::describe;

@@ -254,7 +254,6 @@ fn conclude(summary: &Summary, dry_run: bool) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     /// Returns the notes for a repository with these models.

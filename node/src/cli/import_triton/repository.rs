@@ -124,7 +124,6 @@ fn name_of(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn write(root: &Path, path: &str, text: &str) {

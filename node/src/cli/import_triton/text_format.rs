@@ -273,7 +273,6 @@ fn number(text: &str, radix: u32, digits_max: usize) -> Option<(u32, usize)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use proptest::prelude::*;
 
     use super::*;

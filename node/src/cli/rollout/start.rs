@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use starling_proto::admin::{DryRunRolloutRequest, GetRolloutRequest, StartRolloutRequest};
 
-use super::super::apply;
 use super::super::connection::{new_request_id, rollouts};
-use super::super::{CliError, output};
+use super::super::{CliError, apply, output};
 use super::dry_run::dry_run_lines;
 
 #[derive(Debug, Args)]

@@ -139,7 +139,6 @@ pub(super) fn outcome(rollout: &Rollout) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_proto::admin::RolloutNextStep;
 
     use super::*;

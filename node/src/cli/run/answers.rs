@@ -366,7 +366,6 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::inference::InferParameter;
     use starling_rows::model::Element;
 

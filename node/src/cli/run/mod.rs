@@ -25,7 +25,6 @@ use clap::builder::PossibleValue;
 use starling_control::jobs::{
     Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
 };
-use starling_rows::RowsError;
 use starling_rows::mapping::{self, MapOptions, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
@@ -33,11 +32,10 @@ use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::sink::{self, IfExists, Sink, SinkTarget};
 use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_rows::stream::{Start, Stream};
-use starling_rows::{database, memory};
+use starling_rows::{RowsError, database, memory};
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::{bundle, preload, text_locale};
-use starling_serving::machine;
-use starling_serving::{MAX_BATCH_MAX, OrtOptions, PythonSettings};
+use starling_serving::{MAX_BATCH_MAX, OrtOptions, PythonSettings, machine};
 
 use self::answers::{MessageAnswers, ModelLocation};
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};

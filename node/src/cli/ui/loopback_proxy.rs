@@ -157,7 +157,6 @@ impl Upstream {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn headers(host: &str, cookie: &str) -> HeaderMap {

@@ -323,7 +323,6 @@ fn percent(weight: PartsPerMillion) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::collections::{BTreeMap, BTreeSet};
 
     use starling_domain::models::{Origin, VersionSettings};

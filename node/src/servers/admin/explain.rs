@@ -197,8 +197,6 @@ fn wire(explanation: &Explanation) -> ExplanationWire {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::{
         ClusterCommand, ClusterId, Command, FeatureLevel, LogTime, Principal, RequestId, WallTime,
     };

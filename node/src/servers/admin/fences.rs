@@ -10,9 +10,8 @@ use starling_proto::admin::{
 use starling_raft::consensus::AppliedState;
 use tonic::Status;
 
-use super::signature_compatibility;
 use super::writes::{AdminWrite, answer, propose};
-use super::{Caller, invalid, route_out};
+use super::{Caller, invalid, route_out, signature_compatibility};
 use crate::servers::Node;
 
 pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status> {

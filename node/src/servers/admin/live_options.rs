@@ -73,7 +73,6 @@ fn merge(defaults: &Map<String, Value>, overrides: &Map<String, Value>) -> Map<S
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;

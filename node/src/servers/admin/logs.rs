@@ -184,7 +184,6 @@ fn newest(mut lines: Vec<LogsResponse>, wanted: u32) -> Vec<LogsResponse> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

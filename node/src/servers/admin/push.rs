@@ -291,7 +291,6 @@ async fn register(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_domain::models::{DeviceKind, InstanceMode, Oversize};
     use starling_proto::admin::{
         BatchingSettings, DeviceKind as DeviceKindWire, InstanceMode as InstanceModeWire,

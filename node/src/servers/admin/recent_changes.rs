@@ -130,7 +130,6 @@ fn is_change(event: &Event) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

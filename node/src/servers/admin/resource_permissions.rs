@@ -91,7 +91,6 @@ fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
     use serde_json::json;

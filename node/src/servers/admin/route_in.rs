@@ -161,8 +161,6 @@ fn wrong(path: &str, problem: impl Display) -> Status {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::admin::{
         DistanceAgreement, OutputAgreement, RouteRules, RouteShadows, TextList, ToleranceAgreement,
         TopOneAgreement,

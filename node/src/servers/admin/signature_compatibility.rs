@@ -152,7 +152,6 @@ fn require_stand_in(one: &Version, other: &Version) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::models::{DataType, TensorSpec, VersionSettings};
     use starling_domain::{ArtefactDigest, Ordinal, Phase, Signature};
 

@@ -55,7 +55,6 @@ pub(super) fn cut(event: &mut Event, state: &State, models: &ModelPatterns) -> b
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::resources::DetailUpdate;
     use starling_domain::{LogIndex, MemberEvent, ModelEvent, NodeId};
 

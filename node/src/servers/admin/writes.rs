@@ -191,7 +191,6 @@ pub(super) fn remove_node(request: RemoveNodeRequest) -> Result<AdminWrite, Stat
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_domain::Ordinal;
     use starling_proto::admin::WeightedVersion;
     use tonic::Code;

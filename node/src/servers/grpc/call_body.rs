@@ -193,7 +193,6 @@ impl Messages {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use futures::{FutureExt, StreamExt};
     use http_body_util::{BodyExt, StreamBody};
     use prometheus::{IntCounter, IntGauge};

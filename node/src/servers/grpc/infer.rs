@@ -197,7 +197,6 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for Replayed<B> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::convert::Infallible;
     use std::time::Duration;
 

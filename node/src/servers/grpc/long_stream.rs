@@ -124,7 +124,6 @@ impl HttpBody for Answers {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::sync::atomic::AtomicUsize;
 
     use futures::StreamExt;

@@ -61,7 +61,6 @@ impl<T> Stream for Outcomes<T> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::sync::Arc;
     use std::time::Duration;
 

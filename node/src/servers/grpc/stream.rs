@@ -214,7 +214,6 @@ fn end_at_first_error<T>(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     fn answer_of(bytes: usize) -> StreamResponse {

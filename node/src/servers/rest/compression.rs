@@ -45,7 +45,6 @@ pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use axum::Router;
     use axum::routing::get;
     use http_body_util::BodyExt;

@@ -287,7 +287,6 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use proptest::prelude::*;
     use starling_proto::inference::infer_parameter::ParameterChoice;
 

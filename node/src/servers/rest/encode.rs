@@ -198,7 +198,6 @@ impl<'a> Written<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use bytes::Bytes;
     use starling_proto::inference::model_infer_response::InferOutputTensor;
 

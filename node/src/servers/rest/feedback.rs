@@ -131,7 +131,6 @@ fn status_of(verdict: Disposition) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use super::*;
 
     #[test]

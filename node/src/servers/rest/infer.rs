@@ -234,7 +234,6 @@ fn plain_prediction<B>(request: &Request<B>) -> Option<ModelPath> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use http_body_util::Full;
 
     use super::*;

@@ -264,7 +264,6 @@ fn data_type_name(number: i32) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use starling_proto::inference::{ModelDynamicBatching, ModelInput};
 
     use super::*;

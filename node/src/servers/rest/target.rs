@@ -58,7 +58,6 @@ impl<S: Send + Sync> FromRequestParts<S> for ModelPath {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use axum::Router;
     use axum::body::Body;
     use axum::routing::post;

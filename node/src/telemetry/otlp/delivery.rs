@@ -185,7 +185,6 @@ fn as_json(message: &impl Serialize) -> serde_json::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use opentelemetry_proto::tonic::metrics::v1::{Histogram, HistogramDataPoint};
 
     use super::*;

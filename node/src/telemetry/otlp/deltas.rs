@@ -91,8 +91,6 @@ fn key(metric: &str, attributes: &[KeyValue]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use prometheus::{Counter, Histogram, HistogramOpts, Registry};
 
     use super::super::metrics::{Period, totals};

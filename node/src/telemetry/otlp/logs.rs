@@ -170,8 +170,6 @@ pub(super) fn message(log_records: Vec<LogRecord>, resource: &Resource) -> Expor
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use tracing_subscriber::layer::SubscriberExt;
 
     use super::*;

@@ -102,8 +102,6 @@ fn attributes(metric: &proto::Metric) -> Vec<KeyValue> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use prometheus::{CounterVec, Gauge, HistogramOpts, Opts, Registry};
 
     use super::*;

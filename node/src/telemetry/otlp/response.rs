@@ -204,8 +204,6 @@ fn shortened(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use opentelemetry_proto::tonic::collector::trace::v1::ExportTracePartialSuccess;
 
     use starling_control::http::HttpRejection;

@@ -374,8 +374,6 @@ fn headers(text: &str) -> Option<HeaderMap> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn read(variables: &[(&str, &str)]) -> (OtlpSettings, Vec<String>) {

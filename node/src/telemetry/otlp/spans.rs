@@ -129,8 +129,6 @@ fn grpc_name(code: i32) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::time::{Duration, Instant};
 
     use http::Method;

@@ -10,11 +10,10 @@ use starling_proto::admin::{Model, ModelFactorsRequest, ModelFactorsResponse};
 use tonic::Status;
 
 use super::super::frame::{Page, PageRequest};
-use super::super::layout;
 use super::super::parts::{bar, command};
-use super::super::query;
 use super::super::section::or_error;
 use super::super::view::PageContext;
+use super::super::{layout, query};
 use super::find;
 use super::try_it::loaded;
 

@@ -260,7 +260,6 @@ pub(super) fn csv(series: &SeriesResponse) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
     use starling_proto::admin::{Route, Version, WeightedVersion};
 

@@ -47,7 +47,6 @@ pub(super) fn target(changes: &[RouteChange], is_healthy: impl Fn(u64) -> bool) 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use jiff::Timestamp;
 
     use super::*;

@@ -297,7 +297,6 @@ pub(crate) async fn set(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use jiff::Timestamp;
     use starling_control::tokens::Role;
     use starling_proto::admin::RouteRule;

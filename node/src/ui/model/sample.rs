@@ -55,7 +55,6 @@ fn text(tensor: &Tensor, input: &Input) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::try_it::request;
     use super::*;
 

@@ -372,7 +372,6 @@ fn by_command(model: &str, body: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_proto::inference::InferParameter;
 
     use super::*;

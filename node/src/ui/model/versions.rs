@@ -206,7 +206,6 @@ pub(super) fn show(versions: &[VersionRow], view: &PageContext) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_control::tokens::Role;
     use starling_proto::admin::series_response::Line;
     use starling_proto::admin::{Route, VersionSettings, WeightedVersion};

@@ -92,7 +92,6 @@ pub(super) fn moment(cell: &Value) -> Option<Timestamp> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use futures::stream;
     use serde_json::json;
 

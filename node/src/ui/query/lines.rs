@@ -122,7 +122,6 @@ fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &PageContext) ->
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
     use starling_control::tokens::Role;
     use starling_proto::admin::query_response::Column;

@@ -25,9 +25,8 @@ use tonic::Status;
 use super::admin_client::AdminApi;
 use super::formatting::{count, several};
 use super::frame::{Page, PageError, PageRequest};
-use super::layout;
-use super::parts;
 use super::view::PageContext;
+use super::{layout, parts};
 use answer::QueryResult;
 use tables::QueryTables;
 
@@ -240,7 +239,6 @@ fn chunk(part: Result<QueryResponse, Status>) -> Option<Result<Bytes, Status>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use http::HeaderValue;
     use serde_json::json;
     use starling_control::tokens::Role;

@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 use jiff::Timestamp;
 use starling_control::tokens::Role;
 use starling_proto::admin::rollout_gate::Test;

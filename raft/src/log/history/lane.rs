@@ -1,8 +1,7 @@
 //! The segments of one class: the sealed ones, and the open one to which events are appended.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use super::SegmentLimits;
 use super::segment::{

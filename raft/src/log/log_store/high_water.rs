@@ -82,8 +82,6 @@ fn put_optional<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl Fn(&mut Vec<u
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use openraft::impls::leader_id_adv::LeaderId;
     use openraft::{LogId, Vote};
 

@@ -1,8 +1,6 @@
 //! Runs the first starts of several nodes at once, with real servers, real identity files and kills at any
 //! moment. All nodes must end in one cluster.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,6 @@
 //! Simulates simultaneous first starts, with kills and with lost and late messages, on the real decision
 //! functions. There must never be two founders, and there must be one cluster in the end.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;

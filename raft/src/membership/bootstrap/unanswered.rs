@@ -113,8 +113,6 @@ async fn find_fault(address: &str, code: Code) -> SeedError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use tokio::net::TcpListener;
 
     use super::*;

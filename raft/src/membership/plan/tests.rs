@@ -1,7 +1,5 @@
 //! Tests of the membership plan.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use proptest::prelude::*;
 
 use super::*;

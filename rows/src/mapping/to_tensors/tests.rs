@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used, clippy::panic)]
-
 use datafusion::arrow::array::{
     BinaryArray, BooleanArray, Date32Array, Float32Array, Float64Array, Int64Array, ListArray,
 };

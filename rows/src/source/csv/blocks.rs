@@ -113,7 +113,6 @@ fn refused(error: io::Error) -> RowsError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::Cursor;
 
     use super::super::CsvForm;

@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 
 use super::decimal_mark::{self, MarkEvidence};
 use super::form::CsvForm;
-use super::header;
 use super::layout::{CsvLayout, Record, has_values, has_width, records, trim_delimiter};
-use super::lone_quotes;
 use super::preamble::{self, NO_ROWS};
 use super::rewritten::{Style, are_escaped};
+use super::{header, lone_quotes};
 use crate::column::Traits;
 use crate::number_format::{DecimalMark, NumberFormat};
 use crate::typing::{ColumnType, is_missing, is_missing_number, is_name_in_digits};
@@ -205,7 +204,6 @@ pub(super) fn is_total<'a>(mut record: impl Iterator<Item = &'a str>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn of(lines: &str) -> Dialect {

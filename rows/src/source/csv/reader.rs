@@ -151,7 +151,6 @@ impl RowReader for CsvReader<'_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::CsvForm;
     use super::*;
 

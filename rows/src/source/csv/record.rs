@@ -89,7 +89,6 @@ impl<'a> RecordValues<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use csv::ReaderBuilder;
     use proptest::prelude::*;
 

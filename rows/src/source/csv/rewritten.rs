@@ -115,7 +115,6 @@ pub(super) fn are_escaped(lines: &str) -> Result<bool, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn rewritten(text: &str, style: Style) -> String {

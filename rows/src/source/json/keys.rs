@@ -151,7 +151,6 @@ pub(in crate::source) fn find_late(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::Cursor;
 
     use super::super::reader::columns;

@@ -136,7 +136,6 @@ impl Read for ObjectLines {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn arranged(text: &str) -> String {

@@ -284,7 +284,6 @@ fn words(error: &ArrowError) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::Cursor;
 
     use datafusion::arrow::array::AsArray;

@@ -131,7 +131,6 @@ pub(super) fn unreadable(error: ArrowError) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::Cursor;
 
     use datafusion::arrow::array::{AsArray, DictionaryArray, Int64Array, IntervalMonthDayNanoArray};

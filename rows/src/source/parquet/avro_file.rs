@@ -84,7 +84,6 @@ impl Read for WholeBlocks {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::io::Cursor;
     use std::sync::Arc;
 

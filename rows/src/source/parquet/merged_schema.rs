@@ -189,7 +189,6 @@ fn digits(kind: &DataType) -> Option<(i16, i16)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn list(kind: DataType) -> DataType {

@@ -193,7 +193,6 @@ impl TableProvider for ParquetTable {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::fs::{self, File};
     use std::path::Path;
 

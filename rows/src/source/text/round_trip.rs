@@ -2,7 +2,6 @@
 //!
 //! A refusal is accepted only if [`Case::ambiguities`] finds its cause in the file. Styles are left out only
 //! where [`Case::imitates_another_table`] says why. `STARLING_CSV_SEEDS=100000` runs more cases.
-#![allow(clippy::unwrap_used)]
 
 use std::io::Cursor;
 use std::sync::Arc;

@@ -22,9 +22,7 @@ use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use datafusion::scalar::ScalarValue;
 use serde_json::{Map, Value};
 
-use crate::RowsError;
 use crate::column::{self, Traits};
-use crate::cores;
 use crate::number_format::{DecimalMark, NumberFormat};
 use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
 use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvForm, CsvReader, Dialect, agreed_mark};
@@ -39,6 +37,7 @@ use crate::source::text::columns::{TextColumn, TextColumns};
 use crate::source::text::hidden_columns;
 use crate::source::text::opened::{OpenedText, scattered_lines};
 use crate::typing::{ColumnType, typed};
+use crate::{RowsError, cores};
 
 /// Number of files that are sampled to recognise the types of the columns.
 const FILES_LOOKED_AT: usize = 16;

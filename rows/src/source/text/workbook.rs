@@ -356,7 +356,6 @@ fn unreadable(error: impl fmt::Display) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
     use calamine::{CellErrorType, Data, ExcelDateTimeType};

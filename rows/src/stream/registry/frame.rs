@@ -107,7 +107,6 @@ fn id_in_headers(message: &OwnedMessage) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use rdkafka::Timestamp;
     use rdkafka::message::Header;
 

@@ -231,7 +231,6 @@ fn refused(name: &str, why: &str) -> RowsError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn of(lines: &[(&str, &str)]) -> Result<Option<RegistrySettings>, String> {

@@ -1,5 +1,4 @@
 //! Tests which arm a reward is credited to, and at what time.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 use starling_domain::decision::Drawn;
 use starling_domain::rollouts::EPOCHS_KEPT_MAX;
 use starling_domain::rollouts::spec::{Arm, GATE_WINDOW, MaxDrop, Micro, Millis, MissingReward};

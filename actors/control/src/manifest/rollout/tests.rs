@@ -1,5 +1,4 @@
 //! Tests every kind of plan, and the path in every error.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use serde_json::Value;
 use starling_domain::rollouts::spec::*;

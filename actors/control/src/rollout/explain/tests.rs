@@ -1,5 +1,4 @@
 //! Past decisions are replayed exactly, and every step is explained.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::HashMap;
 

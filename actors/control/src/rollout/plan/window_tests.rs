@@ -1,5 +1,4 @@
 //! Gates look at the last window, and at the whole stage if the window has too few requests.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::time::Duration;
 

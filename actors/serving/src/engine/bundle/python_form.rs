@@ -145,8 +145,6 @@ fn head(file: &Path, bytes_max: u64) -> Result<Vec<u8>, BundleError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::super::ModelKind;
     use super::*;
 

@@ -123,8 +123,6 @@ impl SafeTensors {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     const HEADER: &[u8] =

@@ -1,7 +1,5 @@
 //! Tests that folders become tars and tars folders, and that paths leading out of them are refused.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 

@@ -299,8 +299,6 @@ fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

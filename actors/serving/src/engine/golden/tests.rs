@@ -1,7 +1,5 @@
 //! Tests samples that hold, samples that do not, and the messages about them.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::fs;
 
 use serde_json::{Value, json};

@@ -13,12 +13,11 @@ use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
-use super::ModelProcess;
 use super::command::command;
 use super::run_folder::RunFolder;
-use super::sample_file;
 use super::shared_memory::SharedMemory;
 use super::wire::{self, Placed, Reply, RunExtras};
+use super::{ModelProcess, sample_file};
 use crate::engine::bundle::PythonForm;
 use crate::engine::input_lengths::uneven_columns;
 use crate::engine::output_kind::OutputKind;

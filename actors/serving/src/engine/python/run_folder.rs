@@ -1,10 +1,9 @@
 //! The folder in which the process of a model works. The model may write there: the files that were pushed
 //! stay as they are, and temporary files go with the process.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde_json::{Value, json};
 use starling_domain::Signature;
@@ -131,8 +130,6 @@ fn lend(file: &Path, place: &Path, may_link: bool) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::fs::File;
 
     use super::*;

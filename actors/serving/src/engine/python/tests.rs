@@ -1,7 +1,5 @@
 //! Tests models of the standard library in real processes.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,5 @@
 //! Tests the signatures of real files, and the reasons for refusing bad ones.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use super::*;
 use crate::testing::{self, model_file, runtime};
 

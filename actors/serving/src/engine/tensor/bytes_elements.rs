@@ -81,8 +81,6 @@ pub fn join<'a>(elements: impl Iterator<Item = &'a [u8]> + Clone) -> (Bytes, Vec
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

@@ -11,9 +11,8 @@ use starling_domain::models::DataType;
 use starling_proto::inference::InferTensorContents;
 use zerocopy::{Immutable, TryFromBytes};
 
-use super::bytes_elements;
 use super::check::{CheckedInput, CheckedRequest, InputData};
-use super::string_tensor;
+use super::{bytes_elements, string_tensor};
 
 /// Most elements that a buffer keeps from run to run.
 const KEPT_ELEMENTS_MAX: usize = 1 << 20;
@@ -303,8 +302,6 @@ fn extend<T, const N: usize>(values: &mut Vec<T>, raw: &[u8], from_le_bytes: fn(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use crate::engine::run_stop::RunStop;
     use crate::engine::session::ModelSession;
     use crate::engine::session_options::SessionOptions;

@@ -288,8 +288,6 @@ fn write_number(data_type: DataType, number: f64, raw: &mut BytesMut) -> Option<
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::sync::Arc;
 
     use super::super::restore::OverflowRequest;

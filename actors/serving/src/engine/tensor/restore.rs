@@ -72,7 +72,6 @@ impl OverflowRequest {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
     use std::time::Duration;
 
     use bytes::Bytes;

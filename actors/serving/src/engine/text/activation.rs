@@ -76,8 +76,6 @@ impl Activation {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn of(config: &str) -> Result<Activation, String> {

@@ -89,8 +89,6 @@ pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], filling: i64) ->
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
-
     use super::*;
     use crate::testing::int64_values;
 

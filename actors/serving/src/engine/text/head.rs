@@ -234,8 +234,6 @@ fn best(scores: &[f32]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::testing::fp32_values;
 

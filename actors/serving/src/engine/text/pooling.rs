@@ -77,8 +77,6 @@ fn modes_of(config: &Map<String, Value>) -> Vec<&str> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

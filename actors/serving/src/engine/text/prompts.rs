@@ -83,8 +83,6 @@ impl Prompts {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn config(json: &str) -> PromptsConfig {

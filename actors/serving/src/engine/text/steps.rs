@@ -162,8 +162,6 @@ impl Dense {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn read(modules: &str) -> Result<Vec<LaterModule>, String> {

@@ -1,8 +1,6 @@
 //! Tests with whole folders, against the answers of sentence-transformers and transformers to the same texts.
 //! `models/make_text_models.py` makes the folders.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

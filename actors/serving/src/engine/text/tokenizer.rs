@@ -201,8 +201,6 @@ fn saved_limit(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::engine::bundle::TextFiles;
 

@@ -326,8 +326,6 @@ fn check_vocabulary([base, all]: [usize; 2], model: Option<usize>) -> Result<(),
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -1,7 +1,5 @@
 //! Holds the factors of made-up trees against all coalitions, and measures them.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::convert::Infallible;
 
 use proptest::prelude::*;

@@ -237,8 +237,6 @@ impl Drop for PendingCall {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::inference::ModelInferRequest;
 
     use super::*;

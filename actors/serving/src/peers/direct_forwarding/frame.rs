@@ -81,8 +81,6 @@ pub(super) fn take(read: &mut BytesMut, body_bytes_max: usize) -> Result<Option<
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_proto::peer::ForwardHello;
 
     use super::*;

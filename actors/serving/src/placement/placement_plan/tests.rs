@@ -1,7 +1,5 @@
 //! Tests the plan of one node, and that replanning only the changed models misses nothing.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use proptest::prelude::*;
 
 use super::*;

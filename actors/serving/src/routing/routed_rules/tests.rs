@@ -1,5 +1,4 @@
 //! Tests that rules come before weights, in order, and that shadows are drawn for each decision.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use http::{HeaderMap, HeaderName};
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};

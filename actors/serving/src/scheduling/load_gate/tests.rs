@@ -1,7 +1,5 @@
 //! Tests the limit by itself, and in a simulated queue under every load.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 

@@ -63,8 +63,6 @@ pub(crate) async fn yield_for_batch() {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     #[test]

@@ -127,8 +127,6 @@ impl RunReplies {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use std::thread;
     use std::time::{Duration, Instant};
 

@@ -1,13 +1,10 @@
 //! Tests the queue by itself: order, limits, pauses and shutdown.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
 use super::*;
-use crate::engine::tensor::check::CheckedInput;
-use crate::engine::tensor::check::InputData;
+use crate::engine::tensor::check::{CheckedInput, InputData};
 use crate::error::Overload;
 
 const NO_DELAY: BatchLimits = BatchLimits { max_rows: 2, max_bytes: None, max_delay: Duration::ZERO };

@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use half::{bf16, f16};
 use proptest::prelude::*;
 use starling_domain::PartsPerMillion;

@@ -85,7 +85,6 @@ fn read(file: &Path) -> io::Result<TrafficHistory> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::Ordinal;
 
     use super::*;

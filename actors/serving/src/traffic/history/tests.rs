@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 use starling_domain::Ordinal;
 use starling_proto::peer::node_report::Work;
 use starling_proto::peer::node_report::work::Progress;

@@ -134,8 +134,6 @@ fn signal_name(signal: u32) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use super::*;
 
     const HOUR: u64 = 60 * 60;

@@ -8,10 +8,9 @@
 
 use std::cell::Cell;
 use std::fs::File;
-use std::io;
 use std::path::Path;
-use std::ptr;
 use std::sync::OnceLock;
+use std::{io, ptr};
 
 use libc::{c_int, c_void, siginfo_t};
 

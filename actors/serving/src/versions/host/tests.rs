@@ -1,7 +1,5 @@
 //! Tests with real models: answers in every type, batches, faults and unloading.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 mod admission;
 mod answers;
 mod batches;

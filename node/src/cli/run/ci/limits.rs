@@ -93,7 +93,6 @@ pub(super) fn measured_outputs(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -126,7 +126,6 @@ fn shown(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn times(micros: impl Iterator<Item = u64>) -> Times {

@@ -14,8 +14,7 @@ use super::to_wire::{Labels, ending_wire};
 use super::unknown;
 use crate::servers::Node;
 use crate::servers::admin::pages::{EventFilter, page};
-use crate::servers::admin::streams;
-use crate::servers::admin::{Caller, lists};
+use crate::servers::admin::{Caller, lists, streams};
 use crate::servers::node::Starting;
 
 /// Number of events that are read at a time.

@@ -67,8 +67,6 @@ fn check_labels(path: &str, reward: &Reward) -> Result<(), UnsoundPlan> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
     use starling_domain::rollouts::spec::{Arm, Bandit, BanditPolicy, GATE_WINDOW, Gate, Millis};
     use starling_domain::{Ordinal, PartsPerMillion};
 

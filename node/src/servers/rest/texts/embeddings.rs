@@ -190,8 +190,6 @@ fn shortened(vector: &[u8], dimensions: usize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use serde_json::{Value, json};
     use starling_proto::inference::model_infer_response::InferOutputTensor;
 

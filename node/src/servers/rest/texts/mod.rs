@@ -103,8 +103,6 @@ fn in_words(tensors: &[TensorMetadata]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn add(shape: &[i64], texts: &[&str]) -> Result<ModelInferRequest, RestError> {

@@ -161,8 +161,6 @@ impl ResponseFormat for RankingForm {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use starling_proto::inference::model_metadata_response::TensorMetadata;
 
     use super::*;

@@ -124,8 +124,6 @@ impl<'de: 'a, 'a> Deserialize<'de> for Texts<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn read(json: &str) -> Result<Vec<String>, String> {

@@ -1,7 +1,5 @@
 //! The stored bytes, pinned; and what is refused.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use super::*;
 
 fn log_id(term: u64, node_id: u64, index: u64) -> RaftLogId {

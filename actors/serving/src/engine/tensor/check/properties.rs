@@ -1,8 +1,6 @@
 //! Tests that the check accepts or refuses any request, and never panics. An accepted request fits the
 //! signature to the byte.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use prost::Message;

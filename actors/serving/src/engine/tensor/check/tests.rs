@@ -1,7 +1,5 @@
 //! Tests every error that a request can have, and its message.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{InferParameter, infer_parameter::ParameterChoice};
 
