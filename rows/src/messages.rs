@@ -203,16 +203,7 @@ fn ask(
 mod tests {
     use super::*;
     use crate::model::Element;
-
-    fn spec(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
-        ColumnSpec {
-            name: name.to_owned(),
-            element,
-            shape: shape.to_vec(),
-            optional: false,
-            takes_gaps: false,
-        }
-    }
+    use crate::model::spec;
 
     fn answer(question: &RowRequest, output: &Tensor) -> String {
         let mut answers = write(&[question], std::slice::from_ref(output)).unwrap();

@@ -87,6 +87,11 @@ impl ColumnSpec {
     }
 }
 
+#[cfg(test)]
+pub(crate) fn spec(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
+    ColumnSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional: false, takes_gaps: false }
+}
+
 /// A tensor as the protocol transfers it: little-endian and row-major, each text after its length.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tensor {

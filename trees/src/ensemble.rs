@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{Link, TreeError};
+use crate::{Link, TreeError, invalid};
 
 const DEPTH_MAX: usize = 256;
 /// Most paths to a split, counted over all trees. Splits that several branches share count once for each.
@@ -232,8 +232,4 @@ fn depth_of(roots: &[Next], splits: &[Split], leaves: usize) -> Result<usize, Tr
         pending.extend([(split.passed, depth + 1), (split.failed, depth + 1)]);
     }
     Ok(deepest)
-}
-
-fn invalid(reason: &str) -> TreeError {
-    TreeError::Invalid(reason.to_owned())
 }

@@ -22,3 +22,11 @@ pub enum TreeError {
     #[error("{0}")]
     Unsupported(String),
 }
+
+fn invalid(reason: impl Into<String>) -> TreeError {
+    TreeError::Invalid(reason.into())
+}
+
+pub fn unsupported(reason: impl Into<String>) -> TreeError {
+    TreeError::Unsupported(reason.into())
+}

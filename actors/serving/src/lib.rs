@@ -24,6 +24,7 @@ pub mod peers;
 pub mod placement;
 pub mod python_json;
 mod queue_policy;
+pub mod register_metrics;
 pub mod request;
 pub mod routing;
 pub mod scheduling;

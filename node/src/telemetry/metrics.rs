@@ -4,6 +4,7 @@
 use prometheus::process_collector::ProcessCollector;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 use starling_raft::consensus::RaftStatus;
+use starling_serving::register_metrics::RegisterMetrics;
 
 use super::log_lines::LINES_DROPPED;
 use super::otlp::DROPPED;
@@ -54,56 +55,21 @@ impl Metrics {
         build_info(&registry)?;
         registry.register(Box::new(LINES_DROPPED.clone()))?;
         registry.register(Box::new(DROPPED.clone()))?;
-        let requests = counters(
-            &registry,
-            "starling_requests_total",
-            "Answers by protocol, operation (gRPC method or REST route) and code (gRPC or HTTP).",
-            &["protocol", "operation", "code"],
-        )?;
-        let connections = IntGaugeVec::new(
-            Opts::new("starling_connections", "Open client connections by port."),
-            &["port"],
-        )?;
-        registry.register(Box::new(connections.clone()))?;
-        let connections_refused = counters(
-            &registry,
-            "starling_connections_refused_total",
-            "Client connections closed at once because max_connections was reached, by port.",
-            &["port"],
-        )?;
-        let connections_closed = counters(
-            &registry,
-            "starling_connections_given_up_total",
-            "Client connections closed by port and reason: nothing_taken of its answers, slow_head of a request.",
-            &["port", "reason"],
-        )?;
-        let unsent_answer_bytes = gauge(
-            &registry,
+        Ok(Self {requests: registry.counters("starling_requests_total", &["protocol", "operation", "code"], "Answers by protocol, operation (gRPC method or REST route) and code (gRPC or HTTP).")?,
+connections: registry.gauges("starling_connections", &["port"], "Open client connections by port.")?,
+connections_refused: registry.counters("starling_connections_refused_total", &["port"], "Client connections closed at once because max_connections was reached, by port.")?,
+connections_closed: registry.counters("starling_connections_given_up_total", &["port", "reason"], "Client connections closed by port and reason: nothing_taken of its answers, slow_head of a request.")?,
+unsent_answer_bytes: registry.gauge(
             "starling_unsent_answer_bytes",
             "Bytes of answers that clients have not taken yet.",
-        )?;
-        let unsent_answers_refused = IntCounter::new(
-            "starling_unsent_answers_refused_total",
-            "Predictions refused because clients had not taken earlier answers and left no room.",
-        )?;
-        registry.register(Box::new(unsent_answers_refused.clone()))?;
-        let ready = gauge(
-            &registry,
+        )?,
+unsent_answers_refused: registry.counter("starling_unsent_answers_refused_total", "Predictions refused because clients had not taken earlier answers and left no room.")?,
+ready: registry.gauge(
             "starling_ready",
             "1 while this node can answer predictions for every version that a route names.",
-        )?;
-        let raft = RaftMetrics::new(&registry)?;
-        Ok(Self {
-            registry,
-            requests,
-            connections,
-            connections_refused,
-            connections_closed,
-            unsent_answer_bytes,
-            unsent_answers_refused,
-            ready,
-            raft,
-        })
+        )?,
+raft: RaftMetrics::new(&registry)?,
+registry,})
     }
 
     /// Sets the metrics of Raft and gossip. Called before each rendering.
@@ -135,7 +101,7 @@ impl Metrics {
 
 impl RaftMetrics {
     fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name, help| gauge(registry, name, help);
+        let gauge = |name, help| registry.gauge(name, help);
         Ok(Self {
             term: gauge("starling_raft_term", "Raft term at this node.")?,
             leader: gauge("starling_raft_leader_id", "Node id of the leader; 0: none known.")?,
@@ -170,23 +136,6 @@ fn build_info(registry: &Registry) -> Result<(), prometheus::Error> {
     let info = IntGauge::with_opts(opts)?;
     info.set(1);
     registry.register(Box::new(info))
-}
-
-fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-    let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
-fn counters(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    labels: &[&str],
-) -> Result<IntCounterVec, prometheus::Error> {
-    let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
-    registry.register(Box::new(counters.clone()))?;
-    Ok(counters)
 }
 
 fn as_gauge(value: u64) -> i64 {

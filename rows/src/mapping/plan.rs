@@ -398,19 +398,10 @@ mod tests {
     use datafusion::arrow::datatypes::Field;
 
     use super::*;
+    use crate::model::spec as input;
 
     fn columns(columns: &[(&str, DataType)]) -> Vec<FieldRef> {
         columns.iter().map(|(name, kind)| Arc::new(Field::new(*name, kind.clone(), true))).collect()
-    }
-
-    fn input(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
-        ColumnSpec {
-            name: name.to_owned(),
-            element,
-            shape: shape.to_vec(),
-            optional: false,
-            takes_gaps: false,
-        }
     }
 
     fn customers() -> Vec<FieldRef> {

@@ -120,18 +120,9 @@ mod tests {
 
     use super::*;
     use crate::model::Element;
+    use crate::model::spec;
     use crate::record::RecordRows;
     use crate::record::requests::tests::{one, singles, text};
-
-    fn spec(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
-        ColumnSpec {
-            name: name.to_owned(),
-            element,
-            shape: shape.to_vec(),
-            optional: false,
-            takes_gaps: false,
-        }
-    }
 
     #[tokio::test]
     async fn a_model_is_asked_again_what_was_recorded_without_those_who_are_forgotten() {

@@ -8,7 +8,7 @@ mod xgboost;
 pub use lightgbm::read_lightgbm;
 pub use xgboost::read_xgboost;
 
-use crate::{Ensemble, TreeError};
+use crate::{Ensemble, TreeError, invalid, unsupported};
 
 const FEATURES_MAX: usize = 1 << 20;
 
@@ -34,14 +34,6 @@ pub struct Booster {
 pub enum CategoryValues {
     Strings(Vec<String>),
     Integers(Vec<i64>),
-}
-
-fn invalid(reason: impl Into<String>) -> TreeError {
-    TreeError::Invalid(reason.into())
-}
-
-fn unsupported(reason: impl Into<String>) -> TreeError {
-    TreeError::Unsupported(reason.into())
 }
 
 fn check_features(count: usize, names: Option<&Vec<String>>) -> Result<(), TreeError> {

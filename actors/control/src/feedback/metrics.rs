@@ -1,6 +1,7 @@
 //! The Prometheus series of feedback on this node.
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
+use starling_serving::register_metrics::RegisterMetrics;
 
 use super::item::{Disposition, Receipt};
 
@@ -23,38 +24,32 @@ pub(super) struct FeedbackMetrics {
 
 impl FeedbackMetrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let histogram = |name: &str, help: &str| {
-            Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS_BUCKETS.to_vec()))
-        };
+        let histogram = |name, help| registry.histogram(name, &SECONDS_BUCKETS, help);
         let metrics = Self {
-            results: IntCounterVec::new(
-                Opts::new(
-                    "starling_feedback_total",
-                    "Feedback by what became of it; of all but `stored` and `invalid`, at the node that judges",
-                ),
+            results: registry.counters(
+                "starling_feedback_total",
                 &["result"],
+                "Feedback by what became of it; of all but `stored` and `invalid`, at the node that judges",
             )?,
-            refused: IntCounter::new(
+            refused: registry.counter(
                 "starling_feedback_refused_total",
                 "Requests with feedback that could not be kept and must be sent again",
             )?,
-            delivered: IntCounter::new(
+            delivered: registry.counter(
                 "starling_feedback_delivered_total",
                 "Stored feedback that was brought to the node that decided",
             )?,
-            deltas: IntCounter::new(
+            deltas: registry.counter(
                 "starling_feedback_deltas_total",
                 "Sums of rewards of this node that the log has taken",
             )?,
-            deltas_refused: IntCounter::new(
+            deltas_refused: registry.counter(
                 "starling_feedback_deltas_refused_total",
                 "Sums of rewards of this node that the log will never take",
             )?,
-            store_bytes: IntGauge::new(
-                "starling_feedback_store_bytes",
-                "Feedback about this node's decisions on its disk",
-            )?,
-            outbox_bytes: IntGauge::new(
+            store_bytes: registry
+                .gauge("starling_feedback_store_bytes", "Feedback about this node's decisions on its disk")?,
+            outbox_bytes: registry.gauge(
                 "starling_feedback_outbox_bytes",
                 "Feedback that waits on this node's disk for nodes that cannot be reached",
             )?,
@@ -67,15 +62,6 @@ impl FeedbackMetrics {
                 "Time that the log took for one node's sums of rewards",
             )?,
         };
-        registry.register(Box::new(metrics.results.clone()))?;
-        registry.register(Box::new(metrics.keep_seconds.clone()))?;
-        registry.register(Box::new(metrics.commit_seconds.clone()))?;
-        for counter in [&metrics.refused, &metrics.delivered, &metrics.deltas, &metrics.deltas_refused] {
-            registry.register(Box::new(counter.clone()))?;
-        }
-        for gauge in [&metrics.store_bytes, &metrics.outbox_bytes] {
-            registry.register(Box::new(gauge.clone()))?;
-        }
         for verdict in Disposition::ALL {
             metrics.results.with_label_values(&[verdict.name()]);
         }

@@ -8,11 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use prometheus::{
-    GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry,
-};
+use prometheus::{GaugeVec, Histogram, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry};
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Model, Ordinal, Rollout, RolloutName, State};
+use starling_serving::register_metrics::RegisterMetrics;
 
 use super::describe::{guardrail_verdict, verdict_of};
 use super::measures::{Measures, weights_in_force};
@@ -74,32 +73,28 @@ struct ShownArm {
 impl RolloutMetrics {
     /// Fails if the series are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauges = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &OF_ARM);
-        let counters =
-            |name: &str, help: &str, labels: &[&str]| IntCounterVec::new(Opts::new(name, help), labels);
-        let metrics = Self {
-            requests: counters(
+        let gauges = |name: &str, help: &str| registry.add(GaugeVec::new(Opts::new(name, help), &OF_ARM)?);
+        Ok(Self {
+            requests: registry.counters(
                 "starling_rollout_requests_total",
+                &OF_ARM,
                 "Predictions that clients asked this node for, by the rollout's arm that was to answer",
-                &OF_ARM,
             )?,
-            errors: counters(
+            errors: registry.counters(
                 "starling_rollout_errors_total",
+                &OF_ARM,
                 "Those of them that failed by no fault of the caller",
-                &OF_ARM,
             )?,
-            turned_away: counters(
+            turned_away: registry.counters(
                 "starling_rollout_turned_away_total",
+                &OF_ARM,
                 "Those of them that found no room or whose time was over, which are no errors",
-                &OF_ARM,
             )?,
-            durations: HistogramVec::new(
-                HistogramOpts::new(
-                    "starling_rollout_request_duration_seconds",
-                    "Time of the answers, to one percent",
-                )
-                .buckets(DURATION_BUCKETS.to_vec()),
+            durations: registry.histograms(
+                "starling_rollout_request_duration_seconds",
                 &OF_ARM,
+                &DURATION_BUCKETS,
+                "Time of the answers, to one percent",
             )?,
             rewards: gauges("starling_rollout_rewards", "Rewards that count")?,
             reward_sum: gauges("starling_rollout_reward_sum", "Sum of the rewards that count")?,
@@ -112,47 +107,33 @@ impl RolloutMetrics {
                 "starling_rollout_probability_best",
                 "Of a bandit's arm to be the best; on the leader",
             )?,
-            phase: IntGaugeVec::new(
-                Opts::new("starling_rollout_phase", "1 for the phase that a rollout is in"),
+            phase: registry.gauges(
+                "starling_rollout_phase",
                 &["model", "rollout", "phase"],
+                "1 for the phase that a rollout is in",
             )?,
-            stage: IntGaugeVec::new(
-                Opts::new("starling_rollout_stage", "The stage that a rollout is in, from 1"),
+            stage: registry.gauges(
+                "starling_rollout_stage",
                 &["model", "rollout"],
+                "The stage that a rollout is in, from 1",
             )?,
-            gate: IntGaugeVec::new(
-                Opts::new(
-                    "starling_rollout_gate",
-                    "What a gate says: 1 pass, 0 cannot tell, -1 fail; on the leader",
-                ),
+            gate: registry.gauges(
+                "starling_rollout_gate",
                 &["model", "version", "rollout", "gate"],
+                "What a gate says: 1 pass, 0 cannot tell, -1 fail; on the leader",
             )?,
-            steps: counters(
+            steps: registry.counters(
                 "starling_rollout_steps_total",
-                "Steps that this node proposed while it led, by step and outcome",
                 &["step", "outcome"],
+                "Steps that this node proposed while it led, by step and outcome",
             )?,
-            pass: Histogram::with_opts(
-                HistogramOpts::new(
-                    "starling_rollout_pass_seconds",
-                    "Time that one pass over the rollouts that are due took the leader",
-                )
-                .buckets(DURATION_BUCKETS.to_vec()),
+            pass: registry.histogram(
+                "starling_rollout_pass_seconds",
+                &DURATION_BUCKETS,
+                "Time that one pass over the rollouts that are due took the leader",
             )?,
             shown: Mutex::default(),
-        };
-        for counters in [&metrics.requests, &metrics.errors, &metrics.turned_away, &metrics.steps] {
-            registry.register(Box::new(counters.clone()))?;
-        }
-        for gauges in metrics.arm_gauges() {
-            registry.register(Box::new(gauges.clone()))?;
-        }
-        for gauges in [&metrics.phase, &metrics.stage, &metrics.gate] {
-            registry.register(Box::new(gauges.clone()))?;
-        }
-        registry.register(Box::new(metrics.durations.clone()))?;
-        registry.register(Box::new(metrics.pass.clone()))?;
-        Ok(metrics)
+        })
     }
 
     fn arm_gauges(&self) -> [&GaugeVec; 5] {
@@ -316,13 +297,8 @@ fn gate_verdicts(model: &Model, plan: &RolloutPlan) -> BTreeMap<(String, String)
 
 /// Registers the counter of notifications by outcome.
 pub(crate) fn webhook_outcomes(registry: &Registry) -> Result<IntCounterVec, prometheus::Error> {
-    let outcomes = Opts::new(
-        "starling_rollout_webhooks_total",
-        "Notifications of rollouts and alerts by outcome (delivered, retried, given_up, obsolete) and why they \
-         failed: refused, too_many, timeout, unreachable, certificate, address",
-    );
-    let outcomes = IntCounterVec::new(outcomes, &["outcome", "reason"])?;
-    registry.register(Box::new(outcomes.clone()))?;
+    let outcomes = registry.counters("starling_rollout_webhooks_total", &["outcome", "reason"], "Notifications of rollouts and alerts by outcome (delivered, retried, given_up, obsolete) and why they \
+         failed: refused, too_many, timeout, unreachable, certificate, address")?;
     outcomes.with_label_values(&["delivered", ""]);
     Ok(outcomes)
 }

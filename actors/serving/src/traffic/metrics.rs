@@ -2,13 +2,12 @@
 
 use std::sync::OnceLock;
 
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-};
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use super::metric_alias::MetricAlias;
 use crate::InferError;
 use crate::error::Overload;
+use crate::register_metrics::RegisterMetrics;
 use crate::version_key::VersionKey;
 
 /// Reason for accepted requests that had not begun to run when their time was over.
@@ -84,9 +83,7 @@ impl VersionMetrics {
 
 impl InferenceMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let histogram = |name: &str, help: &str, buckets: &[f64]| {
-            HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), &LABELS)
-        };
+        let histogram = |name, help, buckets: &[f64]| registry.histograms(name, &LABELS, buckets, help);
         let metrics = Self {
             queue_seconds: histogram(
                 "starling_inference_queue_seconds",
@@ -99,44 +96,31 @@ impl InferenceMetrics {
                 &SECONDS_BUCKETS,
             )?,
             batch_rows: histogram("starling_inference_batch_rows", "Rows of a run", &ROWS_BUCKETS)?,
-            in_flight: IntGaugeVec::new(
-                Opts::new("starling_inference_in_flight", "Requests queued or running"),
+            in_flight: registry.gauges(
+                "starling_inference_in_flight",
                 &LABELS,
+                "Requests queued or running",
             )?,
-            instance_restarts: IntCounterVec::new(
-                Opts::new(
-                    "starling_inference_instance_restarts_total",
-                    "Instances started in place of one that ended",
-                ),
+            instance_restarts: registry.counters(
+                "starling_inference_instance_restarts_total",
                 &LABELS,
+                "Instances started in place of one that ended",
             )?,
-            texts_cut: IntCounterVec::new(
-                Opts::new(
-                    "starling_inference_texts_cut_total",
-                    "Texts that were longer than their model reads, and answered by their beginning",
-                ),
+            texts_cut: registry.counters(
+                "starling_inference_texts_cut_total",
                 &LABELS,
+                "Texts that were longer than their model reads, and answered by their beginning",
             )?,
-            healthy: IntGaugeVec::new(
-                Opts::new(
-                    "starling_inference_version_healthy",
-                    "1 while an inference of the version through its queue has just worked on this node",
-                ),
+            healthy: registry.gauges(
+                "starling_inference_version_healthy",
                 &LABELS,
+                "1 while an inference of the version through its queue has just worked on this node",
             )?,
-            refusals: IntCounterVec::new(Opts::new(TURNED_AWAY, TURNED_AWAY_HELP), &REFUSAL_LABELS)?,
+            refusals: registry.counters(TURNED_AWAY, &REFUSAL_LABELS, TURNED_AWAY_HELP)?,
         };
         let counted = metrics.refusals.clone();
         let former = MetricAlias::new(TURNED_AWAY_FORMERLY, TURNED_AWAY_HELP, &REFUSAL_LABELS, counted)?;
         registry.register(Box::new(former))?;
-        registry.register(Box::new(metrics.refusals.clone()))?;
-        registry.register(Box::new(metrics.healthy.clone()))?;
-        registry.register(Box::new(metrics.queue_seconds.clone()))?;
-        registry.register(Box::new(metrics.compute_seconds.clone()))?;
-        registry.register(Box::new(metrics.batch_rows.clone()))?;
-        registry.register(Box::new(metrics.in_flight.clone()))?;
-        registry.register(Box::new(metrics.instance_restarts.clone()))?;
-        registry.register(Box::new(metrics.texts_cut.clone()))?;
         Ok(metrics)
     }
 

@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use imbl::HashMap;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
-};
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry};
 
 use starling_domain::routes::fence::WhenCutOff;
 
 use crate::InferError;
+use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::RequestOutcome;
 
@@ -78,74 +77,15 @@ pub fn code_of(error: &InferError) -> &'static str {
 impl RequestMetrics {
     /// Registers the series. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let requests = IntCounterVec::new(
-            Opts::new(
-                "starling_inference_requests_total",
-                "Predictions that clients asked this node for, by the gRPC code of the answer",
-            ),
-            &["model", "version", "code"],
-        )?;
-        let durations = HistogramVec::new(
-            HistogramOpts::new(
-                "starling_inference_request_duration_seconds",
-                "From a prediction's arrival at this node to its answer, forwarding included; answered ones only",
-            )
-            .buckets(DURATION_BUCKETS.to_vec()),
-            &["model", "version"],
-        )?;
-        let retried = IntCounterVec::new(
-            Opts::new(
-                "starling_retried_on_stable_total",
-                "Predictions that this version failed in a rollout and the stable one was asked for again",
-            ),
-            &["model", "version"],
-        )?;
-        let cut_off = IntCounterVec::new(
-            Opts::new(
-                "starling_cut_off_requests_total",
-                "Predictions of fenced models that came while this node heard nothing from the cluster, by what the fence says",
-            ),
-            &["when_cut_off"],
-        )?;
-        let in_flight = IntGauge::new(
-            "starling_inference_requests_in_flight",
-            "Predictions queued, running or forwarded, those for peers included",
-        )?;
-        let forwarded = IntCounterVec::new(
-            Opts::new(
-                "starling_forwarded_requests_total",
-                "Predictions that a peer was asked for, by outcome",
-            ),
-            &["outcome"],
-        )?;
-        let forwards_by_transport = IntCounterVec::new(
-            Opts::new(
-                "starling_forwarded_requests_by_way_total",
-                "Predictions that a peer was asked for: short from core to core, ordinary by a call",
-            ),
-            &["way"],
-        )?;
-        let routed_index =
-            IntGauge::new("starling_routing_applied_index", "Log index that this node routes by")?;
-        registry.register(Box::new(requests.clone()))?;
-        registry.register(Box::new(durations.clone()))?;
-        registry.register(Box::new(retried.clone()))?;
-        registry.register(Box::new(cut_off.clone()))?;
-        registry.register(Box::new(in_flight.clone()))?;
-        registry.register(Box::new(forwarded.clone()))?;
-        registry.register(Box::new(forwards_by_transport.clone()))?;
-        registry.register(Box::new(routed_index.clone()))?;
-        Ok(Self {
-            requests,
-            durations,
-            retried,
-            cut_off,
-            by_version: ArcSwap::default(),
-            in_flight,
-            forwarded,
-            forwards_by_transport,
-            routed_index,
-        })
+        Ok(Self {requests: registry.counters("starling_inference_requests_total", &["model", "version", "code"], "Predictions that clients asked this node for, by the gRPC code of the answer")?,
+durations: registry.histograms("starling_inference_request_duration_seconds", &["model", "version"], &DURATION_BUCKETS, "From a prediction's arrival at this node to its answer, forwarding included; answered ones only")?,
+retried: registry.counters("starling_retried_on_stable_total", &["model", "version"], "Predictions that this version failed in a rollout and the stable one was asked for again")?,
+cut_off: registry.counters("starling_cut_off_requests_total", &["when_cut_off"], "Predictions of fenced models that came while this node heard nothing from the cluster, by what the fence says")?,
+in_flight: registry.gauge("starling_inference_requests_in_flight", "Predictions queued, running or forwarded, those for peers included")?,
+forwarded: registry.counters("starling_forwarded_requests_total", &["outcome"], "Predictions that a peer was asked for, by outcome")?,
+forwards_by_transport: registry.counters("starling_forwarded_requests_by_way_total", &["way"], "Predictions that a peer was asked for: short from core to core, ordinary by a call")?,
+routed_index: registry.gauge("starling_routing_applied_index", "Log index that this node routes by")?,
+by_version: ArcSwap::default(),})
     }
 
     /// Counts a routed request. `code` is that of its answer.

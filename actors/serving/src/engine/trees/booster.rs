@@ -8,7 +8,7 @@ use std::sync::Arc;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
-use starling_trees::{Link, Scorer, TreeError};
+use starling_trees::{Link, Scorer, TreeError, unsupported};
 
 use super::CategoryCodes;
 use super::model::{Output, OutputContents, TreeModel, encode};
@@ -30,10 +30,6 @@ pub(super) struct BoosterFile {
 /// Reads the trees of an XGBoost or LightGBM file, whatever engine runs it. Blocking.
 pub(crate) fn read_booster(path: &Path) -> Option<Booster> {
     BoosterFile::at(path)?.read().ok()
-}
-
-fn unsupported(reason: impl Into<String>) -> TreeError {
-    TreeError::Unsupported(reason.into())
 }
 
 impl BoosterFile {

@@ -15,7 +15,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use starling_domain::Signature;
 use starling_domain::models::DataType;
-use starling_trees::{Ensemble, Precision, Scorer, Test, TreeError};
+use starling_trees::{Ensemble, Precision, Scorer, Test, TreeError, unsupported};
 
 use super::model::{Output, OutputContents, TreeModel, encode};
 use super::session::request;
@@ -39,10 +39,6 @@ const SEARCHED_BYTES: u64 = 256 << 10;
 const COMPARED_ROWS: usize = 132;
 const COLUMNS_MAX: usize = 1 << 16;
 const TOLERANCE: f64 = 1e-5;
-
-fn unsupported(reason: impl Into<String>) -> TreeError {
-    TreeError::Unsupported(reason.into())
-}
 
 /// Returns `None` if the graph has no trees, and otherwise a session or the reason why ONNX Runtime keeps the model.
 /// Blocking.
