@@ -8,8 +8,11 @@ use std::ops::Range;
 
 use super::flatten::{BLOCK_LEAVES_MAX, FlatTree, Leaves};
 use super::keys::{Column, Float, KeySource};
+use crate::Next;
 
 pub(super) const BLOCK_ROWS: usize = 128;
+/// Steps that read tables take this many rows at a time, and skip the unused end of a block.
+const LANES: usize = 8;
 /// A bin is one byte. A source with more limits has several tables.
 const TABLE_LIMITS_MAX: usize = 255;
 /// Counting up to this many limits with vector instructions is faster than searching them.
@@ -40,10 +43,18 @@ struct ByteSplit {
 }
 
 #[derive(Debug)]
+struct ByteTree {
+    /// In pre-order.
+    upper_splits: Vec<ByteSplit>,
+    /// The splits between two leaves. They come last, and cost less because their step is 1.
+    last_splits: Vec<ByteSplit>,
+}
+
+#[derive(Debug)]
 pub(super) struct Blocks<F: Float> {
     /// For each source.
     tables: Vec<Vec<BinTable<F::Key>>>,
-    trees: Vec<Box<[ByteSplit]>>,
+    trees: Vec<ByteTree>,
 }
 
 impl<F: Float> Blocks<F> {
@@ -70,14 +81,19 @@ impl<F: Float> Blocks<F> {
             let splits = tree.splits.iter().map(|split| {
                 let rank = limits[split.source].partition_point(|limit| *limit < split.limit);
                 let table = first_tables[split.source] + rank / TABLE_LIMITS_MAX;
-                ByteSplit {
+                let is_last = split.branches.iter().all(|branch| matches!(branch, Next::Leaf(_)));
+                let split = ByteSplit {
                     column: 2 * table as u32 + u32::from(split.missing_goes_right),
                     bin: ((rank % TABLE_LIMITS_MAX) as u8 ^ SIGN).cast_signed(),
                     position: split.first_leaf as u8,
                     step: (split.right_leaf - split.first_leaf) as u8,
-                }
+                };
+                (is_last, split)
             });
-            splits.collect()
+            let part = |wanted| {
+                splits.clone().filter(|(is_last, _)| *is_last == wanted).map(|(_, split)| split).collect()
+            };
+            ByteTree { upper_splits: part(false), last_splits: part(true) }
         };
         Some(Self { tables, trees: trees.iter().map(byte_splits).collect() })
     }
@@ -104,21 +120,24 @@ impl<F: Float> Blocks<F> {
         for (source, tables) in sources.iter().zip(&self.tables) {
             source.read::<F>(columns, rows.start, &mut keys[..rows.len()]);
             for (table, [Bytes(low), Bytes(high)]) in tables.iter().zip(&mut pairs) {
-                table.bin(&keys, low);
+                table.bin(&keys, rows.len(), low);
                 for row in 0..BLOCK_ROWS {
                     // A missing value has the bin 0, and flipping all bits makes it the largest.
                     high[row] = low[row] ^ u8::from(keys[row] == F::Key::default()).wrapping_neg();
                 }
             }
         }
-        for (splits, tables) in self.trees.iter().zip(&leaves.tables) {
-            let reached = leaves_reached(splits, bins);
+        for (tree, tables) in self.trees.iter().zip(&leaves.tables) {
+            let reached = leaves_reached(tree, bins);
+            let reached = &reached.as_chunks::<LANES>().0[..rows.len().div_ceil(LANES)];
             for (sum, start) in tables {
                 let Some(values) = leaves.values[*start..].first_chunk::<BLOCK_LEAVES_MAX>() else {
                     continue;
                 };
-                for (sum, leaf) in sums[*sum].iter_mut().zip(&reached) {
-                    *sum = *sum + values[usize::from(*leaf)];
+                for (sums, leaves) in sums[*sum].as_chunks_mut::<LANES>().0.iter_mut().zip(reached) {
+                    for lane in 0..LANES {
+                        sums[lane] = sums[lane] + values[usize::from(leaves[lane])];
+                    }
                 }
             }
         }
@@ -126,14 +145,21 @@ impl<F: Float> Blocks<F> {
 }
 
 #[inline(always)]
-fn leaves_reached(splits: &[ByteSplit], bins: &[Bytes]) -> [u8; BLOCK_ROWS] {
+fn leaves_reached(tree: &ByteTree, bins: &[Bytes]) -> [u8; BLOCK_ROWS] {
     let mut positions = [0; BLOCK_ROWS];
-    for split in splits {
+    for split in &tree.upper_splits {
         let Bytes(bins) = &bins[split.column as usize];
         for row in 0..BLOCK_ROWS {
             let goes_right = (positions[row] == split.position) & (bins[row].cast_signed() > split.bin);
             positions[row] =
                 u8::wrapping_add(positions[row], split.step & 0_u8.wrapping_sub(u8::from(goes_right)));
+        }
+    }
+    for split in &tree.last_splits {
+        let Bytes(bins) = &bins[split.column as usize];
+        for row in 0..BLOCK_ROWS {
+            let goes_right = (positions[row] == split.position) & (bins[row].cast_signed() > split.bin);
+            positions[row] = u8::wrapping_add(positions[row], u8::from(goes_right));
         }
     }
     positions
@@ -153,7 +179,7 @@ impl<K: Copy + Ord> BinTable<K> {
     }
 
     #[inline(always)]
-    fn bin(&self, keys: &[K; BLOCK_ROWS], bins: &mut [u8; BLOCK_ROWS]) {
+    fn bin(&self, keys: &[K; BLOCK_ROWS], rows: usize, bins: &mut [u8; BLOCK_ROWS]) {
         let Some(limits) = self.limits.first_chunk::<{ TABLE_LIMITS_MAX + 1 }>() else {
             *bins = [SIGN; BLOCK_ROWS];
             for limit in &self.limits[1..] {
@@ -163,18 +189,12 @@ impl<K: Copy + Ord> BinTable<K> {
             }
             return;
         };
-        self.search(limits, keys, bins);
+        self.search(limits, &keys[..rows.next_multiple_of(LANES)], bins);
     }
 
     /// Not inlined, because it is slower if the compiler tries to vectorise it with AVX2.
     #[inline(never)]
-    fn search(
-        &self,
-        limits: &[K; TABLE_LIMITS_MAX + 1],
-        keys: &[K; BLOCK_ROWS],
-        bins: &mut [u8; BLOCK_ROWS],
-    ) {
-        const LANES: usize = 8;
+    fn search(&self, limits: &[K; TABLE_LIMITS_MAX + 1], keys: &[K], bins: &mut [u8; BLOCK_ROWS]) {
         for (keys, bins) in keys.as_chunks::<LANES>().0.iter().zip(bins.as_chunks_mut::<LANES>().0) {
             let mut nodes = [1_usize; LANES];
             for _ in 0..self.levels {
