@@ -1,8 +1,9 @@
 //! Probability distributions for tests. All calls to the libraries that compute them are here.
 
-use std::f64::consts::FRAC_1_SQRT_2;
+use std::f64::consts::{FRAC_1_SQRT_2, SQRT_2};
 
 use statrs::distribution::{ChiSquared, ContinuousCDF};
+use statrs::function::erf::erfc_inv;
 
 use crate::error::{InferenceError, positive};
 
@@ -10,6 +11,12 @@ use crate::error::{InferenceError, positive};
 #[must_use]
 pub fn normal_upper_tail(z: f64) -> f64 {
     0.5 * libm::erfc(z * FRAC_1_SQRT_2)
+}
+
+/// The z at which [`normal_upper_tail`] is `tail`, for a tail between 0 and 1.
+#[must_use]
+pub fn normal_upper_quantile(tail: f64) -> f64 {
+    SQRT_2 * erfc_inv(2.0 * tail)
 }
 
 /// P(X > statistic) of the chi-squared distribution, which is the p-value of a fit. 1 for a statistic of 0 or

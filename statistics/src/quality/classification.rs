@@ -1,0 +1,259 @@
+//! The metrics of a classifier, with the same definitions as in scikit-learn.
+
+use std::sync::Arc;
+
+use super::sample::{LABELS_MIN, Linearized};
+use super::{CalibrationBin, ConfusionMatrix, Estimate, Measured, Metric};
+use crate::auc::with_placements;
+
+const CALIBRATION_BINS: usize = 10;
+/// A larger confusion matrix is of no use to a reader.
+const CONFUSION_CLASSES_MAX: usize = 100;
+
+/// The labelled predictions of a classifier. A class is an index into `classes`.
+#[derive(Debug, Clone)]
+pub struct ClassSample {
+    /// At least two. Of exactly two, the second is the positive class.
+    pub classes: Arc<[String]>,
+    pub labels: Vec<u16>,
+    /// The predicted class of each row, or the reason why it is unknown.
+    pub predicted: Result<Vec<u16>, String>,
+    /// With two classes, each row's score for the positive class. With more, one score for each class in each row.
+    pub scores: Result<Vec<f64>, String>,
+    /// The reason why the scores only rank the rows; `None` if they are probabilities.
+    pub not_probabilities: Option<String>,
+}
+
+/// Numbers of rows for one class.
+#[derive(Debug, Clone, Copy, Default)]
+struct ClassCounts {
+    labelled: u64,
+    predicted: u64,
+    correct: u64,
+}
+
+impl ClassCounts {
+    /// Precision, recall and F1 all divide the correct rows by a weighted sum of the labelled and predicted rows.
+    fn denominator(&self, (labelled, predicted): (f64, f64)) -> f64 {
+        labelled * self.labelled as f64 + predicted * self.predicted as f64
+    }
+}
+
+impl ClassSample {
+    pub(super) fn is_binary(&self) -> bool {
+        self.classes.len() == 2
+    }
+
+    pub(super) fn label_counts(&self) -> Vec<u64> {
+        let mut counts = vec![0; self.classes.len()];
+        self.labels.iter().for_each(|label| counts[usize::from(*label)] += 1);
+        counts
+    }
+
+    /// With two classes every metric needs enough labels of both. With more, only the means over the classes need
+    /// enough labels of each class that occurs.
+    pub(super) fn require_each_class(&self, metric: Metric) -> Result<(), String> {
+        let is_over_classes = matches!(metric, Metric::Auc | Metric::Precision | Metric::Recall | Metric::F1);
+        if !is_over_classes && !self.is_binary() {
+            return Ok(());
+        }
+        let (counts, rows) = (self.label_counts(), self.labels.len() as u64);
+        if let Some(only) = counts.iter().position(|count| *count == rows) {
+            return Err(format!("only one class: all {rows} labels are '{}'", self.classes[only]));
+        }
+        match counts.iter().zip(self.classes.iter()).find(|(count, _)| (1..LABELS_MIN).contains(*count)) {
+            Some((count, class)) => {
+                Err(format!("too few labels of class '{class}': {count} of the {LABELS_MIN} needed"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// `None` unless the metric is a share of rows, which has a better interval than the normal one.
+    pub(super) fn share(&self, metric: Metric) -> Option<Measured> {
+        let estimate: fn(&[ClassCounts]) -> Option<Estimate> = match (metric, self.is_binary()) {
+            (Metric::Accuracy, _) => |all| {
+                let rows = all.iter().map(|class| class.labelled).sum();
+                Estimate::share(all.iter().map(|class| class.correct).sum(), rows)
+            },
+            (Metric::Precision, true) => |all| Estimate::share(all[1].correct, all[1].predicted),
+            (Metric::Recall, true) => |all| Estimate::share(all[1].correct, all[1].labelled),
+            (Metric::F1, true) => {
+                |all| Estimate::f1(all[1].correct, all[1].labelled + all[1].predicted - 2 * all[1].correct)
+            }
+            _ => return None,
+        };
+        Some(self.counts().and_then(|counts| estimate(&counts).ok_or_else(|| self.never_predicted(1))))
+    }
+
+    /// `None` if the metric is not one for this classifier.
+    pub(super) fn linearized(&self, metric: Metric) -> Option<Result<Linearized, String>> {
+        Some(match metric {
+            Metric::Auc => self.auc(),
+            Metric::Accuracy => self.accuracy(),
+            Metric::Precision => self.mean_over_classes((0.0, 1.0)),
+            Metric::Recall => self.mean_over_classes((1.0, 0.0)),
+            Metric::F1 => self.mean_over_classes((0.5, 0.5)),
+            Metric::LogLoss => self.mean_loss(log_loss),
+            Metric::Brier => self.mean_loss(squared_distance),
+            Metric::Calibration if self.is_binary() => self.calibration(),
+            _ => return None,
+        })
+    }
+
+    /// `None` without predicted classes or labels, and with too many classes.
+    #[must_use]
+    pub fn confusion(&self) -> Option<ConfusionMatrix> {
+        let (predicted, classes) = (self.predicted.as_ref().ok()?, self.classes.len());
+        if classes > CONFUSION_CLASSES_MAX || predicted.is_empty() {
+            return None;
+        }
+        let mut counts = vec![vec![0; classes]; classes];
+        for (label, predicted) in self.labels.iter().zip(predicted) {
+            counts[usize::from(*label)][usize::from(*predicted)] += 1;
+        }
+        Some(ConfusionMatrix { classes: self.classes.to_vec(), counts })
+    }
+
+    /// Empty unless the scores are probabilities.
+    #[must_use]
+    pub fn calibration_bins(&self) -> Vec<CalibrationBin> {
+        let Ok(rows) = self.probabilities() else { return Vec::new() };
+        let mut bins = [(0_u64, 0_u64, 0.0_f64); CALIBRATION_BINS];
+        for (scores, label) in rows {
+            let largest = scores.iter().enumerate().rev().max_by(|(_, one), (_, other)| one.total_cmp(other));
+            let Some((column, probability)) = largest else { continue };
+            let class = if self.is_binary() { 1 } else { column };
+            let bin = ((probability * CALIBRATION_BINS as f64) as usize).min(CALIBRATION_BINS - 1);
+            let (rows, hits, sum) = &mut bins[bin];
+            *rows += 1;
+            *hits += u64::from(class == label);
+            *sum += probability;
+        }
+        let edge = |bin: usize| bin as f64 / CALIBRATION_BINS as f64;
+        let bin = |(bin, (rows, hits, sum)): (usize, (u64, u64, f64))| {
+            let (observed, predicted) = (Estimate::share(hits, rows)?, sum / rows as f64);
+            Some(CalibrationBin { from: edge(bin), until: edge(bin + 1), rows, predicted, observed })
+        };
+        bins.into_iter().enumerate().filter_map(bin).collect()
+    }
+
+    fn never_predicted(&self, class: usize) -> String {
+        format!("class '{}' is never predicted", self.classes[class])
+    }
+
+    fn width(&self) -> usize {
+        if self.is_binary() { 1 } else { self.classes.len() }
+    }
+
+    /// Each row's label and predicted class.
+    fn pairs(&self) -> Result<impl Iterator<Item = (usize, usize)>, String> {
+        let rows = self.labels.iter().zip(self.predicted.as_ref().map_err(String::clone)?);
+        Ok(rows.map(|(label, predicted)| (usize::from(*label), usize::from(*predicted))))
+    }
+
+    /// Each row's probabilities and label.
+    fn probabilities(&self) -> Result<impl Iterator<Item = (&[f64], usize)>, String> {
+        let scores = self.scores.as_ref().map_err(String::clone)?;
+        match &self.not_probabilities {
+            Some(reason) => Err(reason.clone()),
+            None => Ok(scores.chunks_exact(self.width()).zip(self.labels.iter().copied().map(usize::from))),
+        }
+    }
+
+    fn counts(&self) -> Result<Vec<ClassCounts>, String> {
+        let mut counts = vec![ClassCounts::default(); self.classes.len()];
+        for (label, predicted) in self.pairs()? {
+            counts[label].labelled += 1;
+            counts[predicted].predicted += 1;
+            counts[label].correct += u64::from(label == predicted);
+        }
+        Ok(counts)
+    }
+
+    fn accuracy(&self) -> Result<Linearized, String> {
+        Ok(Linearized::mean(self.pairs()?.map(|(label, predicted)| f64::from(label == predicted))))
+    }
+
+    /// Precision, recall or F1 of the positive class, or their mean over all classes that occur. `weights` are those
+    /// of the labelled and the predicted rows in the denominator.
+    fn mean_over_classes(&self, weights: (f64, f64)) -> Result<Linearized, String> {
+        let counts = self.counts()?;
+        // For each class that counts: its value, and the inverse of its denominator.
+        let (mut ratios, mut classes) = (vec![(0.0, 0.0); counts.len()], 0.0);
+        for (class, rows) in counts.iter().enumerate().skip(usize::from(self.is_binary())) {
+            match (rows.labelled, rows.predicted) {
+                (0, 0) => continue,
+                (0, _) => {
+                    return Err(format!("class '{}' is predicted, but no label has it", self.classes[class]));
+                }
+                (_, 0) if weights.0 == 0.0 => return Err(self.never_predicted(class)),
+                _ => {}
+            }
+            let denominator = rows.denominator(weights);
+            ratios[class] = (rows.correct as f64 / denominator, 1.0 / denominator);
+            classes += 1.0;
+        }
+        let term = |(label, predicted): (usize, usize)| {
+            let ((of_label, label_scale), (of_predicted, predicted_scale)) =
+                (ratios[label], ratios[predicted]);
+            let as_labelled = (f64::from(label == predicted) - weights.0 * of_label) * label_scale;
+            (as_labelled - weights.1 * of_predicted * predicted_scale) / classes
+        };
+        let value = ratios.iter().map(|(value, _)| value).sum::<f64>() / classes;
+        Ok(Linearized { value, terms: self.pairs()?.map(term).collect() })
+    }
+
+    /// With more than two classes: the mean AUC of each labelled class against the rest.
+    fn auc(&self) -> Result<Linearized, String> {
+        let scores = self.scores.as_ref().map_err(String::clone)?;
+        let (counts, rows, first) = (self.label_counts(), self.labels.len(), usize::from(self.is_binary()));
+        let classes: Vec<usize> = (first..counts.len()).filter(|class| counts[*class] > 0).collect();
+        let (mut value, mut terms, mut placements) = (0.0, vec![0.0; rows], vec![0.0; rows]);
+        for &class in &classes {
+            let is_in_class = |row: usize| usize::from(self.labels[row]) == class;
+            let column = scores.iter().skip(class - first).step_by(self.width());
+            let mut scored: Vec<(f64, (u32, bool))> =
+                column.enumerate().map(|(row, score)| (*score, (row as u32, is_in_class(row)))).collect();
+            let place = |(row, _): &(u32, bool), placement: f64| placements[*row as usize] = placement;
+            let auc = with_placements(&mut scored, |(_, is_positive)| *is_positive, place);
+            let auc = auc.ok_or("all labels are of one class")?;
+            let (inside, outside) = (counts[class] as f64, rows as f64 - counts[class] as f64);
+            for (row, (term, placement)) in terms.iter_mut().zip(&placements).enumerate() {
+                let peers = if is_in_class(row) { inside } else { outside };
+                *term += (placement - auc) / (peers * classes.len() as f64);
+            }
+            value += auc;
+        }
+        Ok(Linearized { value: value / classes.len() as f64, terms })
+    }
+
+    fn mean_loss(&self, loss: impl Fn(&[f64], usize) -> f64) -> Result<Linearized, String> {
+        Ok(Linearized::mean(self.probabilities()?.map(|(scores, label)| loss(scores, label))))
+    }
+
+    fn calibration(&self) -> Result<Linearized, String> {
+        let positives = self.label_counts()[1] as f64;
+        let value = self.probabilities()?.map(|(scores, _)| scores[0]).sum::<f64>() / positives;
+        let terms =
+            self.probabilities()?.map(|(scores, label)| (scores[0] - value * label as f64) / positives);
+        Ok(Linearized { value, terms: terms.collect() })
+    }
+}
+
+/// Probabilities are clipped as scikit-learn clips those of type `float64`.
+fn log_loss(scores: &[f64], label: usize) -> f64 {
+    let probability = match scores {
+        [positive] if label == 1 => *positive,
+        [positive] => 1.0 - positive,
+        all => all[label],
+    };
+    -probability.clamp(f64::EPSILON, 1.0 - f64::EPSILON).ln()
+}
+
+fn squared_distance(scores: &[f64], label: usize) -> f64 {
+    match scores {
+        [positive] => (positive - label as f64).powi(2),
+        all => all.iter().enumerate().map(|(class, score)| (score - f64::from(class == label)).powi(2)).sum(),
+    }
+}

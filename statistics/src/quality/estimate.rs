@@ -1,0 +1,118 @@
+//! The value of a metric with its sampling error, from which an interval at any confidence level follows.
+
+use serde::{Deserialize, Serialize};
+
+use crate::distribution::{normal_upper_quantile, normal_upper_tail};
+use crate::{Alpha, Interval};
+
+/// The normal distribution has no tail beyond this many standard errors that an `f64` can hold.
+const Z_MAX: f64 = 38.0;
+const BISECTIONS: usize = 60;
+
+/// An estimate, or the reason why the metric is unknown, such as "there are only 3 labels; 20 are needed".
+pub type Measured = Result<Estimate, String>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Estimate {
+    /// Always finite.
+    pub value: f64,
+    spread: Spread,
+}
+
+/// How the interval is computed. All numbers are finite, because JSON has no others.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Spread {
+    /// Wilson's interval for a share of so many trials (Wilson, JASA 1927).
+    Share(f64),
+    /// F1 is 2J / (1 + J), where J = TP / (TP + FP + FN) is a share of so many trials.
+    F1(f64),
+    /// The value plus or minus z standard errors, cut off at the ends of the metric's range.
+    Normal { error: f64, least: f64, most: f64 },
+    /// The roots of the normal interval of the squared value, which has this standard error.
+    Root(f64),
+    /// The normal interval of the value's logarithm, which has this standard error.
+    Logarithm(f64),
+}
+
+impl Estimate {
+    /// The share `successes / trials`; `None` without trials.
+    #[must_use]
+    pub fn share(successes: u64, trials: u64) -> Option<Self> {
+        let spread = Spread::Share(trials as f64);
+        (trials > 0).then(|| Self { value: successes as f64 / trials as f64, spread })
+    }
+
+    /// A normally distributed estimate of a metric that lies between `least` and `most`.
+    #[must_use]
+    pub fn normal(value: f64, standard_error: f64, least: f64, most: f64) -> Self {
+        let (least, most) = (least.max(f64::MIN), most.min(f64::MAX));
+        Self { value, spread: Spread::Normal { error: standard_error, least, most } }
+    }
+
+    /// `errors` is the number of false positives and false negatives.
+    pub(super) fn f1(true_positives: u64, errors: u64) -> Option<Self> {
+        let (hits, trials) = (true_positives as f64, (true_positives + errors) as f64);
+        (trials > 0.0).then(|| Self { value: 2.0 * hits / (hits + trials), spread: Spread::F1(trials) })
+    }
+
+    pub(super) fn root(value: f64, standard_error: f64) -> Self {
+        Self { value, spread: Spread::Root(2.0 * value * standard_error) }
+    }
+
+    pub(super) fn ratio(value: f64, standard_error: f64) -> Self {
+        Self { value, spread: Spread::Logarithm(if value > 0.0 { standard_error / value } else { 0.0 }) }
+    }
+
+    /// The two-sided confidence interval at the level `1 - alpha`.
+    #[must_use]
+    pub fn interval(&self, alpha: Alpha) -> Interval {
+        let z = normal_upper_quantile(alpha.get() / 2.0);
+        let (lower, upper) = (self.end(-z).min(self.value), self.end(z).max(self.value));
+        Interval::new(lower, upper).unwrap_or(Interval::UNKNOWN)
+    }
+
+    /// The smallest alpha at which the whole interval is below `limit`; 1 if the value is not below it. It is a
+    /// p-value, so [`crate::correction::CorrectionMethod::adjust`] can correct it for the number of segments.
+    #[must_use]
+    pub fn p_value_below(&self, limit: f64) -> f64 {
+        smallest_alpha(|z| self.end(z).max(self.value) < limit)
+    }
+
+    /// The smallest alpha at which the whole interval is above `limit`; 1 if the value is not above it.
+    #[must_use]
+    pub fn p_value_above(&self, limit: f64) -> f64 {
+        smallest_alpha(|z| self.end(-z).min(self.value) > limit)
+    }
+
+    /// The end of the interval that is `z` standard errors above the value, or below it if `z` is negative.
+    fn end(&self, z: f64) -> f64 {
+        match self.spread {
+            Spread::Share(trials) => wilson(self.value, trials, z),
+            Spread::F1(trials) => {
+                let share = wilson(self.value / (2.0 - self.value), trials, z);
+                2.0 * share / (1.0 + share)
+            }
+            Spread::Normal { error, least, most } => (self.value + z * error).max(least).min(most),
+            Spread::Root(error) => (self.value * self.value + z * error).max(0.0).sqrt(),
+            Spread::Logarithm(error) => (self.value * (z * error).exp()).min(f64::MAX),
+        }
+    }
+}
+
+fn wilson(share: f64, trials: f64, z: f64) -> f64 {
+    let pull = z * z / trials;
+    let root = (share * (1.0 - share) / trials + pull / (4.0 * trials)).sqrt();
+    ((share + pull / 2.0 + z * root) / (1.0 + pull)).clamp(0.0, 1.0)
+}
+
+/// `is_beyond` says whether the interval of so many standard errors is beyond the limit.
+fn smallest_alpha(is_beyond: impl Fn(f64) -> bool) -> f64 {
+    let (mut beyond, mut within) = (0.0, Z_MAX);
+    for _ in 0..BISECTIONS {
+        let middle = f64::midpoint(beyond, within);
+        if is_beyond(middle) { beyond = middle } else { within = middle }
+    }
+    (2.0 * normal_upper_tail(beyond)).min(1.0)
+}

@@ -1,0 +1,22 @@
+//! Model quality: metrics of predictions against their labels, each with a confidence interval.
+//!
+//! `starling quality`, `starling ci` and the SQL function `auc` all compute their metrics here. The query and
+//! the report are here too, because both the node and its worker process use them.
+
+mod classification;
+mod estimate;
+mod metric;
+mod query;
+pub mod regression;
+mod report;
+mod sample;
+
+pub use classification::ClassSample;
+pub use estimate::{Estimate, Measured};
+pub use metric::{Metric, Task};
+pub use query::{LabelTable, QualityQuery};
+pub use report::{
+    CalibrationBin, ClassCoverage, ComparedVersion, Comparison, ConfusionMatrix, Group, Metrics, Period,
+    QualityReport, Segment,
+};
+pub use sample::Sample;

@@ -1,0 +1,67 @@
+//! Describes which logged predictions are measured, and how they are joined with their labels.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Task;
+
+/// Fields of the inference log are named as in SQL (`inputs.country`, `request_id`), or without their prefix.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QualityQuery {
+    /// The table with the labels; `None` for labels that were sent as feedback.
+    pub labels: Option<LabelTable>,
+    /// Predictions from this time on are measured, in microseconds since 1970.
+    pub from_us: i64,
+    /// Predictions from this time on are not measured.
+    pub until_us: i64,
+    /// The current time. A prediction counts once it is `after` older than this.
+    pub now_us: i64,
+    /// Also report periods of this length. They are counted back from `until_us`.
+    pub every: Option<Duration>,
+    /// The time after which the truth about a prediction is complete.
+    pub after: Option<Duration>,
+    /// The label of predictions that have none; `None` leaves them out.
+    pub missing: Option<String>,
+    /// The output with the score or the predicted number, or one column of it, counted from 1:
+    /// `probabilities[2]`. By default it is found by its name and type.
+    pub score: Option<String>,
+    /// The output with the predicted class. By default it is found by its name and type.
+    pub prediction: Option<String>,
+    /// By default the task follows from the outputs and the labels. Both kinds of classification mean the same
+    /// here: the number of classes decides between them.
+    pub task: Option<Task>,
+    /// The class that a high score stands for. By default it follows from the model's predicted classes, or is
+    /// the label that sorts last.
+    pub positive: Option<String>,
+    /// Scores from this value on predict the positive class. By default the model's own class counts, or 0.5.
+    pub threshold: Option<f64>,
+    /// The classes that the columns of the score stand for. By default they follow from the model's predicted
+    /// classes, or are 0, 1, 2 and so on.
+    pub classes: Vec<String>,
+    /// Also report each value of these fields.
+    pub segments: Vec<String>,
+    /// Report each segment in each period too, and not only over the whole time.
+    pub has_segments_by_period: bool,
+    /// Labels of the versions to report; empty for all.
+    pub versions: Vec<String>,
+}
+
+/// A table of labels, in any place and format that batch jobs can read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LabelTable {
+    /// Files, folders or patterns, or one table of a database.
+    pub from: Vec<String>,
+    /// SQL that selects the labels, as in a batch job.
+    pub query: Option<String>,
+    /// The column with the label.
+    pub column: String,
+    /// The column with the join key.
+    pub by: String,
+    /// The field of the inference log with the join key, if its name is not `by`.
+    pub logged_as: Option<String>,
+    /// The column with the time of the outcome.
+    pub time: Option<String>,
+}

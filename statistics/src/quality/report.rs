@@ -1,0 +1,128 @@
+//! The result of a quality query.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Measured, Metric, Task};
+
+pub type Metrics = BTreeMap<Metric, Measured>;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QualityReport {
+    /// `None` if no prediction has a label and the query names no task.
+    pub task: Option<Task>,
+    /// The positive class of a binary task.
+    pub positive: Option<String>,
+    /// Sorted by version, period and segment, with `None` first. Groups without predictions are left out. Empty
+    /// in a comparison.
+    pub groups: Vec<Group>,
+    pub comparison: Option<Comparison>,
+    /// Predictions in the time range that do not count yet, because they are younger than `after`.
+    pub pending_rows: u64,
+    /// Warnings for the user as whole sentences, such as that no key of the labels matches a prediction.
+    pub notes: Vec<String>,
+}
+
+/// The predictions of one version, in one period or all, and in one segment or all.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Group {
+    pub version: String,
+    /// `None` for the whole time range.
+    pub period: Option<Period>,
+    /// `None` for all rows.
+    pub segment: Option<Segment>,
+    /// Successful predictions that are older than `after`.
+    pub rows: u64,
+    /// The number of `rows` that have a label of their own. Coverage is `labelled_rows / rows`.
+    pub labelled_rows: u64,
+    /// The rows that the metrics are computed from: each key once, including rows with the `missing` label.
+    pub measured_rows: u64,
+    /// [`Metric::Coverage`], and every metric of the task.
+    pub metrics: Metrics,
+    /// This field and the next two are filled only for classifiers, in groups without period and segment.
+    pub confusion: Option<ConfusionMatrix>,
+    /// The bins that have rows, of ten of equal width. With more than two classes, they compare the largest
+    /// probability with the accuracy.
+    pub calibration: Vec<CalibrationBin>,
+    pub coverage_by_class: Vec<ClassCoverage>,
+}
+
+/// Microseconds since 1970; the end is not included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Period {
+    pub from_us: i64,
+    pub until_us: i64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Segment {
+    /// The field, as the query names it.
+    pub field: String,
+    /// `None` for rows without a value.
+    pub value: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ConfusionMatrix {
+    /// In a binary task the positive class is the second.
+    pub classes: Vec<String>,
+    /// `counts[label][predicted]`, by the index in `classes`.
+    pub counts: Vec<Vec<u64>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CalibrationBin {
+    /// The range of the predicted probabilities.
+    pub from: f64,
+    pub until: f64,
+    pub rows: u64,
+    /// The mean predicted probability.
+    pub predicted: f64,
+    /// The share of positive labels.
+    pub observed: super::Estimate,
+}
+
+/// Label coverage among the predictions of one class. If it differs much between the classes, the metrics are
+/// biased.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClassCoverage {
+    pub predicted: String,
+    pub rows: u64,
+    pub labelled_rows: u64,
+}
+
+/// Two versions on the same labelled rows.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Comparison {
+    pub baseline: ComparedVersion,
+    pub candidate: ComparedVersion,
+    /// Successful predictions of any version that are older than `after`.
+    pub rows: u64,
+    /// The number of `rows` that have a label of their own.
+    pub labelled_rows: u64,
+    /// The labelled rows for which both versions have a prediction, each key once.
+    pub measured_rows: u64,
+    /// Candidate minus baseline, for every metric of the task.
+    pub differences: Metrics,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ComparedVersion {
+    pub version: String,
+    /// The measured rows by the origin of this version's prediction: it served the request, it ran as a shadow,
+    /// or the request was replayed.
+    pub served_rows: u64,
+    pub shadow_rows: u64,
+    pub replayed_rows: u64,
+    pub metrics: Metrics,
+}

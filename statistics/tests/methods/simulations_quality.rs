@@ -1,0 +1,109 @@
+//! Simulations with fixed seeds: each 95% interval of a quality metric, and of the difference of two versions, covers
+//! the truth 93 to 97% of the time.
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use starling_statistics::Alpha;
+use starling_statistics::quality::{ClassSample, Estimate, Sample};
+
+const ROUNDS: usize = 2_000;
+const ROWS: usize = 600;
+/// The truth is measured on so many rows.
+const POPULATION: usize = 500_000;
+
+fn normal(random: &mut StdRng) -> f64 {
+    let radius = (-2.0 * (1.0 - random.random::<f64>()).ln()).sqrt();
+    radius * (std::f64::consts::TAU * random.random::<f64>()).cos()
+}
+
+fn softmax(logits: &[f64]) -> Vec<f64> {
+    let sum: f64 = logits.iter().map(|logit| logit.exp()).sum();
+    logits.iter().map(|logit| logit.exp() / sum).collect()
+}
+
+/// Two versions that see the true logits through more and through less noise. The later classes are rarer.
+fn classifiers(random: &mut StdRng, classes: usize, rows: usize) -> [Sample; 2] {
+    let (mut labels, mut predicted, mut scores) = (Vec::new(), [vec![], vec![]], [vec![], vec![]]);
+    for _ in 0..rows {
+        let logits: Vec<f64> = (0..classes).map(|class| 1.2 * normal(random) - 0.7 * class as f64).collect();
+        let mut left = random.random::<f64>();
+        let is_drawn = |probability: &f64| {
+            left -= probability;
+            left < 0.0
+        };
+        labels.push(softmax(&logits).iter().position(is_drawn).unwrap_or(0) as u16);
+        for (version, noise) in [0.7, 0.4].into_iter().enumerate() {
+            let seen =
+                softmax(&logits.iter().map(|logit| logit + noise * normal(random)).collect::<Vec<_>>());
+            let likeliest = (0..classes).max_by(|one, other| seen[*one].total_cmp(&seen[*other]));
+            predicted[version].push(likeliest.unwrap() as u16);
+            scores[version].extend_from_slice(&seen[usize::from(classes == 2)..]);
+        }
+    }
+    [0, 1].map(|version| {
+        Sample::Classes(ClassSample {
+            classes: (0..classes).map(|class| class.to_string()).collect(),
+            labels: labels.clone(),
+            predicted: Ok(predicted[version].clone()),
+            scores: Ok(scores[version].clone()),
+            not_probabilities: None,
+        })
+    })
+}
+
+/// Two versions that share most of their error.
+fn regressors(random: &mut StdRng, rows: usize) -> [Sample; 2] {
+    let shared: Vec<f64> = (0..rows).map(|_| 2.0 * normal(random)).collect();
+    [(0.5, 1.0), (-0.2, 0.5)].map(|(bias, noise)| {
+        Sample::Errors(shared.iter().map(|error| error + bias + noise * normal(random)).collect())
+    })
+}
+
+fn estimates([baseline, candidate]: [Sample; 2]) -> Vec<(String, Estimate)> {
+    let own = baseline.metrics().into_iter().map(|(metric, found)| (metric.name().to_owned(), found));
+    let differences = candidate.differences(&baseline).into_iter();
+    let differences = differences.map(|(metric, found)| (format!("difference in {}", metric.name()), found));
+    own.chain(differences).map(|(name, found)| (name, found.unwrap())).collect()
+}
+
+fn assert_coverage(seed: u64, draw: impl Fn(&mut StdRng, usize) -> [Sample; 2]) {
+    let mut random = StdRng::seed_from_u64(seed);
+    let truths = estimates(draw(&mut random, POPULATION));
+    let mut covered = vec![0_u32; truths.len()];
+    for _ in 0..ROUNDS {
+        for (index, (_, estimate)) in estimates(draw(&mut random, ROWS)).iter().enumerate() {
+            covered[index] +=
+                u32::from(estimate.interval(Alpha::FIVE_PERCENT).contains(truths[index].1.value));
+        }
+    }
+    let shares = covered.iter().map(|count| f64::from(*count) / ROUNDS as f64);
+    let shares: Vec<(&str, f64)> = truths.iter().map(|(name, _)| name.as_str()).zip(shares).collect();
+    println!("{shares:?}");
+    assert!(shares.iter().all(|(_, share)| (0.93..=0.97).contains(share)), "{shares:?}");
+}
+
+#[test]
+fn the_intervals_of_a_binary_classifier_cover_the_truth() {
+    assert_coverage(1, |random, rows| classifiers(random, 2, rows));
+}
+
+#[test]
+fn the_intervals_of_a_multiclass_classifier_cover_the_truth() {
+    assert_coverage(2, |random, rows| classifiers(random, 3, rows));
+}
+
+#[test]
+fn the_intervals_of_a_regression_model_cover_the_truth() {
+    assert_coverage(3, regressors);
+}
+
+#[test]
+fn the_interval_of_the_label_coverage_covers_the_truth() {
+    let mut random = StdRng::seed_from_u64(4);
+    let is_covered = |_: &usize| {
+        let labelled = (0..ROWS).filter(|_| random.random_bool(0.3)).count();
+        Estimate::share(labelled as u64, ROWS as u64).unwrap().interval(Alpha::FIVE_PERCENT).contains(0.3)
+    };
+    let share = (0..ROUNDS).filter(is_covered).count() as f64 / ROUNDS as f64;
+    assert!((0.93..=0.97).contains(&share), "{share}");
+}
