@@ -392,13 +392,18 @@ impl TestCluster {
     /// route.
     pub async fn serve_digits(&mut self, label: &str, file: &Path) -> Result<u64> {
         let admin = self.admin()?;
-        admin.push(crate::digits::MODEL, label, file).await?;
         let nodes = self.running().len();
-        self.version_ready(crate::digits::MODEL, label, nodes, START_LIMIT).await?;
+        self.add_version(crate::digits::MODEL, label, file, nodes).await?;
         admin.set_route(crate::digits::MODEL, &[(label, 1_000_000)]).await?;
         // The first version of a model gets the route automatically, so the write may have changed nothing.
         let routes = admin.routes(crate::digits::MODEL).await?;
         Ok(routes.first().context("the model has no route")?.epoch)
+    }
+
+    /// Pushes a version, and waits until this many nodes have it ready.
+    pub async fn add_version(&mut self, model: &str, label: &str, file: &Path, nodes: usize) -> Result<()> {
+        self.admin()?.push(model, label, file).await?;
+        self.version_ready(model, label, nodes, START_LIMIT).await
     }
 
     /// Waits until a node has applied the log up to `log_index`.

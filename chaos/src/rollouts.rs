@@ -1,7 +1,7 @@
 //! Runs rollouts like a user: applies a manifest with `starling apply`, and reads the outcome from the event
 //! history.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -141,4 +141,12 @@ pub fn each_step_once(happenings: &[ObservedEvent]) -> Result<()> {
     let ends = happenings.iter().filter(|happening| happening.kind == "RolloutFinished").count();
     ensure!(ends == 1, "it ended {ends} times");
     Ok(())
+}
+
+/// Writes the manifest of a rollout of the digits model. `spec` holds its other fields, in YAML's flow style.
+pub fn manifest(cluster: &TestCluster, name: &str, spec: &str) -> Result<PathBuf> {
+    let path = cluster.folder().join(format!("{name}.yaml"));
+    let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
+    std::fs::write(&path, format!("{head}spec: {{ model: {}, {spec} }}\n", crate::digits::MODEL))?;
+    Ok(path)
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::{SETTLE_LIMIT, digests_equal, milliseconds};
 use crate::admin::Admin;
-use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
@@ -15,8 +15,7 @@ use crate::site::TestPaths;
 pub async fn run(site: &TestPaths, kills: u32) -> Result<ChaosReport> {
     let mut cluster = TestCluster::start(site, ClusterConfig::default_timings(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
-    cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
-    cluster.version_ready(MODEL, "v2", 3, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v2", &site.digits_v2(), 3).await?;
     let mut times = Vec::new();
     for kill in 1..=kills {
         // The kill must come at a random point between two heartbeats.

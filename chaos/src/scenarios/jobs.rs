@@ -14,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::SETTLE_LIMIT;
-use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use crate::cluster::{ClusterConfig, TestCluster};
 use crate::faults::{JobFault, inject};
 use crate::report::ChaosReport;
 use crate::rollouts::starling;
@@ -82,8 +82,7 @@ impl TestJob {
     pub(crate) async fn start(&self, cluster: &mut TestCluster) -> Result<()> {
         let (model, nodes) =
             (cluster.site().models.join("../testdata/slow_loop.onnx"), cluster.nodes().len());
-        cluster.admin()?.push("loop", "v1", &model).await?;
-        cluster.version_ready("loop", "v1", nodes, START_LIMIT).await?;
+        cluster.add_version("loop", "v1", &model, nodes).await?;
         let (manifest, lake) = (cluster.folder().join("job.yaml"), self.place());
         let spec = format!(
             "{{ model: loop, from: {lake}/in, to: {lake}/out/, format: csv, write: replace, keep: [id] }}"

@@ -10,7 +10,7 @@ use tonic::Code;
 use super::{FAILOVER_LIMIT, SETTLE_LIMIT, answers_more, digests_equal, serving_three};
 use crate::admin::Admin;
 use crate::cause::Cause;
-use crate::cluster::{ClusterConfig, START_LIMIT};
+use crate::cluster::ClusterConfig;
 use crate::digits::{self, DigitPrediction, MODEL};
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
@@ -21,8 +21,7 @@ const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let (mut cluster, load) =
         serving_three(site, ClusterConfig::patient().with_partitions(), "steady").await?;
-    cluster.admin()?.push(MODEL, "v1", &site.digits_v1()).await?;
-    cluster.version_ready(MODEL, "v1", 3, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v1", &site.digits_v1(), 3).await?;
     let epoch_before = load.ledger()?.newest_epoch;
 
     let alone = cluster.leader(FAILOVER_LIMIT).await?;

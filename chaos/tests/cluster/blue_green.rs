@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, history, over, starling};
+use starling_chaos::rollouts::{apply, history, manifest, over, starling};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
@@ -28,13 +28,8 @@ async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_
     cluster.version_ready(MODEL, "v2", NODES, START_LIMIT).await?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "blue to green");
 
-    let manifest = cluster.folder().join("swap.yaml");
     let plan = "{ blueGreen: { steps: [50, 100], every: 1s, keepBlueWarm: 3s } }";
-    let head = "apiVersion: starling/v1\nkind: Rollout\nmetadata: { name: swap }\n";
-    std::fs::write(
-        &manifest,
-        format!("{head}spec: {{ model: digits, to: v2, strategy: {plan}, interval: 200ms }}\n"),
-    )?;
+    let manifest = manifest(&cluster, "swap", &format!("to: v2, strategy: {plan}, interval: 200ms"))?;
     apply(&mut cluster, &manifest).await?;
     over(&mut cluster, "swap", Duration::from_secs(60)).await?;
     wait::until("blue to be freed on every node", SETTLE_LIMIT, || async {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, each_step_once, happened, over};
+use starling_chaos::rollouts::{apply, each_step_once, happened, manifest, over};
 use starling_chaos::scenarios::FAILOVER_LIMIT;
 use tempfile::TempDir;
 
@@ -68,19 +68,13 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
     }
     cluster.settled(START_LIMIT).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
-    cluster.admin()?.push(MODEL, "v3", &site.digits_v1()).await?;
-    cluster.version_ready(MODEL, "v3", 3, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v3", &site.digits_v1(), 3).await?;
 
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "all");
     let steps = [10, 30, 60, 100].map(|weight| format!("{{ weight: {weight}%, pause: 2s }}")).join(", ");
-    let manifest = cluster.folder().join("rollout.yaml");
-    std::fs::write(
-        &manifest,
-        format!(
-            "apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: try }}\nspec:\n  model: {MODEL}\n  to: v3\n  \
-             strategy: {{ canary: {{ steps: [{steps}] }} }}\n  interval: 200ms\n  gates: [{{ errorRate: {{ max: 20% }} }}]\n"
-        ),
-    )?;
+    let rest = "to: v3, interval: 200ms, gates: [{ errorRate: { max: 20% } }]";
+    let manifest =
+        manifest(&cluster, "try", &format!("strategy: {{ canary: {{ steps: [{steps}] }} }}, {rest}"))?;
     let began = Instant::now();
     apply(&mut cluster, &manifest).await?;
     for (advanced, hours) in [(1, 1), (2, -1)] {

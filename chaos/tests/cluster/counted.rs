@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use starling_chaos::admin::channel;
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, over, starling, starling_exit};
+use starling_chaos::rollouts::{apply, manifest, over, starling, starling_exit};
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
 use starling_chaos::{feedback, wait};
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
@@ -28,17 +28,9 @@ async fn serving(others: &[(&str, PathBuf)]) -> Result<TestCluster> {
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     for (label, file) in others {
-        cluster.admin()?.push(MODEL, label, file).await?;
-        cluster.version_ready(MODEL, label, 1, START_LIMIT).await?;
+        cluster.add_version(MODEL, label, file, 1).await?;
     }
     Ok(cluster)
-}
-
-fn manifest(cluster: &TestCluster, name: &str, spec: &str) -> Result<PathBuf> {
-    let path = cluster.folder().join(format!("{name}.yaml"));
-    let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
-    std::fs::write(&path, format!("{head}spec: {{ model: {MODEL}, {spec} }}\n"))?;
-    Ok(path)
 }
 
 /// Requests predictions for this number of images, and ignores errors. If `version` is not empty, requests

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use starling_chaos::admin::Admin;
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT};
 use starling_chaos::{rollouts, wait};
@@ -44,8 +44,7 @@ async fn with_two_versions(config: ClusterConfig, models: &[&str]) -> Result<Tes
     let mut cluster = TestCluster::start(&site, config, 3).await?;
     for model in models {
         for (version, file) in [("v1", site.digits_v1()), ("v2", site.digits_v2())] {
-            cluster.admin()?.push(model, version, &file).await?;
-            cluster.version_ready(model, version, 3, START_LIMIT).await?;
+            cluster.add_version(model, version, &file, 3).await?;
         }
     }
     Ok(cluster)

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, Digit, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, happened, over, starling};
+use starling_chaos::rollouts::{apply, happened, manifest, over, starling};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
@@ -23,17 +23,13 @@ pub(crate) async fn serving(candidates: &[(&str, &str)]) -> Result<TestCluster> 
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     for (label, fault) in candidates {
         let file = if fault.is_empty() { site.digits_v1() } else { site.digits(fault) };
-        cluster.admin()?.push(MODEL, label, &file).await?;
-        cluster.version_ready(MODEL, label, 1, START_LIMIT).await?;
+        cluster.add_version(MODEL, label, &file, 1).await?;
     }
     Ok(cluster)
 }
 
 pub(crate) async fn begin(cluster: &mut TestCluster, name: &str, spec: &str) -> Result<()> {
-    let manifest = cluster.folder().join("rollout.yaml");
-    let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
-    let common = "model: digits, from: v2, interval: 200ms";
-    std::fs::write(&manifest, format!("{head}spec: {{ {common}, {spec} }}\n"))?;
+    let manifest = manifest(cluster, name, &format!("from: v2, interval: 200ms, {spec}"))?;
     apply(cluster, &manifest).await.map(drop)
 }
 

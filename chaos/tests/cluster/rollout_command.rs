@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::starling_exit;
+use starling_chaos::rollouts::{manifest, starling_exit};
 use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::admin::{GetRolloutRequest, RolloutPhase};
 use tempfile::TempDir;
@@ -29,16 +29,12 @@ impl Scene {
         let site = site()?;
         let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
         cluster.serve_digits("v1", &site.digits_v1()).await?;
-        cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
-        cluster.version_ready(MODEL, "v2", 1, START_LIMIT).await?;
+        cluster.add_version(MODEL, "v2", &site.digits_v2(), 1).await?;
         Ok(Self { cluster, folder: tempfile::tempdir()? })
     }
 
     fn manifest(&self, name: &str, spec: &str) -> Result<PathBuf> {
-        let path = self.folder.path().join(format!("{name}.yaml"));
-        let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
-        std::fs::write(&path, format!("{head}spec: {{ model: digits, {spec} }}\n"))?;
-        Ok(path)
+        manifest(&self.cluster, name, spec)
     }
 
     /// Moderate traffic, until it is stopped.
@@ -345,8 +341,7 @@ async fn versions_that_cannot_answer_the_same_requests_share_no_route() -> Resul
     let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let other = scene.cluster.site().models.join("../testdata/matmul.onnx");
-    scene.cluster.admin()?.push(MODEL, "other", &other).await?;
-    scene.cluster.version_ready(MODEL, "other", 1, START_LIMIT).await?;
+    scene.cluster.add_version(MODEL, "other", &other, 1).await?;
     let refused = "version 'other' cannot answer the requests of 'v1'";
     scene.says(&["route", "set", "digits", "v1=50", "other=50"], 5, refused).await?;
     scene.says(&["route", "set", "digits", "v1=50", "other=50"], 5, "--force").await?;

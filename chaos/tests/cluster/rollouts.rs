@@ -53,8 +53,7 @@ async fn serving(nodes: usize, candidate: &str) -> Result<TestCluster> {
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), nodes).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
     let file = if candidate == "v3" { site.digits_v1() } else { site.digits(candidate) };
-    cluster.admin()?.push(MODEL, candidate, &file).await?;
-    cluster.version_ready(MODEL, candidate, nodes, START_LIMIT).await?;
+    cluster.add_version(MODEL, candidate, &file, nodes).await?;
     Ok(cluster)
 }
 
@@ -188,8 +187,7 @@ async fn a_green_whose_copies_give_way_is_validated_and_promoted() -> Result<()>
 async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Result<()> {
     let _turn = my_turn().await;
     let mut cluster = serving(3, "v3").await?;
-    cluster.admin()?.push(MODEL, "wrong", &cluster.site().digits("wrong")).await?;
-    cluster.version_ready(MODEL, "wrong", 3, START_LIMIT).await?;
+    cluster.add_version(MODEL, "wrong", &cluster.site().digits("wrong"), 3).await?;
     let (rewards, received) = tokio::sync::mpsc::channel(10_000);
     let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&cluster.site().models)?;
@@ -249,8 +247,7 @@ async fn needing_an_operator(folder: &Path) -> Result<TestCluster> {
     let node = cluster.add(&[OPERATORS_FLAG, path_of(&operators)?]).await?;
     cluster.node(node).ready(START_LIMIT).await?;
     cluster.serve_digits("v2", &cluster.site().digits_v2()).await?;
-    cluster.admin()?.push(MODEL, "crashing", &cluster.site().digits("crashing")).await?;
-    cluster.version_ready(MODEL, "crashing", 1, START_LIMIT).await?;
+    cluster.add_version(MODEL, "crashing", &cluster.site().digits("crashing"), 1).await?;
     let manifest = canary(&cluster, "crashing", "{ weight: 100%, pause: 1h }", "")?;
     apply(&mut cluster, &manifest).await?;
     Ok(cluster)

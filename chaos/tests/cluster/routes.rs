@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::rollouts;
 use starling_chaos::scenarios::SETTLE_LIMIT;
@@ -40,8 +40,7 @@ async fn with_rules() -> Result<TestCluster> {
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
-    cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
-    cluster.version_ready(MODEL, "v2", 2, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v2", &site.digits_v2(), 2).await?;
     let manifest = cluster.folder().join("rules.yaml");
     std::fs::write(&manifest, MANIFEST)?;
     let said = rollouts::apply(&mut cluster, &manifest).await?;
@@ -203,8 +202,7 @@ async fn a_history_of_many_megabytes_is_read_to_its_end() -> Result<()> {
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
-    cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
-    cluster.version_ready(MODEL, "v2", 1, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v2", &site.digits_v2(), 1).await?;
     for change in 0..10 {
         let rules = (0..8).map(|rule| long_rule(8 * change + rule)).collect();
         cluster.admin()?.set_rules(MODEL, rules).await?;

@@ -1,8 +1,8 @@
 //! Tests the overview of current problems, which every node can show.
 
 use anyhow::{Result, ensure};
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
-use starling_chaos::rollouts::starling;
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
+use starling_chaos::rollouts::{manifest, starling};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 use starling_proto::admin::admin_client::AdminClient;
@@ -39,15 +39,9 @@ async fn every_node_names_what_is_wrong_and_one_without_a_quorum_shows_what_it_k
     let said = starling(&mut cluster, &["status"]).await?;
     assert!(said.starts_with("nothing is wrong: 3 of 3 nodes alive, 1 model, "), "{said}");
 
-    cluster.admin()?.push("digits", "v2", &site.digits_v2()).await?;
-    cluster.version_ready("digits", "v2", 3, START_LIMIT).await?;
-    let manifest = cluster.folder().join("paused.yaml");
+    cluster.add_version("digits", "v2", &site.digits_v2(), 3).await?;
     let strategy = "{ canary: { steps: [{ weight: 10%, pause: 1h }, { weight: 100% }] } }";
-    let spec = format!("{{ model: digits, to: v2, strategy: {strategy} }}");
-    std::fs::write(
-        &manifest,
-        format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: slow }}\nspec: {spec}\n"),
-    )?;
+    let manifest = manifest(&cluster, "slow", &format!("to: v2, strategy: {strategy}"))?;
     starling(&mut cluster, &["apply", "-f", &manifest.display().to_string()]).await?;
     starling(&mut cluster, &["rollout", "pause", "slow"]).await?;
     found(&cluster, 1, &[("rolloutHeld", "rollout slow")]).await?;

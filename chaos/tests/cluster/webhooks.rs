@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
-use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
+use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::MODEL;
 use starling_chaos::receiver::WebhookReceiver;
-use starling_chaos::rollouts::{apply, happened, starling};
+use starling_chaos::rollouts::{apply, happened, manifest, starling};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leader};
 use starling_chaos::wait;
 use tokio_rustls::TlsAcceptor;
@@ -52,12 +52,8 @@ fn certified() -> Result<(TlsAcceptor, String)> {
 
 /// Starts a rollout that gets no requests.
 async fn start(cluster: &mut TestCluster, name: &str, spec: &str, notify: &str) -> Result<()> {
-    let manifest = cluster.folder().join(format!("{name}.yaml"));
-    let head = format!("apiVersion: starling/v1\nkind: Rollout\nmetadata: {{ name: {name} }}\n");
-    let spec = format!("spec: {{ model: {MODEL}, {spec}, interval: 200ms, {notify} }}\n");
-    std::fs::write(&manifest, head + &spec)?;
-    apply(cluster, &manifest).await?;
-    Ok(())
+    let manifest = manifest(cluster, name, &format!("{spec}, interval: 200ms, {notify}"))?;
+    apply(cluster, &manifest).await.map(drop)
 }
 
 /// Waits until a rollout has this event, and returns its log index.
@@ -76,8 +72,7 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
     let config = ClusterConfig::patient().env("SSL_CERT_FILE", trusted.path());
     let mut cluster = TestCluster::start(&site, config, 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
-    cluster.admin()?.push(MODEL, "v3", &site.digits_v1()).await?;
-    cluster.version_ready(MODEL, "v3", 3, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v3", &site.digits_v1(), 3).await?;
     let (plain, plain_port) = WebhookReceiver::start(None).await?;
     let (encrypted, encrypted_port) = WebhookReceiver::start(Some(tls)).await?;
     let notify = format!(
@@ -121,8 +116,7 @@ async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> 
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
-    cluster.admin()?.push(MODEL, "v2", &site.digits_v2()).await?;
-    cluster.version_ready(MODEL, "v2", 1, START_LIMIT).await?;
+    cluster.add_version(MODEL, "v2", &site.digits_v2(), 1).await?;
     let (receiver, port) = WebhookReceiver::start(None).await?;
     let notify = format!("notify: [{{ webhook: 'http://127.0.0.1:{port}/' }}]");
 

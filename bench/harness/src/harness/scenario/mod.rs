@@ -9,7 +9,6 @@ mod forward;
 mod memory;
 mod mlp;
 mod overload;
-mod overload_apart;
 mod rest;
 mod rival;
 mod shadow;
@@ -104,7 +103,7 @@ impl Scenario {
             Self::Forward => forward::run(bench),
             Self::TwoModels => two_models::run(bench),
             Self::Overload => overload::run(bench),
-            Self::OverloadApart => overload_apart::run(bench),
+            Self::OverloadApart => overload::run_apart(bench),
             Self::Switch => switch::run(bench),
             Self::Elections => elections::run(bench),
             Self::Memory => memory::run(bench),

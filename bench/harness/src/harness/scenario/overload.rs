@@ -1,17 +1,18 @@
 //! Sends twice as many requests as a node can answer, to a model that takes milliseconds. The node must
 //! answer as many as at its peak, and accepted requests must not wait long.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use starling_bench::figures::{Figure, Goal, LoadSeries, median, ratios};
 use starling_bench::load::{LoadProtocol, LoadSpec};
 
 use super::{Bench, ScenarioResult};
 use crate::harness::contest::RoundSample;
 use crate::harness::contestants::{Starling, by_default};
+use crate::harness::machine;
 use crate::harness::models::SLOW_LAYERS;
 
 const NAME: &str = "overload";
-pub(super) const MODEL: &str = "slow";
+const MODEL: &str = "slow";
 /// Numbers of clients to try. A few clients do not fill every batch. With many of them, a node may refuse
 /// some requests, since the queue gets long.
 const CLIENTS_TRIED: [usize; 4] = [4, 8, 16, 32];
@@ -21,46 +22,56 @@ const TURNS_PER_COUNT: usize = 3;
 const COMPUTE_MIN_US: f64 = 2_200.0;
 const LAYERS_MAX: usize = 4_096;
 /// Factor for the duration of a measurement, since queues and estimates need time to settle.
-pub(super) const LONGER: u32 = 2;
+const LONGER: u32 = 2;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let one_row = make_slow_enough(bench)?;
     let mut starling = Starling::start(bench, 1)?;
     starling.serve(MODEL, &bench.models.slow, by_default())?;
-    let clients = clients_at_peak(bench, &mut starling)?;
-    let mut peak = measurement(&format!("slow, peak: {clients} clients"));
-    let mut near = measurement("slow at 0.9 of the peak");
-    let mut twice = measurement("slow at twice the peak");
-    for round in 1..=bench.pace.rounds {
-        eprintln!("  round {round} of {}", bench.pace.rounds);
+    let mut result = measure(NAME, bench, &mut starling)?;
+    result.rows.push(Figure::new(NAME, "one row of the slow model, µs", Goal::Nothing, vec![one_row]));
+    Ok(result)
+}
+
+/// Gives the generator a core that the node does not use, so that any loss is caused by the node.
+pub(super) fn run_apart(bench: &Bench) -> Result<ScenarioResult> {
+    make_slow_enough(bench)?;
+    let cores = machine::cores()?;
+    ensure!(cores.len() > 1, "the node and the generator need a core each");
+    let (of_generator, of_node) = cores.split_at(1);
+    let mut starling = machine::on_cores(of_node, || Starling::start(bench, 1))?;
+    starling.serve(MODEL, &bench.models.slow, by_default())?;
+    machine::on_cores(of_generator, || measure("overload-apart", bench, &mut starling))
+}
+
+fn measure(scenario: &str, bench: &Bench, starling: &mut Starling<'_>) -> Result<ScenarioResult> {
+    let clients = clients_at_peak(bench, starling)?;
+    let measurement =
+        |contestant: String| LoadSeries { scenario: scenario.to_owned(), contestant, rounds: Vec::new() };
+    let mut peak = measurement(format!("slow, peak: {clients} clients"));
+    let mut near = measurement("slow at 0.9 of the peak".to_owned());
+    let mut twice = measurement("slow at twice the peak".to_owned());
+    for _ in 0..bench.pace.rounds {
         let mut entry = starling.entry(0, LoadProtocol::Grpc, MODEL, clients)?;
         peak.rounds.push(answered(bench.turn(&entry)?)?);
-        // The median of all rounds is used, so that one slow round does not determine the rate of the next
-        // ones.
+        // The median keeps one slow round from setting the rate of the next ones.
         let peak_rate = median(&peak.rates());
-        let open = |share: f64| {
-            LoadSpec::open(share * peak_rate, bench.pace.warm_up * LONGER, bench.pace.duration * LONGER)
-        };
-        entry.load = open(0.9);
-        near.rounds.push(bench.turn(&entry)?.sample);
-        entry.load = open(2.0);
-        twice.rounds.push(answered(bench.turn(&entry)?)?);
+        for (share, measurement) in [(0.9, &mut near), (2.0, &mut twice)] {
+            let (warm_up, duration) = (bench.pace.warm_up * LONGER, bench.pace.duration * LONGER);
+            entry.load = LoadSpec::open(share * peak_rate, warm_up, duration);
+            measurement.rounds.push(answered(bench.turn(&entry)?)?);
+        }
     }
-    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
+    let row = |figure, asked, rounds| Figure::new(scenario, figure, asked, rounds);
     let rows = vec![
         row("2 × peak: goodput / peak", Goal::AtLeast(0.9), ratios(&twice.rates(), &peak.rates())),
         row("2 × peak: p99 of admitted / p99 at 0.9", Goal::AtMost(2.0), ratios(&twice.p99s(), &near.p99s())),
-        row("one row of the slow model, µs", Goal::Nothing, vec![one_row]),
     ];
     Ok(ScenarioResult { rows, measurements: vec![peak, near, twice] })
 }
 
-fn measurement(contestant: &str) -> LoadSeries {
-    LoadSeries { scenario: NAME.to_owned(), contestant: contestant.to_owned(), rounds: Vec::new() }
-}
-
 /// Adds layers until a row takes long enough on this machine. Returns the time in microseconds.
-pub(super) fn make_slow_enough(bench: &Bench) -> Result<f64> {
+fn make_slow_enough(bench: &Bench) -> Result<f64> {
     let mut layers = SLOW_LAYERS;
     while layers <= LAYERS_MAX {
         bench.models.write_slow(layers)?;
@@ -75,7 +86,7 @@ pub(super) fn make_slow_enough(bench: &Bench) -> Result<f64> {
 
 /// Returns the number of clients with the most answers per second, by the median of several measurements.
 /// Numbers with which requests are refused do not count, because those clients ask again at once.
-pub(super) fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Result<usize> {
+fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Result<usize> {
     let mut rates = CLIENTS_TRIED.map(|clients| (clients, Some(Vec::new())));
     for _ in 0..TURNS_PER_COUNT {
         for (clients, rates) in &mut rates {
@@ -93,7 +104,7 @@ pub(super) fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Res
 }
 
 /// Refused requests are expected in this measurement. It fails only if no request was answered.
-pub(super) fn answered(turn: RoundSample) -> Result<starling_bench::figures::Sample> {
+fn answered(turn: RoundSample) -> Result<starling_bench::figures::Sample> {
     if turn.outcome.answered == 0 {
         let examples: Vec<String> = turn
             .outcome
