@@ -1,9 +1,9 @@
-//! Reads one piece of feedback as JSON. REST uses it, and `starling feedback import` for each line of a file.
+//! Reads one piece of feedback as JSON. REST uses it, and `starling feedback import` for each item of a file.
 
 use serde::Deserialize;
 use serde_json::Value;
-use starling_proto::feedback::FeedbackItem;
 use starling_proto::feedback::feedback_item::Said;
+use starling_proto::feedback::{FeedbackItem, LabelTarget};
 use starling_serving::python_json;
 
 /// Most characters of a wrong text that an error message repeats.
@@ -12,7 +12,11 @@ const SHOWN_CHARACTERS_MAX: usize = 100;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Item {
-    decision: String,
+    decision: Option<String>,
+    request_id: Option<RequestId>,
+    model: Option<String>,
+    row: Option<u32>,
+    label_only: Option<bool>,
     value: Option<Value>,
     label: Option<String>,
     flag: Option<bool>,
@@ -22,19 +26,66 @@ struct Item {
     observed_at: Option<String>,
 }
 
-/// Reads one object. An error describes the mistake.
-pub fn item_of_text(text: &str) -> Result<FeedbackItem, String> {
-    let item = python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| in_words(&error, text))?;
-    item_of(item)
+/// A request id is a string, but tables and their exports often hold it as a number.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "'request_id' must be a string or a whole number")]
+enum RequestId {
+    Text(String),
+    Number(i64),
 }
 
-/// Reads one object that is parsed already.
+/// Values for the fields that an object leaves out.
+#[derive(Debug, Clone, Default)]
+pub struct ItemDefaults {
+    pub model: Option<String>,
+    pub label_only: bool,
+}
+
+impl ItemDefaults {
+    /// Reads one object. An error describes the mistake.
+    pub fn item_of_text(&self, text: &str) -> Result<FeedbackItem, String> {
+        let item =
+            python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| in_words(&error, text))?;
+        item_of(item, self)
+    }
+
+    /// Reads one object that is parsed already.
+    pub fn item_of_value(&self, value: Value) -> Result<FeedbackItem, String> {
+        item_of(Item::deserialize(value).map_err(|error| error.to_string())?, self)
+    }
+}
+
+pub(crate) fn item_of_text(text: &str) -> Result<FeedbackItem, String> {
+    ItemDefaults::default().item_of_text(text)
+}
+
 pub(crate) fn item_of_value(value: Value) -> Result<FeedbackItem, String> {
-    let item = Item::deserialize(value).map_err(|error| error.to_string())?;
-    item_of(item)
+    ItemDefaults::default().item_of_value(value)
 }
 
-fn item_of(item: Item) -> Result<FeedbackItem, String> {
+/// Addresses an item. Only an item for a whole decision can be a reward.
+pub fn addressed(item: FeedbackItem, target: LabelTarget, is_label_only: bool) -> FeedbackItem {
+    match is_label_only || target.row.is_some() || target.decision.is_empty() && !target.request_id.is_empty()
+    {
+        true => FeedbackItem { label_for: Some(target), ..item },
+        false => FeedbackItem { decision: target.decision, ..item },
+    }
+}
+
+fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> {
+    if item.decision.is_none() && item.request_id.is_none() {
+        return Err("missing field `decision` or `request_id`".to_owned());
+    }
+    let target = LabelTarget {
+        decision: item.decision.unwrap_or_default(),
+        model: item.model.or_else(|| defaults.model.clone()).unwrap_or_default(),
+        request_id: match item.request_id {
+            None => String::new(),
+            Some(RequestId::Text(text)) => text,
+            Some(RequestId::Number(number)) => number.to_string(),
+        },
+        row: item.row,
+    };
     let mut saids = Vec::new();
     match item.value {
         None | Some(Value::Null) => {}
@@ -63,14 +114,15 @@ fn item_of(item: Item) -> Result<FeedbackItem, String> {
             u64::try_from(time.as_microsecond()).unwrap_or_default()
         }
     };
-    Ok(FeedbackItem {
-        decision: item.decision,
+    let feedback = FeedbackItem {
         said: saids.pop(),
         unit: item.unit.unwrap_or_default(),
         retract: item.retract.unwrap_or_default(),
         observed_unix_us,
         metric: item.metric.unwrap_or_default(),
-    })
+        ..FeedbackItem::default()
+    };
+    Ok(addressed(feedback, target, item.label_only.unwrap_or(defaults.label_only)))
 }
 
 fn in_words(error: &serde_json::Error, text: &str) -> String {

@@ -19,6 +19,7 @@ use crate::RowsError;
 use crate::mapping::{Mapping, from_tensors, to_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
+use crate::record::scored_runs::{RunLog, log_run};
 use crate::source::{PlacedBatch, Source};
 
 /// Largest size of the inputs for one run: many rows of numbers, or a few images.
@@ -40,6 +41,8 @@ pub struct RowScorer {
     pub quarantine: Arc<Quarantine>,
     /// Function that is called before each run.
     pub watch: Option<BatchHook>,
+    /// Receives each successful run for the inference log.
+    pub log: Option<Arc<dyn RunLog>>,
 }
 
 /// Receives the scored rows in their order.
@@ -183,10 +186,22 @@ impl RowScorer {
                     let place = |index: usize| placed.position(left[index] as usize);
                     watch(place(from)..place(from + count - 1) + 1);
                 }
-                match self.model.run(tensors(from, count)) {
+                let columns = to_tensors::float_columns(&converted, from..from + count);
+                let outputs =
+                    columns.and_then(|(element, columns)| self.model.run_columns(element, &columns));
+                match outputs.unwrap_or_else(|| self.model.run(tensors(from, count))) {
                     Ok(outputs) => {
                         answers.add(&outputs, count)?;
                         answered.extend_from_slice(&left[from..from + count]);
+                        if let Some(log) = &self.log {
+                            log_run(
+                                &**log,
+                                placed,
+                                &left[from..from + count],
+                                tensors(from, count),
+                                &outputs,
+                            )?;
+                        }
                     }
                     Err(RunFailure::Model(reason)) => return Err(RowsError::Model(reason)),
                     Err(RunFailure::Rows(reason)) if count == 1 => {
@@ -403,6 +418,7 @@ mod tests {
             mapping,
             quarantine: Arc::clone(&quarantine),
             watch: None,
+            log: None,
         };
         let mut all = All(Vec::new());
         score(source, scorer, 2, &mut all).await.unwrap();

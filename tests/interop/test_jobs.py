@@ -305,8 +305,12 @@ class BadDays(unittest.TestCase):
         values = pyarrow.FixedSizeListArray.from_arrays(pyarrow.array(pixels.reshape(-1)), 64)
         (folder / "light").mkdir()
         pyarrow.parquet.write_table(table.set_column(1, "pixels", values), folder / "light/a.parquet")
-        said = run("crashing", "--from", folder / "light", "--to", f"{folder}/dark/")
+        (folder / "capture.yaml").write_text("{apiVersion: starling/v1, kind: Capture, metadata: {name: crashing}, spec: {}}")
+        first.run("apply", "-f", folder / "capture.yaml")
+        said = run("crashing", "--from", folder / "light", "--to", f"{folder}/dark/", "--capture")
         self.assertIn("done, 598 rows", said)
+        logged = "SELECT count(*), count(DISTINCT kept.id), count(DISTINCT decision) FROM crashing"
+        self.assertEqual(second.run("query", logged, "-o", "csv").split()[-1], "598,598,598")
         self.assertEqual(self.answers("dark"), [row for row in range(600) if row not in (17, 399)])
         quarantined = [json.loads(line) for file in (folder / "dark/_bad_rows").iterdir() for line in file.read_text().splitlines()]
         self.assertEqual(sorted(bad["row"] for bad in quarantined), [18, 400])

@@ -10,7 +10,6 @@ use starling_domain::bucket::Bucket;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, PartsPerMillion, Principal};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_proto::record::Reward;
 use tokio::sync::oneshot;
 
 use super::deferred_counts::DeferredCounts;
@@ -46,6 +45,15 @@ pub struct CaptureRules {
     pub hash: Vec<String>,
     /// Form in which routing keys are recorded.
     pub key: KeyCapture,
+}
+
+impl CaptureRules {
+    /// Whether the decision is in the sample. The result is the same on every node.
+    pub fn is_sampled(&self, decision: &Decision) -> bool {
+        let Decision { node, boot, sequence, .. } = *decision;
+        let drawn = || Bucket::of(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
+        self.sample == PartsPerMillion::WHOLE || drawn() < self.sample.get()
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -109,8 +117,6 @@ pub enum CaptureEntry {
     Prediction(Box<Captured>),
     /// A shadow's answer to such a request.
     Shadow(Box<CapturedShadow>),
-    /// A reward that became known later.
-    Reward(Box<Reward>),
 }
 
 impl CaptureEntry {
@@ -123,7 +129,6 @@ impl CaptureEntry {
             + match self {
                 Self::Prediction(one) => content_bytes(&one.request) + one.response.as_ref().map_or(0, of),
                 Self::Shadow(one) => of(&one.response),
-                Self::Reward(_) => 0,
             }
     }
 }
@@ -176,10 +181,12 @@ impl CaptureRecorder {
     pub fn rules_for(&self, decision: &Decision) -> Option<Arc<CaptureRules>> {
         let rules = self.rules.load();
         let rules = rules.get(&decision.model_id)?;
-        let Decision { node, boot, sequence, .. } = *decision;
-        let drawn = || Bucket::of(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
-        let is_drawn = rules.sample == PartsPerMillion::WHOLE || drawn() < rules.sample.get();
-        is_drawn.then(|| Arc::clone(rules))
+        rules.is_sampled(decision).then(|| Arc::clone(rules))
+    }
+
+    /// Whether the model with this id has an inference log.
+    pub fn is_logged(&self, model_id: u64) -> bool {
+        self.rules.load().contains_key(&model_id)
     }
 
     /// Records the predictions that were held back for this group, because their answers are kept.

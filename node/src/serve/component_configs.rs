@@ -122,6 +122,7 @@ pub(super) fn record_config(settings: &Settings) -> RecordConfig {
         place: settings.record_place.clone(),
         interval: settings.record_interval,
         is_non_voting: settings.non_voting,
+        batch_judge: starling_control::jobs::batch_fate,
     }
 }
 

@@ -1,7 +1,6 @@
 //! Feedback over gRPC. Calls arrive on the data plane and run on the control runtime, so that large amounts
 //! of feedback hardly slow down predictions.
 
-use std::collections::HashSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,9 +9,10 @@ use std::time::{Duration, Instant};
 use futures::Stream;
 use http::HeaderMap;
 use starling_control::feedback::FeedbackError;
-use starling_control::feedback::item::{Disposition, Feedback, Receipt};
-use starling_control::feedback::wire::{answer_to_wire, from_wire};
-use starling_domain::State;
+use starling_control::feedback::item::Receipt;
+use starling_control::feedback::label::Submission;
+use starling_control::feedback::wire::answer_to_wire;
+use starling_control::record::FeedbackEntries;
 use starling_proto::feedback::feedback_server::{Feedback as FeedbackCalls, FeedbackServer};
 use starling_proto::feedback::{CountRequest, CountResponse, RecordRequest, RecordResponse};
 use tokio::sync::mpsc;
@@ -24,7 +24,6 @@ use super::auth_context::ModelPatterns;
 use super::errors::{feedback_status, infer_status};
 use super::grpc::auth;
 use super::grpc_calls::grpc_calls;
-use super::record::{record_rewards, rewards};
 use super::security::AuthError;
 use super::{Node, starling_headers};
 
@@ -43,45 +42,40 @@ pub(super) struct FeedbackService {
     node: Arc<Node>,
 }
 
-/// Records feedback on the control runtime. If the caller disconnects, this call ends, but feedback that was
-/// already accepted stays recorded.
+/// Records feedback on the control runtime, and answers once its labels are on disk too. If the caller disconnects,
+/// this call ends, but feedback that was already accepted stays recorded.
 pub(super) async fn record(
     node: &Arc<Node>,
     models: &ModelPatterns,
-    items: Vec<Result<Feedback, Receipt>>,
+    items: Vec<Result<Submission, Receipt>>,
     wait_counted: bool,
     timeout: Duration,
 ) -> Result<Vec<Receipt>, FeedbackError> {
     let running = node.running().map_err(|starting| FeedbackError::Unavailable(starting.to_string()))?;
     let feedback = running.feedback.clone();
-    let items = about(models, &running.consensus.applied().state, items);
     let deadline = Instant::now() + timeout;
-    let recorded = rewards(running, &items);
-    let answers =
-        on_control(node, async move { feedback.record(items, wait_counted, deadline).await }).await?;
-    record_rewards(running, recorded, &answers);
-    Ok(answers)
-}
-
-/// Refuses feedback about decisions of models that the caller cannot access.
-fn about(
-    models: &ModelPatterns,
-    state: &State,
-    items: Vec<Result<Feedback, Receipt>>,
-) -> Vec<Result<Feedback, Receipt>> {
-    if models.are_all() {
-        return items;
-    }
-    let theirs = state.models.iter().filter(|model| models.have(model.name.as_str()));
-    let theirs: HashSet<u64> = theirs.map(|model| model.id).collect();
-    let check = |item: Feedback| match theirs.contains(&item.decision.model_id) {
-        true => Ok(item),
-        false => Err(Receipt::because(
-            Disposition::Unknown,
-            "it is no decision about a model that you may ask about",
-        )),
+    let (entries, items) = {
+        let is_allowed = |model: &str| models.have(model);
+        let is_allowed = (!models.are_all()).then_some(&is_allowed as &dyn Fn(&str) -> bool);
+        FeedbackEntries::prepare(
+            items,
+            &running.consensus.applied().state,
+            running.inference.capturing(),
+            is_allowed,
+        )
     };
-    items.into_iter().map(|item| item.and_then(check)).collect()
+    let log = running.record.clone();
+    on_control(node, async move {
+        let answers = feedback.record(items, wait_counted, deadline).await?;
+        match tokio::time::timeout(timeout, log.store(entries.finish(&answers))).await {
+            Ok(Ok(())) => Ok(answers),
+            Ok(Err(error)) => Err(FeedbackError::Unavailable(format!("{error}; send the feedback again"))),
+            Err(_) => Err(FeedbackError::Unavailable(format!(
+                "the disk has not stored the labels within {timeout:?}; send the feedback again"
+            ))),
+        }
+    })
+    .await
 }
 
 async fn on_control<T: Send + 'static>(
@@ -124,7 +118,7 @@ async fn answer(
     request: RecordRequest,
     timeout: Duration,
 ) -> Result<RecordResponse, Status> {
-    let items = request.items.into_iter().map(from_wire).collect();
+    let items = request.items.into_iter().map(Submission::from_wire).collect();
     let answers = record(node, models, items, request.wait_counted, timeout).await;
     let answers = answers.map_err(|error| feedback_status(&error))?;
     Ok(RecordResponse { results: answers.into_iter().map(answer_to_wire).collect() })

@@ -7,12 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use starling_control::feedback::item::{Feedback, Receipt};
 use starling_control::record::inference_log::{QueryInfo, RecordError, RecordQuery};
-use starling_control::record::reward;
 use starling_proto::admin::AnswerFormat;
-use starling_proto::record::Reward;
-use starling_serving::capturing::CaptureEntry;
 use tempfile::TempDir;
 use tokio::fs::File;
 
@@ -91,27 +87,4 @@ async fn write_events(running: &RunningNode, path: &Path) -> Result<(), RecordEr
         }
     }
     Ok(file.flush()?)
-}
-
-/// Returns the records to write for this feedback, each with the index of its piece.
-pub(super) fn rewards(
-    running: &RunningNode,
-    items: &[Result<Feedback, Receipt>],
-) -> Vec<(usize, Box<Reward>)> {
-    let state = running.consensus.applied().state;
-    let recorded = items.iter().enumerate().filter_map(|(place, item)| {
-        let feedback = item.as_ref().ok()?;
-        running.inference.capturing().rules_for(&feedback.decision)?;
-        let model = state.models.iter().find(|model| model.id == feedback.decision.model_id)?;
-        Some((place, Box::new(reward(model.name.as_str(), feedback))))
-    });
-    recorded.collect()
-}
-
-pub(super) fn record_rewards(running: &RunningNode, rewards: Vec<(usize, Box<Reward>)>, answers: &[Receipt]) {
-    for (place, mut reward) in rewards {
-        let Some(answer) = answers.get(place) else { continue };
-        reward.verdict = answer.verdict.name().to_owned();
-        running.inference.capturing().record(CaptureEntry::Reward(reward));
-    }
 }

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_control::record::worker_protocol::{MatchedDecisions, REWARDS, RowFilter, SHADOWS};
+use starling_control::record::worker_protocol::{
+    MatchedDecisions, REWARDS, RowFilter, SHADOWS, labels_table,
+};
 use starling_control::record::{Hasher, journal};
 use starling_proto::record::Entry;
 use starling_proto::record::entry::Entry as OneOf;
@@ -38,6 +40,7 @@ pub(super) async fn find(
         is_recorded: found.is_recorded,
         missing: found.missing,
         decisions: found.decisions,
+        request_ids: found.request_ids,
     };
     let found = serde_json::to_vec(&found).map_err(std::io::Error::from)?;
     std::fs::write(out, found)?;
@@ -47,15 +50,20 @@ pub(super) async fn find(
 /// Deletes requests from a file of the journal if any of their rows matches. Returns their number.
 pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
     let rows: Vec<_> = read(piece)?.remove(name).into_iter().collect();
-    let meant = find_rows(&[], &rows, &condition(which)?).await?.decisions;
+    let meant = find_rows(&[], &rows, &condition(which)?).await?;
     let is_meant = |entry: &Entry| {
         let (table, decision) = match &entry.entry {
             Some(OneOf::Prediction(one)) => (one.model.as_str(), &one.decision),
             Some(OneOf::Shadow(one)) => (SHADOWS, &one.decision),
             Some(OneOf::Reward(one)) => (REWARDS, &one.decision),
+            Some(OneOf::Label(one)) => {
+                let is_meant =
+                    meant.decisions.contains(&one.decision) || meant.request_ids.contains(&one.request_id);
+                return is_meant && labels_table(&one.model) == name;
+            }
             None => return false,
         };
-        table == name && meant.contains(decision)
+        table == name && meant.decisions.contains(decision)
     };
     Ok(journal::erase(piece, is_meant)?)
 }

@@ -24,11 +24,12 @@ use starling_serving::engine::devices::Device;
 use starling_serving::engine::{preload, text_locale};
 use starling_serving::{OrtOptions, PythonSettings, machine};
 
+use super::job_log::JobLog;
 use super::{emit, read_request};
 use crate::cli::CliError;
 use crate::cli::run::answers::{MessageAnswers, ModelLocation};
 use crate::cli::run::scored_by::{OfCluster, ScoredBy};
-use crate::cli::run::{stream, target_of};
+use crate::cli::run::{looked_up, stream, target_of};
 
 /// Intended time for a part on one node. If a part fails, only this much work is lost.
 const PART_SECONDS: f64 = 30.0;
@@ -222,6 +223,10 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     };
     // The mapping is decided once and early, because all parts have the columns of the plan.
     let columns = planner.open(&selection).await?.columns();
+    let names = columns.iter().map(|column| column.name());
+    if let Some(advice) = looked_up::advice(&request.looked_up, names, model.inputs(), &batch.options) {
+        return Err(Failure(Permanent(advice)));
+    }
     let mapping = plan::plan(&columns, model.inputs(), &batch.options, mapping::RowSource::OfTable)?;
     let fed = mapping.describe(model.inputs());
     let per_second = match skips_calibration {
@@ -261,8 +266,13 @@ async fn rows_per_second(
         let selection = Selection { limit: Some(rows), ..selection.clone() };
         let (source, mapping) = (planner.open(&selection).await?, mapping.clone());
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-        let scorer =
-            RowScorer { model: Arc::clone(model) as Arc<dyn RowModel>, mapping, quarantine, watch: None };
+        let scorer = RowScorer {
+            model: Arc::clone(model) as Arc<dyn RowModel>,
+            mapping,
+            quarantine,
+            watch: None,
+            log: None,
+        };
         let (began, mut counted) = (Instant::now(), RowCounter(0));
         score(source, scorer, threads(), &mut counted).await?;
         let took = began.elapsed();
@@ -321,12 +331,22 @@ async fn score_piece(
         };
         Box::new(watch) as _
     });
-    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch };
+    let log = match (request.log.clone(), &request.signature) {
+        (Some(log), Some(signature)) => {
+            Some(Arc::new(JobLog::new(log, signature, model.inputs(), &batch.job, &source, &mapping, from)?))
+        }
+        _ => None,
+    };
+    let run_log = log.clone().map(|log| log as _);
+    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch, log: run_log };
     let reported = Instant::now();
     let mut writer = PieceWriter { batch, piece, sink: None, rows: 0, quarantine: &quarantine, reported };
     score(source, scorer, threads, &mut writer).await?;
     let PieceWriter { sink, rows, .. } = writer;
     plan.require_unchanged(part).await?;
+    if let Some(log) = log {
+        log.finish()?;
+    }
     if let Some(bad) = quarantine.finish()? {
         sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
     }

@@ -2,10 +2,13 @@
 //! Each reads one request from standard input, reports on standard output, and ends with the node.
 
 mod cases;
+mod drift;
 pub mod explain;
 mod forget;
 pub mod idle_priority;
+mod job_log;
 pub mod jobs;
+mod quality;
 pub mod record;
 pub mod schema_check;
 

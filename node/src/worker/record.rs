@@ -1,13 +1,12 @@
 //! `starling record-work`: a process that a node starts for its record of predictions. It reads one order
 //! from standard input, and writes the result to standard output.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use starling_control::record::journal;
 use starling_control::record::worker_protocol::{
-    DriftResult, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths,
+    REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
 };
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -16,25 +15,32 @@ use starling_proto::record::{Prediction, Tensor};
 use starling_rows::model::Element;
 use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
 use starling_rows::record::table::RecordTable;
-use starling_rows::record::{RecordRows, Recorded, RecordedReward, RecordedValue, ShadowOutput};
+use starling_rows::record::{
+    RecordRows, Recorded, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
+};
 use starling_rows::sink::{self, RunKey};
 use starling_rows::{RowsError, memory};
+use starling_serving::engine::text_locale;
 use starling_serving::machine;
 
-use super::{cases, emit, forget, read_request};
+use super::{cases, drift, emit, forget, quality, read_request};
 use crate::cli::CliError;
-use crate::cli::run::drift::{DriftPeriods, DriftReport, IS_MISSING, compare_periods};
-
-/// The periods that an alert compares.
-const DRIFT: DriftPeriods =
-    DriftPeriods { against: Duration::from_hours(30 * 24), last: Duration::from_hours(24) };
 
 /// Reads an order, carries it out and reports the result.
 pub fn run() -> Result<(), CliError> {
+    // A replay may run a model that needs the locale. `ensure` must be called while the process has a single thread.
+    let locale = tempfile::tempdir();
+    let _ = locale.as_ref().map(|locale| text_locale::ensure(locale.path()));
     let order: RecordRequest = read_request(|order| {
+        if let RecordRequest::Quality(task) = order {
+            return task.request.is_waited_for;
+        }
         matches!(
             order,
-            RecordRequest::Query { .. } | RecordRequest::Find { .. } | RecordRequest::TakeCases { .. }
+            RecordRequest::Query { .. }
+                | RecordRequest::Find { .. }
+                | RecordRequest::TakeCases { .. }
+                | RecordRequest::CompareDrift { .. }
         )
     })?;
     if let Some(bytes) = machine::memory_bytes() {
@@ -70,9 +76,14 @@ async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
             let QuerySummary { rows, columns } = answer(&sql, &recordings, &beside, format, &out).await?;
             return Ok(RecordReply::Done { rows, columns });
         }
-        RecordRequest::Drift { model, tables } => {
-            return drifted(model, tables).await.map(RecordReply::Looked);
+        RecordRequest::Drift { model, tables, reference } => {
+            let found = Box::pin(drift::for_alerts(Recording { model, tables }, reference.as_deref())).await;
+            return found.map(RecordReply::Looked);
         }
+        RecordRequest::CompareDrift { model, tables, question, out } => {
+            return Box::pin(drift::compare(Recording { model, tables }, question, &out)).await;
+        }
+        RecordRequest::Quality(task) => Box::pin(quality::measure(*task)).await.map(|()| 0)?,
         RecordRequest::Find { name, tables, pieces, which, out } => {
             forget::find(&name, &tables, &pieces, which, &out).await?
         }
@@ -109,35 +120,12 @@ async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
     Ok(RecordReply::Done { rows, columns: Vec::new() })
 }
 
-/// Returns the columns that have drifted enough to be reported.
-async fn drifted(model: String, tables: Vec<String>) -> Result<DriftResult, RowsError> {
-    let recordings = [Recording { model: model.clone(), tables }];
-    let ask = async |sql: String| {
-        let wrong = |error: std::io::Error| CliError::Local(error.to_string());
-        let file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(wrong)?;
-        answer(&sql, &recordings, &ExtraTables::default(), Some(sink::SinkFormat::Parquet), file.path())
-            .await?;
-        Ok(file)
-    };
-    let DriftReport { columns: found, rows, .. } = match compare_periods(&model, DRIFT, None, ask).await {
-        Ok(found) => found,
-        // There are too few rows for a result.
-        Err(CliError::No(_)) => return Ok(DriftResult::default()),
-        Err(error) => return Err(RowsError::Refused(error.to_string())),
-    };
-    // The share of missing values belongs to the same column.
-    let column = |name: &str| name.strip_suffix(IS_MISSING).unwrap_or(name).to_owned();
-    let columns: BTreeSet<String> = found.iter().map(|(name, _)| column(name)).collect();
-    let alarming = found.iter().filter(|(_, drift)| drift.is_alarming(found.len()));
-    let drifted: BTreeSet<String> = alarming.map(|(name, _)| column(name)).collect();
-    Ok(DriftResult { rows, columns: columns.len() as u32, drifted: drifted.into_iter().collect() })
-}
-
 /// Returns the rows in a piece of the journal, by table.
 pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, RecordRows>, RowsError> {
     let content = std::fs::read(piece)?;
     let (mut by_model, mut shadows, mut rewards) =
         (BTreeMap::<_, Vec<Recorded>>::new(), Vec::new(), Vec::new());
+    let mut labels = BTreeMap::<_, Vec<RecordedLabel>>::new();
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {
             Entry::Prediction(one) => by_model.entry(one.model.clone()).or_default().push(recorded(one)),
@@ -162,10 +150,22 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, RecordRows>, RowsErr
                 retracted: one.retracted,
                 verdict: one.verdict,
             }),
+            Entry::Label(one) => labels.entry(labels_table(&one.model)).or_default().push(RecordedLabel {
+                time: one.arrived_unix_us.cast_signed(),
+                decision: given(one.decision),
+                request_id: given(one.request_id),
+                row: one.row.map(u32::cast_signed),
+                model: one.model,
+                observed_at: one.observed_unix_us.map(u64::cast_signed),
+                value: one.value,
+                label: given(one.label),
+                retracted: one.retracted,
+            }),
         }
     }
     let mut tables: BTreeMap<String, RecordRows> =
         by_model.into_iter().map(|(model, recorded)| (model, RecordRows::Predictions(recorded))).collect();
+    tables.extend(labels.into_iter().map(|(table, labels)| (table, RecordRows::Labels(labels))));
     if !shadows.is_empty() {
         tables.insert(SHADOWS.to_owned(), RecordRows::Shadows(shadows));
     }
@@ -206,6 +206,7 @@ fn recorded(prediction: Prediction) -> Recorded {
         parameters,
         inputs: prediction.inputs.into_iter().filter_map(value).collect(),
         outputs: prediction.outputs.into_iter().filter_map(value).collect(),
+        kept: prediction.kept.into_iter().filter_map(value).collect(),
     }
 }
 

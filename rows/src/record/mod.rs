@@ -1,19 +1,24 @@
 //! The record of predictions: one typed table for each model with its requests and answers, and SQL over all
 //! of them.
 
+mod auc;
 pub mod cases;
 mod condition;
 mod joined_tables;
+mod label_joins;
+pub mod labels;
 mod layout;
 pub mod query;
 mod requests;
+pub mod scan;
+pub mod scored_runs;
 mod search;
 mod shadowed;
 pub mod table;
 mod wildcards;
 
 pub use condition::RowCondition;
-pub use requests::{RecordRows, Recorded, RecordedReward, RecordedValue, ShadowOutput};
+pub use requests::{RecordRows, Recorded, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput};
 pub use search::{SearchResult, find};
 
 #[cfg(test)]
@@ -112,8 +117,11 @@ mod tests {
         assert!(refused.to_string().starts_with("inputs.customer_text has hashed values"), "{refused}");
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let misspelt = find(&tables, &[], &condition("inputs.custmer = 17")).await.unwrap();
-        let expected =
-            SearchResult { is_recorded: true, missing: names(&["inputs.custmer"]), decisions: names(&[]) };
+        let expected = SearchResult {
+            is_recorded: true,
+            missing: names(&["inputs.custmer"]),
+            ..SearchResult::default()
+        };
         assert_eq!(misspelt, expected);
         let meant = condition("inputs.customer = 17");
         let found = find(&tables, &[rows], &meant).await.unwrap();
@@ -145,7 +153,7 @@ mod tests {
             ("SELECT nothing FROM churn", "there is no column 'nothing'; there are time, decision, "),
             ("SELECT age FROM churn", "there is no column 'age'; it is called inputs.age"),
             ("SELECT nothing FROM generate_series(1, 2)", "there is no column 'nothing'; there are value"),
-            ("SELECT 1 FROM chrun", "table 'chrun' is not found; there are churn, predictions. "),
+            ("SELECT 1 FROM chrun", "table 'chrun' is not found; there are churn, labels, predictions. "),
         ] {
             let refused = answer(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Ndjson), &out)
                 .await

@@ -26,6 +26,8 @@ use datafusion::sql::parser::Statement;
 use futures::StreamExt;
 
 use super::joined_tables::JoinedTables;
+use super::label_joins;
+use super::labels;
 use super::layout;
 use super::requests::RecordRows;
 use super::shadowed;
@@ -39,7 +41,10 @@ use crate::unknown_names;
 
 /// Table with the columns that all models share.
 const PREDICTIONS: &str = "predictions";
-/// Tables that are not those of a model.
+const LABELS: &str = "labels";
+/// Name of the table of labels if a model is called `labels`. Such a model had its table first, and keeps it.
+const LABELS_BESIDE_MODEL: &str = "_labels";
+/// Tables that replace that of a model with the same name.
 const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
 const COMMON: [&str; 16] = [
     "time",
@@ -60,7 +65,7 @@ const COMMON: [&str; 16] = [
     "error",
 ];
 /// Struct columns with a field for each name.
-const NAMED: [&str; 3] = ["parameters", "inputs", "outputs"];
+const NAMED: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
 /// Most rows that a table for people shows.
 const SHOWN_MAX: usize = 1_000;
 
@@ -104,16 +109,18 @@ pub async fn answer(
     ];
     for (name, tables, nothing, named) in others {
         let Some(tables) = tables else { continue };
-        let (table, schema) = match joined(&context, tables, named).await? {
-            Some(found) => found,
-            None => {
-                let schema = nothing.batch(&Schema::empty())?.schema();
-                (files_table(Vec::new(), Arc::clone(&schema))?, schema)
-            }
-        };
+        let table = joined_or_empty(&context, tables, &nothing, named).await?;
+        schemas.insert(name.to_owned(), table.schema());
         add(&context, name, table)?;
-        schemas.insert(name.to_owned(), schema);
     }
+    let has_namesake = recordings.iter().any(|recording| recording.model == LABELS);
+    let labels_name = if has_namesake { LABELS_BESIDE_MODEL } else { LABELS };
+    // Opening the stored labels takes time, so other queries get only their columns.
+    let labels = match sql.contains(labels_name) {
+        true => labels::table(&context, recordings, context.table(PREDICTIONS).await?).await?,
+        false => labels::empty()?,
+    };
+    add(&context, labels_name, labels)?;
     if let Some(events) = &beside.events {
         add(&context, "events", events_table(events)?)?;
     }
@@ -123,6 +130,12 @@ pub async fn answer(
     if let Statement::Statement(statement) = &mut statement {
         let is_model = |name: &&str| recordings.iter().any(|recording| recording.model == *name);
         shadowed::resolve(statement.as_mut(), BUILT_IN.into_iter().filter(is_model).collect());
+        let by_row = schemas
+            .iter()
+            .filter(|(_, schema)| schema.index_of("row").is_ok())
+            .map(|(name, _)| name.as_str());
+        let by_row = by_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
+        label_joins::match_rows(statement.as_mut(), labels_name, by_row);
         wildcards::write_out(statement.as_mut(), &schemas);
     }
     let plan = state.statement_to_plan(statement).await.map_err(|error| {
@@ -224,8 +237,21 @@ fn add(context: &SessionContext, name: &str, table: Arc<dyn TableProvider>) -> R
     Ok(())
 }
 
+/// Combines the tables of several nodes. If all are empty, the result has the columns of `nothing`.
+pub(super) async fn joined_or_empty(
+    context: &SessionContext,
+    tables: &[String],
+    nothing: &RecordRows,
+    named: &[&str],
+) -> Result<Arc<dyn TableProvider>, RowsError> {
+    match joined(context, tables, named).await? {
+        Some((table, _)) => Ok(table),
+        None => files_table(Vec::new(), nothing.batch(&Schema::empty())?.schema()),
+    }
+}
+
 /// Combines the tables of several nodes; `None` if all are empty.
-async fn joined(
+pub(super) async fn joined(
     context: &SessionContext,
     tables: &[String],
     named: &[&str],
@@ -312,6 +338,7 @@ pub(super) fn context(folder: &Folder) -> Result<SessionContext, RowsError> {
         .with_max_temp_directory_size(spare_bytes(&std::env::temp_dir())?)
         .build_arc()?;
     let context = SessionContext::new_with_config_rt(config, runtime);
+    context.register_udaf(super::auc::function());
     if let Some(bucket) = folder.bucket()? {
         context.register_object_store(&bucket.url, bucket.store);
     }

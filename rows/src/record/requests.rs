@@ -50,6 +50,8 @@ pub struct Recorded {
     pub parameters: Vec<RecordedValue>,
     pub inputs: Vec<RecordedValue>,
     pub outputs: Vec<RecordedValue>,
+    /// Pass-through fields and lookup keys.
+    pub kept: Vec<RecordedValue>,
 }
 
 /// A tensor, or a single value for all rows of a request.
@@ -94,6 +96,22 @@ pub struct RecordedReward {
     pub verdict: String,
 }
 
+/// A label as it was sent. It has either a decision or a request id.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RecordedLabel {
+    /// Time of arrival, in microseconds since 1970. Retention counts from it.
+    pub time: i64,
+    pub decision: Option<String>,
+    pub request_id: Option<String>,
+    /// `None` for all rows of the request.
+    pub row: Option<i32>,
+    pub model: String,
+    pub observed_at: Option<i64>,
+    pub value: Option<f64>,
+    pub label: Option<String>,
+    pub retracted: bool,
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub enum RecordRows {
     /// Predictions of a single model.
@@ -102,6 +120,8 @@ pub enum RecordRows {
     Shadows(Vec<ShadowOutput>),
     /// Feedback on the decisions of all models.
     Rewards(Vec<RecordedReward>),
+    /// Labels for the predictions of a single model.
+    Labels(Vec<RecordedLabel>),
 }
 
 impl RecordRows {
@@ -111,6 +131,7 @@ impl RecordRows {
             Self::Predictions(recorded) => predictions(recorded, table),
             Self::Shadows(answers) => shadows(answers, table),
             Self::Rewards(rewards) => gathered(rewards_columns(rewards)),
+            Self::Labels(labels) => gathered(labels_columns(labels)),
         }
     }
 }
@@ -135,6 +156,12 @@ impl HasRows for ShadowOutput {
 }
 
 impl HasRows for RecordedReward {
+    fn rows(&self) -> usize {
+        1
+    }
+}
+
+impl HasRows for RecordedLabel {
     fn rows(&self) -> usize {
         1
     }
@@ -168,6 +195,7 @@ fn predictions(recorded: &[Recorded], table: &Schema) -> Result<RecordBatch, Row
     add_named(&mut columns, "parameters", recorded, |one| &one.parameters, table)?;
     add_named(&mut columns, "inputs", recorded, |one| &one.inputs, table)?;
     add_named(&mut columns, "outputs", recorded, |one| &one.outputs, table)?;
+    add_named(&mut columns, "kept", recorded, |one| &one.kept, table)?;
     gathered(columns)
 }
 
@@ -196,6 +224,21 @@ fn rewards_columns(rewards: &[RecordedReward]) -> Columns<'static> {
         ("label", texts(rewards, |one| one.label.as_deref())),
         ("retracted", Arc::new(BooleanArray::from_iter(repeated(rewards, |one| Some(one.retracted))))),
         ("verdict", texts(rewards, |one| Some(&one.verdict))),
+    ]
+}
+
+fn labels_columns(labels: &[RecordedLabel]) -> Columns<'static> {
+    let observed_at = TimestampMicrosecondArray::from_iter(repeated(labels, |one| one.observed_at));
+    vec![
+        ("time", times(labels, |one| one.time)),
+        ("decision", texts(labels, |one| one.decision.as_deref())),
+        ("request_id", texts(labels, |one| one.request_id.as_deref())),
+        ("row", Arc::new(Int32Array::from_iter(repeated(labels, |one| one.row)))),
+        ("model", texts(labels, |one| Some(&one.model))),
+        ("observed_at", Arc::new(observed_at.with_timezone("UTC"))),
+        ("value", fractions(labels, |one| one.value)),
+        ("label", texts(labels, |one| one.label.as_deref())),
+        ("retracted", Arc::new(BooleanArray::from_iter(repeated(labels, |one| Some(one.retracted))))),
     ]
 }
 

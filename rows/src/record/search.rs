@@ -22,6 +22,8 @@ pub struct SearchResult {
     pub missing: BTreeSet<String>,
     /// Decisions with at least one matching row.
     pub decisions: BTreeSet<String>,
+    /// The ids that clients gave the requests with a matching row.
+    pub request_ids: BTreeSet<String>,
 }
 
 /// Searches the tables, and the rows that are not in a table yet. Fails if the condition would miss hashed
@@ -59,11 +61,15 @@ impl SearchResult {
                 return Err(refusal(&column, "has hashed values"));
             }
         }
-        let decisions = rows.clone().filter(rows.parse_sql_expr(&meant.sql)?)?;
-        let mut decisions = decisions.select_columns(&["decision"])?.distinct()?.execute_stream().await?;
-        while let Some(batch) = decisions.next().await {
-            let texts = cast(batch?.column(0), &DataType::Utf8)?;
-            self.decisions.extend(texts.as_string::<i32>().iter().flatten().map(str::to_owned));
+        let matching = rows.clone().filter(rows.parse_sql_expr(&meant.sql)?)?;
+        let has_request_ids = rows.schema().has_column_with_unqualified_name("request_id");
+        let columns: &[&str] = if has_request_ids { &["decision", "request_id"] } else { &["decision"] };
+        let mut matching = matching.select_columns(columns)?.distinct()?.execute_stream().await?;
+        while let Some(batch) = matching.next().await {
+            for (column, found) in batch?.columns().iter().zip([&mut self.decisions, &mut self.request_ids]) {
+                let texts = cast(column, &DataType::Utf8)?;
+                found.extend(texts.as_string::<i32>().iter().flatten().map(str::to_owned));
+            }
         }
         Ok(())
     }

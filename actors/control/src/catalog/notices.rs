@@ -7,6 +7,7 @@ use starling_domain::{ResourceKey, State};
 use crate::alerts::{self, Alert, Silence};
 use crate::contacts::Contact;
 use crate::contacts::outbox::CONTACT;
+use crate::pass_through::PassThrough;
 use crate::record::Capture;
 use crate::record::names::BUILT_IN_TABLES;
 use crate::resources::Kind;
@@ -23,9 +24,16 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
             let why = alerts::matches_nothing(&spec::<Silence>(document)?, state)?;
             Some(format!("silence {name} has no effect: {why}"))
         }
+        PassThrough::NAME => {
+            let clash = spec::<PassThrough>(document)?.clash_with_output(state.models.get(name)?)?;
+            Some(format!("model {name}: {clash}"))
+        }
         Capture::NAME if BUILT_IN_TABLES.contains(&name) => Some(format!(
             "model {name} has the name of a built-in SQL table; in a query, \"{name}\" in double quotes is the inference log of the model, and {name} without quotes is the built-in table"
         )),
+        Capture::NAME if name == "labels" => Some(
+            "model labels has the name of a built-in SQL table; in a query, labels is the inference log of the model, and _labels is the built-in table".to_owned(),
+        ),
         _ => None,
     }
 }

@@ -28,6 +28,7 @@ mod intake;
 mod intake_tests;
 pub mod item;
 mod journal_state;
+pub mod label;
 pub mod ledger;
 #[cfg(test)]
 mod memory_disk;

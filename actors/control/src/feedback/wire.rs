@@ -9,16 +9,7 @@ use super::item::{Disposition, Feedback, Receipt, RewardInput, WORD_BYTES_MAX};
 pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     let invalid = |reason: String| Receipt::because(Disposition::Invalid, reason);
     let decision = item.decision.parse().map_err(|error| invalid(format!("{error}")))?;
-    let said = match item.said {
-        None if !item.retract => return Err(invalid("there is no value, label or flag".to_owned())),
-        None => RewardInput::Nothing,
-        Some(SaidWire::Value(number)) if !number.is_finite() => {
-            return Err(invalid(format!("{number} is no finite number")));
-        }
-        Some(SaidWire::Value(number)) => RewardInput::Number(number),
-        Some(SaidWire::Flag(flag)) => RewardInput::Flag(flag),
-        Some(SaidWire::Label(label)) => RewardInput::Label(word("label", label)?),
-    };
+    let said = said_from_wire(item.said, item.retract)?;
     let metric = match item.metric.as_str() {
         "" => None,
         metric => Some(metric.parse().map_err(|error| invalid(format!("{error}")))?),
@@ -31,6 +22,20 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
         retract: item.retract,
         observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
     })
+}
+
+pub(super) fn said_from_wire(said: Option<SaidWire>, is_retraction: bool) -> Result<RewardInput, Receipt> {
+    let invalid = |reason: String| Err(Receipt::because(Disposition::Invalid, reason));
+    match said {
+        None if !is_retraction => invalid("there is no value, label or flag".to_owned()),
+        None => Ok(RewardInput::Nothing),
+        Some(SaidWire::Value(number)) if !number.is_finite() => {
+            invalid(format!("{number} is no finite number"))
+        }
+        Some(SaidWire::Value(number)) => Ok(RewardInput::Number(number)),
+        Some(SaidWire::Flag(flag)) => Ok(RewardInput::Flag(flag)),
+        Some(SaidWire::Label(label)) => word("label", label).map(RewardInput::Label),
+    }
 }
 
 pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
@@ -46,6 +51,7 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
         unit: feedback.unit.unwrap_or_default(),
         retract: feedback.retract,
         observed_unix_us: feedback.observed_unix_micros.unwrap_or_default(),
+        label_for: None,
     }
 }
 

@@ -51,6 +51,11 @@ impl Assignment {
         AssignmentId { job_uid: self.job.uid, detail, fencing_token }
     }
 
+    /// Whether the predictions go into the inference log.
+    pub(super) fn is_captured(&self) -> bool {
+        self.spec.as_ref().is_some_and(Job::is_captured)
+    }
+
     /// Returns `None` for work on the whole run.
     pub(super) fn partition(&self) -> Option<&StoredPartition> {
         match self.kind {

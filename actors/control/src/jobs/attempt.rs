@@ -13,6 +13,7 @@ use starling_domain::resources::DetailUpdate;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::assignment::{Assignment, AssignmentKind};
+use super::logged_attempts::{LoggedAttempt, store_tokens};
 use super::protocol::{StreamReport, TaskOutput, WorkError, WorkerEvent, WorkerTask};
 use super::run::{Partition, Run, RunStage, StoredRun, set_detail};
 use super::scheduler::end_run;
@@ -98,8 +99,18 @@ impl Attempt {
 
     /// Ends the run successfully.
     pub(super) fn run_done(&self, note: &str) -> Vec<DetailUpdate> {
-        let stored = StoredRun { run: self.run(), ..self.assignment.run.clone() };
-        vec![end_run(&self.assignment.job, &stored, RunStage::Done, note, Timestamp::now())]
+        let Assignment { job, run, .. } = &*self.assignment;
+        let logged = self.assignment.is_captured().then_some(run.index.get());
+        let mut updates = if logged.is_some() { store_tokens(job, run) } else { Vec::new() };
+        let stored = StoredRun { run: Run { logged, ..self.run() }, ..run.clone() };
+        updates.push(end_run(job, &stored, RunStage::Done, note, Timestamp::now()));
+        updates
+    }
+
+    /// Identifies this attempt at a partition, if its predictions go into the inference log.
+    pub(super) fn logged(&self) -> Option<LoggedAttempt> {
+        let stored = self.assignment.partition().filter(|_| self.assignment.is_captured())?;
+        Some(LoggedAttempt { node: stored.part.on?.node, token: stored.index.get() })
     }
 
     fn failure(&self, error: &WorkError) -> DetailUpdate {

@@ -6,10 +6,12 @@
 
 mod assignment;
 mod attempt;
+mod attempt_log;
 mod controller;
 mod cron;
 mod csv;
 mod locations;
+mod logged_attempts;
 mod partition_actor;
 mod plan;
 pub mod protocol;
@@ -37,7 +39,9 @@ use starling_domain::{FeatureLevel, ModelName, VersionRef};
 
 pub(crate) use self::controller::JobController;
 pub use self::csv::Csv;
+pub(crate) use self::locations::check_table;
 pub use self::locations::covers;
+pub use self::logged_attempts::batch_fate;
 pub use self::protocol::JobsConfig;
 pub(crate) use self::runner::JobRunner;
 pub use self::runner::progress;
@@ -50,6 +54,7 @@ use crate::resources::{FieldError, Kind};
 /// Values of `start`, which may also be a time.
 const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
+const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
 
 /// Rows of files through a model into a folder or table.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -78,6 +83,9 @@ pub struct Job {
     /// Columns that stay beside the answers: all, unless it is said.
     #[serde(default)]
     pub keep: Option<Vec<String>>,
+    /// Write the predictions of each successful run to the model's inference log, with the columns in `keep`.
+    #[serde(default)]
+    pub capture: Option<bool>,
     /// By input, the columns that feed it.
     #[serde(default)]
     pub map: BTreeMap<String, OneOrMany>,
@@ -237,6 +245,11 @@ impl Job {
         self.from.all().iter().any(|address| address.starts_with(locations::TOPIC))
     }
 
+    /// Whether the predictions of batch runs go into the inference log.
+    fn is_captured(&self) -> bool {
+        self.capture == Some(true) && !self.is_stream()
+    }
+
     /// Addresses that a node must be able to use for this job.
     fn places(&self) -> impl Iterator<Item = String> {
         self.from.all().into_iter().chain([self.to.clone()])
@@ -308,6 +321,12 @@ impl Job {
         }
         if self.from.all().iter().any(|from| reads_own_output(from, &self.to, self.dead_letters.as_deref())) {
             return Err(wrong("from", READS_OWN_OUTPUT));
+        }
+        if self.capture == Some(false) {
+            return Err(wrong(
+                "capture",
+                "cannot be false for a topic: the model logs messages like all its requests",
+            ));
         }
         // `schedule` and `write: append` are accepted, so that a scheduled job becomes a stream if only its
         // addresses change.
@@ -403,6 +422,10 @@ impl Kind for Job {
             }
         }
         Ok(())
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        if self.capture.is_some() { CAPTURE_SINCE } else { Self::SINCE }
     }
 
     fn summary(&self) -> String {

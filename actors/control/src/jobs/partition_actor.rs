@@ -62,7 +62,14 @@ impl PartitionState {
         let Some(range) = self.ranges.next() else {
             let RowRanges { written, rows, bad_rows, .. } = &self.ranges;
             let (pieces, rows, bad_rows) = (written.clone(), *rows, *bad_rows);
-            let done = self.attempt.update(&Partition { pieces, rows, bad_rows, ..self.attempt.partition() });
+            let logged = self.attempt.logged();
+            let done = self.attempt.update(&Partition {
+                pieces,
+                logged,
+                rows,
+                bad_rows,
+                ..self.attempt.partition()
+            });
             return self.attempt.finish(Ok(vec![done]), &myself).await;
         };
         let piece = self.ranges.name(range);

@@ -12,6 +12,8 @@ use starling_serving::PythonSettings;
 
 pub use super::plan::EncodedPlan;
 pub use super::row_ranges::RowRange;
+use crate::lookups::LookedUpColumns;
+use crate::record::batch_entries::BatchLogSettings;
 
 /// The node's settings for jobs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -53,7 +55,12 @@ pub struct WorkerRequest {
     pub model: PathBuf,
     /// The signature that the version was registered with; `None` if it was deleted.
     pub signature: Option<Signature>,
+    /// The inputs that requests get from lookups, and that a table must have itself.
+    #[serde(default)]
+    pub looked_up: LookedUpColumns,
     pub config: JobsConfig,
+    /// `None` unless the process scores rows for the inference log.
+    pub log: Option<BatchLogSettings>,
     pub task: WorkerTask,
 }
 

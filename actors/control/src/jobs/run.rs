@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogIndex, Resource};
 
+pub use super::logged_attempts::LoggedAttempt;
 pub use super::plan::PlanRef;
 use super::protocol::StreamReport;
 
@@ -68,6 +69,9 @@ pub struct Run {
     /// Working time of all nodes together.
     #[serde(default)]
     pub node_seconds: u64,
+    /// Fencing token of the commit, if the predictions go into the inference log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logged: Option<u64>,
     /// Reason why the run failed or had to be tried again.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
@@ -126,6 +130,9 @@ pub struct Partition {
     /// Names of the written pieces; empty until the part is done.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pieces: Vec<String>,
+    /// The attempt whose predictions go into the inference log. Set when the part is done, if the job has `capture`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logged: Option<LoggedAttempt>,
     /// Number of failed tries.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub tries: u32,

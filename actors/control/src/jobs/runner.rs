@@ -23,12 +23,15 @@ use uuid::Uuid;
 
 use super::assignment::{Assignment, AssignmentCache, AssignmentId};
 use super::attempt::JobHost;
+use super::attempt_log::{AttemptLog, capture_of};
 use super::cron::expand_placeholders;
 use super::protocol::{
     JobsConfig, StreamReport, TaskOutput, WorkError, WorkerEvent, WorkerRequest, WorkerTask,
 };
 use super::run::{Assignee, run_number};
 use super::supervisor::{JobSupervisor, JobSupervisorMessage};
+use crate::lookups::LookedUpColumns;
+use crate::record::batch_logs;
 use crate::worker_process::{self, ProcessError};
 
 /// A process that is silent for this long is ended. A single run of a large model may take a while.
@@ -41,6 +44,8 @@ pub(crate) struct JobRunner {
     consensus: Consensus,
     artefacts: ArtefactStore,
     config: JobsConfig,
+    /// Folder for the predictions that go into the inference log.
+    batches: PathBuf,
     /// Has a key for each current assignment, so that an actor cannot report on work that it has lost.
     progress: Mutex<HashMap<AssignmentId, Option<Progress>>>,
 }
@@ -58,7 +63,8 @@ impl JobRunner {
     pub(crate) fn new(cluster: &ClusterNode, reports: &NodeReports, mut config: JobsConfig) -> Arc<Self> {
         let (consensus, artefacts) = (cluster.consensus.clone(), cluster.artefacts.clone());
         config.places.extend(config.databases.keys().map(|name| format!("db://{name}")));
-        let runner = Arc::new(Self { consensus, artefacts, config, progress: Mutex::default() });
+        let batches = batch_logs::folder(cluster.data_dir());
+        let runner = Arc::new(Self { consensus, artefacts, config, batches, progress: Mutex::default() });
         let reported = Arc::clone(&runner);
         reports.add_section(move |report| {
             let progress = reported.progress().values().flatten().cloned().collect();
@@ -133,10 +139,31 @@ impl JobRunner {
             job: format!("{}-{}", &cluster[..8], resource.uid),
             run: run_number(&run.id),
             model,
+            looked_up: LookedUpColumns::of_model(&self.consensus.applied().state, &job.model),
             signature: version.map(|version| version.signature.clone()),
             config: JobsConfig { python, ..config.clone() },
+            log: None,
             task,
         })
+    }
+
+    /// Makes the process log its predictions, if the job asks for that.
+    fn begin_log(
+        &self,
+        assignment: &Assignment,
+        request: &mut WorkerRequest,
+    ) -> Result<Option<AttemptLog>, WorkError> {
+        let Some(job) = assignment.spec.as_ref().filter(|job| job.is_captured()) else { return Ok(None) };
+        match &request.task {
+            WorkerTask::Plan(_) => capture_of(&self.consensus.applied().state, &job.model).map(|_| None),
+            WorkerTask::Score(task) => {
+                let (log, settings) =
+                    AttemptLog::begin(&self.batches, &self.consensus, assignment, &job.model, task)?;
+                request.log = Some(settings);
+                Ok(Some(log))
+            }
+            WorkerTask::Commit { .. } | WorkerTask::Consume { .. } => Ok(None),
+        }
     }
 
     fn version(&self, assignment: &Assignment, model: &str) -> Option<Arc<Version>> {
@@ -156,7 +183,8 @@ impl JobHost for JobRunner {
         actor: &'a ActorRef<WorkerEvent>,
     ) -> BoxFuture<'a, Result<TaskOutput, WorkError>> {
         Box::pin(async move {
-            let (request, mut result) = (self.request(assignment, task).await?, None);
+            let (mut request, mut result) = (self.request(assignment, task).await?, None);
+            let log = self.begin_log(assignment, &mut request)?;
             let on_line = |line: &str| match serde_json::from_str(line) {
                 // The actor gets the result only once the process has exited.
                 Ok(WorkerEvent::Finished(finished)) => result = Some(finished),
@@ -166,7 +194,13 @@ impl JobHost for JobRunner {
             let secret_file = self.config.secret_file.as_deref();
             let exit = worker_process::run("work", &request, secret_file, SILENT_MAX, on_line).await;
             let why = match (result, exit) {
-                (Some(result), _) => return result,
+                (Some(result), _) => {
+                    if let (Ok(_), Some(log)) = (&result, log) {
+                        let kept = tokio::task::spawn_blocking(|| log.keep()).await;
+                        kept.map_err(|panic| WorkError::Transient(panic.to_string()))??;
+                    }
+                    return result;
+                }
                 (None, Err(error @ ProcessError::Spawn(_))) => {
                     return Err(WorkError::Transient(error.to_string()));
                 }

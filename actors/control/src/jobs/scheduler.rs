@@ -10,6 +10,7 @@ use starling_domain::resources::DetailUpdate;
 use starling_domain::{LogIndex, Resource};
 
 use super::cron::{self, Due};
+use super::logged_attempts::TOKENS;
 use super::run::{
     Assignee, Partition, Run, RunStage, StoredPartition, StoredRun, active_run, delete_detail, format_time,
     next_id, partition_name, run_name, runs_of, set_detail,
@@ -366,11 +367,16 @@ fn unassigned_work(
             let part = |number: u32| stored.parts.get(&number).cloned().unwrap_or_default();
             let parts: Vec<(u32, StoredPartition)> =
                 (0..run.parts).map(|number| (number, part(number))).collect();
-            if parts.iter().all(|(_, stored)| stored.part.is_done()) {
+            // Predictions for the inference log wait on the node that scored them, and may be gone with it.
+            let is_done = |part: &Partition| {
+                part.is_done()
+                    && part.logged.is_none_or(|logged| there.iter().any(|it| it.node == logged.node))
+            };
+            if parts.iter().all(|(_, stored)| is_done(&stored.part)) {
                 return vec![Work::Commit];
             }
             let open = parts.into_iter().filter(|(_, stored)| {
-                !stored.part.is_done() && is_free(stored.part.on, stored.part.tries, stored.changed_at_micros)
+                !is_done(&stored.part) && is_free(stored.part.on, stored.part.tries, stored.changed_at_micros)
             });
             open.map(|(number, stored)| Work::Part(number, Box::new(stored))).collect()
         }
@@ -389,7 +395,8 @@ fn assign(
     let (job, on, run) = (&parsed.resource, Some(assignee), stored.run.clone());
     match work {
         Work::Part(number, stored_part) => {
-            let part = Partition { on, ..stored_part.part };
+            let part =
+                Partition { on, pieces: Vec::new(), logged: None, rows: 0, bad_rows: 0, ..stored_part.part };
             set_detail(job, partition_name(&stored.id, number), stored_part.index, &part)
         }
         Work::Plan => {
@@ -427,6 +434,9 @@ fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
     };
     let is_left = |about: &str| match about.split_once(' ') {
         Some(("run", id)) => gone.contains(id),
+        Some((TOKENS, rest)) => {
+            rest.split('/').next().is_some_and(|id| gone.contains(id) || runs.iter().all(|run| run.id != id))
+        }
         Some(("part" | ".plan", rest)) => !can_be_resumed(rest.split('/').next().unwrap_or_default()),
         _ => false,
     };

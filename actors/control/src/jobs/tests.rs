@@ -8,11 +8,13 @@ use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogIndex, LogTime, Resource, ResourceKey};
 
 use super::Job;
+use super::logged_attempts::{LoggedAttempt, fate, store_tokens};
 use super::run::{Assignee, Partition, PlanRef, Run, RunStage, next_id, runs_of, set_detail};
 use super::scheduler::{
     ParsedJob, SchedulerTime, WorkerNode, cancel_run, new_run, next_steps, removed_consumers,
 };
 use super::signals::blocker;
+use crate::record::batch_logs::BatchFate;
 
 pub(super) fn job(spec: &str) -> Job {
     serde_json::from_str(spec).unwrap()
@@ -163,6 +165,46 @@ fn a_run_is_planned_by_one_scored_by_all_and_shown_by_one() {
     let run = log.run("A");
     assert_eq!((run.state, run.version.as_str()), (RunStage::Committing, "v3"));
     assert!(run.on.is_some());
+}
+
+#[test]
+fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
+    let mut log = Log::new(SPEC, &[1, 2]);
+    let finish = |log: &mut Log, number: u32| {
+        let token = runs_of(&log.job)[0].parts[&number].index.get();
+        assert_eq!(fate(&log.job, "A", number, token), Some(BatchFate::Wait));
+        let done = log.say("A", number, |part| {
+            let logged = part.on.map(|on| LoggedAttempt { node: on.node, token });
+            Partition { on: None, pieces: vec![number.to_string()], logged, rows: 10, ..part }
+        });
+        log.take(vec![done]);
+        token
+    };
+    log.start("A");
+    log.look();
+    log.planned("A", 2);
+    log.look();
+    let (kept, lost) = (finish(&mut log, 0), finish(&mut log, 1));
+    assert_eq!(fate(&log.job, "A", 1, lost), Some(BatchFate::Wait));
+    log.workers.remove(&2);
+    // A restart leaves the predictions on the node's disk.
+    log.boot(1, 2);
+    log.look();
+    assert_eq!(log.held("A"), [(1, 1)]);
+    assert_eq!(fate(&log.job, "A", 1, lost), None);
+    let repeated = finish(&mut log, 1);
+    log.look();
+    let stored = runs_of(&log.job).remove(0);
+    assert_eq!(stored.run.state, RunStage::Committing);
+    let mut updates = store_tokens(&log.job, &stored);
+    let done = Run { state: RunStage::Done, on: None, logged: Some(stored.index.get()), ..stored.run };
+    updates.push(set_detail(&log.job, "run A".to_owned(), stored.index, &done));
+    log.take(updates);
+    log.look();
+    assert!(runs_of(&log.job)[0].parts.is_empty());
+    let fates =
+        [(0, kept), (1, repeated), (1, lost)].map(|(number, token)| fate(&log.job, "A", number, token));
+    assert_eq!(fates, [Some(BatchFate::Log), Some(BatchFate::Log), None]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Builds the record of one prediction. Leaves out what must not be recorded, and hashes what may only be
 //! recorded as a hash.
 
+use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
@@ -13,15 +14,16 @@ use starling_domain::models::{DataType, Signature, TensorSpec};
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry as OneOf;
-use starling_proto::record::{Entry, Prediction, Reward, Shadow, Tensor as WireTensor};
+use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 
 use super::names;
-use crate::feedback::item::{Feedback, RewardInput};
 use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture};
+use starling_serving::engine::named_columns::to_listed_form;
 use starling_serving::engine::tensor::bytes_elements;
 use starling_serving::engine::tensor::data_type::element_bytes;
 use starling_serving::error::bounded;
 use starling_serving::message_tensors::{MessageTensor, inputs, outputs};
+use starling_serving::request_schema::RequestSchema;
 
 const HASH_BYTES: usize = 16;
 /// Parameters that only say how to answer, and contain nothing about the case.
@@ -49,7 +51,6 @@ pub(super) fn entry(noted: CaptureEntry, hasher: &Hasher) -> Entry {
     let entry = match noted {
         CaptureEntry::Prediction(captured) => OneOf::Prediction(prediction(*captured, hasher)),
         CaptureEntry::Shadow(captured) => OneOf::Shadow(shadow(*captured, hasher)),
-        CaptureEntry::Reward(reward) => OneOf::Reward(*reward),
     };
     Entry { entry: Some(entry) }
 }
@@ -74,34 +75,19 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher) -> Shadow {
     }
 }
 
-/// Builds the record of feedback about a decision of this model.
-pub fn reward(model: &str, feedback: &Feedback) -> Reward {
-    let (value, label) = match &feedback.said {
-        RewardInput::Nothing => (None, String::new()),
-        RewardInput::Number(number) => (Some(*number), String::new()),
-        RewardInput::Flag(flag) => (Some(f64::from(u8::from(*flag))), flag.to_string()),
-        RewardInput::Label(label) => (None, label.clone()),
-    };
-    Reward {
-        model: model.to_owned(),
-        decision: feedback.decision.to_string(),
-        unix_us: feedback.observed_unix_micros.unwrap_or_else(|| unix_micros(SystemTime::now())),
-        metric: feedback.metric.as_ref().map(ToString::to_string).unwrap_or_default(),
-        value,
-        label,
-        retracted: feedback.retract,
-        verdict: String::new(),
-    }
-}
-
-fn unix_micros(time: SystemTime) -> u64 {
+pub(super) fn unix_micros(time: SystemTime) -> u64 {
     u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
 }
 
 fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let Captured { rules, request, response, decision, version, rollout, .. } = &captured;
     let signature = &version.version.signature;
-    let tensors = inputs(request);
+    let rules = &*with_columns(rules, &version.schema);
+    let (schema, kept) = (&*version.schema, Redactor { rules, hasher, signature });
+    let listed = to_listed_form(request, signature, schema.matrices.iter());
+    let is_own = |name: &str| signature.inputs.iter().any(|spec| spec.name == name) || !schema.knows(name);
+    let (mut tensors, of_others): (Vec<_>, Vec<_>) =
+        inputs(&listed).into_iter().partition(|(name, _)| is_own(name));
     let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
     let first = tensors.first().and_then(axis);
     let answered = response.as_ref().map(outputs).unwrap_or_default();
@@ -113,7 +99,13 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default();
     let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
     let rows = rows.filter(is_there).unwrap_or(1);
-    let kept = Redactor { rules, hasher, signature };
+    tensors.retain(|(name, tensor)| !kept.hides_a_column(schema, name, tensor));
+    let mut logged_inputs = kept.all(tensors, &signature.inputs);
+    logged_inputs
+        .extend(of_others.into_iter().filter_map(|(name, tensor)| kept.other_input(schema, name, tensor)));
+    let is_extra = |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
+    let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
+    let extra = extra.into_iter().filter(|(name, _)| is_extra(name));
     let parameters = request.parameters.iter().filter(|(name, _)| !OF_THE_PROTOCOL.contains(&name.as_str()));
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {
@@ -139,8 +131,17 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
         error: bounded(captured.error.clone()),
         rows,
         parameters: parameters.filter_map(|(name, value)| kept.parameter(name, value)).collect(),
-        inputs: kept.all(tensors, &signature.inputs),
+        inputs: logged_inputs,
         outputs: kept.all(answered, &signature.outputs),
+        kept: extra.filter_map(|(name, tensor)| kept.pass_through(name, tensor)).collect(),
+    }
+}
+
+/// A rule for a matrix applies to its named columns too.
+fn with_columns<'a>(rules: &'a CaptureRules, schema: &RequestSchema) -> Cow<'a, CaptureRules> {
+    match [&rules.drop, &rules.hash].map(|declared| names::with_columns(declared, &schema.matrices)) {
+        [Cow::Borrowed(_), Cow::Borrowed(_)] => Cow::Borrowed(rules),
+        [drop, hash] => Cow::Owned(CaptureRules { drop: drop.into(), hash: hash.into(), ..rules.clone() }),
     }
 }
 
@@ -151,15 +152,15 @@ fn has_rows(signature: &Signature) -> bool {
     signature.batchable || all.all(|spec| spec.shape.first() == Some(&-1))
 }
 
-struct Redactor<'a> {
-    rules: &'a CaptureRules,
-    hasher: &'a Hasher,
-    signature: &'a Signature,
+pub(super) struct Redactor<'a> {
+    pub(super) rules: &'a CaptureRules,
+    pub(super) hasher: &'a Hasher,
+    pub(super) signature: &'a Signature,
 }
 
 impl Redactor<'_> {
     /// Leaves out the tensors that are dropped.
-    fn all<'a>(
+    pub(super) fn all<'a>(
         &self,
         tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,
         specs: &[TensorSpec],
@@ -171,7 +172,54 @@ impl Redactor<'_> {
         kept.filter_map(|(name, tensor)| self.tensor(name, tensor, specs, hashed.contains(name))).collect()
     }
 
-    fn parameter(&self, name: &str, value: &InferParameter) -> Option<(String, InferParameter)> {
+    /// Whether the tensor is a matrix with a column that is dropped or hashed. Such a matrix cannot be logged.
+    fn hides_a_column(&self, schema: &RequestSchema, name: &str, tensor: &MessageTensor<'_>) -> bool {
+        let is_hidden = |column: &String| {
+            names::is_match(&self.rules.drop, column) || names::is_match(&self.rules.hash, column)
+        };
+        let mut matrices = schema.matrices.iter().filter(|matrix| matrix.is(name, tensor.shape));
+        matrices.any(|matrix| matrix.columns.iter().any(is_hidden))
+    }
+
+    /// Redacts an input that only other versions take. It is logged so that they can be tried on this request later.
+    fn other_input(
+        &self,
+        schema: &RequestSchema,
+        name: &str,
+        tensor: MessageTensor<'_>,
+    ) -> Option<WireTensor> {
+        let field = schema.field(name).filter(|_| !names::is_match(&self.rules.drop, name))?;
+        let (data_type, shape) = (field.data_type?, field.shape.clone());
+        let spec = TensorSpec { name: name.to_owned(), data_type, shape, optional: false };
+        self.tensor(name, tensor, &[spec], names::is_match(&self.rules.hash, name))
+    }
+
+    /// Redacts a pass-through field or a lookup key. Whole numbers become INT64, so that they share a column whichever
+    /// type each client sends.
+    pub(super) fn pass_through(&self, name: &str, tensor: MessageTensor<'_>) -> Option<WireTensor> {
+        if names::is_match(&self.rules.drop, name) {
+            return None;
+        }
+        let shape = match tensor.shape {
+            [] | [1] | [1, 1] => Vec::new(),
+            [rows] | [rows, 1] => vec![rows.unsigned_abs()],
+            _ => return None,
+        };
+        let (mut datatype, mut raw) = (tensor.data_type()?, tensor.raw?);
+        if names::is_match(&self.rules.hash, name) {
+            (datatype, raw) = (DataType::Bytes, self.hashed(datatype, &raw));
+        } else if let Some(widened) = as_int64(datatype, &raw) {
+            (datatype, raw) = (DataType::Int64, widened);
+        }
+        Some(WireTensor { name: name.to_owned(), datatype: datatype.name().to_owned(), shape, depth: 0, raw })
+    }
+
+    fn hashed(&self, datatype: DataType, raw: &Bytes) -> Bytes {
+        let hashes: Vec<String> = texts(datatype, raw).iter().map(|text| self.hasher.hash(text)).collect();
+        bytes_elements::join(hashes.iter().map(String::as_bytes)).0
+    }
+
+    pub(super) fn parameter(&self, name: &str, value: &InferParameter) -> Option<(String, InferParameter)> {
         if names::is_match(&self.rules.drop, name) {
             return None;
         }
@@ -201,9 +249,7 @@ impl Redactor<'_> {
         let (mut datatype, mut raw) = (tensor.data_type()?, tensor.raw?);
         let spec = specs.iter().find(|spec| spec.name == name && spec.data_type == datatype)?;
         if is_hashed {
-            let hashes: Vec<String> =
-                texts(datatype, &raw).iter().map(|text| self.hasher.hash(text)).collect();
-            (datatype, raw) = (DataType::Bytes, bytes_elements::join(hashes.iter().map(String::as_bytes)).0);
+            (datatype, raw) = (DataType::Bytes, self.hashed(datatype, &raw));
         }
         let depth = match &spec.shape[..] {
             [_, inner @ ..] if has_rows(self.signature) => depth(inner),
@@ -213,6 +259,17 @@ impl Redactor<'_> {
         let shape = tensor.shape.iter().map(|length| length.unsigned_abs()).collect();
         Some(WireTensor { name: name.to_owned(), datatype: datatype.name().to_owned(), shape, depth, raw })
     }
+}
+
+/// Converts whole numbers of another type. `None` for other elements, and if a number is too large.
+fn as_int64(datatype: DataType, raw: &Bytes) -> Option<Bytes> {
+    use DataType::{Int8, Int16, Int32, Uint8, Uint16, Uint32, Uint64};
+    if !matches!(datatype, Int8 | Int16 | Int32 | Uint8 | Uint16 | Uint32 | Uint64) {
+        return None;
+    }
+    let number = |text: &Vec<u8>| str::from_utf8(text).ok()?.parse().ok().map(i64::to_le_bytes);
+    let numbers: Option<Vec<[u8; 8]>> = texts(datatype, raw).iter().map(number).collect();
+    Some(numbers?.concat().into())
 }
 
 /// Depth of the nested lists for these axes of one row.
@@ -274,7 +331,7 @@ mod tests {
             optional: false,
         };
         let inputs = vec![spec("ssn"), spec("customer_id"), spec("age")];
-        let signature = Signature { inputs, outputs: Vec::new(), batchable: true };
+        let signature = Signature { inputs, outputs: Vec::new(), batchable: true, matrix: None };
         let rules = CaptureRules {
             sample: PartsPerMillion::WHOLE,
             is_required: false,

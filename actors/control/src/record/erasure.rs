@@ -11,19 +11,25 @@ use uuid::Uuid;
 
 use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, table, work};
 use super::peers;
-use super::worker_protocol::{MatchedDecisions, REWARDS, RecordRequest, RowFilter, SHADOWS};
+use super::worker_protocol::{MatchedDecisions, REWARDS, RecordRequest, RowFilter, SHADOWS, labels_table};
+use crate::feedback::label::{LABELS_SINCE, REQUEST_ID_BYTES_MAX};
 
 /// Most decisions that one condition names.
 const DECISIONS_AT_ONCE: usize = 10_000;
 /// Subfolder of the record with the decisions that other nodes still have to forget.
 const OWED: &str = "owed";
 
-/// Decisions whose rewards and shadow answers a node could not be told to forget. Once the predictions are
-/// deleted, nothing else tells which ones they were.
+/// Decisions whose rewards, labels and shadow answers a node has to forget. If the node cannot be reached, this is
+/// stored: once the predictions are deleted, nothing else tells which ones they were.
 #[derive(Debug, Serialize, Deserialize)]
 struct PendingErasure {
     node: NodeId,
     decisions: Vec<String>,
+    /// `None` if the cluster has no tables of labels yet.
+    #[serde(default)]
+    model: Option<String>,
+    #[serde(default)]
+    request_ids: Vec<String>,
 }
 
 impl InferenceLog {
@@ -63,17 +69,29 @@ impl InferenceLog {
                 "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
             )));
         }
-        let decisions: Vec<String> = found.decisions.into_iter().collect();
+        // No label has a longer request id.
+        found.request_ids.retain(|id| id.len() <= REQUEST_ID_BYTES_MAX);
+        let (decisions, request_ids) = (Vec::from_iter(found.decisions), Vec::from_iter(found.request_ids));
+        let has_labels = record.consensus.applied().state.cluster.feature_level >= LABELS_SINCE;
+        // There are no more request ids than decisions.
+        let mut request_ids = request_ids.chunks(DECISIONS_AT_ONCE);
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
         for decisions in decisions.chunks(DECISIONS_AT_ONCE) {
+            let request_ids = request_ids.next().unwrap_or_default();
             for node in &everyone {
+                let erasure = PendingErasure {
+                    node: *node,
+                    decisions: decisions.to_vec(),
+                    model: has_labels.then(|| model.to_owned()),
+                    request_ids: request_ids.to_vec(),
+                };
                 if members.contains(node) {
-                    match record.forget_decisions(*node, decisions).await {
+                    match record.forget_decisions(&erasure).await {
                         Ok(()) => continue,
                         Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
                     }
                 }
-                record.owe(*node, decisions)?;
+                record.owe(&erasure)?;
             }
         }
         let mut forgotten = 0;
@@ -101,6 +119,12 @@ impl InferenceLog {
             problems.join("; ")
         )))
     }
+}
+
+/// Returns the SQL condition that a column has one of these values.
+fn is_one_of(column: &str, values: &[String]) -> String {
+    let quoted: Vec<String> = values.iter().map(|value| format!("'{}'", value.replace('\'', "''"))).collect();
+    format!("{column} IN ({})", quoted.join(", "))
 }
 
 fn still_has_rows(node: NodeId, error: &RecordError) -> String {
@@ -134,20 +158,23 @@ impl InferenceLogInner {
         peers::drop_copies(&self.peers, node).await.map_err(RecordError::Failed)
     }
 
-    async fn forget_decisions(&self, node: NodeId, decisions: &[String]) -> Result<(), RecordError> {
-        let named: Vec<String> =
-            decisions.iter().map(|decision| format!("'{}'", decision.replace('\'', "''"))).collect();
-        let condition = format!("decision IN ({})", named.join(", "));
+    async fn forget_decisions(&self, erasure: &PendingErasure) -> Result<(), RecordError> {
+        let PendingErasure { node, decisions, model, request_ids } = erasure;
+        let mut condition = is_one_of("decision", decisions);
         for table in [REWARDS, SHADOWS] {
-            self.forget_on(node, table, &condition).await?;
+            self.forget_on(*node, table, &condition).await?;
         }
-        Ok(())
+        let Some(model) = model else { return Ok(()) };
+        if !request_ids.is_empty() {
+            condition = format!("{condition} OR {}", is_one_of("request_id", request_ids));
+        }
+        self.forget_on(*node, &labels_table(model), &condition).await.map(drop)
     }
 
-    fn owe(&self, node: NodeId, decisions: &[String]) -> io::Result<()> {
+    fn owe(&self, erasure: &PendingErasure) -> io::Result<()> {
         let folder = self.folder.join(OWED);
         fs::create_dir_all(&folder)?;
-        let owed = serde_json::to_vec(&PendingErasure { node, decisions: decisions.to_vec() })?;
+        let owed = serde_json::to_vec(erasure)?;
         let (path, whole) = (folder.join("new"), folder.join(format!("{}.json", Uuid::now_v7())));
         fs::write(&path, owed)?;
         fs::File::open(&path)?.sync_all()?;
@@ -171,7 +198,7 @@ impl InferenceLogInner {
             }
             // A node that was removed is not asked any more, so there is nothing to do.
             if heard.contains(&owed.node) || owed.node == self.consensus.node_id() {
-                self.forget_decisions(owed.node, &owed.decisions).await?;
+                self.forget_decisions(&owed).await?;
             }
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -197,7 +224,7 @@ impl InferenceLogInner {
         let tables = places.map(|place| table(&place, model)).collect();
         let which = self.which(condition);
         let mut found = self.found(model, tables, Vec::new(), &which).await?;
-        for piece in self.journal.left()? {
+        for piece in self.unwritten()? {
             match self.found(model, Vec::new(), vec![piece], &which).await {
                 Ok(of_piece) => found.add(of_piece),
                 Err(mistake @ RecordError::Mistake(_)) => return Err(mistake),
@@ -233,7 +260,7 @@ impl InferenceLogInner {
         self.drop_copies_of_heard()?;
         let (which, is_shared) = (self.which(condition), self.config.place.is_some());
         let (mut forgotten, mut outcome) = (0, Ok(()));
-        for piece in self.journal.left()? {
+        for piece in self.unwritten()? {
             let path = piece.display().to_string();
             match work(&RecordRequest::ForgetPiece { piece, name: name.to_owned(), which: which.clone() })
                 .await

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use prometheus::Registry;
 use starling_domain::{NodeId, State};
 use starling_proto::admin::AnswerFormat;
+use starling_proto::record::Entry;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::membership::is_non_voting;
@@ -19,12 +20,13 @@ use starling_raft::peers::Peers;
 use tokio::sync::Mutex;
 
 use super::Capture;
+use super::batch_logs::{self, BatchJudge};
 use super::drift;
 use super::entry::Hasher;
 use super::journal::Journal;
 use super::peers::{self, PeerRecordService};
 use super::table_writer::WriterState;
-use super::worker_protocol::{DriftResult, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
+use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
 use crate::peer_health::obstacle;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
@@ -47,6 +49,8 @@ pub struct RecordConfig {
     pub interval: Duration,
     /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
     pub is_non_voting: bool,
+    /// Decides which predictions of batch jobs are logged.
+    pub batch_judge: BatchJudge,
 }
 
 pub struct RecordQuery {
@@ -80,6 +84,8 @@ pub(super) struct InferenceLogInner {
     pub(super) peers: Peers,
     pub(super) journal: Arc<Journal>,
     pub(super) folder: PathBuf,
+    /// Folder with the predictions of batch jobs that are not in the journal yet.
+    pub(super) batches: PathBuf,
     pub(super) config: RecordConfig,
     /// Only one process writes at a time.
     pub(super) writing: Mutex<WriterState>,
@@ -145,6 +151,7 @@ impl InferenceLog {
             peers,
             journal,
             folder,
+            batches: batch_logs::folder(cluster.data_dir()),
             config,
             writing: Mutex::default(),
             copying: Mutex::default(),
@@ -161,6 +168,8 @@ impl InferenceLog {
         tasks.supervise("captures", move || follow(following.consensus.clone(), inference.clone()));
         let writing = Arc::clone(&record);
         tasks.supervise("record", move || Arc::clone(&writing).run_writer());
+        let batches = Arc::clone(&record);
+        tasks.supervise("batch logs", move || Arc::clone(&batches).follow_batches());
         drift::start(&record, reports, &tasks);
         Ok(Self { record, tasks: Arc::new(tasks) })
     }
@@ -173,6 +182,14 @@ impl InferenceLog {
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, RecordError> {
         self.record.query(question, is_allowed).await
+    }
+
+    /// Stores feedback and labels. Returns once they are on this node's disk.
+    pub async fn store(&self, entries: Vec<Entry>) -> Result<(), RecordError> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        self.record.journal.store(entries).await.map_err(RecordError::Failed)
     }
 
     /// Writes all predictions that were logged until now to the tables. Call it before [`Self::stop`].
@@ -320,17 +337,14 @@ impl InferenceLogInner {
         Ok(self.copies()?.into_iter().filter(is_left).collect())
     }
 
-    /// Compares the last day of a model with the time before, on all nodes.
-    pub(super) async fn drift(&self, model: String) -> Result<DriftResult, RecordError> {
-        self.write().await?;
-        // Data that other nodes do not provide is left out.
-        let mut places = vec![self.place()];
-        places.extend(self.copy_others(&mut Vec::new()).await.0);
-        let tables = places.iter().map(|place| table(place, &model)).collect();
-        match ask(&RecordRequest::Drift { model, tables }).await? {
-            RecordReply::Looked(drifted) => Ok(drifted),
-            _ => Ok(DriftResult::default()),
+    /// Returns the paths of a model's tables on all nodes, and adds notes about the rows that they lack.
+    pub(super) async fn tables_of(&self, model: &str, notes: &mut Vec<String>) -> Vec<String> {
+        if let Err(error) = self.write().await {
+            notes.push(format!("the newest predictions of this node are missing: {error}"));
         }
+        let mut places = vec![self.place()];
+        places.extend(self.copy_others(notes).await.0);
+        places.iter().map(|place| table(place, model)).collect()
     }
 
     pub(super) fn place(&self) -> String {
@@ -353,7 +367,7 @@ impl InferenceLogInner {
                 }
             }
         }
-        // These tables hold rewards, answers of shadows, and marks.
+        // These tables hold rewards, labels, answers of shadows, and marks.
         models.retain(|model| !model.starts_with('_'));
         Ok(models)
     }
@@ -370,7 +384,7 @@ pub(super) async fn work(order: &RecordRequest) -> Result<u64, RecordError> {
     }
 }
 
-async fn ask(order: &RecordRequest) -> Result<RecordReply, RecordError> {
+pub(super) async fn ask(order: &RecordRequest) -> Result<RecordReply, RecordError> {
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
     worker_process::run(COMMAND, order, None, SILENT_MAX, hear).await?;

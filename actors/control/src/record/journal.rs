@@ -54,18 +54,31 @@ pub(super) struct Journal {
 
 #[derive(Default)]
 struct Waiting {
-    entries: Vec<(CaptureEntry, Option<Ack>)>,
+    entries: Vec<(Queued, Option<Ack>)>,
     bytes: u64,
     /// Whether a caller waits until its entry is on disk.
     is_urgent: bool,
     /// Callers that wait until the present file is finished.
-    seal: Vec<oneshot::Sender<()>>,
+    seal: Vec<Seal>,
     is_closed: bool,
     /// The writer finishes the last file and takes no more.
     has_ended: bool,
 }
 
 type Ack = oneshot::Sender<Result<(), String>>;
+
+enum Queued {
+    /// The thread builds the entry, so that the request does not pay for it.
+    Captured(CaptureEntry),
+    Built(Vec<Entry>),
+}
+
+/// A request to finish the present file.
+struct Seal {
+    /// Finished files that are moved into the journal afterwards.
+    adopted: Vec<PathBuf>,
+    done: oneshot::Sender<io::Result<()>>,
+}
 
 impl Journal {
     /// `boot` is part of the names of the files. Files that an earlier start has left open are finished.
@@ -118,8 +131,20 @@ impl Journal {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn put(&self, noted: CaptureEntry, told: Option<Ack>) {
-        let bytes = noted.bytes();
+    /// Returns once the entries are on disk. An error is the reason why some may not be.
+    pub(super) async fn store(&self, entries: Vec<Entry>) -> Result<(), String> {
+        let (ack, stored) = oneshot::channel();
+        self.put(Queued::Built(entries), Some(ack));
+        stored.await.unwrap_or_else(|_| Err("the journal is closed".to_owned()))
+    }
+
+    fn put(&self, noted: Queued, told: Option<Ack>) {
+        let bytes = match &noted {
+            Queued::Captured(captured) => captured.bytes(),
+            Queued::Built(entries) => {
+                entries.iter().map(|it| (size_of::<Entry>() + it.encoded_len()) as u64).sum()
+            }
+        };
         let mut waiting = self.lock();
         let why = match waiting {
             _ if waiting.is_closed => "closed",
@@ -145,45 +170,33 @@ impl Journal {
 
     /// Finishes the present file. Everything that was taken before the call is in finished files afterwards.
     pub(super) async fn seal(&self) {
-        let (sealed, is_sealed) = oneshot::channel();
+        let _ = self.adopt(Vec::new()).await;
+    }
+
+    /// Finishes the present file, and moves finished files from elsewhere on the same disk into the journal.
+    pub(super) async fn adopt(&self, adopted: Vec<PathBuf>) -> io::Result<()> {
+        let closed = || io::Error::other("the journal is closed");
+        let (done, is_done) = oneshot::channel();
         {
             let mut waiting = self.lock();
             // The last file was finished when the writer ended.
             if waiting.has_ended {
-                return;
+                return Err(closed());
             }
-            waiting.seal.push(sealed);
+            waiting.seal.push(Seal { adopted, done });
         }
         self.something_came.notify_one();
-        let _ = is_sealed.await;
+        is_done.await.map_err(|_| closed())?
     }
 
     /// Finished files, the oldest first.
     pub(super) fn pieces(&self) -> io::Result<Vec<PathBuf>> {
-        let mut pieces = Vec::new();
-        for file in fs::read_dir(&self.folder)? {
-            let path = file?.path();
-            if path.extension().is_none() {
-                pieces.push(path);
-            }
-        }
-        pieces.sort();
-        Ok(pieces)
+        pieces_in(&self.folder)
     }
 
     /// Finished files whose predictions may be in no table, those that were put aside included.
     pub(super) fn left(&self) -> io::Result<Vec<PathBuf>> {
-        let mut left = self.pieces()?;
-        for file in fs::read_dir(&self.folder)? {
-            let path = file?.path();
-            match path.extension().and_then(|extension| extension.to_str()) {
-                Some(ASIDE) => left.push(path),
-                // The process was killed while it wrote this file.
-                Some(ANEW) => fs::remove_file(path)?,
-                _ => {}
-            }
-        }
-        Ok(left)
+        left_in(&self.folder)
     }
 
     /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
@@ -242,12 +255,12 @@ impl Journal {
 
 impl CaptureSink for Journal {
     fn take(&self, noted: CaptureEntry) {
-        self.put(noted, None);
+        self.put(Queued::Captured(noted), None);
     }
 
     fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
         let (told, receiver) = oneshot::channel();
-        self.put(noted, Some(told));
+        self.put(Queued::Captured(noted), Some(told));
         receiver
     }
 }
@@ -275,6 +288,15 @@ impl Writer {
         while let Some(waiting) = self.journal.next() {
             let (mut content, mut told, mut count) = (Vec::new(), Vec::new(), 0);
             for (noted, waiter) in waiting.entries {
+                let noted = match noted {
+                    Queued::Captured(noted) => noted,
+                    Queued::Built(entries) => {
+                        entries.iter().for_each(|entry| frames::push(&mut content, &entry.encode_to_vec()));
+                        told.extend(waiter);
+                        count += entries.len() as u64;
+                        continue;
+                    }
+                };
                 let record = entry(noted, &self.hasher).encode_to_vec();
                 if record.len() > RECORD_BYTES_MAX {
                     self.journal.dropped.with_label_values(&["too_large"]).inc();
@@ -303,11 +325,26 @@ impl Writer {
             {
                 self.seal();
             }
-            for sealed in waiting.seal {
-                let _ = sealed.send(());
+            for Seal { adopted, done } in waiting.seal {
+                let _ = done.send(self.adopt(&adopted));
             }
         }
         self.seal();
+    }
+
+    /// The tables skip a file unless its number is higher than all that they have, so the files get new numbers.
+    fn adopt(&mut self, files: &[PathBuf]) -> io::Result<()> {
+        for file in files {
+            fs::rename(file, self.next_path())?;
+        }
+        let folders = files.iter().filter_map(|file| file.parent());
+        let journal = files.first().map(|_| self.journal.folder.as_path());
+        journal.into_iter().chain(folders).try_for_each(|folder| File::open(folder)?.sync_all())
+    }
+
+    fn next_path(&mut self) -> PathBuf {
+        self.number += 1;
+        self.journal.folder.join(format!("{:010}-{:010}", self.boot, self.number))
     }
 
     fn write(&mut self, content: &[u8], is_urgent: bool) -> io::Result<()> {
@@ -335,11 +372,10 @@ impl Writer {
                     );
                     return Err(io::Error::new(io::ErrorKind::StorageFull, why));
                 }
-                self.number += 1;
-                let path = folder.join(format!("{:010}-{:010}{OPEN}", self.boot, self.number));
+                let path = self.next_path().with_extension(&OPEN[1..]);
                 let file = OpenOptions::new().create_new(true).append(true).open(&path)?;
                 // Makes the name of the file durable.
-                File::open(folder)?.sync_all()?;
+                File::open(&self.journal.folder)?.sync_all()?;
                 self.piece = Some(Piece { file, path, bytes: 0, synced: Instant::now(), is_synced: true });
             }
         }
@@ -366,6 +402,34 @@ impl Writer {
             tracing::warn!(path = %piece.path.display(), %error, "a piece of the record waits for a restart");
         }
     }
+}
+
+/// The finished files in a folder, the oldest first.
+pub(super) fn pieces_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut pieces = Vec::new();
+    for file in fs::read_dir(folder)? {
+        let path = file?.path();
+        if path.extension().is_none() {
+            pieces.push(path);
+        }
+    }
+    pieces.sort();
+    Ok(pieces)
+}
+
+/// The finished files in a folder, and those that were put aside.
+pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut left = pieces_in(folder)?;
+    for file in fs::read_dir(folder)? {
+        let path = file?.path();
+        match path.extension().and_then(|extension| extension.to_str()) {
+            Some(ASIDE) => left.push(path),
+            // The process was killed while it wrote this file.
+            Some(ANEW) => fs::remove_file(path)?,
+            _ => {}
+        }
+    }
+    Ok(left)
 }
 
 fn journal_bytes(folder: &Path) -> io::Result<u64> {

@@ -7,15 +7,20 @@
 
 mod background_sampler;
 mod backgrounds;
+pub mod batch_entries;
+pub mod batch_logs;
 mod cases;
 pub(crate) mod drift;
+pub mod drift_reference;
 mod entry;
 mod erasure;
 mod forwarding;
 pub mod inference_log;
 pub mod journal;
+mod labels;
 pub mod names;
 mod peers;
+pub mod quality;
 mod table_writer;
 pub mod worker_protocol;
 
@@ -32,8 +37,9 @@ use starling_serving::capturing::{CaptureRules, KeyCapture};
 
 pub use backgrounds::VersionBackground;
 pub use cases::{RecordedRows, recorded_inputs};
-pub use entry::{Hasher, reward};
+pub use entry::Hasher;
 pub use inference_log::{InferenceLog, RecordConfig};
+pub use labels::FeedbackEntries;
 pub use peers::PeerRecordService;
 
 /// Inference logging: which predictions of a model are logged. The resource has the name of its model.

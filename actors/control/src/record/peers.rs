@@ -110,21 +110,18 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<Self::FindHereStream>, Status> {
         let record = self.record().map_err(|status| *status)?;
         let FindHereRequest { model, condition } = request.into_inner();
-        let MatchedDecisions { is_recorded, missing, decisions } =
+        let MatchedDecisions { is_recorded, missing, decisions, request_ids } =
             record.find(&model, condition).await.map_err(|error| status(&error))?;
-        let first =
-            FindHereResponse { is_recorded, missing: missing.into_iter().collect(), decisions: vec![] };
-        let decisions: Vec<String> = decisions.into_iter().collect();
-        let parts: Vec<_> = decisions
-            .chunks(DECISIONS_AT_ONCE)
-            .map(|decisions| FindHereResponse {
-                decisions: decisions.to_vec(),
-                ..FindHereResponse::default()
-            })
-            .collect();
-        Ok(Response::new(Box::pin(futures::stream::iter(
-            [first].into_iter().chain(parts).map(Ok::<_, Status>),
-        ))))
+        let empty = FindHereResponse::default;
+        let mut parts =
+            vec![FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..empty() }];
+        for decisions in Vec::from_iter(decisions).chunks(DECISIONS_AT_ONCE) {
+            parts.push(FindHereResponse { decisions: decisions.to_vec(), ..empty() });
+        }
+        for request_ids in Vec::from_iter(request_ids).chunks(DECISIONS_AT_ONCE) {
+            parts.push(FindHereResponse { request_ids: request_ids.to_vec(), ..empty() });
+        }
+        Ok(Response::new(Box::pin(futures::stream::iter(parts.into_iter().map(Ok::<_, Status>)))))
     }
 
     async fn forget_here(
@@ -277,6 +274,7 @@ pub(super) async fn find(
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);
             found.decisions.extend(part.decisions);
+            found.request_ids.extend(part.request_ids);
         }
         Ok::<_, Status>(found)
     };

@@ -10,7 +10,7 @@ use starling_domain::{NodeId, State};
 
 use super::inference_log::{InferenceLogInner, RecordError, captures, work};
 use super::peers;
-use super::worker_protocol::{REWARDS, RecordRequest, SHADOWS};
+use super::worker_protocol::{REWARDS, RecordRequest, SHADOWS, labels_table};
 
 /// Most pieces for one process. If a process fails, only its own pieces are repeated.
 const PIECES_AT_ONCE: usize = 16;
@@ -64,11 +64,17 @@ impl InferenceLogInner {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
         let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
+        let mut batches = self.accepted_batches().await?;
         loop {
             let mut pieces = self.journal.pieces()?;
             pieces.truncate(at_once);
             if pieces.is_empty() {
-                return Ok(());
+                if batches.is_empty() {
+                    return Ok(());
+                }
+                // A few files at a time, because a full journal would refuse the predictions of requests.
+                self.journal.adopt(batches.split_off(batches.len().saturating_sub(PIECES_AT_ONCE))).await?;
+                continue;
             }
             let written = match self.forwards_journal() {
                 true => self.forward(&pieces[0]).await,
@@ -139,6 +145,8 @@ fn kept(state: &State) -> BTreeMap<String, Option<Duration>> {
         captures(state).map(|(model, capture)| (model, capture.keep.map(|keep| keep.0))).collect();
     // Tables that cover several models are kept for as long as the longest of them.
     let longest = keep.values().copied().collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
+    let labels: Vec<_> = keep.iter().map(|(model, keep)| (labels_table(model), *keep)).collect();
+    keep.extend(labels);
     keep.extend([REWARDS, SHADOWS].map(|table| (table.to_owned(), longest)));
     keep
 }

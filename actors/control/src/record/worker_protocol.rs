@@ -7,7 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_proto::admin::AnswerFormat;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+use super::quality::QualityTask;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RecordRequest {
     /// Write pieces of the journal to tables.
@@ -71,11 +73,24 @@ pub enum RecordRequest {
         /// File to which [`starling_proto::record::Cases`] are written.
         out: PathBuf,
     },
-    /// Compare a model's recent inputs and answers with earlier ones.
+    /// Join a model's predictions with their labels, and measure its quality.
+    Quality(Box<QualityTask>),
+    /// Find the columns of a model that have drifted enough for an alert.
     Drift {
         model: String,
         /// Paths of the model's tables.
         tables: Vec<String>,
+        /// The `spec` of the main version's `DriftReference`, as JSON.
+        reference: Option<String>,
+    },
+    /// Compare the distribution of each column of a model with a baseline.
+    CompareDrift {
+        model: String,
+        /// Paths of the model's tables.
+        tables: Vec<String>,
+        question: DriftQuestion,
+        /// File to which a [`starling_proto::admin::DriftResponse`] is written.
+        out: PathBuf,
     },
 }
 
@@ -108,12 +123,15 @@ pub struct MatchedDecisions {
     pub missing: BTreeSet<String>,
     /// Decisions of the selected rows.
     pub decisions: BTreeSet<String>,
+    /// The ids that clients gave these requests.
+    pub request_ids: BTreeSet<String>,
 }
 
 impl MatchedDecisions {
     /// Adds the result of another node or file.
     pub fn add(&mut self, other: Self) {
         self.decisions.extend(other.decisions);
+        self.request_ids.extend(other.request_ids);
         if self.is_recorded && other.is_recorded {
             self.missing.retain(|column| other.missing.contains(column));
         } else if other.is_recorded {
@@ -140,6 +158,32 @@ pub struct TablePaths {
 pub const REWARDS: &str = "_feedback";
 /// Table of the answers of shadows.
 pub const SHADOWS: &str = "_shadows";
+
+/// Table of a model's labels, as far as the table of rewards cannot describe them.
+pub fn labels_table(model: &str) -> String {
+    format!("_labels/{model}")
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DriftQuestion {
+    /// Length of the current period.
+    pub last: Duration,
+    /// End of the current period; `None` for now.
+    pub until_unix_us: Option<i64>,
+    pub baseline: Baseline,
+    /// Condition in SQL that the logged rows must meet.
+    pub condition: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Baseline {
+    /// The `spec` of a `DriftReference`, as JSON.
+    Reference(String),
+    /// The period of this length that ends where the current one begins.
+    Earlier(Duration),
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -187,6 +231,7 @@ mod tests {
             is_recorded,
             missing: missing.iter().map(|name| (*name).to_owned()).collect(),
             decisions: [decision.to_owned()].into(),
+            ..MatchedDecisions::default()
         };
         let mut all = MatchedDecisions::default();
         for (other, missing) in [

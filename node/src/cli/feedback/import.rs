@@ -1,106 +1,142 @@
-//! `starling feedback import`: sends a file of feedback, with one JSON object per line. Parts are sent again
-//! until they are accepted. Each decision is still rewarded only once.
+//! `starling feedback import`: sends a file of feedback. Batches are sent again until they are accepted. Each
+//! decision is still rewarded only once.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read};
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::StreamExt;
+use futures::stream::FuturesOrdered;
 use indicatif::{ProgressBar, ProgressStyle};
+use starling_node::feedback_json::ItemDefaults;
 use starling_proto::feedback::feedback_client::FeedbackClient;
-use starling_proto::feedback::{FeedbackItem, FeedbackResult, RecordRequest};
-use starling_serving::text_file;
+use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
 
+use super::items::{Items, PlacedItem};
 use super::{CliError, in_words, is_fine, name};
 use crate::cli::connection::Channel;
 use crate::cli::{connection, output};
-use starling_node::feedback_json::item_of_text;
 
 const ITEMS_PER_REQUEST: usize = 2_000;
 const REQUESTS_AT_ONCE: usize = 4;
-/// Most lines with a problem that are shown. All are counted.
-const PROBLEMS_SHOWN_MAX: usize = 20;
+/// Most items with a problem that are shown. All are counted.
+const PROBLEMS_SHOWN_MAX: u64 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const LINE_BYTES_MAX: usize = 64 << 10;
 
 fn duration(text: &str) -> Result<Duration, String> {
     crate::cli::duration::micros(text).map(Duration::from_micros)
 }
 
+fn column_and_field(text: &str) -> Result<(String, String), String> {
+    let (column, field) = text.rsplit_once('=').ok_or("it must be COLUMN=FIELD, such as churned=value")?;
+    Ok((column.to_owned(), field.to_owned()))
+}
+
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each line has a prediction id and one of \"value\", \"label\" and \"flag\":
+Each item has a \"decision\" or a \"request_id\", and one of \"value\", \"label\" and \"flag\":
   {\"decision\": \"AQEB…\", \"value\": 1.5}
-A line may also have \"metric\", \"unit\", \"retract\": true and
-\"observed_at\": \"2026-11-25T12:00:00Z\". An experiment counts repeated feedback
-only once.
+It may also have \"row\", \"model\", \"metric\", \"unit\", \"retract\": true and
+\"observed_at\": \"2026-11-25T12:00:00Z\". In a table, these are the names of the
+columns. Repeated feedback counts only once.
+
+Examples:
+  starling feedback import labels.ndjson
+  starling feedback import outcomes.parquet --model churn --map order=request_id --map churned=value
 
 Exit codes:
-  0  all lines were accepted
-  1  some lines were rejected; each is reported
+  0  all items were accepted
+  1  some items were rejected; each is reported
   2  the file cannot be read
   3  no node accepted the feedback within --timeout")]
 pub struct ImportArgs {
-    /// A JSON Lines file, or - for standard input
+    /// A file of CSV, Parquet, JSON Lines or a JSON list, or - for standard input
     file: String,
+    /// The model of items that have a request id and no model
+    #[arg(long)]
+    model: Option<String>,
+    /// Store the labels in the inference log only: they are no rewards, and are never late
+    #[arg(long)]
+    label_only: bool,
+    /// Read a field from a column with another name; may be repeated
+    #[arg(long, value_name = "COLUMN=FIELD", value_parser = column_and_field)]
+    map: Vec<(String, String)>,
     /// How long to retry a batch while the cluster cannot accept it
     #[arg(long, default_value = "60s", value_parser = duration)]
     timeout: Duration,
-    /// Wait until a majority of the nodes has committed each batch
+    /// Wait until a majority of the nodes has committed the rewards of each batch
     #[arg(long)]
     wait: bool,
 }
 
-/// The lines of one request.
+/// The items of one request.
+#[derive(Default)]
 struct Batch {
-    lines: Vec<u64>,
+    /// Position of each item in the file.
+    places: Vec<String>,
     items: Vec<FeedbackItem>,
 }
 
-/// Results for all lines.
+impl Batch {
+    /// The decisions and request ids that the items are about.
+    fn keys(&self) -> HashSet<String> {
+        let key = |item: &FeedbackItem| match &item.label_for {
+            Some(target) if target.decision.is_empty() => target.request_id.clone(),
+            Some(target) => target.decision.clone(),
+            None => item.decision.clone(),
+        };
+        self.items.iter().map(key).collect()
+    }
+}
+
+/// Results for all items.
 #[derive(Default)]
 struct Summary {
     by_verdict: BTreeMap<&'static str, u64>,
     problems: u64,
-    problems_shown: usize,
 }
 
 pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
-    let source: io::Result<Box<dyn Read>> = match args.file.as_str() {
-        "-" => Ok(Box::new(io::stdin())),
-        file => File::open(file).map(|open| Box::new(open) as _),
-    };
-    let reader = source.and_then(text_file::utf8);
-    let reader = reader.map_err(|error| CliError::Local(format!("{} cannot be read: {error}", args.file)))?;
-    let reader = Box::new(BufReader::new(reader));
+    let defaults = ItemDefaults { model: args.model.clone(), label_only: args.label_only };
+    let mut items = Items::open(&args.file, &args.map, defaults).await?;
     let client = connection::feedback(server).await?;
-    let progress = progress();
-    let mut summary = Summary::default();
-    let mut failure = None;
-    let mut lines = Lines { reader, file: args.file.clone(), number: 0, is_over: false };
-    let batches = std::iter::from_fn(|| match lines.batch(&mut summary) {
-        Ok(batch) => batch,
-        Err(error) => {
-            failure = Some(error);
-            None
+    let (progress, mut summary) = (progress(), Summary::default());
+    let (mut sending, mut keys_sent) = (FuturesOrdered::new(), VecDeque::<HashSet<String>>::new());
+    let read = loop {
+        // A batch is read only when it is sent, because the file may be larger than memory.
+        let batch = next_batch(&mut items, &mut summary).await;
+        let keys = batch.as_ref().ok().map(Batch::keys).filter(|keys| !keys.is_empty());
+        // A correction must arrive after the label that it replaces. After the last batch, all answers are awaited.
+        let must_wait = |sent: &VecDeque<HashSet<String>>| match &keys {
+            Some(keys) => sent.len() >= REQUESTS_AT_ONCE || sent.iter().any(|sent| !sent.is_disjoint(keys)),
+            None => true,
+        };
+        while must_wait(&keys_sent)
+            && let Some(answered) = sending.next().await
+        {
+            keys_sent.pop_front();
+            progress.inc(summary.add(answered?));
         }
-    });
-    // A part is read only when it is sent, because the file may be larger than memory.
-    let sending = futures::stream::iter(batches).map(|batch| send(client.clone(), batch, &args));
-    let mut answers = sending.buffered(REQUESTS_AT_ONCE);
-    let mut outcomes = Vec::new();
-    while let Some(answer) = answers.next().await {
-        let answered = answer?;
-        progress.inc(answered.len() as u64);
-        outcomes.push(tally(answered));
-    }
-    drop(answers);
+        match (batch, keys) {
+            (Ok(batch), Some(keys)) => {
+                keys_sent.push_back(keys);
+                sending.push_back(send(client.clone(), batch, &args));
+            }
+            (last, _) => break last.map(drop),
+        }
+    };
     progress.finish_and_clear();
-    outcomes.into_iter().for_each(|outcome| summary.add(outcome));
-    if let Some(failure) = failure {
-        return Err(failure);
+    read?;
+    if let Some((count, first)) = items.unreadable() {
+        output::remark(&format!("{count} lines cannot be read; the first is {first}"));
+        *summary.by_verdict.entry(name(FeedbackVerdict::Invalid)).or_default() += count;
+        summary.problems += count;
+    }
+    if summary.by_verdict.contains_key(name(FeedbackVerdict::Late)) {
+        output::remark(
+            "late feedback is no reward, but it counts as a label if the prediction is logged; see --label-only",
+        );
     }
     let shown: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -112,108 +148,47 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     }
 }
 
-type Answered = Vec<(u64, FeedbackResult)>;
-
-/// Counts by verdict, and the first lines with a problem.
-struct Tally {
-    by_verdict: BTreeMap<&'static str, u64>,
-    problems: Vec<(u64, String)>,
-    problem_count: u64,
-}
-
-fn tally(answered: Answered) -> Tally {
-    let mut tally = Tally { by_verdict: BTreeMap::new(), problems: Vec::new(), problem_count: 0 };
-    for (line, result) in answered {
-        *tally.by_verdict.entry(name(result.verdict())).or_default() += 1;
-        if !is_fine(result.verdict()) {
-            tally.problem_count += 1;
-            if tally.problems.len() < PROBLEMS_SHOWN_MAX {
-                tally.problems.push((line, in_words(&result)));
+/// Returns an empty batch at the end of the file. Reports items that are not valid feedback.
+async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, CliError> {
+    let mut batch = Batch::default();
+    while batch.items.len() < ITEMS_PER_REQUEST
+        && let Some(PlacedItem { place, item }) = items.next().await?
+    {
+        match item {
+            Ok(item) => {
+                batch.places.push(place);
+                batch.items.push(item);
+            }
+            Err(reason) => {
+                let result =
+                    FeedbackResult { verdict: FeedbackVerdict::Invalid.into(), reason, counted: false };
+                summary.add(vec![(place, result)]);
             }
         }
     }
-    tally
+    Ok(batch)
 }
+
+/// The result of each item, with its position in the file.
+type Answered = Vec<(String, FeedbackResult)>;
 
 impl Summary {
-    fn add(&mut self, tally: Tally) {
-        for (name, count) in tally.by_verdict {
-            *self.by_verdict.entry(name).or_default() += count;
-        }
-        self.problems += tally.problem_count - tally.problems.len() as u64;
-        for (line, problem) in tally.problems {
-            self.problem(line, &problem);
-        }
-    }
-
-    fn problem(&mut self, line: u64, problem: &str) {
-        self.problems += 1;
-        self.problems_shown += 1;
-        match self.problems_shown {
-            shown if shown <= PROBLEMS_SHOWN_MAX => output::remark(&format!("line {line}: {problem}")),
-            shown if shown == PROBLEMS_SHOWN_MAX + 1 => {
-                output::remark("further lines with problems are counted only")
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Reads the file part by part.
-struct Lines {
-    reader: Box<dyn BufRead>,
-    file: String,
-    number: u64,
-    is_over: bool,
-}
-
-impl Lines {
-    /// Returns `None` at the end of the file. Reports lines that are not valid feedback.
-    fn batch(&mut self, summary: &mut Summary) -> Result<Option<Batch>, CliError> {
-        let mut batch = Batch { lines: Vec::new(), items: Vec::new() };
-        while !self.is_over && batch.items.len() < ITEMS_PER_REQUEST {
-            let Some(line) = self.line()? else {
-                self.is_over = true;
-                break;
-            };
-            if line.trim().is_empty() {
+    /// Counts the results, and shows the first problems. Returns the number of results.
+    fn add(&mut self, answered: Answered) -> u64 {
+        let count = answered.len() as u64;
+        for (place, result) in answered {
+            *self.by_verdict.entry(name(result.verdict())).or_default() += 1;
+            if is_fine(result.verdict()) {
                 continue;
             }
-            match item_of_text(line.trim()) {
-                Ok(item) => {
-                    batch.lines.push(self.number);
-                    batch.items.push(item);
-                }
-                Err(reason) => {
-                    *summary.by_verdict.entry("invalid").or_default() += 1;
-                    summary.problem(self.number, &format!("invalid: {reason}"));
-                }
+            self.problems += 1;
+            if self.problems <= PROBLEMS_SHOWN_MAX {
+                output::remark(&format!("{place}: {}", in_words(&result)));
+            } else if self.problems == PROBLEMS_SHOWN_MAX + 1 {
+                output::remark("further lines with problems are counted only");
             }
         }
-        Ok(Some(batch).filter(|batch| !batch.items.is_empty()))
-    }
-
-    fn line(&mut self) -> Result<Option<String>, CliError> {
-        let unreadable = |reason: String| CliError::Local(format!("{}: {reason}", self.file));
-        self.number += 1;
-        let mut line = String::new();
-        let mut limited = Read::take(&mut self.reader, LINE_BYTES_MAX as u64);
-        let read = limited.read_line(&mut line);
-        let number = self.number;
-        match read.map_err(|error| unreadable(format!("line {number}: {}", why(&error))))? {
-            0 => Ok(None),
-            LINE_BYTES_MAX if !line.ends_with('\n') => {
-                Err(unreadable(format!("line {number} is longer than {LINE_BYTES_MAX} bytes")))
-            }
-            _ => Ok(Some(line)),
-        }
-    }
-}
-
-fn why(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::InvalidData => "this is neither UTF-8 nor UTF-16; save the file as UTF-8".to_owned(),
-        _ => error.to_string(),
+        count
     }
 }
 
@@ -229,7 +204,7 @@ async fn send(
         let error = match client.record(request).await {
             Ok(answer) => {
                 let results = answer.into_inner().results;
-                return Ok(batch.lines.into_iter().zip(results).collect());
+                return Ok(batch.places.into_iter().zip(results).collect());
             }
             Err(status) => CliError::from(status),
         };
@@ -244,7 +219,7 @@ fn progress() -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
-    let style = ProgressStyle::with_template("{human_pos} lines, {per_sec}, {elapsed}");
+    let style = ProgressStyle::with_template("{human_pos} items, {per_sec}, {elapsed}");
     let bar = ProgressBar::new_spinner();
     match style {
         Ok(style) => bar.with_style(style),

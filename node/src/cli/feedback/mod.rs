@@ -1,10 +1,15 @@
 //! `starling feedback`: records what became known about predictions.
 
 mod import;
+mod items;
+mod json_items;
+#[cfg(feature = "tables")]
+mod table_items;
 
 use clap::{Args, Subcommand};
+use starling_node::feedback_json::addressed;
 use starling_proto::feedback::feedback_item::Said;
-use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
+use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, LabelTarget, RecordRequest};
 
 use super::{CliError, connection, output};
 
@@ -14,11 +19,14 @@ Examples:
   starling feedback AQEBAwUBAAGf --label cat
   starling feedback AQEBAwUBAAGf --success
   starling feedback AQEBAwUBAAGf --metric basket --value 31.9
-  starling feedback import labels.ndjson
+  starling feedback AQEBAwUBAAGf --row 2 --label cat
+  starling feedback --model churn --request-id order-17 --failure
+  starling feedback import labels.csv
 
-An experiment counts one reward for each prediction and metric, and ignores
-further ones. The exit code is 1 if the feedback was rejected or came too late
-to count.";
+The SQL table `labels` has the newest label of each prediction. An experiment
+counts the first reward for each prediction and metric, and ignores further
+ones. The exit code is 1 if the feedback was rejected or came too late to count
+as a reward.";
 
 /// About one decision, or a file about many.
 #[derive(Debug, Args)]
@@ -27,8 +35,20 @@ pub struct FeedbackArgs {
     #[command(subcommand)]
     command: Option<FeedbackCommand>,
     /// The prediction id, from the response parameter starling_decision
-    #[arg(required = true, value_name = "DECISION")]
+    #[arg(required_unless_present = "request_id", value_name = "DECISION")]
     decision: Option<String>,
+    /// Label the request with this id instead. Implies --label-only
+    #[arg(long, value_name = "ID", conflicts_with = "decision", requires = "model")]
+    request_id: Option<String>,
+    /// The model that got the request
+    #[arg(long, requires = "request_id")]
+    model: Option<String>,
+    /// Label only this row of the request, counted from 0. Implies --label-only
+    #[arg(long)]
+    row: Option<u32>,
+    /// Store the label in the inference log only: it is no reward, and is never late
+    #[arg(long)]
+    label_only: bool,
     #[command(flatten)]
     said: SaidArgs,
     /// The guardrail metric that the value belongs to [default: the experiment's primary metric]
@@ -44,7 +64,7 @@ pub struct FeedbackArgs {
 
 #[derive(Debug, Subcommand)]
 enum FeedbackCommand {
-    /// Send a file of feedback, one JSON object per line
+    /// Send a file of feedback: CSV, Parquet, a JSON list or JSON Lines
     Import(import::ImportArgs),
 }
 
@@ -84,15 +104,21 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
     if let Some(FeedbackCommand::Import(args)) = args.command {
         return import::run(server, args).await;
     }
-    let item = FeedbackItem {
+    let target = LabelTarget {
         decision: args.decision.unwrap_or_default(),
+        model: args.model.unwrap_or_default(),
+        request_id: args.request_id.unwrap_or_default(),
+        row: args.row,
+    };
+    let item = FeedbackItem {
         unit: args.unit,
         retract: args.said.retract,
         said: args.said.said(),
-        observed_unix_us: 0,
         metric: args.metric,
+        ..FeedbackItem::default()
     };
-    let request = RecordRequest { items: vec![item], wait_counted: args.wait };
+    let request =
+        RecordRequest { items: vec![addressed(item, target, args.label_only)], wait_counted: args.wait };
     let answer = connection::feedback(server).await?.record(request).await?.into_inner();
     let result = answer.results.into_iter().next();
     let result = result.ok_or_else(|| CliError::No("the node has answered nothing".to_owned()))?;

@@ -10,6 +10,7 @@ use indicatif::HumanCount;
 use starling_control::duration;
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
+use starling_domain::Signature;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{self, MapOptions, plan};
@@ -25,7 +26,7 @@ use super::super::interruption::unless_interrupted;
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
 use super::scored_by::{OfCluster, ScoredBy};
-use super::{LOCALE, equipment};
+use super::{LOCALE, equipment, logged_forms};
 use starling_node::scratch;
 
 /// Column with the id under which a request was recorded.
@@ -73,14 +74,17 @@ pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
 
 async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let CompareArgs { model, one, other, last, r#where, limit, trust_code } = args;
-    let recorded = requests(server, &model, last, r#where.as_deref(), limit).await?;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let equipment = equipment(Device::Cpu)?;
     let open = async |version: &str| {
         let of_cluster = OfCluster { server, version, trusts_code: trust_code, max_batch: None };
         ScoredBy::open(&model, of_cluster, equipment.clone(), threads).await
     };
-    let both: Arc<dyn RowModel> = Arc::new(ModelPair::new(open(&one).await?, open(&other).await?)?);
+    let (first, second) = (open(&one).await?, open(&other).await?);
+    let first = first.in_form_of(&second);
+    let versions = [first.signature(), second.signature()];
+    let recorded = requests(server, &model, &versions, last, r#where.as_deref(), limit).await?;
+    let both: Arc<dyn RowModel> = Arc::new(ModelPair::overlapping(first, second)?);
     require_no_hashes(server, &model, both.inputs()).await?;
     let mut found = Differences::default();
     let options = MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() };
@@ -95,10 +99,12 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns what a model was asked, the newest first, in a temporary file. Each row has the id of its decision.
+/// Returns what a model was asked, the newest first, in a temporary file. Each row has the id of its decision,
+/// and the inputs in the forms that these versions take.
 pub(super) async fn requests(
     server: &str,
     model: &str,
+    versions: &[&Signature],
     last: Duration,
     condition: Option<&str>,
     limit: usize,
@@ -108,7 +114,17 @@ pub(super) async fn requests(
         "SELECT {DECISION}, inputs.* FROM \"{model}\" WHERE outcome = 'OK' AND time > now() - interval '{} seconds'{condition} ORDER BY time DESC LIMIT {limit}",
         last.as_secs()
     );
-    recorded(server, sql).await
+    let rows = recorded(server, sql.clone()).await?;
+    if versions.iter().all(|version| version.matrix.is_none()) {
+        return Ok(rows);
+    }
+    let selection = Selection { from: vec![rows.path().display().to_string()], ..Selection::default() };
+    let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
+    let logged: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
+    match logged_forms::select_list(&logged, versions) {
+        Some(list) => recorded(server, format!("SELECT {list} FROM ({sql})")).await,
+        None => Ok(rows),
+    }
 }
 
 /// Has a model answer the rows of a file. The columns to keep are none of its inputs, and stand before the answers.
@@ -125,7 +141,7 @@ pub(super) async fn score_file(
     let selection = Selection { from, texts, ..Selection::default() };
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
     let mapping = plan::plan(&source.columns(), model.inputs(), options, mapping::RowSource::OfTable)?;
-    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None };
+    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None, log: None };
     score(source, scorer, threads, receiver).await?;
     Ok(quarantine)
 }

@@ -7,6 +7,8 @@ pub mod compare;
 pub mod drift;
 mod explained;
 mod group;
+mod logged_forms;
+pub mod looked_up;
 mod on_cluster;
 mod progress;
 pub mod scored_by;
@@ -146,6 +148,9 @@ pub struct RunArgs {
     /// Name of the job [default: derived from the model and the input]
     #[arg(long, value_name = "JOB", requires = "on_cluster")]
     name: Option<String>,
+    /// Write the predictions to the model's inference log, with the columns of --keep
+    #[arg(long, requires = "on_cluster")]
+    capture: bool,
     /// Device to run the model on: cpu, cuda:0 or tensorrt:0
     #[arg(long, default_value = "cpu")]
     device: Device,
@@ -292,6 +297,7 @@ async fn run_to_the_end(
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let equipment = equipment(args.device)?;
     let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
+    let deployed_name = deployed.map(|(name, _)| name.to_owned());
     let factors = FactorPlan::of(&args.factors, server, deployed).await?;
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
     let of_cluster = OfCluster { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
@@ -322,7 +328,16 @@ async fn run_to_the_end(
         output::remark(note);
     }
     model.remark_on_batching();
-    let mapping = plan::plan(&source.columns(), model.inputs(), &options, mapping::RowSource::OfTable)?;
+    let columns = source.columns();
+    let mapping = plan::plan(&columns, model.inputs(), &options, mapping::RowSource::OfTable);
+    if let Some(name) = deployed_name.filter(|_| mapping.is_err()) {
+        let (looked_up, names) =
+            (looked_up::of_model(server, &name).await, columns.iter().map(|it| it.name()));
+        if let Some(advice) = looked_up::advice(&looked_up, names, model.inputs(), &options) {
+            return Err(RowsError::Refused(advice).into());
+        }
+    }
+    let mapping = mapping?;
     let explained = match factors {
         None => None,
         Some(factors) => Some(Arc::new(ExplainedModel::new(Arc::clone(&model), factors).await?)),
@@ -332,8 +347,12 @@ async fn run_to_the_end(
         Some(explained) => explained,
     };
     let Some(target) = target else {
-        return summary::dry_run(source, RowScorer { model, mapping, quarantine, watch: None }, threads)
-            .await;
+        return summary::dry_run(
+            source,
+            RowScorer { model, mapping, quarantine, watch: None, log: None },
+            threads,
+        )
+        .await;
     };
     let progress = Progress::new(
         source.known_rows().map(known_rows),
@@ -342,7 +361,7 @@ async fn run_to_the_end(
     );
     let begun = Instant::now();
     let fed = mapping.describe(model.inputs());
-    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None };
+    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None, log: None };
     let mut answers = Answers { target, sink: None, progress, rows: 0 };
     let outcome = score(source, scorer, threads, &mut answers).await;
     let Answers { sink, progress, rows, .. } = answers;

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
+use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_control::feedback::item::{Disposition, Feedback, ITEMS_MAX, Receipt};
-use starling_control::feedback::wire::from_wire;
+use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
+use starling_control::feedback::label::Submission;
 use starling_proto::feedback::FeedbackItem;
 use starling_serving::python_json;
 
@@ -35,8 +36,8 @@ pub(super) struct FeedbackParams {
 
 /// Content of a body.
 enum Sent {
-    One(Box<Result<Feedback, Receipt>>),
-    Many(Vec<Result<Feedback, Receipt>>),
+    One(Box<Result<Submission, Receipt>>),
+    Many(Vec<Result<Submission, Receipt>>),
 }
 
 /// Answers each piece in order. For several pieces the status is 200, and the verdicts say which ones were
@@ -44,10 +45,12 @@ enum Sent {
 pub(super) async fn record(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,
-    Query(FeedbackParams { wait }): Query<FeedbackParams>,
+    query: Result<Query<FeedbackParams>, QueryRejection>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, RestError> {
+    let Query(FeedbackParams { wait }) =
+        query.map_err(|refused| RestError::bad_request(refused.body_text()))?;
     let wait_counted = match wait.as_deref() {
         None => false,
         Some("counted") => true,
@@ -85,7 +88,7 @@ fn has_lines(headers: &HeaderMap) -> bool {
     LINES.iter().any(|lines| kind.eq_ignore_ascii_case(lines))
 }
 
-fn of_lines(body: &[u8]) -> Result<Vec<Result<Feedback, Receipt>>, RestError> {
+fn of_lines(body: &[u8]) -> Result<Vec<Result<Submission, Receipt>>, RestError> {
     let text = std::str::from_utf8(body)
         .map_err(|error| RestError::bad_request(format!("the body is not UTF-8: {error}")))?;
     let lines = text.lines().filter(|line| !line.trim().is_empty());
@@ -104,8 +107,8 @@ fn of_document(body: &[u8]) -> Result<Sent, RestError> {
     }
 }
 
-fn parsed(item: Result<FeedbackItem, String>) -> Result<Feedback, Receipt> {
-    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason)).and_then(from_wire)
+fn parsed(item: Result<FeedbackItem, String>) -> Result<Submission, Receipt> {
+    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason)).and_then(Submission::from_wire)
 }
 
 fn shown(answer: &Receipt) -> Value {

@@ -32,6 +32,14 @@ const COMMON: [(&str, &str); 16] = [
     ("outcome", "text"),
     ("error", "text"),
 ];
+const LABELS: [(&str, &str); 6] = [
+    ("time", "timestamp"),
+    ("decision", "text"),
+    ("row", "integer"),
+    ("model", "text"),
+    ("value", "number"),
+    ("label", "text"),
+];
 const FEEDBACK: [(&str, &str); 8] = [
     ("time", "timestamp"),
     ("decision", "text"),
@@ -102,8 +110,8 @@ ORDER BY requests DESC",
     ),
     (
         "Predictions with their ground truth",
-        "SELECT p.time, p.model, p.version, f.metric, f.value, f.label, decision
-FROM predictions p JOIN feedback f USING (decision)
+        "SELECT p.time, p.model, p.version, l.value, l.label, decision, row
+FROM predictions p JOIN labels l USING (decision, row)
 ORDER BY p.time DESC
 LIMIT 100",
     ),
@@ -138,6 +146,9 @@ pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     if !shown.is_empty() {
         let predictions = [&[("model", "text")][..], &COMMON].concat();
         shown.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
+        // A model that is called `labels` keeps its table.
+        let has_namesake = recorded.iter().any(|model| model.name == "labels");
+        shown.push(table(if has_namesake { "_labels" } else { "labels" }, &LABELS));
         shown.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);
     }
     Ok(QueryTables { shown, others: recorded.len().saturating_sub(MODELS_MAX) })

@@ -1,0 +1,98 @@
+//! Labels that only the inference log stores. No experiment counts them, so they need no judge and are never late.
+
+use starling_domain::decision::Decision;
+use starling_domain::{FeatureLevel, NodeId};
+use starling_proto::feedback::{FeedbackItem, LabelTarget};
+
+use super::item::{Disposition, Feedback, Receipt, RewardInput};
+use super::wire::{from_wire, said_from_wire};
+
+/// Older nodes would neither store these labels nor erase them.
+pub const LABELS_SINCE: FeatureLevel = FeatureLevel::new(14);
+/// The node in the id of a prediction that a batch job has made. No real node has this id.
+pub const BATCH_NODE: NodeId = NodeId::new(0);
+/// `forget` sends thousands of request ids in one message.
+pub const REQUEST_ID_BYTES_MAX: usize = 256;
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Label {
+    pub request: RequestRef,
+    /// Position of the row in its request; `None` for all rows.
+    pub row: Option<u32>,
+    /// [`RewardInput::Nothing`] retracts the label.
+    pub said: RewardInput,
+    /// When the outcome became known, according to the sender; microseconds since 1970.
+    pub observed_unix_micros: Option<u64>,
+}
+
+/// Identifies the request that a label is for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RequestRef {
+    Decision(Decision),
+    /// The `id` that the client gave the request.
+    RequestId {
+        model: String,
+        id: String,
+    },
+}
+
+/// One item of a feedback request.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Submission {
+    /// A label that is also a reward, if an experiment runs.
+    Feedback(Feedback),
+    Label(Label),
+}
+
+impl Submission {
+    /// Returns an answer with the reason if the message is not valid.
+    pub fn from_wire(mut item: FeedbackItem) -> Result<Self, Receipt> {
+        let is_of_batch =
+            || item.decision.parse::<Decision>().is_ok_and(|decision| decision.node == BATCH_NODE);
+        if item.label_for.is_none() && is_of_batch() {
+            let decision = std::mem::take(&mut item.decision);
+            item.label_for = Some(LabelTarget { decision, ..LabelTarget::default() });
+        }
+        match item.label_for.take() {
+            None => from_wire(item).map(Self::Feedback),
+            Some(target) => label(target, item).map(Self::Label),
+        }
+    }
+}
+
+fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
+    let invalid = |reason: &str| Receipt::because(Disposition::Invalid, reason);
+    if !item.decision.is_empty() {
+        return Err(invalid("`decision` must be empty if `label_for` is set"));
+    }
+    if !item.metric.is_empty() || !item.unit.is_empty() {
+        return Err(invalid("'metric' and 'unit' are for experiments, which do not count this label"));
+    }
+    let LabelTarget { decision, model, request_id, row } = target;
+    let request = if request_id.is_empty() || !decision.is_empty() {
+        RequestRef::Decision(decision.parse().map_err(|error| invalid(&format!("{error}")))?)
+    } else if model.is_empty() {
+        return Err(invalid("'request_id' needs 'model', because models may share request ids"));
+    } else if request_id.len() > REQUEST_ID_BYTES_MAX {
+        let bytes = request_id.len();
+        return Err(invalid(&format!(
+            "the request id has {bytes} bytes, and {REQUEST_ID_BYTES_MAX} are allowed"
+        )));
+    } else {
+        RequestRef::RequestId { model, id: request_id }
+    };
+    if row.is_some_and(|row| i32::try_from(row).is_err()) {
+        return Err(invalid("'row' is larger than any request; it is the position in the request, from 0"));
+    }
+    let said = match said_from_wire(item.said, item.retract)? {
+        _ if item.retract => RewardInput::Nothing,
+        RewardInput::Label(label) if label.is_empty() => return Err(invalid("the label is empty")),
+        said => said,
+    };
+    Ok(Label {
+        request,
+        row,
+        said,
+        observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
+    })
+}

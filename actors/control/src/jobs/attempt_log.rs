@@ -1,0 +1,95 @@
+//! The files in which one worker process logs its predictions. They join those of its attempt only if the process
+//! succeeds, because the rows of a failed process are scored again.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use starling_domain::{Resource, State};
+use starling_raft::consensus::Consensus;
+use tempfile::TempDir;
+
+use super::assignment::Assignment;
+use super::logged_attempts::{first_decision, folder_name};
+use super::protocol::{ScoreTask, WorkError};
+use crate::pass_through::PassThrough;
+use crate::record::Capture;
+use crate::record::batch_entries::BatchLogSettings;
+use crate::resources::document::spec_of;
+use crate::resources::{Kind, all_of};
+
+pub(super) struct AttemptLog {
+    /// Folder of the attempt.
+    attempt: PathBuf,
+    /// Folder of the process, within it.
+    unfinished: TempDir,
+    piece: String,
+}
+
+impl AttemptLog {
+    /// `batches` is the parent of the folders of all attempts.
+    pub(super) fn begin(
+        batches: &Path,
+        consensus: &Consensus,
+        assignment: &Assignment,
+        model: &str,
+        task: &ScoreTask,
+    ) -> Result<(Self, BatchLogSettings), WorkError> {
+        let state = consensus.applied().state;
+        let capture = capture_of(&state, model)?;
+        let model_id = state.models.get(model).map(|model| model.id).unwrap_or_default();
+        let attempt = batches.join(folder_name(assignment, task.partition));
+        fs::create_dir_all(&attempt).map_err(|error| cannot_log(&error))?;
+        // An entry without an extension would count as a finished file.
+        let unfinished =
+            tempfile::Builder::new().prefix("process").suffix(".unfinished").tempdir_in(&attempt);
+        let unfinished = unfinished.map_err(|error| cannot_log(&error))?;
+        let pass_through = named::<PassThrough>(&state, model).and_then(spec_of::<PassThrough>);
+        let settings = BatchLogSettings {
+            folder: unfinished.path().to_owned(),
+            model: model.to_owned(),
+            version: assignment.run.run.version.clone(),
+            job: assignment.job.key.name.to_string(),
+            run: assignment.run.id.clone(),
+            node: consensus.node_id().get(),
+            first_decision: first_decision(assignment, task.partition, model_id).to_string(),
+            capture,
+            pass_through: pass_through.map(|spec| spec.fields).unwrap_or_default(),
+            hash_key: consensus.cluster_id().uuid().as_bytes().to_vec(),
+        };
+        Ok((Self { attempt, unfinished, piece: task.piece.clone() }, settings))
+    }
+
+    /// Keeps the files of a process that has succeeded. Blocks until that would survive a power loss.
+    pub(super) fn keep(self) -> Result<(), WorkError> {
+        let keep = || {
+            for file in fs::read_dir(self.unfinished.path())? {
+                let file = file?;
+                let name = format!("{}-{}", self.piece, file.file_name().display());
+                fs::rename(file.path(), self.attempt.join(name))?;
+            }
+            self.attempt.ancestors().take(3).try_for_each(|folder| File::open(folder)?.sync_all())
+        };
+        keep().map_err(|error| cannot_log(&error))
+    }
+}
+
+/// Returns the `spec` of the model's `Capture`, without which a job cannot log.
+pub(super) fn capture_of(state: &State, model: &str) -> Result<Value, WorkError> {
+    let document =
+        named::<Capture>(state, model).and_then(|capture| serde_json::from_str(&capture.document).ok());
+    document.map(|mut document: Value| document["spec"].take()).ok_or_else(|| {
+        WorkError::Permanent(format!(
+            "the job has `capture: true`, but model '{model}' has no inference log; `capture: {{}}` in the model's spec turns it on"
+        ))
+    })
+}
+
+fn named<'a, K: Kind>(state: &'a State, name: &str) -> Option<&'a Resource> {
+    all_of::<K>(state).find(|resource| resource.key.name.as_str() == name).map(AsRef::as_ref)
+}
+
+fn cannot_log(error: &io::Error) -> WorkError {
+    WorkError::Transient(format!("the predictions cannot be written for the inference log: {error}"))
+}

@@ -1,0 +1,115 @@
+//! Decides which attempt at each partition goes into the inference log, for jobs with `capture: true`.
+//!
+//! The predictions wait on the node that scored them. A successful run stores the fencing tokens of the attempts that
+//! count, because its partitions are deleted before a node that is down can read them.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use starling_domain::decision::Decision;
+use starling_domain::resources::{Detail, DetailUpdate};
+use starling_domain::{Epoch, LogIndex, Resource};
+use starling_raft::consensus::AppliedState;
+
+use super::Job;
+use super::assignment::Assignment;
+use super::run::{Partition, Run, RunStage, StoredRun, partition_name, run_name, set_detail};
+use crate::feedback::label::BATCH_NODE;
+use crate::record::batch_logs::BatchFate;
+use crate::resources::all_of;
+
+/// The details with the tokens begin with this word. The dot hides them from users.
+pub(super) const TOKENS: &str = ".logged";
+/// This many tokens fit into one detail.
+const TOKENS_PER_DETAIL: u32 = 150;
+
+/// The attempt that has finished a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedAttempt {
+    /// The node that holds the predictions.
+    pub node: u64,
+    pub token: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Tokens {
+    tokens: Vec<u64>,
+}
+
+/// `commit` is the fencing token of the commit, so that an attempt to commit that comes too late changes nothing.
+fn tokens_name(run: &str, commit: u64, partition: u32) -> String {
+    format!("{TOKENS} {run}/{commit}/{}", partition / TOKENS_PER_DETAIL)
+}
+
+/// Returns the details with the tokens of a run that is being committed.
+pub(super) fn store_tokens(job: &Resource, run: &StoredRun) -> Vec<DetailUpdate> {
+    let token = |number| Some(run.parts.get(&number)?.part.logged?.token);
+    let detail = |first: u32| {
+        let numbers = first..run.run.parts.min(first + TOKENS_PER_DETAIL);
+        let tokens = Tokens { tokens: numbers.map(|number| token(number).unwrap_or_default()).collect() };
+        set_detail(job, tokens_name(&run.id, run.index.get(), first), LogIndex::default(), &tokens)
+    };
+    (0..run.run.parts).step_by(TOKENS_PER_DETAIL as usize).map(detail).collect()
+}
+
+/// Name of the folder with the predictions of this attempt at a partition.
+pub(super) fn folder_name(assignment: &Assignment, partition: u32) -> String {
+    format!(
+        "{}-{}-{partition}-{}",
+        assignment.job.uid.get(),
+        assignment.run.id,
+        assignment.id().fencing_token.get()
+    )
+}
+
+/// The prediction id of a partition's first row. It is the same in every attempt, and so is the sample.
+pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: u64) -> Decision {
+    let plan = assignment.run.run.plan.map_or(0, |plan| plan.fencing_token);
+    Decision {
+        node: BATCH_NODE,
+        boot: partition,
+        sequence: plan << 32,
+        model_id,
+        // Runs of different jobs may be planned by the same entry of the Raft log.
+        epoch: Epoch::new(assignment.job.uid.get()),
+        rule: None,
+        enrolment: None,
+        arm: None,
+        drawn: None,
+    }
+}
+
+/// Decides the fate of the folder with this name.
+pub fn batch_fate(applied: &AppliedState, folder: &str) -> BatchFate {
+    let [uid, run, partition, token] = folder.split('-').collect::<Vec<_>>()[..] else {
+        return BatchFate::Discard;
+    };
+    let (Ok(uid), Ok(partition), Ok(token)) =
+        (uid.parse::<u64>(), partition.parse::<u32>(), token.parse::<u64>())
+    else {
+        return BatchFate::Discard;
+    };
+    // After a restart, the node may not have applied the assignment yet.
+    if applied.index.get() < token {
+        return BatchFate::Wait;
+    }
+    let job = all_of::<Job>(&applied.state).find(|job| job.uid.get() == uid);
+    job.and_then(|job| fate(job, run, partition, token)).unwrap_or(BatchFate::Discard)
+}
+
+/// Returns `None` if the attempt can never count.
+pub(super) fn fate(job: &Resource, run_id: &str, partition: u32, token: u64) -> Option<BatchFate> {
+    let (run, _) = read::<Run>(job, &run_name(run_id))?;
+    if run.state == RunStage::Done {
+        let (Tokens { tokens }, _) = read(job, &tokens_name(run_id, run.logged?, partition))?;
+        return (tokens.get((partition % TOKENS_PER_DETAIL) as usize) == Some(&token))
+            .then_some(BatchFate::Log);
+    }
+    let (part, detail) = read::<Partition>(job, &partition_name(run_id, partition))?;
+    let is_current = detail.index.get() == token || part.logged.is_some_and(|logged| logged.token == token);
+    is_current.then_some(BatchFate::Wait)
+}
+
+fn read<'a, T: DeserializeOwned>(job: &'a Resource, name: &str) -> Option<(T, &'a Detail)> {
+    let detail = job.details.get(name)?;
+    Some((serde_json::from_str(&detail.text).ok()?, detail))
+}
