@@ -1,5 +1,7 @@
 //! Reads columns as features, to compare their distributions: as numbers, or as words with their counts.
 
+pub mod inputs;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -1,6 +1,9 @@
 //! Detects whether the values of a column are distributed differently from a reference. The test is chosen by
 //! the size and type of the reference, as in Evidently AI.
 
+pub mod shares;
+pub mod summary;
+
 use std::collections::BTreeMap;
 
 use crate::InferenceError;
@@ -166,39 +169,55 @@ fn wasserstein(reference: &[f64], current: &[f64]) -> f64 {
     area
 }
 
-/// P-value of the largest distance between the distribution functions. For many pairs, the asymptotic
-/// distribution is used.
+/// P-value of the largest distance between the distribution functions.
 fn kolmogorov_smirnov(reference: &[f64], current: &[f64]) -> f64 {
     let mut distance = 0.0_f64;
     walk(reference, current, |_, one, other| distance = distance.max((one - other).abs()));
-    let (m, n) = (reference.len(), current.len());
-    if m.saturating_mul(n) > PAIRS_MAX {
-        let (m, n) = (m as f64, n as f64);
-        let scaled = distance * (m * n / (m + n)).sqrt();
-        let term = |k: i32| {
-            let k = f64::from(k);
-            2.0 * (-1.0_f64).powf(k - 1.0) * (-2.0 * k * k * scaled * scaled).exp()
-        };
-        return (1..=100).map(term).sum::<f64>().clamp(0.0, 1.0);
-    }
-    1.0 - probability_below(distance, m, n)
+    distance_p_value(distance, reference.len(), current.len())
 }
 
-/// Probability of a smaller distance between samples of the same distribution. It counts the paths on a grid
-/// that stay close to the diagonal (Hodges 1958).
-fn probability_below(distance: f64, m: usize, n: usize) -> f64 {
-    let (rows, columns) = (m as f64, n as f64);
-    let limit = (0.5 + (distance * rows * columns - 1e-7).floor()) / (rows * columns);
-    let mut paths: Vec<f64> = (0..=n).map(|j| f64::from(u8::from(j as f64 / columns <= limit))).collect();
+/// Probability of at least this Kolmogorov–Smirnov distance between samples of `m` and `n` values from the same
+/// distribution. For many pairs, the asymptotic distribution is used.
+fn distance_p_value(distance: f64, m: usize, n: usize) -> f64 {
+    if m.saturating_mul(n) <= PAIRS_MAX {
+        return exact_distance_p_value(distance, m, n);
+    }
+    let (m, n) = (m as f64, n as f64);
+    let scaled = distance * (m * n / (m + n)).sqrt();
+    // Near 0 the series converges too slowly, and its sum is 1 to twelve digits.
+    if scaled < 0.2 {
+        return 1.0;
+    }
+    let term = |k: i32| {
+        let k = f64::from(k);
+        2.0 * (-1.0_f64).powf(k - 1.0) * (-2.0 * k * k * scaled * scaled).exp()
+    };
+    (1..=100).map(term).sum::<f64>().clamp(0.0, 1.0)
+}
+
+/// The share of the paths on an `m` by `n` grid that leave a band around the diagonal (Hodges 1958). Each cell
+/// holds a share and not a count, because counts leave the range of floats at a few thousand values.
+fn exact_distance_p_value(distance: f64, m: usize, n: usize) -> f64 {
+    // The cell (i, j) is outside the band if i·n and j·m differ by this much.
+    let width = (distance * m as f64 * n as f64 - 1e-7).ceil() as usize;
+    if width == 0 {
+        return 1.0;
+    }
+    let mut outside: Vec<f64> = (0..=n).map(|j| f64::from(u8::from(j * m >= width))).collect();
     for i in 1..=m {
-        let (at, weight) = (i as f64 / rows, i as f64 / (i + n) as f64);
-        paths[0] = if at > limit { 0.0 } else { weight * paths[0] };
-        for j in 1..=n {
-            let is_far = (at - j as f64 / columns).abs() > limit;
-            paths[j] = if is_far { 0.0 } else { weight * paths[j] + paths[j - 1] };
+        let first = (i * n).checked_sub(width).map_or(0, |below| below / m + 1);
+        let last = ((i * n + width - 1) / m).min(n);
+        if first > last {
+            return 1.0;
+        }
+        let mut left = 1.0;
+        for (j, cell) in (first..).zip(&mut outside[first..=last]) {
+            let steps = (i + j) as f64;
+            *cell = i as f64 / steps * *cell + j as f64 / steps * left;
+            left = *cell;
         }
     }
-    paths[n]
+    outside[n].min(1.0)
 }
 
 fn shares(
@@ -303,6 +322,18 @@ mod tests {
         ] {
             assert_eq!(drift(&reference, &current).unwrap().measure, measure);
         }
+    }
+
+    #[test]
+    fn p_values_hold_for_samples_of_thousands() {
+        // From scipy.stats.ks_2samp with method="exact".
+        for (distance, m, n, expected) in
+            [(0.1, 20_000, 500, 1.0693428e-04), (0.02, 4_000, 4_000, 4.0051173e-01)]
+        {
+            let found = distance_p_value(distance, m, n);
+            assert!((found / expected - 1.0).abs() < 1e-6, "{m} and {n} values: {found}");
+        }
+        assert_eq!(distance_p_value(0.0, 50_000, 50_000), 1.0);
     }
 
     #[test]

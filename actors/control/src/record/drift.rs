@@ -1,18 +1,25 @@
-//! The leader checks now and then whether models that alerts watch have drifted: whether their inputs or
-//! answers differ from earlier ones.
+//! Runs drift comparisons in the worker process: on request, and on the leader at intervals for the models that
+//! alerts watch.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use starling_domain::{Model, State};
+use prost::Message;
+use serde_json::json;
+use starling_domain::{LogIndex, Model, ResourceCommand, State};
+use starling_proto::admin::DriftResponse;
 use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
 use super::Capture;
-use super::inference_log::{InferenceLogInner, captures};
-use super::worker_protocol::DriftResult;
+use super::drift_reference::{DriftReference, orphans};
+use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, ask, captures, work};
+use super::worker_protocol::{DriftQuestion, DriftResult, RecordReply, RecordRequest};
 use crate::alerts::Alert;
 use crate::resources::all_of;
+use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 use starling_serving::node_reports::NodeReports;
@@ -22,18 +29,43 @@ use starling_serving::task_supervisor::TaskSupervisor;
 const INTERVALS_BETWEEN: u32 = 60;
 const NAMED_MAX: usize = 3;
 
-/// The last result for each model, by its id; empty unless this node leads.
+#[derive(Debug)]
+struct Check {
+    at: Instant,
+    /// The revision of the reference that was used. A model is checked again at once if it changes.
+    reference: Option<LogIndex>,
+    found: DriftResult,
+}
+
+/// The last check of each model, by its id; empty unless this node leads.
 #[derive(Debug, Default)]
-struct DriftResults(Mutex<BTreeMap<u64, (Instant, DriftResult)>>);
+struct DriftResults(Mutex<BTreeMap<u64, Check>>);
+
+impl InferenceLog {
+    /// Fails with [`RecordError::NothingRecorded`] if a period has too few rows.
+    pub async fn compare_drift(
+        &self,
+        model: String,
+        question: DriftQuestion,
+    ) -> Result<DriftResponse, RecordError> {
+        // Other users of this machine must not read the result.
+        let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
+        let (out, mut notes) = (folder.path().join("drift"), Vec::new());
+        let tables = self.record.tables_of(&model, &mut notes).await;
+        work(&RecordRequest::CompareDrift { model, tables, question, out: out.clone() }).await?;
+        let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
+        Ok(DriftResponse { notes, ..found.map_err(|error| RecordError::Failed(error.to_string()))? })
+    }
+}
 
 impl DriftResults {
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, (Instant, DriftResult)>) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Check>) -> T) -> T {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The results for the leader's report.
     fn to_wire(&self) -> Vec<Drift> {
-        let to_wire = |(model_id, (_, found)): (&u64, &(Instant, DriftResult))| Drift {
+        let to_wire = |(model_id, Check { found, .. }): (&u64, &Check)| Drift {
             model_id: *model_id,
             rows: found.rows,
             columns: found.columns,
@@ -88,20 +120,47 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
     loop {
         tokio::time::sleep(record.config.interval).await;
         let state = Arc::clone(&record.consensus.applied().state);
-        let watched = if record.consensus.status().is_leader { watched(&state) } else { BTreeMap::new() };
+        let is_leader = record.consensus.status().is_leader;
+        let watched = if is_leader { watched(&state) } else { BTreeMap::new() };
         looks.change(|looks| looks.retain(|model_id, _| watched.contains_key(model_id)));
+        let orphans = if is_leader { orphans(&state) } else { Vec::new() };
+        for orphan in orphans {
+            let (key, uid) = (orphan.key.clone(), Some(orphan.uid));
+            propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
+        }
         for (model_id, model) in watched {
-            let last = looks.change(|looks| looks.get(&model_id).map(|(at, _)| *at));
-            if last.is_some_and(|at| at.elapsed() < record.config.interval * INTERVALS_BETWEEN) {
+            let stored = main_reference(&state, &model);
+            let (reference, spec) =
+                stored.map(|(revision, spec)| (revision, json!(spec).to_string())).unzip();
+            let is_recent = |check: &Check| {
+                check.reference == reference
+                    && check.at.elapsed() < record.config.interval * INTERVALS_BETWEEN
+            };
+            if looks.change(|looks| looks.get(&model_id).is_some_and(is_recent)) {
                 continue;
             }
-            let found = record.drift(model.clone()).await.unwrap_or_else(|error| {
-                tracing::warn!(model, %error, "whether it has drifted is not known");
-                DriftResult::default()
-            });
-            looks.change(|looks| looks.insert(model_id, (Instant::now(), found)));
+            // Rows that other nodes do not provide are left out.
+            let tables = record.tables_of(&model, &mut Vec::new()).await;
+            let found =
+                match ask(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await {
+                    Ok(RecordReply::Looked(found)) => found,
+                    Ok(_) => DriftResult::default(),
+                    Err(error) => {
+                        tracing::warn!(model, %error, "whether it has drifted is not known");
+                        DriftResult::default()
+                    }
+                };
+            looks.change(|looks| looks.insert(model_id, Check { at: Instant::now(), reference, found }));
         }
     }
+}
+
+/// Returns the reference of the version with the most traffic, with the revision of its resource.
+fn main_reference(state: &State, model: &str) -> Option<(LogIndex, DriftReference)> {
+    let model = state.models.get(model)?;
+    let version = state.favoured_version(model)?;
+    let (revision, reference) = DriftReference::of_version(state, model, &version)?;
+    Some((revision, reference.without_redacted(state, &version)))
 }
 
 /// Returns the recorded models that an alert on drift covers, by their ids.

@@ -1,11 +1,13 @@
-//! Decides who may write which resource. People on call write silences, and steer jobs and automations; all else
-//! takes the role admin. A token for some models silences and steers only what is about them. Only callers who may
+//! Decides who may write which resource. Deployers write silences and drift references, and steer jobs and
+//! automations; all else takes the role admin.
+//! A token for some models silences and steers only what is about them. Only callers who may
 //! push code make tokens and automations that do.
 
 use serde_json::Value;
 use starling_control::alerts::{Silence, matches_pattern};
 use starling_control::automations::Automation;
 use starling_control::jobs::Job;
+use starling_control::record::drift_reference::DriftReference;
 use starling_control::resources::Kind;
 use starling_control::resources::document::spec_of;
 use starling_control::tokens::{Role, Token};
@@ -23,6 +25,9 @@ pub(super) fn check(
     key: &ResourceKey,
     document: Option<&str>,
 ) -> Result<(), Status> {
+    if key.kind.as_str() == DriftReference::NAME {
+        return check_drift_reference(caller, state, key, document);
+    }
     // Contacts, for example, decide which secrets of a node are sent where.
     let least = if key.kind.as_str() == Silence::NAME { Role::Deployer } else { Role::Admin };
     security::check(caller.role, least)?;
@@ -49,6 +54,29 @@ pub(super) fn check(
             "this silence is not only for models that you may ask about; name one of them in `only`",
         )),
     }
+}
+
+/// A reference belongs to a version, so it needs the same rights as a push.
+fn check_drift_reference(
+    caller: &Caller,
+    state: &State,
+    key: &ResourceKey,
+    document: Option<&str>,
+) -> Result<(), Status> {
+    security::check(caller.role, Role::Deployer)?;
+    let known = state.resources.get(key).map(|known| &*known.document);
+    for document in known.into_iter().chain(document) {
+        let document: Value = serde_json::from_str(document).unwrap_or_default();
+        let [model, version] =
+            ["model", "version"].map(|field| document["spec"][field].as_str().unwrap_or_default());
+        caller.models.check(model)?;
+        let name = DriftReference::name_of(model, version);
+        if key.name.as_str() != name {
+            let problem = format!("metadata.name: must be '{name}' for version {version} of model {model}");
+            return Err(Status::invalid_argument(problem));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a caller whose token is not for the model of this job.
@@ -82,9 +110,10 @@ fn allows_code(document: &str) -> bool {
 fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
     let document: Value = serde_json::from_str(document).unwrap_or_default();
     let Some(only) = document["spec"]["only"].as_str() else { return false };
-    let name = ["model ", "version "].iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only);
+    let name =
+        ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only);
     // `m*` also stands for `model fraud`.
-    let is_for_all = ["model *", "version *"].iter().any(|all| matches_pattern(only, all));
+    let is_for_all = ["model *", "version *", "segment *"].iter().any(|all| matches_pattern(only, all));
     // A token's pattern that matches `only` as a text also matches all names that `only` stands for.
     models.have(name.split(' ').next().unwrap_or_default()) && (!is_for_all || models.have("*"))
 }

@@ -1,0 +1,220 @@
+//! `kind: DriftReference`: a summary of the table, usually the training data, with which the logged inputs of one
+//! version are compared.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use starling_domain::{FeatureLevel, LogIndex, Model, Resource, ResourceKey, State, Version};
+use starling_statistics::drift::summary::{Bin, Summary};
+
+use super::cases::redacted_inputs;
+use crate::resources::document::{API_VERSION, spec_of};
+use crate::resources::{FieldError, Kind, all_of};
+use crate::signals::{Monitored, Probe, Signal};
+
+pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
+/// The reason why an input that `capture` drops or hashes is not compared.
+pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
+const NAME_BYTES_MAX: usize = 128;
+/// The counts of a column are added up, so they must stay far below the range of their type.
+const ROWS_MAX: u64 = 1 << 32;
+
+/// A summary of the training data of one version, for drift detection. `starling drift MODEL --reference FILE`
+/// writes it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct DriftReference {
+    pub model: String,
+    /// The label of the version.
+    pub version: String,
+    /// The digest of the version's file. A later version with the same label does not inherit the reference.
+    pub sha256: String,
+    /// The name of the table that was summarized.
+    pub from: String,
+    /// The number of rows that were summarized.
+    pub rows: u64,
+    /// A summary for each input, or for each element of an input, such as `x[3]`.
+    pub columns: BTreeMap<String, ReferenceColumn>,
+    /// Inputs without a summary, each with the reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub left_out: BTreeMap<String, String>,
+}
+
+/// The distribution of one column: `bins` for numbers, or else `categories`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ReferenceColumn {
+    /// For an element of a matrix, the column of the table that fed it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub source: String,
+    /// The number of values that are present.
+    pub count: u64,
+    /// The number of values that are missing or not finite.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub missing: u64,
+    /// The count, mean and standard deviation of each bin, in ascending order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    bins: Vec<(u64, f64, f64)>,
+    /// The numbers between the bins.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    edges: Vec<f64>,
+    /// The count of each frequent value.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    categories: BTreeMap<String, u64>,
+    /// The count of all other values.
+    #[serde(skip_serializing_if = "is_zero")]
+    other: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+impl ReferenceColumn {
+    pub fn new(summary: Summary, count: u64, missing: u64, source: String) -> Self {
+        let column = Self { source, count, missing, ..Self::default() };
+        match summary {
+            Summary::Numbers(bins) => Self {
+                edges: bins.iter().take(bins.len().saturating_sub(1)).map(|bin| bin.edge).collect(),
+                bins: bins.iter().map(|bin| (bin.count, bin.mean, bin.deviation)).collect(),
+                ..column
+            },
+            Summary::Categories { named, other } => Self { categories: named, other, ..column },
+        }
+    }
+
+    pub fn summary(&self) -> Summary {
+        if self.bins.is_empty() {
+            return Summary::Categories { named: self.categories.clone(), other: self.other };
+        }
+        let edges = self.edges.iter().copied().chain([f64::INFINITY]);
+        let bin = |(&(count, mean, deviation), edge)| Bin { edge, count, mean, deviation };
+        Summary::Numbers(self.bins.iter().zip(edges).map(bin).collect())
+    }
+
+    /// Returns the reason why the summary cannot be used.
+    pub fn problem(&self) -> Option<&'static str> {
+        let counts = self.bins.iter().map(|bin| bin.0).chain(self.categories.values().copied());
+        let numbers = self.bins.iter().flat_map(|bin| [bin.1, bin.2]).chain(self.edges.iter().copied());
+        if counts.chain([self.count, self.missing, self.other]).any(|count| count > ROWS_MAX) {
+            Some("has a count that is too large")
+        } else if !numbers.into_iter().all(f64::is_finite) {
+            Some("has numbers that are too large")
+        } else if self.bins.is_empty() {
+            let is_empty =
+                !self.categories.is_empty() && self.other + self.categories.values().sum::<u64>() == 0;
+            is_empty.then_some("has categories without any rows")
+        } else if self.bins.len() < 2 || self.edges.len() + 1 != self.bins.len() || !self.edges.is_sorted() {
+            Some("must have at least two bins, and ascending edges between them")
+        } else {
+            self.bins.iter().any(|bin| bin.0 == 0).then_some("has an empty bin")
+        }
+    }
+}
+
+impl DriftReference {
+    /// The name of the resource, such as `churn.v2`. A name that would be too long or ambiguous ends with a hash.
+    pub fn name_of(model: &str, version: &str) -> String {
+        let name = format!("{model}.{version}");
+        if name.len() <= NAME_BYTES_MAX && !model.contains('.') {
+            return name;
+        }
+        let hash = hex::encode(&Sha256::digest(format!("{model} {version}"))[..8]);
+        format!("{}-{hash}", name.chars().take(NAME_BYTES_MAX - hash.len() - 1).collect::<String>())
+    }
+
+    pub fn name(&self) -> String {
+        Self::name_of(&self.model, &self.version)
+    }
+
+    /// The whole manifest, as JSON.
+    pub fn document(&self) -> String {
+        let metadata = json!({ "name": self.name() });
+        json!({ "apiVersion": API_VERSION, "kind": Self::NAME, "metadata": metadata, "spec": self })
+            .to_string()
+    }
+
+    /// Returns the stored reference of a version, with the revision of its resource.
+    pub fn of_version(state: &State, model: &Model, version: &Version) -> Option<(LogIndex, Self)> {
+        let name = Self::name_of(model.name.as_str(), version.label.as_str());
+        let key = ResourceKey { kind: Self::NAME.parse().ok()?, name: name.parse().ok()? };
+        let resource = state.resources.get(&key)?;
+        let reference =
+            spec_of::<Self>(resource).filter(|found| found.sha256 == version.digest.to_string())?;
+        Some((resource.revision, reference))
+    }
+
+    /// Leaves out the inputs that `capture` drops or hashes now. It may have changed since the reference was made.
+    pub fn without_redacted(mut self, state: &State, version: &Version) -> Self {
+        for input in redacted_inputs(state, &self.model, version) {
+            self.columns.retain(|name, _| name != input && split_element(name).0 != input);
+            self.left_out.insert(input.to_owned(), IS_REDACTED.to_owned());
+        }
+        self
+    }
+}
+
+/// Splits `x[3]` into `x` and `[3]`. The second part is empty for a name that is no element.
+pub fn split_element(name: &str) -> (&str, &str) {
+    let element = name.strip_suffix(']').and_then(|name| name.rsplit_once('['));
+    let input = element.filter(|(_, place)| place.parse::<u32>().is_ok()).map_or(name, |(input, _)| input);
+    name.split_at(input.len())
+}
+
+/// Returns the references whose version was deleted.
+pub(super) fn orphans(state: &State) -> Vec<&Resource> {
+    let mut references = all_of::<DriftReference>(state).map(|reference| &**reference).peekable();
+    if references.peek().is_none() {
+        return Vec::new();
+    }
+    let mut wanted = BTreeSet::new();
+    for model in state.models.iter() {
+        let labels = model.versions.values().map(|version| version.label.as_str());
+        wanted.extend(labels.map(|label| DriftReference::name_of(model.name.as_str(), label)));
+    }
+    references.filter(|reference| !wanted.contains(reference.key.name.as_str())).collect()
+}
+
+impl Monitored for DriftReference {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+}
+
+impl Kind for DriftReference {
+    const NAME: &'static str = "DriftReference";
+    const PLURAL: &'static str = "driftreferences";
+    const SINCE: FeatureLevel = DRIFT_REFERENCES_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        let wrong = self.columns.iter().find_map(|(name, column)| Some((name, column.problem()?)));
+        wrong.map_or(Ok(()), |(name, problem)| {
+            let problem =
+                format!("{problem}; `starling drift {} --reference FILE` writes it anew", self.model);
+            Err(FieldError::new(format!("spec.columns.{name}"), problem))
+        })
+    }
+
+    fn summary(&self) -> String {
+        format!("{} columns of {} rows of {}", self.columns.len(), self.rows, self.from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use starling_domain::ResourceName;
+
+    use super::*;
+
+    #[test]
+    fn every_version_has_a_valid_name_of_its_own() {
+        assert_eq!(DriftReference::name_of("churn", "1.2.0"), "churn.1.2.0");
+        let long = "m".repeat(128);
+        let names = [("a", "b.c"), ("a.b", "c"), (long.as_str(), "v1"), (long.as_str(), "v2")];
+        let names = names.map(|(model, version)| DriftReference::name_of(model, version));
+        assert!(names.iter().all(|name| name.parse::<ResourceName>().is_ok()), "{names:?}");
+        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
+    }
+}

@@ -1,0 +1,84 @@
+//! `Drift`: compares the logged inputs of a model with a reference table or with an earlier period.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::json;
+use starling_control::record::drift_reference::DriftReference;
+use starling_control::record::inference_log::RecordError;
+use starling_control::record::worker_protocol::{Baseline, DriftQuestion};
+use starling_control::resources::Kind;
+use starling_domain::State;
+use starling_proto::admin::{DriftRequest, DriftResponse};
+use tonic::Status;
+
+use super::factors::{named, version_of};
+use super::{invalid, lists, query};
+use crate::servers::Node;
+
+/// Time limit of the call, which is the longest that a query may have.
+pub(super) const TIMEOUT: Duration = Duration::from_mins(10);
+const LAST_DEFAULT: Duration = Duration::from_hours(24);
+/// Longer periods are cut to this length, which SQL can still subtract from a time.
+const PERIOD_MAX: Duration = Duration::from_hours(50 * 365 * 24);
+
+/// `read_timeout` limits the wait for the leader.
+pub(super) async fn compare(
+    node: Arc<Node>,
+    request: DriftRequest,
+    read_timeout: Duration,
+) -> Result<DriftResponse, Status> {
+    let running = node.running()?;
+    // The inference log can be read without a quorum too.
+    let state = match running.consensus.status().has_quorum {
+        true => lists::state(running, false, read_timeout).await?.state,
+        false => running.consensus.applied().state,
+    };
+    named(&state, &request.model)?;
+    let length = |millis: u64| Duration::from_millis(millis).min(PERIOD_MAX);
+    let reference = match request.earlier_ms {
+        0 => Some(reference(&state, &request)?),
+        _ if request.version.is_empty() && request.reference_json.is_empty() => None,
+        _ => {
+            return Err(invalid(
+                "earlier_ms compares two periods, and takes no version and no reference_json",
+            ));
+        }
+    };
+    Timestamp::from_microsecond(request.until_unix_us)
+        .map_err(|_| invalid("until_unix_us is not a valid time"))?;
+    let question = DriftQuestion {
+        last: if request.last_ms == 0 { LAST_DEFAULT } else { length(request.last_ms) },
+        until_unix_us: Some(request.until_unix_us).filter(|until| *until != 0),
+        baseline: match &reference {
+            Some(reference) => Baseline::Reference(json!(reference).to_string()),
+            None => Baseline::Earlier(length(request.earlier_ms)),
+        },
+        condition: Some(request.condition).filter(|condition| !condition.is_empty()),
+    };
+    let found = running.record.compare_drift(request.model, question).await.map_err(|error| match error {
+        RecordError::NothingRecorded(why) => Status::failed_precondition(why),
+        other => query::status(other),
+    })?;
+    let (version, reference) =
+        reference.map(|reference| (reference.version, reference.from)).unwrap_or_default();
+    Ok(DriftResponse { version, reference, ..found })
+}
+
+/// Returns the reference in the request, or else the stored one.
+fn reference(state: &State, request: &DriftRequest) -> Result<DriftReference, Status> {
+    let model = named(state, &request.model)?;
+    let version = version_of(state, model, &request.version)?;
+    let (name, label) = (model.name.to_string(), version.label.to_string());
+    let reference = match request.reference_json.as_str() {
+        "" => DriftReference::of_version(state, model, &version).map(|(_, stored)| stored).ok_or_else(|| {
+            Status::not_found(format!(
+                "{name} {label} has no reference; `starling drift {name} --version {label} --reference FILE` stores one"
+            ))
+        })?,
+        given => serde_json::from_str(given).map_err(|error| invalid(format!("reference_json: {error}")))?,
+    };
+    reference.check().map_err(invalid)?;
+    Ok(DriftReference { model: name, version: label, ..reference }.without_redacted(state, &version))
+}

@@ -1,0 +1,166 @@
+//! Reads a table as the inputs of a model, in the form that the inference log gives them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
+use datafusion::arrow::compute::{filter, filter_record_batch};
+use starling_statistics::drift::summary::scrambled;
+
+use super::FeatureSet;
+use crate::RowsError;
+use crate::mapping::to_tensors::{self, InputValues};
+use crate::mapping::{InputColumns, Mapping, from_tensors};
+use crate::model::{ColumnSpec, Element, MISSING_TEXT, Tensor};
+use crate::quarantine::{BadRow, Quarantine};
+use crate::source::{PlacedBatch, Source};
+
+/// Of a larger table, a random sample of between half this size and this size is read.
+const ROWS_MAX: usize = 100_000;
+const BYTES_MAX: usize = 256 << 20;
+
+#[derive(Debug)]
+pub struct TableInputs {
+    pub features: FeatureSet,
+    /// Number of rows in the sample.
+    pub rows: u64,
+    /// For each element of an input that several columns feed, such as `x[2]`, the name of its column.
+    pub sources: BTreeMap<String, String>,
+}
+
+/// Consecutive rows of the sample.
+struct Part {
+    /// The random number of each row. A row stays in the sample while its number is at most the limit.
+    draws: Vec<u64>,
+    columns: Vec<(String, ArrayRef)>,
+}
+
+/// Reads a random sample of the whole table. Rows that do not fit the inputs go to the quarantine.
+pub async fn read(
+    source: Source,
+    inputs: &[ColumnSpec],
+    mapping: &Mapping,
+    quarantine: &Quarantine,
+) -> Result<TableInputs, RowsError> {
+    let mut batches = source.read(&mapping.fed(inputs), &[]).await?;
+    let (mut parts, mut limit, mut seen) = (Vec::new(), u64::MAX, 0);
+    let (mut rows, mut bytes) = (0, 0);
+    while let Some(batch) = batches.next().await {
+        let batch = batch?;
+        let draws: Vec<u64> = (seen..seen + batch.len() as u64).map(scrambled).collect();
+        seen += batch.len() as u64;
+        for part in convert(&batch, &draws, limit, (inputs, &mapping.feeds), quarantine)? {
+            (rows, bytes) = (rows + part.draws.len(), bytes + part.bytes());
+            parts.push(part);
+        }
+        while rows > ROWS_MAX || bytes > BYTES_MAX && rows > 1 {
+            limit /= 2;
+            parts = parts.into_iter().map(|part| part.thinned(limit)).collect::<Result<_, _>>()?;
+            parts.retain(|part| !part.draws.is_empty());
+            rows = parts.iter().map(|part| part.draws.len()).sum();
+            bytes = parts.iter().map(Part::bytes).sum();
+        }
+    }
+    let mut features = FeatureSet::default();
+    for (name, column) in parts.into_iter().flat_map(|part| part.columns) {
+        features.add(&name, &column)?;
+    }
+    features.leave_names_out();
+    let mut sources = BTreeMap::new();
+    for (input, feed) in inputs.iter().zip(&mapping.feeds) {
+        if let InputColumns::Columns(columns) = feed {
+            sources.extend(
+                (1..).zip(columns).map(|(place, name)| (format!("{}[{place}]", input.name), name.clone())),
+            );
+        }
+    }
+    Ok(TableInputs { features, rows: rows as u64, sources })
+}
+
+/// Converts the rows whose draw is at most the limit. Each part has rows of one shape.
+fn convert(
+    placed: &PlacedBatch,
+    draws: &[u64],
+    limit: u64,
+    (inputs, feeds): (&[ColumnSpec], &[InputColumns]),
+    quarantine: &Quarantine,
+) -> Result<Vec<Part>, RowsError> {
+    let (all, mut is_kept) = (placed.fed()?, draws.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>());
+    loop {
+        let kept: Vec<usize> = (0..is_kept.len()).filter(|row| is_kept[*row]).collect();
+        if kept.is_empty() {
+            return Ok(Vec::new());
+        }
+        let batch: RecordBatch = filter_record_batch(&all, &BooleanArray::from(is_kept.clone()))?;
+        match to_tensors::convert(&batch, inputs, feeds, &mut 0)? {
+            Ok(values) => {
+                return parts(&values, inputs, &kept.iter().map(|row| draws[*row]).collect::<Vec<_>>());
+            }
+            Err(wrong) => {
+                for (row, (column, reason)) in wrong {
+                    let row = kept[row];
+                    let (origin, values) = (placed.origin(row), placed.values(row));
+                    quarantine.take(BadRow { origin, column: Some(column), reason, values })?;
+                    is_kept[row] = false;
+                }
+            }
+        }
+    }
+}
+
+fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Result<Vec<Part>, RowsError> {
+    let is_list = |input: &&ColumnSpec| !matches!(input.row_axes(), [] | [1]);
+    let lists: Vec<String> = inputs.iter().filter(is_list).map(|input| input.name.clone()).collect();
+    let (mut parts, mut begin) = (Vec::new(), 0);
+    while begin < draws.len() {
+        let rows = values.iter().map(|values| values.alike_from(begin, draws.len())).min().unwrap_or(1);
+        let tensor = |values: &InputValues<'_>| {
+            let mut tensor = as_logged(values.tensor(begin..begin + rows));
+            // An input such as `[4]` has no axis for the rows.
+            let has_no_row_axis =
+                |input: &ColumnSpec| !input.shape.is_empty() && input.row_axes() == input.shape;
+            if inputs.iter().any(|input| input.name == tensor.name && has_no_row_axis(input)) {
+                tensor.shape.insert(0, rows as i64);
+            }
+            tensor
+        };
+        let tensors: Vec<Tensor> = values.iter().map(tensor).collect();
+        let columns = from_tensors::columns(&tensors, rows, &[], &lists).map_err(RowsError::Refused)?;
+        let columns = columns.into_iter().map(|(field, column)| (field.name().clone(), column)).collect();
+        parts.push(Part { draws: draws[begin..begin + rows].to_vec(), columns });
+        begin += rows;
+    }
+    Ok(parts)
+}
+
+/// The inference log has an empty string for a missing one. The copy also frees the batch that the tensor came from.
+fn as_logged(tensor: Tensor) -> Tensor {
+    if tensor.element != Element::Bytes {
+        return Tensor { raw: Bytes::copy_from_slice(&tensor.raw), ..tensor };
+    }
+    let (mut raw, mut rest) = (Vec::with_capacity(tensor.raw.len()), &tensor.raw[..]);
+    while let Some((length, after)) = rest.split_first_chunk::<4>()
+        && let Some((text, after)) = after.split_at_checked(u32::from_le_bytes(*length) as usize)
+    {
+        let text: &[u8] = if text == MISSING_TEXT { &[] } else { text };
+        raw.extend((text.len() as u32).to_le_bytes());
+        raw.extend(text);
+        rest = after;
+    }
+    Tensor { raw: raw.into(), ..tensor }
+}
+
+impl Part {
+    fn bytes(&self) -> usize {
+        self.columns.iter().map(|(_, column)| column.get_buffer_memory_size()).sum()
+    }
+
+    fn thinned(mut self, limit: u64) -> Result<Self, RowsError> {
+        let stays: BooleanArray = self.draws.iter().map(|draw| Some(*draw <= limit)).collect();
+        for (_, column) in &mut self.columns {
+            *column = filter(column, &stays)?;
+        }
+        self.draws.retain(|draw| *draw <= limit);
+        Ok(self)
+    }
+}

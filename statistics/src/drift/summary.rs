@@ -1,0 +1,374 @@
+//! Summarizes the values of a column in a bounded form that holds no single row, and detects drift against such a
+//! summary.
+//!
+//! Numbers are kept as bins of about equal counts. The bins give the reference's distribution function exactly at
+//! their edges, and its integral over each bin. So the Kolmogorov–Smirnov and Wasserstein distances that are
+//! computed here are lower bounds of those of the raw values, and summarizing causes no false alarm.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::{
+    ColumnValues, DEVIATION_MIN, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX,
+    deviation, distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
+};
+use crate::InferenceError;
+
+/// Every bin and every named category stands for at least this many rows.
+pub const GROUP_ROWS_MIN: u64 = 5;
+/// Longer values are free text, and are not named.
+const CATEGORY_BYTES_MAX: usize = 100;
+/// A category takes less room than a bin, so a summary may have this many for each bin that it may have.
+const CATEGORIES_PER_BIN: usize = 4;
+/// If the unnamed categories hold at most this share of the rows, the choice of the named ones biases no test.
+const OTHER_SHARE_NEGLIGIBLE: f64 = 0.01;
+/// Numbers with a smaller relative difference stay in one bin, because reading a summary from JSON may change the
+/// last digit of an edge.
+const APART_MIN: f64 = 1e-12;
+/// The key of all unnamed categories. It is longer than any named one.
+const OTHER_BYTES: usize = CATEGORY_BYTES_MAX + 1;
+
+/// The numbers above the edge of the bin before, up to this bin's edge.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Bin {
+    /// Infinite for the last bin.
+    pub edge: f64,
+    pub count: u64,
+    pub mean: f64,
+    /// Standard deviation within the bin; 0 if all its numbers are equal.
+    pub deviation: f64,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Summary {
+    /// At least two bins, in ascending order.
+    Numbers(Vec<Bin>),
+    /// The counts may be those of a random half of the values.
+    Categories { named: BTreeMap<String, u64>, other: u64 },
+}
+
+impl Summary {
+    /// Summarizes values in about `bins` bins. Numbers with few distinct values are categories.
+    pub fn of(values: &ColumnValues, bins: usize) -> Self {
+        if let ColumnValues::Numbers(numbers) = values
+            && has_more_values(numbers, WORDS_MAX)
+            && let found @ [_, _, ..] = &in_bins(&sorted(numbers), bins)[..]
+        {
+            return Self::Numbers(found.to_vec());
+        }
+        in_categories(&category_counts(values), bins * CATEGORIES_PER_BIN)
+    }
+
+    /// Compares values with the summary of a reference of `rows` rows. `None` if either has no values to compare, or
+    /// if the values are strings and the reference has numbers.
+    pub fn drift(&self, rows: u64, current: &ColumnValues) -> Result<Option<Drift>, InferenceError> {
+        let is_small = rows <= SMALL_MAX as u64;
+        Ok(match (self, current) {
+            (Self::Numbers(bins), ColumnValues::Numbers(numbers)) if !numbers.is_empty() => {
+                let numbers = sorted(numbers);
+                let chance =
+                    distance_p_value(largest_gap(bins, &numbers), total(bins) as usize, numbers.len());
+                Some(match is_small {
+                    true => DriftMethod::KolmogorovSmirnov.found(chance, chance),
+                    false => {
+                        let moved = area_between(bins, &numbers) / overall_deviation(bins).max(DEVIATION_MIN);
+                        DriftMethod::Wasserstein.found(moved, chance)
+                    }
+                })
+            }
+            (Self::Numbers(_), _) => None,
+            (Self::Categories { named, other }, _) => {
+                let current = category_counts(current);
+                if named.is_empty() || current.is_empty() {
+                    return Ok(None);
+                }
+                let (reference, current) = with_other(named, *other, current);
+                let chance = categories_p_value(&reference, &current)?;
+                Some(match is_small {
+                    true => DriftMethod::ChiSquared.found(chance, chance),
+                    false => DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), chance),
+                })
+            }
+        })
+    }
+}
+
+impl Drift {
+    /// Keeps the verdict only if chance alone would mark any of this many columns in less than 5% of all comparisons
+    /// (Bonferroni). A distance alone is not enough, because it is large by chance if there are few rows.
+    pub fn beyond_chance(self, columns: usize) -> Self {
+        Self { has_drifted: self.has_drifted && self.chance * (columns as f64) < IMPROBABLE, ..self }
+    }
+}
+
+pub(super) fn total(bins: &[Bin]) -> f64 {
+    bins.iter().map(|bin| bin.count as f64).sum()
+}
+
+/// A value that fills a bin alone gets one of its own.
+fn in_bins(sorted: &[f64], bins: usize) -> Vec<Bin> {
+    let least = GROUP_ROWS_MIN as usize;
+    let target = sorted.len().div_ceil(bins.max(1)).max(least);
+    let are_tied = |one: &f64, next: &f64| next - one <= APART_MIN * one.abs().max(next.abs());
+    let (mut starts, mut begin, mut end) = (vec![0], 0, 0);
+    for tied in sorted.chunk_by(are_tied) {
+        let count = end - begin;
+        if (count >= target || count >= least && tied.len() >= target) && sorted.len() - end >= least {
+            starts.push(end);
+            begin = end;
+        }
+        end += tied.len();
+    }
+    starts.push(sorted.len());
+    starts.windows(2).map(|ends| bin(&sorted[ends[0]..ends[1]], sorted.get(ends[1]).copied())).collect()
+}
+
+/// `next` is the first number of the next bin. The edge lies well between the bins, so it is no value of a row.
+fn bin(numbers: &[f64], next: Option<f64>) -> Bin {
+    let (first, last, count) = (numbers[0], numbers[numbers.len() - 1], numbers.len() as u64);
+    let edge = next.map_or(f64::INFINITY, |next| shortest(f64::midpoint(last, next), (next - last) / 4.0));
+    if first == last {
+        return Bin { edge, count, mean: first, deviation: 0.0 };
+    }
+    let (mean, deviation) = (numbers.iter().sum::<f64>() / count as f64, deviation(numbers));
+    Bin {
+        edge,
+        count,
+        mean: shortest(mean, deviation / 200.0),
+        deviation: shortest(deviation, deviation / 200.0),
+    }
+}
+
+/// The number with the fewest decimal digits within the tolerance.
+fn shortest(number: f64, tolerance: f64) -> f64 {
+    let mut rounded = (0..17).filter_map(|digits| format!("{number:.digits$e}").parse::<f64>().ok());
+    rounded.find(|rounded| (rounded - number).abs() <= tolerance).unwrap_or(number)
+}
+
+fn overall_deviation(bins: &[Bin]) -> f64 {
+    let total = total(bins);
+    let mean = bins.iter().map(|bin| bin.count as f64 * bin.mean).sum::<f64>() / total;
+    let squares =
+        bins.iter().map(|bin| bin.count as f64 * (bin.deviation.powi(2) + (bin.mean - mean).powi(2)));
+    (squares.sum::<f64>() / total).sqrt()
+}
+
+/// The largest distance between the distribution functions, at all points where that of the reference is known.
+fn largest_gap(bins: &[Bin], sorted: &[f64]) -> f64 {
+    let up_to = |limit: f64| sorted.partition_point(|number| *number <= limit) as f64 / sorted.len() as f64;
+    let (total, mut counted, mut gap) = (total(bins), 0.0, 0.0_f64);
+    for bin in bins {
+        let (before, after) = (counted / total, (counted + bin.count as f64) / total);
+        gap = gap.max((up_to(bin.edge) - after).abs());
+        if bin.deviation == 0.0 {
+            let slack = (bin.mean.abs() * 4.0 * f64::EPSILON).max(f64::MIN_POSITIVE);
+            gap = gap
+                .max((up_to(bin.mean - slack) - before).abs())
+                .max((up_to(bin.mean + slack) - after).abs());
+        }
+        counted += bin.count as f64;
+    }
+    gap
+}
+
+/// The area between the distribution functions. It is exact if they do not cross within a bin.
+fn area_between(bins: &[Bin], sorted: &[f64]) -> f64 {
+    let (total, rows) = (total(bins), sorted.len() as f64);
+    // The distance between the distribution functions at the lower edge of the bin.
+    let (mut lower, mut gap, mut rest, mut area) = (f64::NEG_INFINITY, 0.0, sorted, 0.0);
+    for bin in bins {
+        let (inside, above) = rest.split_at(rest.partition_point(|number| *number <= bin.edge));
+        // Both functions end at 1, so the last bin can be measured from its lower edge.
+        let anchor = if bin.edge.is_finite() { bin.edge } else { lower };
+        let share = bin.count as f64 / total;
+        let within =
+            share * (anchor - bin.mean) - inside.iter().map(|number| anchor - number).sum::<f64>() / rows;
+        let carried = if lower.is_finite() { gap * (anchor - lower) } else { 0.0 };
+        area += (within + carried).abs();
+        gap += share - inside.len() as f64 / rows;
+        (lower, rest) = (bin.edge, above);
+    }
+    area
+}
+
+pub(super) fn category_counts(values: &ColumnValues) -> BTreeMap<String, u64> {
+    match values {
+        ColumnValues::Words(words) => words.clone(),
+        ColumnValues::Numbers(numbers) => {
+            let numbers = sorted(numbers);
+            // Adding 0 turns -0 into 0.
+            let count = |equal: &[f64]| ((equal[0] + 0.0).to_string(), equal.len() as u64);
+            numbers.chunk_by(|one, next| one == next).map(count).collect()
+        }
+    }
+}
+
+/// Categories that are named because they were frequent are more frequent in the reference than in new data. If that
+/// could matter, one half of the rows chooses the categories, and the other half is counted.
+fn in_categories(counts: &BTreeMap<String, u64>, named_max: usize) -> Summary {
+    let counted = |chosen_by: &BTreeMap<String, u64>, counts: &BTreeMap<String, u64>| {
+        let may_be_named =
+            |(name, count): &(&String, &u64)| **count >= GROUP_ROWS_MIN && name.len() <= CATEGORY_BYTES_MAX;
+        let mut frequent: Vec<(&String, &u64)> = chosen_by.iter().filter(may_be_named).collect();
+        frequent.sort_by_key(|(_, count)| Reverse(**count));
+        let named = frequent.into_iter().take(named_max).map(|(name, _)| (name.clone(), counts[name]));
+        let named: BTreeMap<String, u64> = named.collect();
+        let other = counts.values().sum::<u64>() - named.values().sum::<u64>();
+        (named, other)
+    };
+    let (named, other) = counted(counts, counts);
+    if other as f64 <= OTHER_SHARE_NEGLIGIBLE * counts.values().sum::<u64>() as f64 {
+        return Summary::Categories { named, other };
+    }
+    let (mut first, mut second, mut row) = (BTreeMap::new(), BTreeMap::new(), 0_u64);
+    for (name, count) in counts {
+        let in_first = (row..row + count).filter(|row| scrambled(*row) >> 63 == 0).count() as u64;
+        first.insert(name.clone(), in_first);
+        second.insert(name.clone(), count - in_first);
+        row += count;
+    }
+    let (named, other) = counted(&first, &second);
+    Summary::Categories { named, other }
+}
+
+/// A number that looks random, for drawing rows in a repeatable way (SplitMix64; Steele, Lea and Flood 2014).
+pub fn scrambled(row: u64) -> u64 {
+    let mixed = row.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
+
+/// The counts of the reference and of the current values, with all unnamed categories as one.
+fn with_other(
+    named: &BTreeMap<String, u64>,
+    other: u64,
+    mut current: BTreeMap<String, u64>,
+) -> (BTreeMap<String, u64>, BTreeMap<String, u64>) {
+    let unnamed = current.extract_if(.., |name, _| !named.contains_key(name)).map(|(_, count)| count).sum();
+    let (mut reference, key) = (named.clone(), "*".repeat(OTHER_BYTES));
+    reference.insert(key.clone(), other);
+    current.insert(key, unnamed);
+    (reference, current)
+}
+
+/// The chi-squared test needs large expected counts. Beside a large reference, a new category has a small one even
+/// if it fills half of the current rows. So each rare category, and their sum, is also tested with Hoeffding's bound
+/// (1963) on the hypergeometric tail.
+fn categories_p_value(
+    reference: &BTreeMap<String, u64>,
+    current: &BTreeMap<String, u64>,
+) -> Result<f64, InferenceError> {
+    let (before, now) = (reference.values().sum::<u64>() as f64, current.values().sum::<u64>() as f64);
+    let (expected, smaller) = (now / (before + now), before.min(now) / (before + now));
+    let cell = |(name, count): (&String, &u64)| {
+        let found = current.get(name).copied().unwrap_or_default() as f64;
+        (found, found + *count as f64)
+    };
+    let is_rare = |(_, both): &(f64, f64)| *both > 0.0 && both * smaller < EXPECTED_MIN;
+    let mut rare: Vec<(f64, f64)> = reference.iter().map(cell).filter(is_rare).collect();
+    let frequent = homogeneity(reference, current)?;
+    if rare.is_empty() {
+        return Ok(frequent);
+    }
+    rare.push(rare.iter().fold((0.0, 0.0), |sum, (found, both)| (sum.0 + found, sum.1 + both)));
+    let part = |share: f64, expected: f64| if share > 0.0 { share * (share / expected).ln() } else { 0.0 };
+    let tail = |(found, both): &(f64, f64)| {
+        (-both * (part(found / both, expected) + part(1.0 - found / both, 1.0 - expected))).exp()
+    };
+    let rarest = 2.0 * rare.len() as f64 * rare.iter().map(tail).fold(1.0, f64::min);
+    Ok((2.0 * frequent.min(rarest)).min(1.0))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::super::drift;
+    use super::*;
+
+    /// Draws columns of several shapes. `shift` moves each of them.
+    fn columns(seed: u64, rows: u64, shift: f64) -> Vec<ColumnValues> {
+        let uniform = |column: u64| {
+            (0..rows)
+                .map(move |row| (scrambled(seed << 32 | column << 24 | row) >> 11) as f64 / 2_f64.powi(53))
+        };
+        let numbers =
+            |column, shape: &dyn Fn(f64) -> f64| ColumnValues::Numbers(uniform(column).map(shape).collect());
+        let words = |numbers: ColumnValues| ColumnValues::Words(category_counts(&numbers));
+        vec![
+            numbers(0, &|drawn| shift - (1.0 - drawn).ln()),
+            numbers(1, &|drawn| 1.7e9 + (drawn + shift / 2.0) * 1e4),
+            numbers(2, &|drawn| (drawn * drawn * 12.0 + shift * 4.0).floor()),
+            numbers(3, &|drawn| if drawn < 0.6 { -shift } else { drawn }),
+            numbers(4, &|drawn| f64::from(u8::from(drawn < 0.1 + shift / 2.0))),
+            words(numbers(5, &|drawn| (drawn.powi(3) * 40.0 + shift * 10.0).floor())),
+            // Many categories of which chance decides whether they are named.
+            words(numbers(6, &|drawn| (drawn * 150.0).floor())),
+        ]
+    }
+
+    fn drifted(reference: &[ColumnValues], rows: u64, current: &[ColumnValues]) -> Vec<bool> {
+        let verdict = |(reference, current): (&ColumnValues, &ColumnValues)| {
+            let found = Summary::of(reference, 64).drift(rows, current).unwrap();
+            found.is_some_and(|found| found.beyond_chance(7).has_drifted)
+        };
+        reference.iter().zip(current).map(verdict).collect()
+    }
+
+    #[test]
+    fn the_same_distribution_is_rarely_reported_and_a_shift_always() {
+        for (before, now) in [(300, 100), (600, 3_000), (5_000, 60), (5_000, 1_000)] {
+            let mut false_alarms = 0;
+            for seed in 0..60 {
+                let reference = columns(3 * seed, before, 0.0);
+                let same = drifted(&reference, before, &columns(3 * seed + 1, now, 0.0));
+                false_alarms += u32::from(same.contains(&true));
+                if seed < 5 {
+                    let shifted = drifted(&reference, before, &columns(3 * seed + 2, now, 1.0));
+                    assert_eq!(shifted[..6], [true; 6], "{before} and {now} rows");
+                }
+            }
+            assert!(false_alarms <= 5, "{false_alarms} of 60 with {before} and {now} rows");
+        }
+    }
+
+    #[test]
+    fn the_distance_is_close_to_that_of_the_raw_values_and_never_larger() {
+        for shift in [0.0, 0.05, 1.0] {
+            for (reference, current) in columns(1, 5_000, 0.0).iter().zip(&columns(2, 2_000, shift)).take(5) {
+                let raw = drift(reference, current).unwrap();
+                let found = Summary::of(reference, 64).drift(5_000, current).unwrap().unwrap();
+                assert_eq!(found.measure, raw.measure);
+                assert!(found.score <= raw.score * 1.002 + 1e-3, "{found:?} {raw:?}");
+                assert!(found.score >= raw.score * 0.97 - 0.02, "{found:?} {raw:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_category_is_found_in_few_rows_beside_a_large_reference() {
+        let words = |counts: &[(&str, u64)]| {
+            ColumnValues::Words(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
+        };
+        let reference = Summary::of(&words(&[("DE", 30_000), ("FR", 20_000)]), 64);
+        let found = reference.drift(50_000, &words(&[("DE", 48), ("FR", 32), ("de", 20)])).unwrap().unwrap();
+        assert!(found.is_alarming(100), "{found:?}");
+    }
+
+    #[test]
+    fn a_summary_is_bounded_and_holds_no_value_of_a_few_rows() {
+        let incomes: Vec<f64> = (0..203).map(|row| (scrambled(row) >> 40) as f64).collect();
+        let Summary::Numbers(bins) = Summary::of(&ColumnValues::Numbers(incomes.clone()), 64) else {
+            unreachable!()
+        };
+        assert_eq!((bins.len(), total(&bins)), (40, 203.0));
+        assert!(bins.iter().all(|bin| bin.count >= GROUP_ROWS_MIN && !incomes.contains(&bin.edge)));
+
+        let counts = [("common".to_owned(), 900), ("rare".to_owned(), 4), ("x".repeat(101), 5)];
+        let named = BTreeMap::from([("common".to_owned(), 900)]);
+        assert_eq!(
+            Summary::of(&ColumnValues::Words(counts.into()), 64),
+            Summary::Categories { named, other: 9 }
+        );
+    }
+}
