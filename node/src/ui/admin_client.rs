@@ -14,23 +14,25 @@ use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::{
     AbortRolloutRequest, DecisionFactorsRequest, DecisionFactorsResponse, DeleteResourceRequest,
-    DrainNodeRequest, EventRecord, EventsRequest, ExplainRequest, Explanation, GateHistoryRequest,
-    GateHistoryResponse, GetResourceRequest, GetRolloutRequest, ListDecisionsRequest, ListDecisionsResponse,
-    ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse, ListRequest,
-    ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse,
+    DrainNodeRequest, DriftRequest, DriftResponse, EventRecord, EventsRequest, ExplainRequest, Explanation,
+    GateHistoryRequest, GateHistoryResponse, GetResourceRequest, GetRolloutRequest, ListDecisionsRequest,
+    ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse,
+    ListRequest, ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse,
     ListRoutesResponse, ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse,
     ModelSampleRequest, ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest,
-    PutResourceRequest, PutResourceResponse, QueryRequest, RemoveNodeRequest, Resource, Rollout,
-    RolloutHistoryRequest, RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest,
-    SignalsResponse, SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse,
-    UndrainNodeRequest, WriteResponse,
+    PutResourceRequest, PutResourceResponse, QualityRequest, QualityResponse, QueryRequest,
+    RemoveNodeRequest, RequestSchemaRequest, RequestSchemaResponse, Resource, Rollout, RolloutHistoryRequest,
+    RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse,
+    SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse, UndrainNodeRequest,
+    WriteResponse,
 };
 use tokio::sync::Mutex;
 use tonic::{Code, Request, Response, Status};
 
 use super::alert_history::AlertHistoryCache;
+use super::background::BackgroundCalls;
 use super::formatting::moment;
-use super::model::ModelHistoryCache;
+use super::model::{ModelHistoryCache, QualityReport};
 use super::rates::RateCache;
 use super::rollout::RolloutHistoryCache;
 use crate::servers::{AdminService, AuthContext, AuthError, ModelPatterns, least_role};
@@ -87,7 +89,10 @@ calls! {
     Admin::logs("Logs", LogsRequest) -> <AdminService as Admin>::LogsStream;
     Admin::model_factors("ModelFactors", ModelFactorsRequest) -> ModelFactorsResponse;
     Admin::model_sample("ModelSample", ModelSampleRequest) -> ModelSampleResponse;
+    Admin::request_schema("RequestSchema", RequestSchemaRequest) -> RequestSchemaResponse;
     Admin::drain_node("DrainNode", DrainNodeRequest) -> WriteResponse;
+    Admin::drift("Drift", DriftRequest) -> DriftResponse;
+    Admin::quality("Quality", QualityRequest) -> QualityResponse;
     Admin::query("Query", QueryRequest) -> <AdminService as Admin>::QueryStream;
     Admin::remove_node("RemoveNode", RemoveNodeRequest) -> WriteResponse;
     Admin::series("Series", SeriesRequest) -> SeriesResponse;
@@ -283,6 +288,8 @@ pub(crate) struct LeaderCache {
     pub(super) rollout_histories: RolloutHistoryCache,
     pub(super) model_histories: ModelHistoryCache,
     pub(super) rates: RateCache,
+    pub(super) drifts: BackgroundCalls<DriftResponse>,
+    pub(super) qualities: BackgroundCalls<QualityReport>,
 }
 
 type CachedResponse<T> = (Instant, Result<Arc<T>, Status>);

@@ -10,6 +10,7 @@
 //! 3. A line in `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
 //!    page is up to date five seconds later anyway, and the leader is left alone. Answers that only the
 //!    leader has are shared through `LeaderCache`.
+//!    A call that takes seconds goes through `BackgroundCalls`, as in `model/drift.rs`.
 //!
 //! `view.link(&["models", name])` makes relative links. All texts are escaped; never use `PreEscaped` for
 //! them. Elements that come and go need an `id`, by which `page.js` finds them. `style=` attributes do not
@@ -34,6 +35,7 @@ mod admin_client;
 mod alert;
 mod alert_history;
 mod assets;
+mod background;
 mod decisions;
 mod declared;
 mod documents;
@@ -101,6 +103,7 @@ fn router(node: &Arc<Node>) -> Router {
         .route("/ui/models/{model}/drift", get(model::drift_page))
         .route("/ui/models/{model}/factors", get(model::factors_page))
         .route("/ui/models/{model}/numbers.csv", get(model::numbers))
+        .route("/ui/models/{model}/quality", get(model::quality_page))
         .route("/ui/models/{model}/route", post(model::set_route))
         .route("/ui/models/{model}/try", get(model::trial_page).post(model::try_out))
         .route("/ui/rollouts", get(rollouts::page))

@@ -43,7 +43,7 @@ pub(crate) struct PlotLine<'a> {
     pub(crate) class: &'static str,
     /// `None` where nothing was counted.
     pub(crate) values: &'a [Option<f64>],
-    /// Bounds of each value; empty without any.
+    /// Bounds of each value, NaN where it is unknown; empty without any.
     pub(crate) band: &'a [(f64, f64)],
 }
 
@@ -117,12 +117,20 @@ fn dots(axis: Axis, values: &[Option<f64>]) -> String {
     values.iter().enumerate().filter_map(dot).collect()
 }
 
-/// The area between the bounds: forth above, and back below.
+/// The area between the bounds, with a gap where they are unknown. Bounds without a neighbour become a narrow bar.
 fn area(axis: Axis, band: &[(f64, f64)]) -> String {
-    let above = band.iter().enumerate().map(|(index, (_, high))| (index, high));
-    let below = band.iter().enumerate().rev().map(|(index, (low, _))| (index, low));
-    let points = above.chain(below).map(|(index, value)| format!("{index},{:.1}", axis.y(*value)));
-    format!("M{}z", points.collect::<Vec<_>>().join(" "))
+    let band: Vec<(f64, (f64, f64))> = (0_u32..).map(f64::from).zip(band.iter().copied()).collect();
+    let shape = |run: &[(f64, (f64, f64))]| {
+        let run = match *run {
+            [(x, bounds)] => vec![(x - 0.125, bounds), (x + 0.125, bounds)],
+            _ => run.to_vec(),
+        };
+        let above = run.iter().map(|(x, (_, high))| (x, high));
+        let below = run.iter().rev().map(|(x, (low, _))| (x, low));
+        let points = above.chain(below).map(|(x, value)| format!("{x},{:.1}", axis.y(*value)));
+        format!("M{}z", points.collect::<Vec<_>>().join(" "))
+    };
+    band.split(|(_, (low, _))| low.is_nan()).filter(|run| !run.is_empty()).map(shape).collect()
 }
 
 impl Plot<'_> {
@@ -144,8 +152,8 @@ impl Plot<'_> {
         let label = |value: f64| format!("{}{}", shortest(value, axis.digits), self.unit);
         let seconds = self.step.as_secs_f64();
         let x = |at: Timestamp| 100.0 * at.duration_since(self.from).as_secs_f64() / seconds / last as f64;
-        // A change after the last value is marked at the edge.
-        let x = |at: Timestamp| x(at).min(100.0);
+        // A change before the first value or after the last is marked at the edge.
+        let x = |at: Timestamp| x(at).clamp(0.0, 100.0);
         let (high, middle) = (label(axis.high), label((axis.low + axis.high) / 2.0));
         // Above the highest limit there is no room for its words.
         let limit_dy = |limit: f64| if axis.y(limit) < 15.0 { 14.0 } else { -5.0 };
@@ -217,6 +225,7 @@ impl Plot<'_> {
     fn times(&self, view: &PageContext, last: usize) -> Vec<String> {
         let whole_ms = (self.step.as_secs_f64() * 1e3 * last as f64) as i64;
         let (format, parts) = match whole_ms / 1_000 {
+            604_800.. => ("%-d %b", 4),
             86_401.. => ("%-d %b %H:%M", 2),
             240.. => ("%H:%M", 4),
             _ => ("%H:%M:%S", 2),
@@ -286,6 +295,8 @@ mod tests {
         let axis = Axis { low: 0.0, high: 4.0, digits: 1 };
         assert_eq!(path(axis, &[Some(4.0), Some(3.0), None, Some(0.0)]), "M0,0.0 1,25.0M3,100.0");
         assert_eq!(area(axis, &[(1.0, 2.0), (0.0, 4.0)]), "M0,50.0 1,0.0 1,100.0 0,75.0z");
+        let alone = [(f64::NAN, f64::NAN), (1.0, 2.0)];
+        assert_eq!(area(axis, &alone), "M0.875,50.0 1.125,50.0 1.125,75.0 0.875,75.0z");
     }
 
     #[test]

@@ -1,266 +1,256 @@
-//! `/ui/models/{model}/drift`: the inputs of the last week beside those of the week before, as distributions.
-//! They are read from the record only when somebody asks.
+//! `/ui/models/{model}/drift`: the distribution of each input in a time range, beside that in the training data or
+//! in the period before.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::Path;
 use http::HeaderMap;
+use jiff::Timestamp;
 use maud::{Markup, html};
-use serde_json::Value;
-use starling_proto::admin::{Model, Version};
-use starling_statistics::drift::{ColumnValues, drift};
-use tonic::Status;
+use starling_control::record::drift_reference::DriftReference;
+use starling_control::resources::Kind;
+use starling_proto::admin::{ColumnDrift, DriftRequest, DriftResponse, DriftShare, Model, Resource};
+use tonic::{Code, Status};
 
-use super::super::admin_client::AdminApi;
-use super::super::formatting::{percent, several};
+use super::super::background::Progress;
+use super::super::formatting::{count, percent, several};
 use super::super::frame::{Page, PageRequest};
-use super::super::layout;
-use super::super::parts::{Tone, command, state};
-use super::super::query;
-use super::super::recorded::{Row, quoted, rows};
-use super::super::section::or_error;
+use super::super::parts::{Tone, bar, command, state};
 use super::super::view::PageContext;
-use super::find;
-use super::try_it::elements;
+use super::super::{layout, query};
+use super::report::{self, flag_value, short};
+use super::{find, is_recorded};
 
-/// Rows of each week, drawn by chance.
-const ROWS_MAX: usize = 5_000;
-/// Fewer allow no conclusion, as with `starling drift`.
-const ROWS_MIN: usize = 50;
-/// Values that a row may have, since all of them are read.
-const ELEMENTS_MAX: i64 = 64;
-const BINS: usize = 20;
-/// Most frequent words that are shown.
-const WORDS_MAX: usize = 8;
-/// An input with more words has names, which are new each week.
-const DIFFERENT_WORDS_MAX: usize = 1_000;
-/// Part of the numbers at each end that lies in the outermost bin, however far it is.
-const OUTLIERS: f64 = 0.005;
+const LAST_DEFAULT: Duration = Duration::from_hours(24);
+/// Most columns that are drawn. The drifted ones come first.
+const PLOTS_MAX: usize = 120;
+/// Values of the parameter `against`.
+const REFERENCE: &str = "reference";
+const EARLIER: &str = "earlier";
 
-/// An input in the week before, and in the last one.
-#[derive(Debug, PartialEq)]
-struct Compared {
-    name: String,
-    has_drifted: bool,
-    shares: Shares,
+/// The comparison that the address asks for.
+struct Question<'a> {
+    model: &'a str,
+    last: Duration,
+    until: Option<Timestamp>,
+    /// The versions that have a reference, each with the revision of its resource.
+    references: Vec<(&'a str, u64)>,
+    /// The version with the most traffic, unless the address names another.
+    version: &'a str,
+    uses_reference: bool,
+    /// Explains why the time range in the address cannot be used.
+    problem: Option<String>,
 }
 
-/// Shares of the values of each week.
-#[derive(Debug, PartialEq)]
-enum Shares {
-    /// The bins have one width, and are the same for both weeks.
-    Numbers { low: f64, high: f64, bins: [Vec<f64>; 2] },
-    /// The most frequent words.
-    Words(Vec<(String, [f64; 2])>),
-}
-
-/// Values of an input, first those of the week before.
-#[derive(Default)]
-struct Feature {
-    numbers: [Vec<f64>; 2],
-    words: [BTreeMap<String, u64>; 2],
-}
-
-impl Feature {
-    fn add(&mut self, week: usize, value: &Value) {
-        let word = match value {
-            Value::Number(number) => {
-                self.numbers[week].extend(number.as_f64());
-                return;
-            }
-            Value::Bool(fact) => fact.to_string(),
-            Value::String(text) => text.clone(),
-            _ => return,
+impl<'a> Question<'a> {
+    fn of(model: &'a Model, stored: &[Resource], view: &'a PageContext) -> Self {
+        let reference = |label: &'a str| {
+            let name = DriftReference::name_of(&model.name, label);
+            Some((label, stored.iter().find(|stored| stored.name == name)?.revision))
         };
-        *self.words[week].entry(word).or_default() += 1;
-    }
-
-    /// `None` if a week has no values, or if they are names.
-    fn compared(self, name: String) -> Option<Compared> {
-        let are_numbers = self.numbers.iter().all(|numbers| !numbers.is_empty());
-        let shares = match are_numbers {
-            true => in_bins(&self.numbers),
-            false => in_words(&self.words)?,
+        let references: Vec<_> =
+            model.versions.iter().filter_map(|version| reference(&version.label)).collect();
+        let weight = |label: &str| {
+            let mut weights = model.route.iter().flat_map(|route| &route.weights);
+            weights.find(|weighted| weighted.version == label).map(|weighted| weighted.weight_ppm)
         };
-        let [before, last] = match are_numbers {
-            true => self.numbers.map(ColumnValues::Numbers),
-            false => self.words.map(ColumnValues::Words),
+        let main =
+            model.versions.iter().map(|version| version.label.as_str()).max_by_key(|label| weight(label));
+        let version =
+            Some(view.parameter("version")).filter(|named| !named.is_empty()).or(main).unwrap_or_default();
+        let uses_reference = match view.parameter("against") {
+            "" => references.iter().any(|(label, _)| *label == version),
+            against => against == REFERENCE,
         };
-        Some(Compared { name, has_drifted: drift(&before, &last).ok()?.has_drifted, shares })
-    }
-}
-
-fn in_bins(numbers: &[Vec<f64>; 2]) -> Shares {
-    let mut all = numbers.concat();
-    all.sort_by(f64::total_cmp);
-    let outside = (all.len() as f64 * OUTLIERS) as usize;
-    let (low, high) = (all[outside], all[all.len() - 1 - outside]);
-    let high = if high > low { high } else { low + 1.0 };
-    let shares = |numbers: &Vec<f64>| {
-        let mut bins = vec![0.0; BINS];
-        for number in numbers {
-            let bin = (number - low) / (high - low) * BINS as f64;
-            bins[(bin.max(0.0) as usize).min(BINS - 1)] += 1.0 / numbers.len() as f64;
-        }
-        bins
-    };
-    Shares::Numbers { low, high, bins: numbers.each_ref().map(shares) }
-}
-
-fn in_words(words: &[BTreeMap<String, u64>; 2]) -> Option<Shares> {
-    let sums = words.each_ref().map(|words| words.values().sum::<u64>() as f64);
-    if sums.contains(&0.0) || words.iter().any(|words| words.len() > DIFFERENT_WORDS_MAX) {
-        return None;
-    }
-    let share =
-        |week: usize, word: &String| words[week].get(word).map_or(0.0, |count| *count as f64 / sums[week]);
-    let known: BTreeSet<&String> = words.iter().flat_map(BTreeMap::keys).collect();
-    let mut shares: Vec<(String, [f64; 2])> =
-        known.into_iter().map(|word| (word.clone(), [share(0, word), share(1, word)])).collect();
-    shares.sort_by(|(_, one), (_, other)| other.iter().sum::<f64>().total_cmp(&one.iter().sum()));
-    shares.truncate(WORDS_MAX);
-    Some(Shares::Words(shares))
-}
-
-/// All inputs that both weeks have, those that have drifted first.
-fn compare(rows: &[Row]) -> Result<Vec<Compared>, Status> {
-    let mut features: BTreeMap<String, Feature> = BTreeMap::new();
-    let mut counts = [0; 2];
-    for row in rows {
-        let week = usize::from(row.get("is_last") == Some(&Value::Bool(true)));
-        counts[week] += 1;
-        for (name, value) in row.get("inputs").and_then(Value::as_object).into_iter().flatten() {
-            match value {
-                Value::Array(elements) => {
-                    for (place, element) in (1..=ELEMENTS_MAX).zip(elements) {
-                        features.entry(format!("{name}[{place}]")).or_default().add(week, element);
-                    }
-                }
-                value => features.entry(name.clone()).or_default().add(week, value),
-            }
+        let (last, until) = (report::length(view, "last"), report::until(view));
+        Self {
+            model: &model.name,
+            problem: last.as_ref().err().or_else(|| until.as_ref().err()).cloned(),
+            last: last.ok().flatten().unwrap_or(LAST_DEFAULT),
+            until: until.ok().flatten(),
+            references,
+            version,
+            uses_reference,
         }
     }
-    if let Some(few) = counts.iter().find(|count| **count < ROWS_MIN) {
-        return Err(Status::failed_precondition(format!(
-            "One of the two weeks has {few} logged rows, and at least {ROWS_MIN} are needed. To compare shorter periods, use `starling drift` with --last and --against."
-        )));
+
+    fn request(&self) -> DriftRequest {
+        let last_ms = self.last.as_millis() as u64;
+        DriftRequest {
+            model: self.model.to_owned(),
+            version: if self.uses_reference { self.version.to_owned() } else { String::new() },
+            last_ms,
+            until_unix_us: self.until.map_or(0, |until| until.as_microsecond()),
+            earlier_ms: if self.uses_reference { 0 } else { last_ms },
+            ..DriftRequest::default()
+        }
     }
-    let mut compared: Vec<Compared> =
-        features.into_iter().filter_map(|(name, feature)| feature.compared(name)).collect();
-    compared.sort_by_key(|compared| !compared.has_drifted);
-    Ok(compared)
-}
 
-fn question(model: &str) -> String {
-    let week = |is_last: bool, times: &str| {
-        format!(
-            "SELECT * FROM (SELECT {is_last} AS is_last, inputs FROM {} WHERE outcome = 'OK' AND {times} ORDER BY random() LIMIT {ROWS_MAX})",
-            quoted(model)
-        )
-    };
-    let last = week(true, "time > now() - interval '7 days'");
-    let before = week(false, "time > now() - interval '14 days' AND time <= now() - interval '7 days'");
-    format!("{last} UNION ALL {before}")
-}
-
-async fn gather(api: &AdminApi, model: &Model) -> Result<Vec<Compared>, Status> {
-    let of_version = |version: &Version| {
-        version.inputs.iter().fold(0, |sum: i64, input| sum.saturating_add(elements(input)))
-    };
-    if model.versions.iter().any(|version| of_version(version) > ELEMENTS_MAX) {
-        return Err(Status::failed_precondition(
-            "This model has too many input values for the web UI. Use `starling drift` instead.",
-        ));
+    /// The command that prints the same. It has no flag for a range that ends in the past.
+    fn command(&self) -> Option<String> {
+        let against = match self.uses_reference {
+            true => format!("--version {}", self.version),
+            false => format!("--against {}", flag_value(2 * self.last)),
+        };
+        self.until
+            .is_none()
+            .then(|| format!("starling drift {} {against} --last {}", self.model, flag_value(self.last)))
     }
-    let rows = rows(api, question(&model.name)).await?;
-    // Sorting and testing take a moment.
-    let compared = tokio::task::spawn_blocking(move || compare(&rows)).await;
-    compared.map_err(|error| Status::internal(error.to_string()))?
 }
 
-fn show(name: &str, compared: Option<&Result<Vec<Compared>, Status>>, view: &PageContext) -> Markup {
+fn show(
+    question: &Question<'_>,
+    is_recorded: bool,
+    found: &Progress<DriftResponse>,
+    view: &PageContext,
+) -> Markup {
+    let Question { model, version, uses_reference, .. } = *question;
+    let until = html! {
+        label { "Ending at (default: now)" input type="datetime-local" name="until" value=(view.parameter("until")); }
+    };
+    let baselines = [(REFERENCE, "training data"), (EARLIER, "the period before")];
+    let mut versions: Vec<&str> = question.references.iter().map(|(label, _)| *label).collect();
+    let has_reference = versions.contains(&version);
+    versions.extend((!has_reference).then_some(version));
+    let advice = |status: &Status| {
+        html! {
+            @if !is_recorded {
+                p { "Inference logging is off. Add " code { "capture: {}" } " to the model's manifest and apply it." }
+            } @else if status.code() == Code::FailedPrecondition {
+                p { "Choose a time range with more requests above, or wait for more traffic." }
+            }
+            @if !has_reference && matches!(status.code(), Code::FailedPrecondition | Code::NotFound) {
+                p { "A comparison with the training data works from the first day. To store a summary of it, run:" }
+                (command(&format!("starling drift {model} --version {version} --reference train.parquet")))
+            }
+        }
+    };
     html! {
-        div.lead {
-            div {
-                p.way {
-                    a href=(view.link(&["models"])) { "Models" } " / "
-                    a href=(view.link(&["models", name])) { (name) } " /"
-                }
-                h1 { "Input drift over two weeks" }
-                @if let Some(Ok(compared)) = compared {
-                    @let drifted = compared.iter().filter(|compared| compared.has_drifted).count();
-                    p { (drifted) " of " (several(compared.len(), "input")) " have drifted" }
-                }
+        (report::lead(model, "Drift", question.command().as_deref(), view))
+        (report::range_picker(question.last, &until, view))
+        div.choices {
+            (report::choice("Compare with", "against", if uses_reference { REFERENCE } else { EARLIER }, baselines, view))
+            @if uses_reference && versions.len() > 1 {
+                (report::choice("Version", "version", version, versions.iter().map(|label| (*label, *label)), view))
             }
-            (command(&format!("starling drift {name} --against 14d --last 7d")))
         }
-        @match compared {
-            Some(compared) => (or_error(compared, |compared| html! {
-                div.plots { @for compared in compared { (distribution(compared)) } }
-            })),
-            None => { p { a.button href=(view.link(&["models", name, "drift"])) { "Compare" } } }
+        @match &question.problem {
+            Some(problem) => { p.notice.after.long { "The time range cannot be used: " (problem) "." } }
+            None => (found.show(view, advice, distributions)),
         }
     }
 }
 
-fn distribution(compared: &Compared) -> Markup {
+fn distributions(found: &DriftResponse) -> Markup {
+    let drifted = found.columns.iter().filter(|column| column.drifted).count();
+    let baseline = if found.version.is_empty() { "before" } else { "training" };
+    html! {
+        section {
+            header { h2 { (drifted) " of " (several(found.columns.len(), "column")) (if drifted == 1 { " has" } else { " have" }) " drifted" } }
+            p.soft.long {
+                (count(found.rows)) " logged rows "
+                @if found.version.is_empty() {
+                    "are compared with the " (count(found.baseline_rows)) " rows of the period before."
+                } @else {
+                    "of version " (found.version) " are compared with " (count(found.baseline_rows)) " rows of " (found.reference) "."
+                }
+            }
+            (report::notes(&found.notes))
+            div.plots.distributions.after {
+                @for column in found.columns.iter().take(PLOTS_MAX) { (distribution(column, baseline)) }
+            }
+            @if found.columns.len() > PLOTS_MAX {
+                p.more.soft { "The first " (PLOTS_MAX) " columns are drawn. " code { "starling drift" } " lists all of them." }
+            }
+        }
+        @if !found.left_out.is_empty() {
+            section {
+                header { h2 { "Not compared" } }
+                ul { @for (name, reason) in &found.left_out { li.long { b { (name) } ": " (reason) } } }
+            }
+        }
+    }
+}
+
+fn distribution(column: &ColumnDrift, baseline: &str) -> Markup {
     html! {
         figure.plot {
             figcaption {
-                b.long { (compared.name) }
-                @if compared.has_drifted { (state(Tone::Waits, "drifted")) }
-                @for (class, week) in [("old", "the week before"), ("new", "last week")] {
-                    span.key { svg aria-hidden="true" { line.(class) x2="100%" y1="50%" y2="50%" {} } (week) }
-                }
+                b.long { (column.name) @if !column.source.is_empty() { " (" (column.source) ")" } }
+                @if column.drifted { (state(Tone::Waits, "drifted")) }
+                span.score { (column.measure) " " (format!("{:.3}", column.score)) }
             }
-            @match &compared.shares {
-                Shares::Numbers { low, high, bins } => (histogram(&compared.name, *low, *high, bins)),
-                Shares::Words(words) => {
-                    table { tbody {
-                        @for (word, [before, last]) in words {
-                            tr {
-                                th.long scope="row" { (word) }
-                                td.num { (percent(*before)) }
-                                td.num { b { (percent(*last)) } }
+            @if column.bins.is_empty() { (categories(&column.categories, baseline)) } @else { (histogram(column, baseline)) }
+        }
+    }
+}
+
+fn categories(shares: &[DriftShare], baseline: &str) -> Markup {
+    html! {
+        table.shares {
+            thead { tr { th scope="col" { "value" } th.num scope="col" { (baseline) } th.num scope="col" { "current" } } }
+            tbody {
+                @for share in shares {
+                    tr {
+                        th.long scope="row" {
+                            @match share.category.as_deref() {
+                                None => { i.soft { "all others" } }
+                                Some("") => { i.soft { "empty" } }
+                                Some(category) => (category.chars().take(100).collect::<String>()),
                             }
                         }
-                    } }
+                        td.num { (bar(share.baseline)) (percent(share.baseline)) }
+                        td.num.current { (bar(share.current)) (percent(share.current)) }
+                    }
                 }
             }
         }
     }
 }
 
-fn histogram(name: &str, low: f64, high: f64, bins: &[Vec<f64>; 2]) -> Markup {
-    let largest = bins.iter().flatten().copied().fold(f64::MIN_POSITIVE, f64::max);
-    let steps = |bins: &Vec<f64>| {
+fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
+    let ColumnDrift { name, low, high, bins, .. } = column;
+    let largest = bins.iter().flat_map(|bin| [bin.baseline, bin.current]).fold(f64::MIN_POSITIVE, f64::max);
+    // The top of the plot is left free for the label of its axis.
+    let top = largest * 1.2;
+    let steps = |side: fn(&DriftShare) -> f64| {
         let step =
-            |(bin, share): (usize, &f64)| format!("V{:.1}H{}", 100.0 * (1.0 - share / largest), bin + 1);
-        let steps: String = bins.iter().enumerate().map(step).collect();
-        format!("M0,100{steps}V100")
+            |(end, bin): (usize, &DriftShare)| format!("V{:.1}H{end}", 100.0 * (1.0 - side(bin) / top));
+        format!("M0,100{}V100", (1..).zip(bins).map(step).collect::<String>())
     };
-    let [before, last] = bins.each_ref().map(steps);
-    let middles = [low, (low + high) / 2.0, high].map(short);
+    let median = |side: fn(&DriftShare) -> f64| {
+        let sums = bins.iter().scan(0.0, |sum, bin| {
+            *sum += side(bin);
+            Some(*sum)
+        });
+        low + (high - low) * (sums.take_while(|sum| *sum < 0.5).count() as f64 + 0.5) / bins.len() as f64
+    };
+    // The labels must differ also if the range is narrow and far from 0.
+    let digits = 3 + (low.abs().max(high.abs()) / (high - low)).log10().clamp(0.0, 12.0) as i32;
+    let [before, now] =
+        [median(|bin| bin.baseline), median(|bin| bin.current)].map(|median| short(median, digits));
+    // The bins of whole numbers begin and end halfway between them.
+    let inset = if [low, high].iter().all(|edge| edge.fract().abs() == 0.5) { 0.5 } else { 0.0 };
+    let ticks = [low + inset, f64::midpoint(*low, *high), high - inset];
+    let (before_steps, now_steps) = (steps(|bin| bin.baseline), steps(|bin| bin.current));
     html! {
-        svg.area role="img" aria-label=(format!("Distribution of {name} from {} to {}", middles[0], middles[2])) {
-            line.grid x2="100%" y1="100%" y2="100%" {}
-            svg viewBox=(format!("0 0 {BINS} 100")) preserveAspectRatio="none" {
-                path.old d=(before) {}
-                path.new d=(last) {}
+        svg.area role="img" aria-label=(format!("Histogram of {name}. The median is about {now}; {baseline}: {before}.")) {
+            svg viewBox=(format!("0 0 {} 100", bins.len())) preserveAspectRatio="none" {
+                path.band d=(now_steps) {}
+                path.old d=(before_steps) {}
+                path.new d=(now_steps) {}
             }
-            text y="0%" dy="12" { (percent(largest)) }
+            @for y in ["0%", "100%"] { line.grid x2="100%" y1=(y) y2=(y) {} }
+            text y="0%" dy="12" { (percent(top)) }
         }
-        div.times { @for middle in &middles { span { (middle) } } }
+        div.times { @for tick in ticks { span { (short(tick, digits)) } } }
+        p.keys {
+            @for (class, words) in [("old", baseline), ("new", "current")] {
+                span.key { svg aria-hidden="true" { line.(class) x2="100%" y1="50%" y2="50%" {} } (words) }
+            }
+        }
     }
-}
-
-/// A number with three digits that matter.
-fn short(number: f64) -> String {
-    let digits =
-        if number == 0.0 { 0 } else { (2.0 - number.abs().log10().floor()).clamp(0.0, 9.0) as usize };
-    let text = format!("{number:.digits$}");
-    if digits == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
 }
 
 pub(crate) async fn page(
@@ -268,88 +258,20 @@ pub(crate) async fn page(
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Page {
-    let model = find(&visit.api, &name).await?;
+    let PageRequest { api, view } = &visit;
+    let (model, stored, is_recorded) =
+        tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
+    let model = model?;
+    let question = Question::of(&model, &stored?, view);
     // A link from another site reads nothing by itself.
-    let compared = match query::is_own(&headers) {
-        true => Some(gather(&visit.api, &model).await),
-        false => None,
-    };
-    Ok(layout::page(&visit.view, &name, false, &show(&name, compared.as_ref(), &visit.view)))
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-    use starling_control::tokens::Role;
-
-    use super::*;
-
-    fn row(is_last: bool, inputs: &Value) -> Row {
-        json!({ "is_last": is_last, "inputs": inputs }).as_object().unwrap().clone()
-    }
-
-    #[test]
-    fn both_weeks_have_the_same_bins() {
-        let before: Vec<f64> = (0..100).map(f64::from).collect();
-        let last = vec![50.0; 100];
-        let Shares::Numbers { low, high, bins } = in_bins(&[before, last]) else { unreachable!() };
-        assert_eq!((low, high), (1.0, 98.0));
-        assert_eq!((bins[0].len(), bins[1].len()), (BINS, BINS));
-        assert!(
-            (bins[0].iter().sum::<f64>() - 1.0).abs() < 1e-9 && (bins[1][10] - 1.0).abs() < 1e-9,
-            "{bins:?}"
-        );
-    }
-
-    #[test]
-    fn what_has_drifted_comes_first() {
-        let rows = (0..400).map(|number| {
-            let (is_last, hour) = (number % 2 == 0, number / 2 % 24);
-            let distance = if is_last { hour * 3 } else { hour };
-            row(is_last, &json!({ "distance": distance, "pair": [hour, null], "vehicle": if hour < 12 { "car" } else { "bus" } }))
-        });
-        let rows: Vec<Row> = rows.collect();
-        let compared = compare(&rows).unwrap();
-        let said: Vec<(&str, bool)> =
-            compared.iter().map(|one| (one.name.as_str(), one.has_drifted)).collect();
-        assert_eq!(said, [("distance", true), ("pair[1]", false), ("vehicle", false)]);
-        assert!(compare(&rows[..60]).unwrap_err().message().contains("30 logged rows"));
-    }
-
-    #[test]
-    fn words_have_their_shares() {
-        let words = |car, bus| BTreeMap::from([("car".to_owned(), car), ("bus".to_owned(), bus)]);
-        let shares = in_words(&[words(3, 1), words(2, 2)]);
-        let expected = vec![("car".to_owned(), [0.75, 0.5]), ("bus".to_owned(), [0.25, 0.5])];
-        assert_eq!(shares, Some(Shares::Words(expected)));
-        assert_eq!(in_words(&[words(3, 1), BTreeMap::new()]), None);
-    }
-
-    #[test]
-    fn distributions_are_drawn_and_names_are_text() {
-        let numbers = Shares::Numbers { low: 0.0, high: 12.5, bins: [vec![0.5, 0.5], vec![1.0, 0.0]] };
-        let words = Shares::Words(vec![("<i>car".to_owned(), [0.75, 0.5])]);
-        let compared = vec![
-            Compared { name: "<b>&\"".to_owned(), has_drifted: true, shares: numbers },
-            Compared { name: "vehicle".to_owned(), has_drifted: false, shares: words },
-        ];
-        let view = PageContext::of_test("/ui/models/eta/drift", Role::Deployer);
-        let shown = show("eta", Some(&Ok(compared)), &view).into_string();
-        for part in [
-            "1 of 2 inputs have drifted",
-            "<b class=\"long\">&lt;b&gt;&amp;&quot;</b>",
-            "<path class=\"old\" d=\"M0,100V50.0H1V50.0H2V100\">",
-            "<path class=\"new\" d=\"M0,100V0.0H1V100.0H2V100\">",
-            "<span>0</span><span>6.25</span><span>12.5</span>",
-            "&lt;i&gt;car</th><td class=\"num\">75%</td><td class=\"num\"><b>50%</b></td>",
-        ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+    let found = match question.problem.is_none() && query::is_own(&headers) {
+        true => {
+            let (request, caller) = (question.request(), api.clone());
+            let key = format!("{request:?} {:?}", question.references);
+            api.leader.drifts.renew_on_reload(&key, &headers);
+            api.leader.drifts.progress(key, async move { caller.drift(request).await }).await
         }
-        let refused = Err(Status::failed_precondition("too <b>few"));
-        assert!(show("eta", Some(&refused), &view).into_string().contains("too &lt;b&gt;few"));
-        assert!(
-            show("eta", None, &view).into_string().contains("href=\"../../models/eta/drift\">Compare</a>")
-        );
-    }
+        false => Progress::NotStarted,
+    };
+    Ok(layout::page(view, &format!("Drift of {name}"), false, &show(&question, is_recorded, &found, view)))
 }

@@ -12,6 +12,7 @@ use starling_proto::admin::{EventRecord, EventsRequest, Model, Version, Weighted
 use tonic::{Code, Status};
 
 use super::super::admin_client::{AdminApi, with_caller};
+use crate::route_text;
 
 /// Approximate number of events of a model that are read at a time.
 const EVENTS: usize = 500;
@@ -183,6 +184,23 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
         api.leader.model_histories.remember(&model.name, age, &past);
     }
     Ok(past)
+}
+
+/// Returns the changes of the traffic split back to a time, the newest first, with their words.
+pub(super) async fn splits_since(
+    api: &AdminApi,
+    model: &Model,
+    since: Timestamp,
+) -> Result<Vec<(Timestamp, String)>, Status> {
+    let mut past = ModelHistory::default();
+    let wanted = |past: &ModelHistory| {
+        let is_far_enough = past.changes.last().is_some_and(|oldest| oldest.at < since);
+        if is_far_enough || past.changes.len() >= CHANGES_MAX { 0 } else { EVENTS }
+    };
+    past.search(api, model, "", 0, Instant::now(), wanted).await?;
+    let words =
+        |change: &RouteChange| labelled(&change.weights, model).map(|weights| route_text::weights(&weights));
+    Ok(past.changes.iter().map(|change| (change.at, words(change).unwrap_or_default())).collect())
 }
 
 /// Returns the events that are found within this time, the newest first.

@@ -4,6 +4,8 @@ mod drift;
 mod factors;
 mod history;
 mod plots;
+mod quality;
+mod report;
 mod rollback;
 mod route;
 mod sample;
@@ -42,6 +44,7 @@ use plots::AlertLimit;
 pub(super) use drift::page as drift_page;
 pub(super) use factors::page as factors_page;
 pub(super) use history::ModelHistoryCache;
+pub(super) use quality::{QualityReport, page as quality_page};
 pub(super) use route::set as set_route;
 pub(super) use try_it::{page as trial_page, submit as try_out};
 
@@ -63,8 +66,7 @@ struct Model {
     copies: Vec<ShadowTraffic>,
     /// Counts by version and epoch of the route.
     traffic: Vec<VersionTraffic>,
-    /// Fields of "Try it" with the model's own sample; empty without one.
-    sample: Vec<(String, String)>,
+    trial: sample::Trial,
     /// Whether SQL knows what was asked.
     is_recorded: bool,
     /// Whether its answers can be explained.
@@ -77,10 +79,10 @@ async fn find(api: &AdminApi, name: &str) -> Result<admin::Model, Status> {
     known.models.into_iter().next().ok_or_else(|| Status::not_found(format!("there is no model '{name}'")))
 }
 
-async fn gather(api: &AdminApi, name: &str, span: &TimeRange) -> Result<Model, Status> {
+async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext) -> Result<Model, Status> {
     let model = find(api, name).await?;
     let errors = ListErrorsRequest { model: name.to_owned(), limit: ERRORS_MAX };
-    let (overview, routes, series, past, errors, alerts, is_recorded, has_factors, sample) = tokio::join!(
+    let (overview, routes, series, past, errors, alerts, is_recorded, has_factors, trial) = tokio::join!(
         api.overview(),
         api.list_routes(),
         api.series(plots::question(name, span)),
@@ -89,7 +91,7 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange) -> Result<Model, S
         api.all_resources(Alert::NAME),
         is_recorded(api, name),
         are_declared(api, name),
-        sample::gather(api, &model),
+        sample::gather(api, &model, view),
     );
     let overview = overview.unwrap_or_default();
     let routes = routes.unwrap_or_default();
@@ -100,7 +102,7 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange) -> Result<Model, S
         limits: alerts.unwrap_or_default().iter().filter_map(|alert| AlertLimit::of(alert, name)).collect(),
         copies: route.map(|route| route.shadow_traffic.clone()).unwrap_or_default(),
         traffic: route.map(|route| route.traffic.clone()).unwrap_or_default(),
-        sample,
+        trial,
         model,
         series,
         past,
@@ -174,14 +176,13 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
             (heading("Traffic split", &format!("starling route show {name}")))
             (route::show(model, &page.copies, view))
         }
-        @if page.is_recorded {
-            section {
-                (heading("Drift", &format!("starling drift {name} --against 14d --last 7d")))
-                @if view.may("Query") {
-                    p { a href=(view.link(&["models", name, "drift"])) { "Compare the inputs of the last 7 days with the 7 days before" } }
-                } @else {
-                    p.soft { "Reading the inference log requires the role deployer." }
-                }
+        section {
+            (heading("Quality and drift", &format!("starling quality {name}")))
+            @if view.may("Query") {
+                p { a href=(view.link(&["models", name, "quality"])) { "Model quality" } ": metrics from labels over time, by version and by segment" }
+                p { a href=(view.link(&["models", name, "drift"])) { "Drift" } ": each input compared with the training data or with an earlier period" }
+            } @else {
+                p.soft { "Reading the inference log requires the role deployer." }
             }
         }
         @if page.has_factors {
@@ -196,7 +197,10 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
         }
         section #try {
             header { h2 { "Try it" } }
-            (try_it::form(model, &page.sample, view))
+            div.halves {
+                div { (try_it::form(model, &page.trial.inputs, &page.trial.fields, view)) }
+                div { (try_it::code(&page.trial.snippets, name, view)) }
+            }
         }
     }
 }
@@ -265,7 +269,7 @@ fn reasons(errors: &ListErrorsResponse, page: &Model, view: &PageContext) -> Mar
 
 pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
     let span = TimeRange::of(&visit.view);
-    let model = gather(&visit.api, &name, span).await?;
+    let model = gather(&visit.api, &name, span, &visit.view).await?;
     visit.page(&name, &show(&model, span, &visit.view))
 }
 
@@ -318,7 +322,7 @@ mod tests {
             }),
             copies: Vec::new(),
             traffic: Vec::new(),
-            sample: Vec::new(),
+            trial: sample::Trial::default(),
             is_recorded: true,
             has_factors: true,
         }
@@ -344,7 +348,8 @@ mod tests {
             "id=\"version-v5\"",
             "<section id=\"route\">",
             "<section id=\"try\">",
-            "Compare the inputs of the last 7 days",
+            "/quality\">Model quality</a>",
+            "/drift\">Drift</a>",
             "Which inputs matter most",
         ] {
             assert!(page.contains(part), "{part}: {page}");

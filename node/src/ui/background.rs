@@ -1,0 +1,217 @@
+//! Runs slow admin calls in the background, so that a page is sent at once and its result fills in later.
+//! `page.js` fetches a page again every second while it has an element with `data-pending`.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use http::{HeaderMap, header};
+use jiff::Timestamp;
+use maud::{Markup, html};
+use tokio::sync::{Semaphore, watch};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::formatting::duration;
+use super::view::PageContext;
+
+/// A page waits this long for a result, so that a quick one needs no second request.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+/// A result that has been shown is reused for this long after it was computed.
+const RESULT_LASTS: Duration = Duration::from_secs(30);
+/// A result waits this long for a page in a hidden tab.
+const UNSEEN_RESULT_LASTS: Duration = Duration::from_mins(10);
+/// A running call is cancelled in favor of others if no page has asked for it for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(15);
+const CALLS_MAX: usize = 32;
+/// Each call starts a process that reads the inference log, so a node runs only a few at a time.
+static RUNNING: Semaphore = Semaphore::const_new(2);
+
+pub(super) enum Progress<T> {
+    /// The page was opened from another site, which must not start a call.
+    NotStarted,
+    Running {
+        since: Timestamp,
+    },
+    Failed(Status),
+    Done {
+        at: Timestamp,
+        result: Arc<T>,
+    },
+}
+
+type Outcome<T> = (Instant, Timestamp, Result<Arc<T>, Status>);
+
+struct Call<T> {
+    since: Timestamp,
+    asked: Instant,
+    was_shown: bool,
+    outcome: watch::Receiver<Option<Outcome<T>>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl<T> Call<T> {
+    fn is_obsolete(&self) -> bool {
+        match &*self.outcome.borrow() {
+            None => false,
+            // Reloading the page after an error tries again.
+            Some((_, _, Err(_))) if self.was_shown => true,
+            Some((at, ..)) => at.elapsed() > if self.was_shown { RESULT_LASTS } else { UNSEEN_RESULT_LASTS },
+        }
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.outcome.borrow().is_none() && self.asked.elapsed() > ABANDONED_AFTER
+    }
+}
+
+/// Calls by a key that names all their arguments. Pages with the same key share one call.
+pub(super) struct BackgroundCalls<T>(Mutex<HashMap<String, Call<T>>>);
+
+impl<T> Default for BackgroundCalls<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Send + Sync + 'static> BackgroundCalls<T> {
+    /// Drops the result that a page has shown if the user reloads that page. Browsers mark a reload with this header.
+    pub(super) fn renew_on_reload(&self, key: &str, headers: &HeaderMap) {
+        if headers.contains_key(header::CACHE_CONTROL) {
+            let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            calls.retain(|known, call| known != key || !call.was_shown);
+        }
+    }
+
+    /// Starts `call` unless one with this key is running or has a recent result.
+    pub(super) async fn progress(
+        &self,
+        key: String,
+        call: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> Progress<T> {
+        let Some((since, mut outcome)) = self.join(&key, call) else {
+            return Progress::Failed(Status::resource_exhausted("this node is busy with other reports"));
+        };
+        let waited = tokio::time::timeout(WAIT_MAX, outcome.wait_for(Option::is_some)).await;
+        let ended = match waited {
+            Err(_) => return Progress::Running { since },
+            Ok(ended) => ended.ok().and_then(|ended| (*ended).clone()),
+        };
+        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some((_, at, result)) = ended else {
+            calls.remove(&key);
+            return Progress::Failed(Status::internal(
+                "the computation has failed; see the log of this node",
+            ));
+        };
+        if let Some(call) = calls.get_mut(&key).filter(|call| call.since == since) {
+            call.was_shown = true;
+        }
+        result.map_or_else(Progress::Failed, |result| Progress::Done { at, result })
+    }
+
+    /// Returns the start and the outcome of the call; `None` if too many are running.
+    fn join(
+        &self,
+        key: &str,
+        call: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> Option<(Timestamp, watch::Receiver<Option<Outcome<T>>>)> {
+        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        calls.retain(|known, call| !call.is_obsolete() && (known == key || !call.is_abandoned()));
+        if calls.len() >= CALLS_MAX && !calls.contains_key(key) {
+            let ended = calls.iter().filter(|(_, call)| call.outcome.borrow().is_some());
+            let oldest = ended.min_by_key(|(_, call)| call.asked)?.0.clone();
+            calls.remove(&oldest);
+        }
+        let known = calls.entry(key.to_owned()).or_insert_with(|| {
+            let (sender, outcome) = watch::channel(None);
+            let task = tokio::spawn(async move {
+                let _permit = RUNNING.acquire().await;
+                let result = call.await.map(Arc::new);
+                sender.send_replace(Some((Instant::now(), Timestamp::now(), result)));
+            });
+            let (since, asked) = (Timestamp::now(), Instant::now());
+            Call { since, asked, was_shown: false, outcome, _task: AbortOnDropHandle::new(task) }
+        });
+        known.asked = Instant::now();
+        Some((known.since, known.outcome.clone()))
+    }
+}
+
+impl<T> Progress<T> {
+    /// Shows the result, or the state of the call. `advice` says what to do about an error.
+    pub(super) fn show(
+        &self,
+        view: &PageContext,
+        advice: impl FnOnce(&Status) -> Markup,
+        result: impl FnOnce(&T) -> Markup,
+    ) -> Markup {
+        let here = format!("{}{}", view.link(&[]), view.here);
+        html! {
+            // Screen readers announce changes of this element, so it is there in every state.
+            p.hidden #progress role="status" {
+                @match self {
+                    Self::NotStarted => {}
+                    Self::Running { .. } => "Reading the inference log.",
+                    Self::Failed(_) => "There is no result.",
+                    Self::Done { .. } => "The result is ready.",
+                }
+            }
+            @match self {
+                Self::NotStarted => { p.after { a.button href=(here) { "Compute from the inference log" } } }
+                Self::Running { since } => {
+                    div.notice.after #pending data-pending {
+                        p { "Reading the inference log, for " (duration(view.now.duration_since(*since))) " so far. The result will appear here." }
+                        noscript { p { a href=(here) { "Reload" } } }
+                    }
+                }
+                Self::Failed(status) => {
+                    div.notice.after #failed {
+                        p.long { b { "No result: " } (status.message()) }
+                        (advice(status))
+                        p.more { a href=(here) { "Try again" } }
+                    }
+                }
+                Self::Done { at, result: found } => {
+                    div #result {
+                        (result(found))
+                        p.more.soft.after { "Computed at " (view.exact_time(*at)) "." }
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    async fn ended(calls: &BackgroundCalls<u8>, key: &str) -> Result<u8, Status> {
+        loop {
+            match calls.progress(key.to_owned(), pending()).await {
+                Progress::Done { result, .. } => return Ok(*result),
+                Progress::Failed(status) => return Err(status),
+                Progress::Running { .. } | Progress::NotStarted => {}
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_page_does_not_wait_for_a_slow_call_and_an_error_is_tried_again() {
+        let (calls, (sender, receiver)) = (BackgroundCalls::default(), oneshot::channel());
+        let slow = async { receiver.await.map_err(|_| Status::aborted("dropped")) };
+        assert!(matches!(calls.progress("slow".to_owned(), slow).await, Progress::Running { .. }));
+        assert_eq!(sender.send(7), Ok(()));
+        assert_eq!(ended(&calls, "slow").await.ok(), Some(7));
+
+        calls.join("flaky", ready(Err(Status::unavailable("down"))));
+        assert!(ended(&calls, "flaky").await.is_err());
+        calls.join("flaky", ready(Ok(1)));
+        assert_eq!(ended(&calls, "flaky").await.ok(), Some(1));
+    }
+}

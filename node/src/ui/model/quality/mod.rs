@@ -1,0 +1,318 @@
+//! `/ui/models/{model}/quality`: the metrics of each version, over time and by segment, from the admin call `Quality`.
+
+mod classes;
+mod over_time;
+mod segments;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::Path;
+use http::HeaderMap;
+use jiff::Timestamp;
+use maud::{Markup, html};
+use starling_control::quality::Quality;
+use starling_control::resources::Kind;
+use starling_proto::admin::{
+    GetResourceRequest, Model, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
+};
+use tonic::{Code, Status};
+
+use super::super::admin_client::AdminApi;
+use super::super::background::Progress;
+use super::super::formatting::count;
+use super::super::frame::{Page, PageRequest};
+use super::super::parts::command;
+use super::super::view::PageContext;
+use super::super::{layout, query};
+use super::report::{self, flag_value, short};
+use super::{find, history};
+
+const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
+/// Lengths of a period, in seconds. The default is the shortest one that gives at most [`PERIODS_MAX`] periods.
+const PERIODS_S: [u64; 10] = [1, 10, 60, 300, 900, 3_600, 21_600, 86_400, 604_800, 2_592_000];
+const PERIODS_MAX: u64 = 31;
+const COVERAGE: &str = "labelCoverage";
+/// With more classes, the label coverage of each is not listed.
+const COVERED_CLASSES_MAX: usize = 5;
+/// Name and title of each metric.
+const METRICS: [(&str, &str); 12] = [
+    ("auc", "AUC"),
+    ("accuracy", "Accuracy"),
+    ("precision", "Precision"),
+    ("recall", "Recall"),
+    ("f1", "F1"),
+    ("logLoss", "Log loss"),
+    ("brier", "Brier score"),
+    ("calibration", "Calibration"),
+    ("mae", "MAE"),
+    ("rmse", "RMSE"),
+    ("bias", "Bias"),
+    (COVERAGE, "Label coverage"),
+];
+
+/// The result of the slow part of the page.
+pub(crate) struct QualityReport {
+    measured: QualityResponse,
+    /// Changes of the traffic split, the newest first, with their words.
+    changes: Vec<(Timestamp, String)>,
+}
+
+/// The time range and the length of its periods.
+#[derive(Debug, Clone, Copy)]
+struct Range {
+    last: Duration,
+    every: Duration,
+}
+
+impl Range {
+    fn with_default_periods(last: Duration) -> Self {
+        let every = PERIODS_S.into_iter().find(|every| last.as_secs() <= every * PERIODS_MAX);
+        Self { last, every: Duration::from_secs(every.unwrap_or(PERIODS_S[PERIODS_S.len() - 1])) }
+    }
+
+    fn of(view: &PageContext) -> Result<Self, String> {
+        let range = Self::with_default_periods(report::length(view, "last")?.unwrap_or(LAST_DEFAULT));
+        Ok(Self { every: report::length(view, "every")?.unwrap_or(range.every), ..range })
+    }
+}
+
+/// Returns the revision of the model's `quality` settings; `None` if it has none.
+async fn declared(api: &AdminApi, model: &str) -> Option<u64> {
+    let request = GetResourceRequest { kind: Quality::NAME.to_owned(), name: model.to_owned(), stale: true };
+    api.get_resource(request).await.ok().map(|resource| resource.revision)
+}
+
+async fn gather(api: AdminApi, model: Model, range: Range) -> Result<QualityReport, Status> {
+    let [last_ms, every_ms] = [range.last, range.every].map(|length| length.as_millis() as u64);
+    let request =
+        QualityRequest { model: model.name.clone(), last_ms, every_ms, ..QualityRequest::default() };
+    let mut measured = api.quality(request).await?;
+    let changes = history::splits_since(&api, &model, time(measured.from_unix_us)).await;
+    if let Err(status) = &changes {
+        measured.notes.push(format!("changes of the traffic split are not marked: {}", status.message()));
+    }
+    Ok(QualityReport { measured, changes: changes.unwrap_or_default() })
+}
+
+fn time(unix_us: i64) -> Timestamp {
+    Timestamp::from_microsecond(unix_us).unwrap_or_default()
+}
+
+fn title(metric: &str) -> &str {
+    METRICS.iter().find(|(name, _)| *name == metric).map_or(metric, |(_, title)| title)
+}
+
+/// A value with the ends of its 95% interval.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Estimate {
+    value: f64,
+    low: f64,
+    high: f64,
+}
+
+/// `None` if the metric is unknown for the group.
+fn estimate(group: &QualityGroup, metric: &str) -> Option<Estimate> {
+    let QualityMetric { value, low, high, .. } = group.metrics.iter().find(|known| known.name == metric)?;
+    let value = value.filter(|value| value.is_finite())?;
+    let [low, high] = [low, high].map(|end| end.filter(|end| end.is_finite()).unwrap_or(value));
+    Some(Estimate { value, low, high })
+}
+
+fn why_unknown<'a>(group: &'a QualityGroup, metric: &str) -> Option<&'a str> {
+    let known = group.metrics.iter().find(|known| known.name == metric)?;
+    Some(known.unknown.as_str()).filter(|why| !why.is_empty())
+}
+
+fn number(metric: &str, value: f64) -> String {
+    match metric {
+        COVERAGE => format!("{:.1}%", value * 100.0),
+        "mae" | "rmse" | "bias" => short(value, 4),
+        _ => format!("{value:.3}"),
+    }
+}
+
+/// The content of a table cell with a value and its interval.
+fn cell(group: &QualityGroup, metric: &str) -> Markup {
+    html! {
+        @match estimate(group, metric) {
+            Some(Estimate { value, low, high }) => {
+                (number(metric, value)) " "
+                span.interval { (number(metric, low)) " to " (number(metric, high)) }
+            }
+            None => { span.soft title=[why_unknown(group, metric)] { "unknown" } }
+        }
+    }
+}
+
+fn show(
+    model: &str,
+    range: &Result<Range, String>,
+    found: &Progress<QualityReport>,
+    view: &PageContext,
+) -> Markup {
+    let shown = range.clone().unwrap_or_else(|_| Range::with_default_periods(LAST_DEFAULT));
+    let shows = format!(
+        "starling quality {model} --last {} --every {}",
+        flag_value(shown.last),
+        flag_value(shown.every)
+    );
+    let every = html! {
+        label {
+            "One point per"
+            input name="every" value=(view.parameter("every")) placeholder=(flag_value(shown.every)) size="6" autocapitalize="off";
+        }
+    };
+    let advice = |status: &Status| {
+        html! {
+            @match status.code() {
+                Code::InvalidArgument | Code::FailedPrecondition => {
+                    p { "Check the time range above, and the settings under " code { "quality" } " in the model's manifest:" }
+                    (command(&format!("starling get quality {model} -o yaml")))
+                }
+                Code::DeadlineExceeded | Code::ResourceExhausted => { p { "Choose a shorter time range above." } }
+                _ => { p { "Check that this node can reach the labels and the inference log." } }
+            }
+        }
+    };
+    html! {
+        (report::lead(model, "Model quality", Some(&shows), view))
+        (report::range_picker(shown.last, &every, view))
+        @match range {
+            Err(problem) => { p.notice.after.long { "The time range cannot be used: " (problem) "." } }
+            Ok(range) => (found.show(view, advice, |found| results(found, range.every, view))),
+        }
+    }
+}
+
+fn set_up(model: &str, view: &PageContext) -> Markup {
+    html! {
+        (report::lead(model, "Model quality", None, view))
+        p { "Quality is not measured for this model yet. Add these settings to its manifest, with the names of your own columns:" }
+        pre.after {
+            "spec:\n  capture: { retention: 180d }\n  keep: [customer_id]\n  quality:\n"
+            "    labels: { from: s3://lake/outcomes/, column: churned, by: customer_id }\n"
+            "    score: probabilities\n    segments: [country]"
+        }
+        div.after { (command("starling apply -f model.yaml")) }
+    }
+}
+
+fn results(found: &QualityReport, every: Duration, view: &PageContext) -> Markup {
+    let measured = &found.measured;
+    let versions = &measured.versions;
+    let has =
+        |name: &str| versions.iter().any(|group| group.metrics.iter().any(|metric| metric.name == name));
+    let metrics: Vec<(&str, &str)> = METRICS.into_iter().filter(|(name, _)| has(name)).collect();
+    let names = || metrics.iter().map(|(name, _)| *name);
+    let is_known = |name: &&str| versions.iter().any(|group| estimate(group, name).is_some());
+    let chosen = names().find(|name| *name == view.parameter("metric"));
+    let metric = chosen.or_else(|| names().find(is_known)).unwrap_or(COVERAGE);
+    let has_metrics = names().filter(|name| *name != COVERAGE).any(|name| is_known(&name));
+    html! {
+        p.soft.after {
+            "Predictions from " (view.time(time(measured.from_unix_us))) " to " (view.time(time(measured.until_unix_us)))
+            ". Ranges and shaded bands are 95% confidence intervals."
+            @if !measured.positive.is_empty() { " The positive class is " span.long { (measured.positive) } "." }
+        }
+        (report::notes(&measured.notes))
+        @if versions.iter().all(|group| group.rows == 0) {
+            p.notice.after {
+                "There is nothing to measure yet. Choose a longer time range, or come back when the model has served requests."
+            }
+        } @else {
+            @if !has_metrics {
+                p.notice.after {
+                    "There are too few labels to measure quality. Choose a longer time range, or check that labels arrive and that "
+                    code { "quality.labels" } " names their key."
+                }
+            }
+            section {
+                header {
+                    h2 { "Over time" }
+                    (report::choice("Metric", "metric", metric, metrics.iter().copied(), view))
+                }
+                (over_time::show(found, metric, every, view))
+            }
+            (segments::show(measured, metric))
+            section {
+                header { h2 { "By version" } }
+                (by_version(versions, &metrics))
+            }
+            (classes::show(versions, view))
+        }
+    }
+}
+
+fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
+    let covered = versions.iter().flat_map(|group| &group.coverage_by_class);
+    let classes: BTreeSet<&str> = covered.map(|covered| covered.predicted.as_str()).collect();
+    let class_coverage = |group: &QualityGroup, class: &str| {
+        let covered =
+            group.coverage_by_class.iter().find(|covered| covered.predicted == class && covered.rows > 0);
+        covered.map_or_else(
+            || "–".to_owned(),
+            |covered| number(COVERAGE, covered.labeled as f64 / covered.rows as f64),
+        )
+    };
+    html! {
+        div.scroll tabindex="0" role="region" aria-label="Metrics by version" {
+            table.estimates {
+                thead { tr {
+                    th scope="col" { "Metric" }
+                    @for group in versions { th.long scope="col" { (group.version) } }
+                } }
+                tbody {
+                    @for (name, title) in metrics {
+                        tr { th scope="row" { (title) } @for group in versions { td { (cell(group, name)) } } }
+                    }
+                    tr {
+                        th scope="row" { "Labeled rows" }
+                        @for group in versions { td { (count(group.labeled)) " " span.interval { "of " (count(group.rows)) } } }
+                    }
+                    @for class in classes.iter().filter(|_| classes.len() <= COVERED_CLASSES_MAX) {
+                        tr {
+                            th.long scope="row" { "Label coverage where " (class) " is predicted" }
+                            @for group in versions { td { (class_coverage(group, class)) } }
+                        }
+                    }
+                }
+            }
+        }
+        @for (name, title) in metrics {
+            @if let Some((group, why)) = versions.iter().find_map(|group| Some((group, why_unknown(group, name)?))) {
+                p.more.soft.long { (title) " of " (group.version) " is unknown: " (why) }
+            }
+        }
+        @if versions.len() > 1 {
+            p.more.soft {
+                "The versions served different requests, so this table does not show which is better. "
+                code { "starling quality MODEL VERSION VERSION" } " compares two of them on the same rows."
+            }
+        }
+    }
+}
+
+pub(crate) async fn page(
+    Extension(visit): Extension<PageRequest>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Page {
+    let PageRequest { api, view } = &visit;
+    let (model, title) = (find(api, &name).await?, format!("Quality of {name}"));
+    let Some(revision) = declared(api, &name).await else {
+        return Ok(layout::page(view, &title, false, &set_up(&name, view)));
+    };
+    let range = Range::of(view);
+    let found = match range {
+        // A link from another site reads nothing by itself.
+        Ok(range) if query::is_own(&headers) => {
+            let key = format!("{name} {revision} {range:?}");
+            api.leader.qualities.renew_on_reload(&key, &headers);
+            api.leader.qualities.progress(key, gather(api.clone(), model, range)).await
+        }
+        _ => Progress::NotStarted,
+    };
+    Ok(layout::page(view, &title, false, &show(&name, &range, &found, view)))
+}
