@@ -70,6 +70,8 @@ pub(crate) struct Forwarding {
 
 pub(crate) struct DataPlane {
     cores: Vec<JoinHandle<()>>,
+    /// The runtime of each core.
+    pub(crate) runtimes: Vec<Handle>,
     acceptors: JoinSet<()>,
     close_ports: CancellationToken,
     end_connections: CancellationToken,
@@ -86,10 +88,12 @@ impl DataPlane {
     ) -> io::Result<Self> {
         let end_connections = CancellationToken::new();
         let mut desks = Vec::with_capacity(threads);
-        let mut cores = Vec::with_capacity(threads);
+        let (mut cores, mut runtimes) = (Vec::with_capacity(threads), Vec::with_capacity(threads));
         for index in 0..threads {
             let (sender, receiver) = mpsc::channel(CONNECTIONS_WAITING_MAX);
-            cores.push(start_core(index, receiver, end_connections.clone())?);
+            let (core, runtime) = start_core(index, receiver, end_connections.clone())?;
+            cores.push(core);
+            runtimes.push(runtime);
             desks.push(CoreQueue::new(sender));
         }
         let close_ports = CancellationToken::new();
@@ -107,7 +111,7 @@ impl DataPlane {
             let acceptor = accept(listener, port, dealer.clone(), close_ports.clone());
             acceptors.spawn_on(acceptor, control);
         }
-        Ok(Self { cores, acceptors, close_ports, end_connections })
+        Ok(Self { cores, runtimes, acceptors, close_ports, end_connections })
     }
 
     /// Serves a port on the control runtime, separate from predictions.
@@ -126,7 +130,7 @@ impl DataPlane {
         acceptors.spawn_on(accept(listener, port, dealer, close_ports.clone()), control);
         // This task ends once its acceptor has ended.
         control.spawn(serve_core(receiver, end_connections.clone()));
-        Ok(Self { cores: Vec::new(), acceptors, close_ports, end_connections })
+        Ok(Self { cores: Vec::new(), runtimes: Vec::new(), acceptors, close_ports, end_connections })
     }
 
     /// Resolves if a part of the data plane has ended without being told to stop.
@@ -320,14 +324,16 @@ fn start_core(
     index: usize,
     connections: mpsc::Receiver<Connection>,
     end: CancellationToken,
-) -> io::Result<JoinHandle<()>> {
+) -> io::Result<(JoinHandle<()>, Handle)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new().name(format!("serve-{index}")).spawn(move || {
+    let handle = runtime.handle().clone();
+    let thread = std::thread::Builder::new().name(format!("serve-{index}")).spawn(move || {
         core::enter(index);
         runtime.spawn(reply_queues::send_replies());
         runtime.spawn(send_when_turns_end());
         runtime.block_on(serve_core(connections, end));
-    })
+    })?;
+    Ok((thread, handle))
 }
 
 /// Serves the connections of a core. Ends once no acceptor is left and every connection has ended.

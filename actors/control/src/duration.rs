@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+pub use starling_serving::duration_text::millis;
 
 /// A time such as `30s`, `5m`, `1h` or `3d`, as manifests have it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -31,36 +32,6 @@ pub fn micros(text: &str) -> Result<u64, String> {
     let wrong = || format!("'{text}' is not a duration such as 500us, 2ms or 10s");
     let duration: jiff::SignedDuration = text.parse().map_err(|_| wrong())?;
     u64::try_from(duration.as_micros()).map_err(|_| wrong())
-}
-
-/// Parses a duration such as `500ms`, `1h 30m` or `14d` into whole milliseconds.
-pub fn millis(text: &str) -> Result<u64, String> {
-    const UNITS: &[(&str, u64)] = &[
-        ("ms", 1),
-        ("s", 1_000),
-        ("min", 60_000),
-        ("m", 60_000),
-        ("h", 3_600_000),
-        ("d", 86_400_000),
-        ("w", 604_800_000),
-    ];
-    let wrong = || format!("'{text}' is not a duration such as 500ms, 30s, 5m, 1h or 14d");
-    let mut total: u64 = 0;
-    let mut rest = text.trim();
-    if rest.is_empty() {
-        return Err(wrong());
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|letter: char| !letter.is_ascii_digit()).ok_or_else(wrong)?;
-        let (number, after) = rest.split_at(digits);
-        let letters = after.find(|letter: char| !letter.is_ascii_alphabetic()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(letters);
-        let (_, millis) = UNITS.iter().find(|(known, _)| *known == unit).ok_or_else(wrong)?;
-        let number: u64 = number.parse().map_err(|_| wrong())?;
-        total = number.checked_mul(*millis).and_then(|part| total.checked_add(part)).ok_or_else(wrong)?;
-        rest = after.trim_start();
-    }
-    Ok(total)
 }
 
 /// Parses the length of a pause: a duration as for [`millis`], or a number of seconds.

@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_node::input_tensors;
+use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
 use starling_serving::engine::tensor::input_rules::MISSING_PARAMETER;
 
-use super::connection::inference;
+use super::connection::{admin, inference};
 use super::request_file::RequestFile;
 use super::{CliError, output};
 
@@ -39,6 +40,7 @@ pub struct GoldenArgs {
 
 pub async fn run(server: &str, args: GoldenArgs) -> Result<(), CliError> {
     let file = RequestFile::read(&args.input)?;
+    refuse_lookups(server, &args).await?;
     let mut client = inference(server).await?;
     let metadata = ModelMetadataRequest { name: args.model.clone(), version: args.version.clone() };
     let metadata = client.model_metadata(metadata).await?.into_inner();
@@ -46,6 +48,20 @@ pub async fn run(server: &str, args: GoldenArgs) -> Result<(), CliError> {
     let response = client.model_infer(request.clone()).await?.into_inner();
     let sample = sample(&request, &response, args.rtol, args.atol).map_err(CliError::No)?;
     output::print_line(&format!("{sample:#}"))
+}
+
+/// A sample is checked without lookups, so one that has an id in place of inputs would fail every version.
+async fn refuse_lookups(server: &str, args: &GoldenArgs) -> Result<(), CliError> {
+    let request = RequestSchemaRequest { model: args.model.clone(), version: args.version.clone() };
+    // An older node has no schema, and no lookups either.
+    let Ok(schema) = admin(server).await?.request_schema(request).await else { return Ok(()) };
+    match schema.into_inner().fields.into_iter().find(|field| field.used && !field.lookup.is_empty()) {
+        None => Ok(()),
+        Some(field) => Err(CliError::No(format!(
+            "model '{}' gets inputs from lookup '{}', but a sample needs all inputs; push the file under another model name, and make the sample there",
+            args.model, field.lookup
+        ))),
+    }
 }
 
 fn sample(

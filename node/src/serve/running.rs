@@ -100,6 +100,9 @@ pub(super) async fn run(
     let forwarding = Forwarding { connections, service };
     let mut plane = DataPlane::start(threads, client_ports, Some(forwarding), &node.control)
         .map_err(|error| StartupError::AsThingsAre(format!("the data plane cannot be started: {error}")))?;
+    if let Ok(running) = node.running() {
+        running.resources.lookups.use_cores(&plane.runtimes);
+    }
     let mut sayers = JoinSet::new();
     sayers.spawn(tls.follow(node.security.clone()));
     sayers.spawn(follow_tokens(node.clone()));
@@ -239,7 +242,8 @@ async fn join(
         (record.map_err(|error| error.to_string()), feedback.map_err(|error| error.to_string()));
     match (resources, rollouts, feedback, record) {
         (Ok(resources), Ok(rollouts), Ok(feedback), Ok(record)) => {
-            node.set_running(cluster, inference, resources, rollouts, feedback, record);
+            let running = node.set_running(cluster, inference, resources, rollouts, feedback, record);
+            crate::servers::start_quality_monitor(node, running);
             Ok(())
         }
         (Err(error), ..) | (_, Err(error), ..) | (.., Err(error), _) | (.., Err(error)) => {

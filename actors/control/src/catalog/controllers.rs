@@ -10,16 +10,20 @@ use crate::alerts::AlertController;
 use crate::automations::{AutomationController, Deploy};
 use crate::contacts::NotificationDispatcher;
 use crate::jobs::{JobController, JobRunner, JobsConfig};
+use crate::lookups::Lookups;
 use crate::notifier::Notifier;
+use crate::quality::monitor::QualityMonitor;
 use crate::resources::controller;
 use crate::scaling::ScaleController;
 use starling_serving::Inference;
+use starling_serving::node_reports::NodeReports;
 use starling_serving::task_supervisor::TaskSupervisor;
 
 /// The tasks run until this value is stopped or dropped.
 pub struct ResourceControllers {
     pub dispatcher: Arc<NotificationDispatcher>,
     pub automations: Arc<AutomationController>,
+    pub lookups: Arc<Lookups>,
     tasks: TaskSupervisor,
 }
 
@@ -57,7 +61,20 @@ impl ResourceControllers {
         tasks.supervise("work for jobs", move || Arc::clone(&runner).run());
         let notifier = Notifier::new(cluster, Arc::clone(reports), Arc::clone(&dispatcher), registry)?;
         tasks.supervise("notifications", move || notifier.clone().run());
-        Ok(Self { dispatcher, automations, tasks })
+        let lookups = Lookups::start(&cluster.consensus, inference, registry)?;
+        let following = Arc::clone(&lookups);
+        tasks.supervise("lookups", move || Arc::clone(&following).follow());
+        Ok(Self { dispatcher, automations, lookups, tasks })
+    }
+
+    /// The monitor starts later than the other tasks, because it needs the inference log.
+    pub fn start_quality_monitor(&self, monitor: Arc<QualityMonitor>, reports: &NodeReports) {
+        // The monitor refers to the node, which owns the reports.
+        let reported = Arc::downgrade(&monitor);
+        reports.add_section(move |report| {
+            report.qualities = reported.upgrade().map(|monitor| monitor.results()).unwrap_or_default();
+        });
+        self.tasks.supervise("model quality", move || Arc::clone(&monitor).run());
     }
 
     /// Ends all tasks. Nothing is proposed or sent afterwards.

@@ -39,6 +39,8 @@ pub struct ClientOptions {
     pub certificate: Option<ClientCertificate>,
     /// Speak HTTP/2 even without TLS, as gRPC requires. Otherwise the client speaks HTTP/1.1.
     pub http2_only: bool,
+    /// The number of connections to each server that stay open between calls. The default suits occasional calls.
+    pub idle_connections: Option<usize>,
 }
 
 /// Cheap to create and to clone. Clones share their connections. Files are read at the first call that needs
@@ -189,7 +191,7 @@ impl Client {
             client_config(uses_tls, ca_file.as_deref(), certificate.as_ref())
         });
         let tls = tls.await.map_err(|error| ErrorKind::Configuration(error.to_string()))??;
-        let transport = Transport::new(proxy, tls, uses_tls, self.options.http2_only)?;
+        let transport = Transport::new(proxy, tls, uses_tls, &self.options)?;
         transports.insert(key.clone(), transport.clone());
         Ok((key, transport))
     }

@@ -30,3 +30,4 @@ pub use reqwest::header::{self, HeaderMap, HeaderName, HeaderValue};
 pub use reqwest::{StatusCode, Url};
 pub use response::{Download, Response};
 pub use tls::ClientCertificate;
+pub(crate) use tls::client_config;

@@ -21,7 +21,7 @@ pub struct ClientCertificate {
 }
 
 /// Blocks while it reads files. The machine may have hundreds of them, so they are read only if `is_needed`.
-pub(super) fn client_config(
+pub(crate) fn client_config(
     is_needed: bool,
     ca_file: Option<&Path>,
     identity: Option<&ClientCertificate>,

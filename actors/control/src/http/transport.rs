@@ -10,6 +10,7 @@ use hyper_util::rt::TokioExecutor;
 use reqwest::Body;
 use rustls::{AlertDescription, ClientConfig};
 
+use super::client::ClientOptions;
 use super::error::{ErrorKind, innermost};
 use super::socks::SocksConnector;
 
@@ -17,7 +18,8 @@ use super::socks::SocksConnector;
 const PLAIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit that includes the TLS handshake, and the time in which a proxy connects to the server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const IDLE_CONNECTIONS_PER_HOST_MAX: usize = 2;
+/// The default for each host.
+const IDLE_CONNECTIONS: usize = 2;
 
 /// A pool of connections that share a proxy and a TLS configuration. Cheap to clone.
 #[derive(Clone)]
@@ -39,8 +41,9 @@ impl Transport {
         proxy: Option<Intercept>,
         mut tls: ClientConfig,
         uses_tls: bool,
-        http2_only: bool,
+        options: &ClientOptions,
     ) -> Result<Self, ErrorKind> {
+        let (http2_only, idle) = (options.http2_only, options.idle_connections.unwrap_or(IDLE_CONNECTIONS));
         if http2_only {
             tls.alpn_protocols = vec![b"h2".to_vec()];
         }
@@ -51,11 +54,11 @@ impl Transport {
             Some(proxy) if proxy.uri().scheme_str().is_some_and(|scheme| scheme.starts_with("socks")) => {
                 let connector = HttpsConnector::from((SocksConnector(proxy), tls));
                 let mut builder = legacy::Client::builder(TokioExecutor::new());
-                builder.http2_only(http2_only).pool_max_idle_per_host(IDLE_CONNECTIONS_PER_HOST_MAX);
+                builder.http2_only(http2_only).pool_max_idle_per_host(idle);
                 Pool::Socks(Box::new(builder.build(connector)))
             }
             proxy => Pool::Reqwest(
-                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only)
+                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only, idle)
                     .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?,
             ),
         };
@@ -118,6 +121,7 @@ fn reqwest_client(
     tls: ClientConfig,
     connect_timeout: Duration,
     http2_only: bool,
+    idle: usize,
 ) -> reqwest::Result<reqwest::Client> {
     let mut builder = reqwest::Client::builder()
         .use_preconfigured_tls(tls)
@@ -125,7 +129,7 @@ fn reqwest_client(
         // `Client` follows redirects, because each hop may need other credentials and another transport.
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
-        .pool_max_idle_per_host(IDLE_CONNECTIONS_PER_HOST_MAX);
+        .pool_max_idle_per_host(idle);
     if http2_only {
         builder = builder.http2_prior_knowledge();
     }

@@ -1,6 +1,8 @@
 //! Describes a version in the formats of the protocol (ModelMetadata) and of Triton (ModelConfig,
 //! RepositoryIndex).
 
+use std::borrow::Cow;
+
 use starling_domain::models::{DataType, DeviceKind, TensorSpec};
 use starling_domain::{Phase, Version};
 use starling_proto::inference::model_config::SchedulingChoice;
@@ -15,6 +17,7 @@ use starling_proto::inference::{
 };
 
 use crate::engine::text::is_prompt_name;
+use crate::lookups::bindings::BoundLookup;
 use crate::placement::node_ready::why_missing;
 use crate::placement::readiness_view::ReadinessView;
 use crate::routing::routing_table::{RoutedModel, RoutedVersion};
@@ -54,6 +57,25 @@ fn instance_kind(device: DeviceKind) -> Kind {
     }
 }
 
+/// The inputs that a caller sends to a version: its own, with the keys of lookups in place of those that are looked up.
+fn caller_inputs<'a>(model: &RoutedModel, version: &'a RoutedVersion) -> Cow<'a, [TensorSpec]> {
+    let (schema, own) = (&model.schema, Cow::Borrowed(&version.version.signature.inputs[..]));
+    if !schema.has_lookups() {
+        return own;
+    }
+    let source = |input: &TensorSpec| Some(&schema.field(&input.name)?.looked_up.as_ref()?.lookup);
+    let (looked_up, mut sent): (Vec<TensorSpec>, Vec<TensorSpec>) =
+        schema.inputs_by_column(&version.version).into_iter().partition(|input| source(input).is_some());
+    let is_used = |lookup: &&BoundLookup| looked_up.iter().any(|input| source(input) == Some(&lookup.name));
+    for name in model.declared.lookups.iter().filter(is_used).flat_map(|lookup| &lookup.key_fields) {
+        if !sent.iter().any(|input| input.name == *name) {
+            let (data_type, shape) = schema.input_type(name).unwrap_or((DataType::Bytes, &[-1]));
+            sent.push(TensorSpec { name: name.clone(), data_type, shape: shape.to_vec(), optional: false });
+        }
+    }
+    if looked_up.is_empty() { own } else { Cow::Owned(sent) }
+}
+
 /// Metadata of a model, with the signature of one of its versions. Shapes keep their batch axis as -1.
 pub fn metadata(model: &RoutedModel, version: &RoutedVersion) -> ModelMetadataResponse {
     let ready = model.versions().filter(|version| version.version.phase == Phase::Ready);
@@ -67,7 +89,11 @@ pub fn metadata(model: &RoutedModel, version: &RoutedVersion) -> ModelMetadataRe
         name: model.model.name.to_string(),
         versions: ready.map(|version| version.ordinal_text.clone()).collect(),
         platform: PLATFORM.to_owned(),
-        inputs: signature.inputs.iter().filter(|spec| !is_prompt_name(spec)).map(tensor).collect(),
+        inputs: caller_inputs(model, version)
+            .iter()
+            .filter(|spec| !is_prompt_name(spec))
+            .map(tensor)
+            .collect(),
         outputs: signature.outputs.iter().map(tensor).collect(),
         ..ModelMetadataResponse::default()
     }
@@ -91,14 +117,14 @@ pub fn config(
     };
     let signature = &version.version.signature;
     let has_batch_axis = |spec: &&TensorSpec| !spec.optional || spec.shape.first() == Some(&-1);
-    let inputs =
-        signature.inputs.iter().filter(|spec| !batched || has_batch_axis(spec)).map(|spec| ModelInput {
-            name: spec.name.clone(),
-            data_type: config_datatype(spec.data_type),
-            dims: dims(spec),
-            optional: spec.optional,
-            ..ModelInput::default()
-        });
+    let inputs = caller_inputs(model, version);
+    let inputs = inputs.iter().filter(|spec| !batched || has_batch_axis(spec)).map(|spec| ModelInput {
+        name: spec.name.clone(),
+        data_type: config_datatype(spec.data_type),
+        dims: dims(spec),
+        optional: spec.optional,
+        ..ModelInput::default()
+    });
     let outputs = signature.outputs.iter().map(|spec| ModelOutput {
         name: spec.name.clone(),
         data_type: config_datatype(spec.data_type),

@@ -48,6 +48,7 @@ impl OtlpSender {
             ca_file: target.ca_file.clone(),
             certificate: target.client_certificate.clone(),
             http2_only: target.protocol == OtlpProtocol::Grpc,
+            ..ClientOptions::default()
         });
         // Any of the configured headers may hold an API key. The protocol decides the content type.
         let headers = target.headers.iter().filter(|(name, _)| **name != header::CONTENT_TYPE);

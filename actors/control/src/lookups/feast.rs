@@ -1,0 +1,251 @@
+//! Reads features from a Feast feature server. Each data-plane core has its own pool of connections.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use starling_serving::lookups::values::text_of;
+use starling_serving::lookups::{EntityId, StoredRow, StoredValue};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use url::Url;
+
+use super::spec::{DEADLINE_MAX, FeastSpec, Tls, read_secret};
+use super::store::{of_core, row_of};
+use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry};
+
+/// Most calls of one core at a time. Further requests wait, within their deadline.
+const CALLS_MAX: usize = 64;
+/// The check keeps a connection open, because the server closes idle ones after five seconds.
+const CHECK_EVERY: Duration = Duration::from_secs(3);
+/// Feast converts ids to the type of the entity, and fails with this text if one is not a number.
+const NOT_A_NUMBER: &str = "invalid literal for int()";
+
+pub(super) struct FeastClient {
+    spec: Arc<FeastSpec>,
+    pools: Vec<Pool>,
+}
+
+struct Pool {
+    /// `None` until the secrets were read for the first time.
+    endpoint: watch::Receiver<Option<Result<Arc<Endpoint>, String>>>,
+    /// The result of the last check. Requests are sent whatever it is.
+    unreachable: watch::Receiver<Option<String>>,
+    calls: Semaphore,
+}
+
+struct Endpoint {
+    client: Client,
+    base: Url,
+    credentials: Option<Credentials>,
+}
+
+/// The response of `/get-online-features`. It has one column for each join key and each feature.
+#[derive(Debug, Deserialize)]
+pub(super) struct Features {
+    metadata: Metadata,
+    results: Vec<FeatureColumn>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Metadata {
+    feature_names: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct FeatureColumn {
+    values: Vec<Value>,
+    statuses: Vec<String>,
+    #[serde(default)]
+    event_timestamps: Vec<String>,
+}
+
+impl FeastClient {
+    pub(super) fn connect(
+        spec: &FeastSpec,
+        tls: Option<Tls>,
+        runtimes: &[Handle],
+        tasks: &mut JoinSet<()>,
+    ) -> Self {
+        let (spec, tls) = (Arc::new(spec.clone()), Arc::new(tls));
+        let start = |runtime: &Handle| {
+            let ((endpoints, endpoint), (problems, unreachable)) =
+                (watch::channel(None), watch::channel(None));
+            tasks.spawn_on(keep_checking(Arc::clone(&spec), Arc::clone(&tls), endpoints, problems), runtime);
+            Pool { endpoint, unreachable, calls: Semaphore::new(CALLS_MAX) }
+        };
+        let pools = runtimes.iter().map(start).collect();
+        Self { spec, pools }
+    }
+
+    pub(super) fn why_unreachable(&self) -> Option<String> {
+        self.pools.iter().find_map(|pool| pool.unreachable.borrow().clone())
+    }
+
+    pub(super) async fn read(
+        &self,
+        core: Option<usize>,
+        ids: &[&EntityId],
+        fields: &[String],
+    ) -> Result<Vec<StoredRow>, String> {
+        match self.features(core, ids).await? {
+            Some(features) => features.rows(ids.len(), fields),
+            None => Ok(vec![
+                StoredRow::Missing("an id of the request is not a number, which Feast needs");
+                ids.len()
+            ]),
+        }
+    }
+
+    pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
+        let Some(features) = self.features(None, &[id]).await? else { return Ok(Vec::new()) };
+        let columns = features.metadata.feature_names.iter().zip(&features.results);
+        let columns = columns.filter(|(name, _)| !self.spec.join_keys().contains(name));
+        Ok(columns
+            .filter_map(|(name, column)| Some((name.replacen("__", ":", 1), column.value(0)?)))
+            .collect())
+    }
+
+    /// Returns `None` if the server refuses an id. That is no failure of the store, and a retry would not help.
+    async fn features(&self, core: Option<usize>, ids: &[&EntityId]) -> Result<Option<Features>, String> {
+        let pool = of_core(&self.pools, core)?;
+        let endpoint =
+            pool.endpoint.clone().wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
+        let endpoint = endpoint.ok_or_else(|| "this node is stopping".to_owned())??;
+        let _call = pool.calls.acquire().await;
+        let column = |(place, key): (usize, &String)| {
+            (key.clone(), ids.iter().map(|id| id.get(place).cloned()).collect::<Value>())
+        };
+        let entities: Map<String, Value> = self.spec.join_keys().iter().enumerate().map(column).collect();
+        // Without full names, Feast refuses a service in which two views have a feature of the same name.
+        let body =
+            json!({ "feature_service": self.spec.service, "entities": entities, "full_feature_names": true });
+        let request =
+            Request::post(&endpoint.url("get-online-features"), "application/json", body.to_string())
+                .credentials(endpoint.credentials.as_ref());
+        let mut sent = endpoint.client.send(&request).await;
+        // The server may have closed an idle connection just as it was used.
+        if sent.as_ref().is_err_and(|error| matches!(error.kind, ErrorKind::Interrupted(_))) {
+            sent = endpoint.client.send(&request).await;
+        }
+        match sent.and_then(|response| response.json()) {
+            Ok(features) => Ok(Some(features)),
+            Err(error) if error.rejection().is_some_and(|it| it.message.contains(NOT_A_NUMBER)) => Ok(None),
+            // The address may be a secret.
+            Err(error) => Err(describe(&error.kind)),
+        }
+    }
+}
+
+impl Features {
+    pub(super) fn rows(&self, count: usize, fields: &[String]) -> Result<Vec<StoredRow>, String> {
+        if self.results.len() != self.metadata.feature_names.len()
+            || self.results.iter().any(|column| column.values.len() != count)
+        {
+            return Err("its response does not have one value for each id".to_owned());
+        }
+        let columns = fields.iter().map(|field| self.column(field)).collect::<Result<Vec<_>, _>>()?;
+        Ok((0..count).map(|row| row_of(columns.iter().map(|column| (*column)?.value(row)))).collect())
+    }
+
+    /// Finds a feature by its name, or by `view:name`. Returns `None` if the service does not have it.
+    fn column(&self, field: &str) -> Result<Option<&FeatureColumn>, String> {
+        let full = field.replacen(':', "__", 1);
+        let is_it =
+            |name: &str| name == full || name.strip_suffix(field).is_some_and(|view| view.ends_with("__"));
+        let mut found = self.metadata.feature_names.iter().zip(&self.results).filter(|(name, _)| is_it(name));
+        match (found.next(), found.next()) {
+            (Some(_), Some(_)) => {
+                Err(format!("several views have the feature '{field}'; write `field: VIEW:{field}`"))
+            }
+            (first, _) => Ok(first.map(|(_, column)| column)),
+        }
+    }
+}
+
+impl FeatureColumn {
+    /// Some online stores report an unknown id as a null that is `PRESENT`, with the time 0.
+    fn value(&self, row: usize) -> Option<StoredValue> {
+        self.statuses.get(row).filter(|status| *status == "PRESENT")?;
+        let time = self.event_timestamps.get(row).and_then(|time| time.parse::<jiff::Timestamp>().ok());
+        let updated = time.filter(|time| time.as_second() > 0).map(SystemTime::from);
+        Some(StoredValue { text: text_of(self.values.get(row)?)?, updated })
+    }
+}
+
+impl Endpoint {
+    /// Reads the secrets. `known` keeps its connections if the address is the same.
+    async fn read(
+        spec: &FeastSpec,
+        tls: Option<&Tls>,
+        known: Option<Arc<Self>>,
+    ) -> Result<Arc<Self>, String> {
+        let base = spec.url.read().await?;
+        if tls.is_some() && base.scheme() != "https" {
+            return Err("it has `tls`, but its `url` does not begin with https://".to_owned());
+        }
+        let credentials = match &spec.token {
+            Some(token) => Some(
+                Credentials::bearer(&base, &read_secret(token).await?)
+                    .map_err(|_| "its `token` has a character that a header cannot hold".to_owned())?,
+            ),
+            None => None,
+        };
+        let client = match known.filter(|known| known.base == base) {
+            Some(known) => known.client.clone(),
+            None => Client::new(ClientOptions {
+                ca_file: tls.and_then(|tls| tls.ca_file.clone()),
+                certificate: tls.and_then(|tls| tls.certificate(&base)),
+                idle_connections: Some(CALLS_MAX),
+                ..ClientOptions::default()
+            }),
+        };
+        Ok(Arc::new(Self { client, base, credentials }))
+    }
+
+    fn url(&self, name: &str) -> Url {
+        let mut url = self.base.clone();
+        url.set_path(&format!("{}/{name}", self.base.path().trim_end_matches('/')));
+        url
+    }
+
+    /// Any response counts as reachable, because a gateway may not pass `/health` on.
+    async fn why_unreachable(&self) -> Option<String> {
+        let request = Request::get(&self.url("health")).credentials(self.credentials.as_ref());
+        let request = request.retry(Retry::NEVER).follow_redirects(false).timeout(DEADLINE_MAX);
+        let error = self.client.send(&request).await.err()?;
+        error.status().is_none_or(|status| status.is_server_error()).then(|| describe(&error.kind))
+    }
+}
+
+/// Reads the secrets again for each check, so a token in a file can be changed.
+async fn keep_checking(
+    spec: Arc<FeastSpec>,
+    tls: Arc<Option<Tls>>,
+    endpoints: watch::Sender<Option<Result<Arc<Endpoint>, String>>>,
+    problems: watch::Sender<Option<String>>,
+) {
+    let mut known = None;
+    loop {
+        let endpoint = Endpoint::read(&spec, Option::as_ref(&tls), known).await;
+        endpoints.send_replace(Some(endpoint.clone()));
+        let problem = match &endpoint {
+            Ok(endpoint) => Box::pin(endpoint.why_unreachable()).await,
+            Err(why) => Some(why.clone()),
+        };
+        problems.send_replace(problem);
+        known = endpoint.ok();
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Feast's errors are JSON strings, some of which hold another JSON document.
+fn describe(error: &ErrorKind) -> String {
+    let ErrorKind::Rejected(rejection) = error else { return error.to_string() };
+    let Ok(text) = serde_json::from_str::<String>(&rejection.body) else { return format!("it {error}") };
+    let inner: Value = serde_json::from_str(&text).unwrap_or_default();
+    let message = inner["message"].as_str().unwrap_or(&text).replace(char::is_control, " ");
+    format!("it answered with {}: {message}", rejection.status)
+}

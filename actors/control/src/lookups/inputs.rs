@@ -1,0 +1,163 @@
+//! `kind: Inputs`: the inputs of a model that come from lookups. The resource has the name of its model.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use starling_domain::models::DataType;
+use starling_domain::{FeatureLevel, Resource, State};
+use starling_serving::lookups::bindings::INPUTS_KIND;
+use starling_serving::lookups::values::{Column, text_of};
+use starling_serving::request_schema::RequestSchema;
+
+use super::Lookup;
+use super::spec::LOOKUPS_SINCE;
+use crate::duration::Lasting;
+use crate::resources::document::spec_of;
+use crate::resources::{FieldError, Kind, all_of, shown};
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::suggestions::did_you_mean;
+
+const BINDINGS_MAX: usize = 1_000;
+/// Each lookup costs every request a round trip.
+const LOOKUPS_MAX: usize = 8;
+
+/// The inputs of a model that come from feature stores, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(transparent)]
+pub struct Inputs(pub BTreeMap<String, Binding>);
+
+/// The source of one input.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Binding {
+    /// The name of a Lookup.
+    pub lookup: String,
+    /// The field in the store. Default: the name of the input.
+    field: Option<String>,
+    /// The value to use if the store has no usable one, or fails. Without it, such a request fails.
+    #[serde(default, deserialize_with = "present")]
+    default: Option<Value>,
+    /// A value that was updated longer ago than this counts as missing.
+    max_age: Option<Lasting>,
+    /// Let callers send the input themselves. Their value is then used.
+    #[serde(default, rename = "override")]
+    pub is_overridable: bool,
+}
+
+/// Keeps `null` apart from a field that is left out.
+fn present<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Value>, D::Error> {
+    Value::deserialize(value).map(Some)
+}
+
+impl Inputs {
+    /// Describes the first binding that this lookup cannot serve.
+    pub fn conflict_with(&self, name: &str, lookup: &Lookup) -> Option<String> {
+        let mut bound = self.0.iter().filter(|(_, binding)| binding.lookup == name).peekable();
+        bound.peek()?;
+        if let Some(key) = lookup.key_fields().into_iter().find(|key| self.0.contains_key(key)) {
+            return Some(format!("'{key}' is the key of lookup '{name}', so it cannot be looked up itself"));
+        }
+        let (input, _) = bound.find(|(_, binding)| binding.max_age.is_some() && !lookup.has_timestamps())?;
+        Some(format!("input '{input}' has `maxAge`, which needs `redis.timestampField` in lookup '{name}'"))
+    }
+
+    /// Describes the first default that does not fit its input.
+    pub fn unfit_default(&self, schema: &RequestSchema) -> Option<String> {
+        self.0.iter().find_map(|(input, binding)| {
+            let (default, (data_type, shape)) = (binding.default.as_ref()?, schema.input_type(input)?);
+            // YAML reads `no` as false and `01234` as a number.
+            if data_type == DataType::Bytes && (default.is_number() || default.is_boolean()) {
+                return Some(format!("input '{input}' is a string, so its default must be in quotes"));
+            }
+            let mut column = Column::new(data_type, shape);
+            (!column.push(&text_of(default)?)).then(|| {
+                format!(
+                    "the default of input '{input}' is {}, and must be {}",
+                    shown(default),
+                    column.expected()
+                )
+            })
+        })
+    }
+
+    /// Describes the bindings that no version takes. They may be misspelt, or meant for a later version.
+    pub fn unused(&self, schema: &RequestSchema) -> Vec<String> {
+        let inputs =
+            || schema.fields.iter().filter(|field| field.is_input()).map(|field| field.name.as_str());
+        let unused = self.0.keys().filter(|input| schema.input_type(input).is_none());
+        unused
+            .map(|input| format!("no version takes the input '{input}' yet{}", did_you_mean(input, inputs())))
+            .collect()
+    }
+
+    fn lookups(&self) -> BTreeSet<&str> {
+        self.0.values().map(|binding| binding.lookup.as_str()).collect()
+    }
+}
+
+/// The existing models that get an input from this lookup, with their bindings.
+pub fn models_using(state: &State, lookup: &str) -> Vec<(String, Inputs)> {
+    let using = |resource: &Arc<Resource>| {
+        let model = state.models.get(resource.key.name.as_str())?;
+        let inputs = spec_of::<Inputs>(resource)?;
+        let is_used = inputs.lookups().contains(lookup);
+        is_used.then(|| (model.name.to_string(), inputs))
+    };
+    all_of::<Inputs>(state).filter_map(using).collect()
+}
+
+impl Monitored for Inputs {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+    const FINDINGS: &'static [(&'static str, Probe)] = &[("bindingUnusable", unusable_bindings)];
+}
+
+/// `apply` refuses these bindings, but a version can be pushed, or a model created, after they were declared.
+fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let state = cluster.state;
+    let reading = |resource: &Arc<Resource>| {
+        let (model, inputs) = (state.models.get(resource.key.name.as_str())?, spec_of::<Inputs>(resource)?);
+        let exists = |name: &&str| all_of::<Lookup>(state).any(|lookup| lookup.key.name.as_str() == *name);
+        let absent = inputs.lookups().into_iter().find(|name| !exists(name));
+        let why = absent.map(|name| format!("lookup '{name}' does not exist"));
+        let why = why.or_else(|| inputs.unfit_default(&RequestSchema::of(state, model, None)))?;
+        Some(Reading::fact(format!("inputs {}", model.name), why))
+    };
+    all_of::<Inputs>(state).filter_map(reading).collect()
+}
+
+impl Kind for Inputs {
+    const NAME: &'static str = INPUTS_KIND;
+    const PLURAL: &'static str = "inputs";
+    const SINCE: FeatureLevel = LOOKUPS_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        if self.0.len() > BINDINGS_MAX || self.lookups().len() > LOOKUPS_MAX {
+            let problem = format!("may name at most {BINDINGS_MAX} inputs and {LOOKUPS_MAX} lookups");
+            return Err(FieldError::new("spec", problem));
+        }
+        for (input, binding) in &self.0 {
+            let (field, problem) = match binding {
+                Binding { default: Some(Value::Null | Value::Object(_)), .. } => (
+                    "default",
+                    "must be a number, a string, a boolean or a list; write NaN for a missing number",
+                ),
+                Binding { field: Some(field), .. } if field.is_empty() => ("field", "is empty"),
+                Binding { max_age: Some(age), .. } if age.0.is_zero() => ("maxAge", "must be longer than 0s"),
+                _ => continue,
+            };
+            return Err(FieldError::new(format!("spec.{input}.{field}"), problem));
+        }
+        Ok(())
+    }
+
+    fn summary(&self) -> String {
+        let of_lookup = |lookup: &str| {
+            let count = self.0.values().filter(|binding| binding.lookup == lookup).count();
+            format!("{count} from lookup {lookup}")
+        };
+        self.lookups().into_iter().map(of_lookup).collect::<Vec<_>>().join(", ")
+    }
+}

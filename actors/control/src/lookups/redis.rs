@@ -1,0 +1,299 @@
+//! Reads hashes from Redis or Valkey. Each data-plane core has its own connection, which a task on that core opens,
+//! drives and checks. The commands of concurrent requests share it.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use futures::future::BoxFuture;
+use redis::aio::{AsyncStream, MultiplexedConnection};
+use redis::{AsyncConnectionConfig, Cmd, ConnectionAddr, IntoConnectionInfo, Pipeline, Value};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use starling_serving::backoff::Backoff;
+use starling_serving::lookups::key_template::KeyTemplate;
+use starling_serving::lookups::{EntityId, StoredRow, StoredValue};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+use url::Url;
+
+use super::spec::{Address, DEADLINE_MAX, RedisSpec, Tls};
+use super::store::{of_core, row_of, too_slow};
+use crate::http::client_config;
+
+/// A connection that does not answer within this time is closed. That also bounds its unanswered commands.
+const PATIENCE: Duration = DEADLINE_MAX;
+const PING_EVERY: Duration = Duration::from_secs(2);
+const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(20);
+const RECONNECT_AFTER_MAX: Duration = Duration::from_millis(500);
+/// Certificate files are read again for a connection after this time, so they can be renewed.
+const TLS_FILES_KEPT_FOR: Duration = Duration::from_secs(10);
+const CLOSED: &str = "the connection was closed";
+
+pub(super) struct RedisClient {
+    template: KeyTemplate,
+    timestamp_field: Option<String>,
+    links: Vec<watch::Receiver<Link>>,
+}
+
+/// The state of one connection.
+enum Link {
+    /// The first attempt has not ended yet.
+    Connecting,
+    Up(MultiplexedConnection),
+    /// Requests fail at once with this reason, while the task tries again.
+    Down(String),
+}
+
+struct Connector {
+    url: Address,
+    tls: Option<Tls>,
+    tls_config: Mutex<Option<(Instant, Arc<ClientConfig>)>>,
+}
+
+impl RedisClient {
+    pub(super) fn connect(
+        spec: &RedisSpec,
+        tls: Option<Tls>,
+        runtimes: &[Handle],
+        tasks: &mut JoinSet<()>,
+    ) -> Option<Self> {
+        let template = KeyTemplate::parse(&spec.key)?;
+        let connector = Arc::new(Connector { url: spec.url.clone(), tls, tls_config: Mutex::default() });
+        let start = |runtime: &Handle| {
+            let (sender, link) = watch::channel(Link::Connecting);
+            tasks.spawn_on(stay_connected(Arc::clone(&connector), sender), runtime);
+            link
+        };
+        Some(Self {
+            template,
+            timestamp_field: spec.timestamp_field.clone(),
+            links: runtimes.iter().map(start).collect(),
+        })
+    }
+
+    pub(super) fn why_unreachable(&self) -> Option<String> {
+        self.links.iter().find_map(|link| match &*link.borrow() {
+            Link::Down(why) => Some(why.clone()),
+            Link::Connecting | Link::Up(_) => None,
+        })
+    }
+
+    /// Sends one `HMGET` for each id, all in one write.
+    pub(super) async fn read(
+        &self,
+        core: Option<usize>,
+        ids: &[&EntityId],
+        fields: &[String],
+    ) -> Result<Vec<StoredRow>, String> {
+        let mut connection = self.connection(core).await?;
+        let name_bytes: usize = fields.iter().chain(&self.timestamp_field).map(String::len).sum();
+        let mut pipeline = Pipeline::with_capacity(ids.len());
+        for id in ids {
+            let key = self.template.key(id);
+            let mut command = Cmd::with_capacity(fields.len() + 3, "HMGET".len() + key.len() + name_bytes);
+            command.arg("HMGET").arg(key.as_str());
+            for field in fields.iter().chain(&self.timestamp_field) {
+                command.arg(field.as_str());
+            }
+            pipeline.add_command(command);
+        }
+        let replies = connection.send_packed_commands(&pipeline, 0, ids.len()).await;
+        replies.map_err(|error| describe(&error))?.into_iter().map(|reply| self.row(reply)).collect()
+    }
+
+    pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
+        let mut command = redis::cmd("HGETALL");
+        command.arg(self.template.key(id));
+        let reply = self.connection(None).await?.send_packed_command(&command).await;
+        let pairs = match reply.map_err(|error| describe(&error))? {
+            Value::Map(pairs) => pairs,
+            Value::Array(items) => {
+                let mut items = items.into_iter();
+                std::iter::from_fn(|| items.next().zip(items.next())).collect()
+            }
+            other => return Err(unexpected(&other)),
+        };
+        let named = |(name, value): (Value, Value)| {
+            Some((String::from_utf8_lossy(&bytes(name)?).into_owned(), bytes(value)?))
+        };
+        let fields: Vec<(String, Vec<u8>)> = pairs.into_iter().filter_map(named).collect();
+        let stamp = fields.iter().find(|(name, _)| Some(name) == self.timestamp_field.as_ref());
+        let updated = stamp.and_then(|(_, text)| timestamp(text));
+        Ok(fields.into_iter().map(|(name, text)| (name, StoredValue { text, updated })).collect())
+    }
+
+    async fn connection(&self, core: Option<usize>) -> Result<MultiplexedConnection, String> {
+        let link = of_core(&self.links, core)?;
+        if matches!(*link.borrow(), Link::Connecting) {
+            // The state is read below, also if the task has ended.
+            let _ = link.clone().wait_for(|link| !matches!(link, Link::Connecting)).await;
+        }
+        match &*link.borrow() {
+            Link::Up(connection) => Ok(connection.clone()),
+            Link::Down(why) => Err(why.clone()),
+            Link::Connecting => Err(CLOSED.to_owned()),
+        }
+    }
+
+    fn row(&self, reply: Value) -> Result<StoredRow, String> {
+        let mut values = match reply {
+            Value::Array(values) => values,
+            Value::ServerError(error) if error.code() == "WRONGTYPE" => {
+                return Ok(StoredRow::Missing("the key of this id is not a hash"));
+            }
+            other => return Err(unexpected(&other)),
+        };
+        let stamp = self.timestamp_field.as_ref().and_then(|_| bytes(values.pop()?));
+        let updated = stamp.and_then(|text| timestamp(&text));
+        Ok(row_of(values.into_iter().map(|value| Some(StoredValue { text: bytes(value)?, updated }))))
+    }
+}
+
+async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
+    let mut backoff = Backoff::new(RECONNECT_AFTER_MIN, RECONNECT_AFTER_MAX);
+    loop {
+        let why = match timeout(PATIENCE, Box::pin(connector.open())).await {
+            Ok(Ok((connection, driver))) => tokio::select! {
+                biased;
+                () = driver => CLOSED.to_owned(),
+                why = check_until_it_fails(connection, &link) => why,
+            },
+            Ok(Err(why)) => why,
+            Err(_) => too_slow(PATIENCE),
+        };
+        if matches!(link.send_replace(Link::Down(why)), Link::Up(_)) {
+            backoff.reset();
+        }
+        sleep(backoff.next_wait()).await;
+    }
+}
+
+/// Publishes the connection after its first `PING`. Returns the reason why a later one has failed.
+async fn check_until_it_fails(mut connection: MultiplexedConnection, link: &watch::Sender<Link>) -> String {
+    loop {
+        match timeout(PATIENCE, connection.send_packed_command(&redis::cmd("PING"))).await {
+            // A user that may only read hashes gets NOPERM.
+            Ok(Ok(Value::ServerError(error))) if error.code() != "NOPERM" => {
+                return unexpected(&Value::ServerError(error));
+            }
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => return describe(&error),
+            Err(_) => return too_slow(PATIENCE),
+        }
+        if !matches!(*link.borrow(), Link::Up(_)) {
+            link.send_replace(Link::Up(connection.clone()));
+        }
+        sleep(PING_EVERY).await;
+    }
+}
+
+impl Connector {
+    /// Returns the connection, and the future that does its reads and writes. The address is read each time, so a
+    /// password in a file can be changed.
+    async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>), String> {
+        let url = self.url.read().await?;
+        let info = url.as_str().into_connection_info();
+        let info = info.map_err(|_| "its `url` is not an address such as redis://HOST:6379/0".to_owned())?;
+        let stream = self.stream(info.addr(), &url).await?;
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let opened = MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await;
+        let (connection, driver) = opened.map_err(|error| {
+            // A server may repeat the arguments of a command that it refuses.
+            let password = info.redis_settings().password().filter(|password| !password.is_empty());
+            password.map_or_else(|| describe(&error), |password| describe(&error).replace(password, "…"))
+        })?;
+        Ok((connection, Box::pin(driver)))
+    }
+
+    async fn stream(
+        &self,
+        address: &ConnectionAddr,
+        url: &Url,
+    ) -> Result<Pin<Box<dyn AsyncStream + Send>>, String> {
+        match address {
+            ConnectionAddr::TcpTls { insecure: true, .. } => {
+                Err("`#insecure` is not supported; name the server's authority in `tls.caFile`".to_owned())
+            }
+            ConnectionAddr::TcpTls { host, port, .. } => {
+                let name = ServerName::try_from(host.clone())
+                    .map_err(|_| "its host name is not valid".to_owned())?;
+                let connector = TlsConnector::from(self.tls_config(url).await?);
+                let stream = connector.connect(name, tcp(host, *port).await?).await;
+                Ok(Box::pin(stream.map_err(|error| format!("TLS: {error}"))?))
+            }
+            _ if self.tls.is_some() => {
+                Err("it has `tls`, but its `url` does not begin with rediss://".to_owned())
+            }
+            ConnectionAddr::Tcp(host, port) => Ok(Box::pin(tcp(host, *port).await?)),
+            ConnectionAddr::Unix(path) => {
+                Ok(Box::pin(UnixStream::connect(path).await.map_err(|error| error.to_string())?))
+            }
+            _ => Err("this kind of address is not supported".to_owned()),
+        }
+    }
+
+    async fn tls_config(&self, url: &Url) -> Result<Arc<ClientConfig>, String> {
+        let mut kept = self.tls_config.lock().await;
+        if let Some((_, config)) = kept.as_ref().filter(|(read_at, _)| read_at.elapsed() < TLS_FILES_KEPT_FOR)
+        {
+            return Ok(Arc::clone(config));
+        }
+        let tls = self.tls.clone().unwrap_or_default();
+        let certificate = tls.certificate(url);
+        let read = tokio::task::spawn_blocking(move || {
+            client_config(true, tls.ca_file.as_deref(), certificate.as_ref())
+        });
+        let config =
+            Arc::new(read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?);
+        *kept = Some((Instant::now(), Arc::clone(&config)));
+        Ok(config)
+    }
+}
+
+async fn tcp(host: &str, port: u16) -> Result<TcpStream, String> {
+    let stream = TcpStream::connect((host, port)).await.map_err(|error| error.to_string())?;
+    stream.set_nodelay(true).map_err(|error| error.to_string())?;
+    Ok(stream)
+}
+
+fn bytes(value: Value) -> Option<Vec<u8>> {
+    match value {
+        Value::BulkString(bytes) => Some(bytes),
+        _ => None,
+    }
+}
+
+fn describe(error: &redis::RedisError) -> String {
+    if error.is_connection_dropped() { CLOSED.to_owned() } else { error.to_string() }
+}
+
+/// Has only the code of an error, because its text may contain the key.
+fn unexpected(reply: &Value) -> String {
+    let Value::ServerError(error) = reply else { return "its response is not a hash".to_owned() };
+    let advice = match error.code() {
+        "NOAUTH" => ": its `url` needs a password",
+        "NOPERM" => ": its user may not read this key",
+        "LOADING" => ": it is still loading its data",
+        "WRONGTYPE" => ": the key is not a hash",
+        "MOVED" | "ASK" => ": Redis Cluster is not supported without a proxy",
+        _ => "",
+    };
+    format!("it answered {}{advice}", error.code())
+}
+
+/// Reads Unix seconds or RFC 3339. Milliseconds are refused, because as seconds they would never become stale.
+pub(super) fn timestamp(text: &[u8]) -> Option<SystemTime> {
+    const SECONDS_MAX: f64 = 1e11;
+    let text = str::from_utf8(text).ok()?.trim();
+    match text.parse::<f64>() {
+        Ok(seconds) => {
+            (0.0..SECONDS_MAX).contains(&seconds).then(|| UNIX_EPOCH + Duration::from_secs_f64(seconds))
+        }
+        Err(_) => text.parse::<jiff::Timestamp>().ok().map(SystemTime::from),
+    }
+}

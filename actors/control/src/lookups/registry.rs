@@ -1,0 +1,103 @@
+//! Keeps one client for each declared lookup on this node, and hands the clients to the code that serves requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use starling_domain::LogIndex;
+use starling_raft::consensus::Consensus;
+use starling_serving::Inference;
+use starling_serving::lookups::{FeatureStore, FeatureStores};
+use tokio::runtime::Handle;
+
+use super::metrics::LookupMetrics;
+use super::{Lookup, Store};
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+
+pub struct Lookups {
+    consensus: Consensus,
+    published: Arc<FeatureStores>,
+    metrics: LookupMetrics,
+    clients: Mutex<Clients>,
+}
+
+struct Clients {
+    /// The runtime of each data-plane core, and then one for all other threads.
+    runtimes: Vec<Handle>,
+    /// By name, with the revision of the document.
+    stores: BTreeMap<String, (LogIndex, Arc<Store>)>,
+}
+
+impl Lookups {
+    /// Threads outside the data plane use connections on the caller's runtime.
+    pub fn start(
+        consensus: &Consensus,
+        inference: &Inference,
+        registry: &prometheus::Registry,
+    ) -> Result<Arc<Self>, prometheus::Error> {
+        let lookups = Arc::new(Self {
+            consensus: consensus.clone(),
+            published: Arc::clone(inference.feature_stores()),
+            metrics: LookupMetrics::register(registry)?,
+            clients: Mutex::new(Clients { runtimes: vec![Handle::current()], stores: BTreeMap::new() }),
+        });
+        lookups.update(&mut lookups.clients());
+        let reporting = Arc::downgrade(&lookups);
+        inference.reports().add_section(move |report| {
+            let Some(lookups) = reporting.upgrade() else { return };
+            report.lookups =
+                lookups.clients().stores.iter().map(|(name, (_, store))| store.report(name)).collect();
+        });
+        Ok(lookups)
+    }
+
+    /// Gives each core of the data plane its own connections, so that a lookup never wakes another thread.
+    pub fn use_cores(&self, cores: &[Handle]) {
+        let mut clients = self.clients();
+        clients.runtimes = [cores, &clients.runtimes].concat();
+        clients.stores.clear();
+        self.update(&mut clients);
+    }
+
+    /// Follows the replicated state until the node stops.
+    pub(crate) async fn follow(self: Arc<Self>) {
+        let mut applied = self.consensus.watch_applied();
+        loop {
+            let seen = Arc::clone(&applied.borrow_and_update().state);
+            self.update(&mut self.clients());
+            if applied.wait_for(|newer| !newer.state.resources.is_same(&seen.resources)).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the client for the newest document that this node has.
+    pub fn store(&self, name: &str) -> Option<Arc<Store>> {
+        let mut clients = self.clients();
+        self.update(&mut clients);
+        clients.stores.get(name).map(|(_, store)| Arc::clone(store))
+    }
+
+    /// A client whose document has not changed keeps its connections and its cache.
+    fn update(&self, clients: &mut Clients) {
+        let state = self.consensus.applied().state;
+        let mut before = std::mem::take(&mut clients.stores);
+        for resource in all_of::<Lookup>(&state) {
+            let name = resource.key.name.to_string();
+            let known = before.remove(&name).filter(|(revision, _)| *revision == resource.revision);
+            let store = known.map(|(_, store)| store).or_else(|| {
+                Store::connect(&spec_of(resource)?, self.metrics.of(&name), &clients.runtimes).map(Arc::new)
+            });
+            clients.stores.extend(store.map(|store| (name, (resource.revision, store))));
+        }
+        before.keys().for_each(|deleted| self.metrics.remove(deleted));
+        let stores = clients.stores.iter();
+        let stores =
+            stores.map(|(name, (_, store))| (name.clone(), Arc::clone(store) as Arc<dyn FeatureStore>));
+        self.published.replace(stores.collect());
+    }
+
+    fn clients(&self) -> MutexGuard<'_, Clients> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,128 @@
+//! The signals of lookups: each node reports its last minute, and the leader adds the reports up.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_domain::Resource;
+use starling_proto::peer::{LookupReport, NodeReport};
+
+use super::Lookup;
+use super::metrics::BUCKETS;
+use crate::resources::all_of;
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::test_speedup::shortened;
+
+const WINDOW: Duration = Duration::from_mins(1);
+/// Shortest time between two marks, which bounds their number.
+const MARK_EVERY: Duration = Duration::from_secs(1);
+/// A lookup is failing if at least one in this many round trips fails.
+const FAILING_ONE_IN: u64 = 100;
+
+/// Earlier totals of one store on this node, oldest first.
+pub(super) struct RecentTotals(VecDeque<(Instant, LookupReport)>);
+
+impl RecentTotals {
+    pub(super) fn new(totals: LookupReport, now: Instant) -> Self {
+        Self([(now, totals)].into())
+    }
+
+    /// Returns the increase of the totals within the window.
+    pub(super) fn increase(&mut self, totals: LookupReport, now: Instant) -> LookupReport {
+        let age = |(at, _): &(Instant, LookupReport)| now.saturating_duration_since(*at);
+        while self.0.get(1).is_some_and(|mark| age(mark) >= shortened(WINDOW)) {
+            self.0.pop_front();
+        }
+        let before = self.0.front().map(|(_, before)| before.clone()).unwrap_or_default();
+        let latency = totals.latency.iter().zip(&before.latency);
+        let increase = LookupReport {
+            latency: latency.map(|(count, before)| count.saturating_sub(*before)).collect(),
+            round_trips: totals.round_trips.saturating_sub(before.round_trips),
+            failures: totals.failures.saturating_sub(before.failures),
+            ids: totals.ids.saturating_sub(before.ids),
+            misses: totals.misses.saturating_sub(before.misses),
+            ..LookupReport::default()
+        };
+        if self.0.back().is_none_or(|mark| age(mark) >= MARK_EVERY) {
+            self.0.push_back((now, totals));
+        }
+        increase
+    }
+}
+
+impl Monitored for Lookup {
+    const SIGNALS: &'static [(Signal, Probe)] = &[
+        (Signal::LookupFailing, failing),
+        (Signal::LookupMissRatio, miss_ratio),
+        (Signal::LookupLatencyP99, latency_p99),
+    ];
+}
+
+/// The reports about one lookup, each with the id of its node.
+type Reports<'a> = [(u64, &'a LookupReport)];
+
+fn for_each_lookup<'a>(
+    cluster: &ClusterView<'a>,
+    read: impl Fn(String, &Reports<'a>) -> Option<Reading>,
+) -> Vec<Reading> {
+    let reading = |lookup: &Arc<Resource>| {
+        let name = lookup.key.name.as_str();
+        let of_node =
+            |node: &'a NodeReport| Some((node.node_id, node.lookups.iter().find(|one| one.name == name)?));
+        read(format!("lookup {name}"), &cluster.live_reports().filter_map(of_node).collect::<Vec<_>>())
+    };
+    all_of::<Lookup>(cluster.state).filter_map(reading).collect()
+}
+
+fn sum(reports: &Reports<'_>, count: impl Fn(&LookupReport) -> u64) -> u64 {
+    reports.iter().fold(0, |sum: u64, (_, report)| sum.saturating_add(count(report)))
+}
+
+fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    for_each_lookup(cluster, |about, reports| {
+        if let Some((node, report)) = reports.iter().find(|(_, report)| !report.unreachable.is_empty()) {
+            return Some(Reading::fact(
+                about,
+                format!("node {node} cannot reach the store: {}", report.unreachable),
+            ));
+        }
+        let (failures, all) = (sum(reports, |one| one.failures), sum(reports, |one| one.round_trips));
+        let (node, report) = reports.iter().find(|(_, report)| report.failures > 0)?;
+        let why = format!(
+            "{failures} of {all} round trips failed in the last minute; on node {node}: {}",
+            report.last_failure
+        );
+        (failures.saturating_mul(FAILING_ONE_IN) >= all).then(|| Reading::fact(about, why))
+    })
+}
+
+fn miss_ratio(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    for_each_lookup(cluster, |about, reports| {
+        let (misses, ids) = (sum(reports, |one| one.misses), sum(reports, |one| one.ids));
+        Some(Reading {
+            requests: ids,
+            ..Reading::amount(about, (ids > 0).then(|| misses as f64 / ids as f64))
+        })
+    })
+}
+
+fn latency_p99(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    for_each_lookup(cluster, |about, reports| {
+        let at_most = |bucket: usize| sum(reports, |one| one.latency.get(bucket).copied().unwrap_or(0));
+        let requests = sum(reports, |one| one.round_trips);
+        Some(Reading { requests, ..Reading::amount(about, quantile(0.99, requests, at_most)) })
+    })
+}
+
+/// Interpolates within a bucket, as Prometheus does. `at_most` returns the cumulative count of a bucket.
+pub(super) fn quantile(share: f64, count: u64, at_most: impl Fn(usize) -> u64) -> Option<f64> {
+    let (rank, mut lower, mut below) = (share * count as f64, 0.0, 0.0);
+    for (bucket, upper) in BUCKETS.into_iter().enumerate() {
+        let within = at_most(bucket) as f64;
+        if within >= rank && within > below {
+            return Some(lower + (upper - lower) * (rank - below) / (within - below));
+        }
+        (lower, below) = (upper, within);
+    }
+    (count > 0).then_some(lower)
+}

@@ -1,0 +1,262 @@
+//! `kind: Lookup`: where a feature store is, and how an entity is found in it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use starling_domain::FeatureLevel;
+use starling_serving::lookups::bindings::LOOKUP_KIND;
+use starling_serving::lookups::key_template::KeyTemplate;
+use url::Url;
+
+use crate::duration::Lasting;
+use crate::http::ClientCertificate;
+use crate::resources::{FieldError, Kind, Secret};
+use crate::units::parse_bytes;
+
+pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
+pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
+const DEFAULT_DEADLINE: Duration = Duration::from_millis(100);
+const DEFAULT_CACHE_BYTES: u64 = 64 << 20;
+const CACHE_BYTES_MIN: u64 = 1 << 20;
+const KEY_FIELDS_MAX: usize = 8;
+const REDIS_SCHEMES: [&str; 6] = ["redis", "rediss", "valkey", "valkeys", "redis+unix", "valkey+unix"];
+
+/// A feature store from which models get inputs. It has either `redis` or `feast`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Lookup {
+    /// Hashes in Redis or Valkey.
+    pub(super) redis: Option<RedisSpec>,
+    /// A Feast feature server.
+    pub(super) feast: Option<FeastSpec>,
+    /// The longest time that a request waits for the store. Default: `100ms`.
+    deadline: Option<Lasting>,
+    /// How long each node keeps the rows that it has read, such as `30s`. Default: no cache.
+    cache: Option<Lasting>,
+    /// The most memory for the cache on each node. Default: `64MiB`.
+    cache_size: Option<String>,
+    /// Certificates for a `rediss://` or `https://` address.
+    pub(super) tls: Option<Tls>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct RedisSpec {
+    /// Such as `redis://cache:6379/0`. An address with a password must be a secret.
+    pub url: Address,
+    /// The key of the hash, with request fields in braces, such as `customer:{customer_id}`.
+    pub key: String,
+    /// An id that contains this text is never looked up, so that callers cannot reach other keys. Default: `:`.
+    #[serde(default = "colon")]
+    pub separator: String,
+    /// The field of the hash with the time of its last update, in Unix seconds or RFC 3339. `maxAge` needs it.
+    pub timestamp_field: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct FeastSpec {
+    /// The address of the feature server, such as `http://feast:6566`.
+    pub url: Address,
+    /// The name of the feature service.
+    pub service: String,
+    /// The join key of the entity, or a list of join keys. Requests have fields with these names.
+    entity: JoinKeys,
+    /// A bearer token for the server.
+    pub token: Option<Secret>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum JoinKeys {
+    One(String),
+    Several(Vec<String>),
+}
+
+/// PEM files on each node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct Tls {
+    /// Certificate authorities to trust in addition to those of the machine.
+    pub ca_file: Option<PathBuf>,
+    /// A client certificate.
+    cert_file: Option<PathBuf>,
+    /// The key of the client certificate. Default: the certificate's file.
+    key_file: Option<PathBuf>,
+}
+
+/// An address without credentials, or a secret that holds an address.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(untagged)]
+pub(super) enum Address {
+    Plain(String),
+    Secret(Secret),
+}
+
+impl<'de> Deserialize<'de> for Address {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match Value::deserialize(deserializer)? {
+            Value::String(url) => Ok(Self::Plain(url)),
+            other => Secret::deserialize(other).map(Self::Secret).map_err(D::Error::custom),
+        }
+    }
+}
+
+impl Address {
+    /// No error contains the address.
+    pub(super) async fn read(&self) -> Result<Url, String> {
+        let text = match self {
+            Self::Plain(text) => text.clone(),
+            Self::Secret(secret) => read_secret(secret).await?,
+        };
+        Url::parse(text.trim()).map_err(|_| "its `url` is not a valid address".to_owned())
+    }
+
+    fn check(&self, path: &str, schemes: &[&str]) -> Result<(), FieldError> {
+        let Self::Plain(text) = self else { return Ok(()) };
+        let problem = match Url::parse(text) {
+            Ok(url) if !url.username().is_empty() || url.password().is_some() || url.query().is_some() => {
+                "has a user, a password or a query, and no document may hold a secret; write { env: NAME } or { file: /PATH }, and give the address to the nodes".to_owned()
+            }
+            Ok(url) if schemes.contains(&url.scheme()) => return Ok(()),
+            _ => format!("must be an address that begins with {}:// or {}://", schemes[0], schemes[1]),
+        };
+        Err(FieldError::new(path, problem))
+    }
+}
+
+/// Reads on another thread, because a file may be slow.
+pub(super) async fn read_secret(secret: &Secret) -> Result<String, String> {
+    let secret = secret.clone();
+    let read = tokio::task::spawn_blocking(move || secret.read()).await;
+    read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+fn colon() -> String {
+    ":".to_owned()
+}
+
+impl FeastSpec {
+    pub(super) fn join_keys(&self) -> &[String] {
+        match &self.entity {
+            JoinKeys::One(key) => std::slice::from_ref(key),
+            JoinKeys::Several(keys) => keys,
+        }
+    }
+}
+
+impl RedisSpec {
+    fn check(&self) -> Result<(), FieldError> {
+        self.url.check("spec.redis.url", &REDIS_SCHEMES)?;
+        let wrong = |problem: &str| FieldError::new("spec.redis.key", problem);
+        let template = KeyTemplate::parse(&self.key).ok_or_else(|| {
+            wrong("must name a request field in braces, such as \"customer:{customer_id}\"")
+        })?;
+        let separates = |text: &String| !self.separator.is_empty() && text.contains(&self.separator);
+        if !template.literals[1..template.fields.len()].iter().all(separates) {
+            return Err(wrong(
+                "must have the `separator` between its fields; otherwise two ids could share a key",
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Tls {
+    pub(super) fn certificate(&self, server: &Url) -> Option<ClientCertificate> {
+        let certificate_file = self.cert_file.clone()?;
+        let key_file = self.key_file.clone().unwrap_or_else(|| certificate_file.clone());
+        Some(ClientCertificate { server: server.clone(), certificate_file, key_file })
+    }
+
+    fn check(&self) -> Result<(), FieldError> {
+        for (name, file) in
+            [("caFile", &self.ca_file), ("certFile", &self.cert_file), ("keyFile", &self.key_file)]
+        {
+            if file.as_ref().is_some_and(|file| !file.is_absolute()) {
+                return Err(FieldError::new(format!("spec.tls.{name}"), "must be a full path"));
+            }
+        }
+        if self.key_file.is_some() && self.cert_file.is_none() {
+            return Err(FieldError::new("spec.tls.keyFile", "needs `certFile`"));
+        }
+        Ok(())
+    }
+}
+
+impl Lookup {
+    /// The request fields that identify an entity.
+    pub fn key_fields(&self) -> Vec<String> {
+        let of_redis = self.redis.as_ref().and_then(|redis| Some(KeyTemplate::parse(&redis.key)?.fields));
+        of_redis.or_else(|| Some(self.feast.as_ref()?.join_keys().to_vec())).unwrap_or_default()
+    }
+
+    pub(super) fn has_timestamps(&self) -> bool {
+        self.redis.as_ref().is_none_or(|redis| redis.timestamp_field.is_some())
+    }
+
+    pub(super) fn deadline(&self) -> Duration {
+        self.deadline.map_or(DEFAULT_DEADLINE, |deadline| deadline.0)
+    }
+
+    /// The lifetime of cached rows, and the most bytes for them.
+    pub(super) fn cache(&self) -> Option<(Duration, u64)> {
+        let lifetime = self.cache.filter(|lifetime| !lifetime.0.is_zero())?.0;
+        Some((lifetime, self.cache_size.as_deref().and_then(parse_bytes).unwrap_or(DEFAULT_CACHE_BYTES)))
+    }
+}
+
+impl Kind for Lookup {
+    const NAME: &'static str = LOOKUP_KIND;
+    const PLURAL: &'static str = "lookups";
+    const SINCE: FeatureLevel = LOOKUPS_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        let key_path = match (&self.redis, &self.feast) {
+            (Some(redis), None) => redis.check().map(|()| "spec.redis.key")?,
+            (None, Some(feast)) if feast.service.is_empty() => {
+                return Err(FieldError::new("spec.feast.service", "is empty"));
+            }
+            (None, Some(feast)) => {
+                feast.url.check("spec.feast.url", &["http", "https"]).map(|()| "spec.feast.entity")?
+            }
+            _ => return Err(FieldError::new("spec", "must have either `redis` or `feast`")),
+        };
+        let fields = self.key_fields();
+        if !(1..=KEY_FIELDS_MAX).contains(&fields.len()) || fields.iter().any(String::is_empty) {
+            return Err(FieldError::new(key_path, format!("must name 1 to {KEY_FIELDS_MAX} request fields")));
+        }
+        if self.deadline().is_zero() || self.deadline() > DEADLINE_MAX {
+            return Err(FieldError::new(
+                "spec.deadline",
+                format!("must be from 1ms to {}", Lasting(DEADLINE_MAX)),
+            ));
+        }
+        if let Some(size) = &self.cache_size {
+            if parse_bytes(size).is_none_or(|bytes| bytes < CACHE_BYTES_MIN) {
+                return Err(FieldError::new(
+                    "spec.cacheSize",
+                    "must be a size of at least 1MiB, such as 64MiB",
+                ));
+            }
+            if self.cache.is_none() {
+                return Err(FieldError::new("spec.cacheSize", "has no effect without `cache`"));
+            }
+        }
+        self.tls.as_ref().map_or(Ok(()), Tls::check)
+    }
+
+    fn summary(&self) -> String {
+        let store = match (&self.redis, &self.feast) {
+            (Some(redis), _) => format!("Redis {}", redis.key),
+            (None, Some(feast)) => format!("Feast {} by {}", feast.service, feast.join_keys().join(", ")),
+            (None, None) => String::new(),
+        };
+        let cache = self.cache().map(|(lifetime, _)| format!(", cached for {}", Lasting(lifetime)));
+        format!("{store}, within {}{}", Lasting(self.deadline()), cache.unwrap_or_default())
+    }
+}

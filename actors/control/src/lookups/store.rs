@@ -1,0 +1,216 @@
+//! The client of one lookup. It adds the checks of ids, the cache, the deadline and the metrics to Redis or Feast.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use starling_proto::peer::LookupReport;
+use starling_serving::error::bounded;
+use starling_serving::lookups::{EntityId, FeatureStore, StoreQuery, StoredRow, StoredValue, ValueCounts};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::Lookup;
+use super::cache::RowCache;
+use super::feast::FeastClient;
+use super::metrics::StoreMetrics;
+use super::redis::RedisClient;
+use super::signals::RecentTotals;
+use super::spec::DEADLINE_MAX;
+use crate::duration::Lasting;
+
+const ID_BYTES_MAX: usize = 512;
+pub(super) const NOT_FOUND: &str = "the store has nothing for this id";
+
+pub struct Store {
+    backend: Backend,
+    key_fields: Vec<String>,
+    /// Empty if ids may contain any text.
+    separator: String,
+    deadline: Duration,
+    cache: Option<RowCache>,
+    metrics: StoreMetrics,
+    recent: Mutex<RecentTotals>,
+    last_failure: Mutex<String>,
+    /// Keep the connections open. They end with the store.
+    _tasks: JoinSet<()>,
+}
+
+enum Backend {
+    Redis(RedisClient),
+    Feast(FeastClient),
+}
+
+/// The reason why [`Store::read_all`] has no result.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    #[error("{0}")]
+    InvalidId(String),
+    #[error("the store failed ({0})")]
+    Failed(String),
+}
+
+impl Store {
+    /// Connects in the background, once on each runtime. The last runtime serves the threads that are no cores.
+    /// Returns `None` only for a document that was not checked.
+    pub(super) fn connect(spec: &Lookup, metrics: StoreMetrics, runtimes: &[Handle]) -> Option<Self> {
+        let (mut tasks, tls) = (JoinSet::new(), spec.tls.clone());
+        let backend = match &spec.redis {
+            Some(redis) => Backend::Redis(RedisClient::connect(redis, tls, runtimes, &mut tasks)?),
+            None => Backend::Feast(FeastClient::connect(spec.feast.as_ref()?, tls, runtimes, &mut tasks)),
+        };
+        Some(Self {
+            backend,
+            key_fields: spec.key_fields(),
+            separator: spec.redis.as_ref().map(|redis| redis.separator.clone()).unwrap_or_default(),
+            deadline: spec.deadline(),
+            cache: spec.cache().map(|(lifetime, bytes_max)| RowCache::new(lifetime, bytes_max)),
+            recent: Mutex::new(RecentTotals::new(metrics.totals(), Instant::now())),
+            metrics,
+            last_failure: Mutex::default(),
+            _tasks: tasks,
+        })
+    }
+
+    /// Returns all fields of one id, without the cache and the metrics.
+    pub async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, ReadError> {
+        if id.len() != self.key_fields.len() {
+            let fields = self.key_fields.join(", ");
+            return Err(ReadError::InvalidId(format!("it needs one value for each of: {fields}")));
+        }
+        if let Some(why) = self.refusal(id) {
+            return Err(ReadError::InvalidId(why.to_owned()));
+        }
+        let read = async {
+            match &self.backend {
+                Backend::Redis(redis) => redis.read_all(id).await,
+                Backend::Feast(feast) => Box::pin(feast.read_all(id)).await,
+            }
+        };
+        timeout(DEADLINE_MAX, read)
+            .await
+            .unwrap_or_else(|_| Err(too_slow(DEADLINE_MAX)))
+            .map_err(ReadError::Failed)
+    }
+
+    pub(super) fn report(&self, name: &str) -> LookupReport {
+        let totals = self.metrics.totals();
+        let recent =
+            self.recent.lock().unwrap_or_else(PoisonError::into_inner).increase(totals, Instant::now());
+        let unreachable = match &self.backend {
+            Backend::Redis(redis) => redis.why_unreachable(),
+            Backend::Feast(feast) => feast.why_unreachable(),
+        };
+        LookupReport {
+            name: name.to_owned(),
+            unreachable: bounded(unreachable.unwrap_or_default()),
+            last_failure: self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            ..recent
+        }
+    }
+
+    /// The reason why an id is not sent to the store.
+    fn refusal(&self, id: &EntityId) -> Option<&'static str> {
+        if id.len() != self.key_fields.len() {
+            return Some("the key of the lookup has just changed");
+        }
+        id.iter().find_map(|part| match part.len() {
+            0 => Some("the id is empty"),
+            1..=ID_BYTES_MAX => (!self.separator.is_empty() && part.contains(&self.separator))
+                .then_some("the id contains the separator of the key"),
+            _ => Some("the id is longer than 512 bytes"),
+        })
+    }
+
+    async fn rows(&self, query: StoreQuery<'_>) -> Vec<StoredRow> {
+        let began = Instant::now();
+        let cache = self.cache.as_ref().map(|cache| (cache, RowCache::fields_digest(query.fields)));
+        let known = |id: &EntityId| {
+            if let Some(why) = self.refusal(id) {
+                self.metrics.invalid.inc();
+                return Some(StoredRow::Missing(why));
+            }
+            let (cache, digest) = cache?;
+            let values = cache.get(&RowCache::key(digest, id), began)?;
+            self.metrics.cached.inc();
+            Some(StoredRow::Found(values))
+        };
+        let known: Vec<Option<StoredRow>> = query.ids.iter().map(known).collect();
+        let open: Vec<&EntityId> =
+            query.ids.iter().zip(&known).filter(|(_, row)| row.is_none()).map(|(id, _)| id).collect();
+        let fetched = if open.is_empty() { Vec::new() } else { self.round_trip(query, &open, began).await };
+        for (id, row) in open.iter().zip(&fetched) {
+            match row {
+                StoredRow::Found(values) => {
+                    self.metrics.found.inc();
+                    if let Some((cache, digest)) = cache {
+                        cache.insert(&RowCache::key(digest, id), values, began);
+                    }
+                }
+                StoredRow::Missing(_) => self.metrics.missing.inc(),
+                StoredRow::Failed(_) => self.metrics.failed.inc(),
+            }
+        }
+        let mut fetched = fetched.into_iter();
+        let incomplete = || StoredRow::Failed("its response is incomplete".into());
+        known.into_iter().map(|row| row.or_else(|| fetched.next()).unwrap_or_else(incomplete)).collect()
+    }
+
+    async fn round_trip(&self, query: StoreQuery<'_>, ids: &[&EntityId], began: Instant) -> Vec<StoredRow> {
+        // The model gets at least half of the caller's time, or a slow store would make a version time out.
+        let half = query.deadline.map(|deadline| deadline.saturating_duration_since(began) / 2);
+        let wait = half.map_or(self.deadline, |half| half.min(self.deadline));
+        let read = async {
+            match &self.backend {
+                Backend::Redis(redis) => redis.read(query.core, ids, query.fields).await,
+                Backend::Feast(feast) => Box::pin(feast.read(query.core, ids, query.fields)).await,
+            }
+        };
+        let read = timeout(wait, read).await;
+        self.metrics.duration.observe(began.elapsed().as_secs_f64());
+        let (why, counter) = match read {
+            Ok(Ok(rows)) => return rows,
+            Ok(Err(why)) => (bounded(why), Some(&self.metrics.errors)),
+            // An impatient caller says nothing about the store.
+            Err(_) => (too_slow(wait), (wait == self.deadline).then_some(&self.metrics.timeouts)),
+        };
+        if let Some(counter) = counter {
+            counter.inc();
+            self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&why);
+        }
+        vec![StoredRow::Failed(Arc::from(why)); ids.len()]
+    }
+}
+
+impl FeatureStore for Store {
+    fn fetch<'a>(&'a self, query: StoreQuery<'a>) -> BoxFuture<'a, Vec<StoredRow>> {
+        Box::pin(self.rows(query))
+    }
+
+    fn count(&self, counts: ValueCounts) {
+        if counts != ValueCounts::default() {
+            self.metrics.missing_values.inc_by(counts.missing);
+            self.metrics.stale_values.inc_by(counts.stale);
+            self.metrics.wrong_values.inc_by(counts.wrong_type);
+            self.metrics.defaults.inc_by(counts.defaults);
+        }
+    }
+}
+
+pub(super) fn too_slow(wait: Duration) -> String {
+    format!("no response within {}", Lasting(wait))
+}
+
+/// Returns the item of a data-plane core. The last item serves all other threads.
+pub(super) fn of_core<T>(items: &[T], core: Option<usize>) -> Result<&T, String> {
+    core.and_then(|core| items.get(core))
+        .or_else(|| items.last())
+        .ok_or_else(|| "it has no connection".to_owned())
+}
+
+/// A row without any value is a miss, because Redis and Feast do not tell it apart from an unknown id.
+pub(super) fn row_of(values: impl Iterator<Item = Option<StoredValue>>) -> StoredRow {
+    let values: Arc<[Option<StoredValue>]> = values.collect();
+    if values.iter().all(Option::is_none) { StoredRow::Missing(NOT_FOUND) } else { StoredRow::Found(values) }
+}

@@ -1,0 +1,63 @@
+//! Names the defaults that a request has used, for its response and for the inference log.
+
+use std::collections::BTreeSet;
+
+use starling_proto::inference::InferParameter;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+
+use crate::ParameterMap;
+
+/// The inputs that got their default in some row, separated by commas.
+pub const DEFAULTS_PARAMETER: &str = "starling_defaults";
+/// In a request with several rows, the indexes of the rows in which some input got its default, such as `0,3-7`.
+const ROWS_PARAMETER: &str = "starling_default_rows";
+/// The parameters also become headers. A longer list is cut, and ends with `...`.
+const LIST_BYTES_MAX: usize = 2_048;
+
+#[derive(Debug, Default)]
+pub(super) struct UsedDefaults {
+    inputs: Vec<String>,
+    /// Empty if the request has a single row.
+    rows: BTreeSet<usize>,
+}
+
+impl UsedDefaults {
+    pub(super) fn add(&mut self, input: &str, rows: &[usize], row_count: usize) {
+        if !rows.is_empty() {
+            self.inputs.push(input.to_owned());
+            self.rows.extend(rows.iter().filter(|_| row_count > 1));
+        }
+    }
+
+    /// Replaces the parameters, so that a caller cannot put its own into the inference log.
+    pub(super) fn write(&self, parameters: &mut ParameterMap) {
+        let rows: Vec<usize> = self.rows.iter().copied().collect();
+        let ranges = rows.chunk_by(|row, next| row + 1 == *next).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        });
+        let lists = [(DEFAULTS_PARAMETER, list(self.inputs.iter().cloned())), (ROWS_PARAMETER, list(ranges))];
+        for (name, list) in lists {
+            if list.is_empty() {
+                parameters.remove(name);
+            } else {
+                let parameter_choice = Some(ParameterChoice::StringParam(list));
+                parameters.insert(name.to_owned(), InferParameter { parameter_choice });
+            }
+        }
+    }
+}
+
+fn list(items: impl Iterator<Item = String>) -> String {
+    let mut list = String::new();
+    for item in items {
+        if !list.is_empty() {
+            list.push(',');
+        }
+        if list.len() + item.len() > LIST_BYTES_MAX {
+            return list + "...";
+        }
+        list += &item;
+    }
+    list
+}

@@ -1,0 +1,85 @@
+//! Fills the inputs of a request from feature stores. The clients of the stores are in `starling_control::lookups`.
+//!
+//! ```text
+//! ids of the request ──► one round trip to each store ──► values or defaults ──► input tensors
+//! ```
+
+pub mod bindings;
+mod defaults;
+mod fill;
+mod ids;
+pub mod key_template;
+#[cfg(test)]
+mod tests;
+pub mod values;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
+
+pub use defaults::DEFAULTS_PARAMETER;
+
+/// The values of the key fields in one row, in the order of the lookup's key fields.
+pub type EntityId = Vec<String>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredValue {
+    /// A string as it is, and any other value as JSON.
+    pub text: Vec<u8>,
+    /// The time of the last update, if the store has one.
+    pub updated: Option<SystemTime>,
+}
+
+/// The result of a lookup for one id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StoredRow {
+    /// One entry for each field of the query. It is `None` if the store has no value.
+    Found(Arc<[Option<StoredValue>]>),
+    /// The store has nothing for the id, or the id is not usable. The text gives the reason.
+    Missing(&'static str),
+    /// The store did not answer, or answered with an error.
+    Failed(Arc<str>),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct StoreQuery<'a> {
+    pub ids: &'a [EntityId],
+    pub fields: &'a [String],
+    /// The caller's deadline. The store has its own as well.
+    pub deadline: Option<Instant>,
+    /// The data-plane core that serves the request, if any.
+    pub core: Option<usize>,
+}
+
+/// The values of one request that were not usable, and the defaults that replaced values.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ValueCounts {
+    pub missing: u64,
+    pub stale: u64,
+    pub wrong_type: u64,
+    pub defaults: u64,
+}
+
+pub trait FeatureStore: Send + Sync {
+    /// Returns one row for each id, after at most one round trip.
+    fn fetch<'a>(&'a self, query: StoreQuery<'a>) -> BoxFuture<'a, Vec<StoredRow>>;
+
+    fn count(&self, counts: ValueCounts);
+}
+
+/// The stores that this node has clients for, by the name of their lookup.
+#[derive(Default)]
+pub struct FeatureStores(ArcSwap<HashMap<String, Arc<dyn FeatureStore>>>);
+
+impl FeatureStores {
+    pub fn replace(&self, stores: HashMap<String, Arc<dyn FeatureStore>>) {
+        self.0.store(Arc::new(stores));
+    }
+
+    fn get(&self, lookup: &str) -> Option<Arc<dyn FeatureStore>> {
+        self.0.load().get(lookup).cloned()
+    }
+}

@@ -1,0 +1,79 @@
+//! Tests of key patterns, conversions and the list of defaults. `tests/interop/test_lookups.py` tests whole requests.
+
+use starling_domain::models::DataType::{self, Bool, Bytes, Fp16, Fp32, Int64, Uint8};
+
+use super::defaults::UsedDefaults;
+use super::key_template::KeyTemplate;
+use super::values::Column;
+use crate::ParameterMap;
+use crate::request::decision_parameters::text_parameter;
+
+fn tensor(data_type: DataType, shape: &[i64], rows: &[&str]) -> Option<(Vec<i64>, Vec<u8>)> {
+    let mut column = Column::new(data_type, shape);
+    let fits = rows.iter().all(|row| column.push(row.as_bytes()));
+    let (shape, raw) = column.finish();
+    fits.then(|| (shape, raw.to_vec()))
+}
+
+#[test]
+fn a_key_has_the_ids_in_place_of_its_fields() {
+    let template = KeyTemplate::parse("shop:{shop}:{item}:v2").unwrap();
+    assert_eq!(template.fields, ["shop", "item"]);
+    assert_eq!(template.key(&["7".to_owned(), "{a}".to_owned()]), "shop:7:{a}:v2");
+    for wrong in ["customer", "customer:{}", "customer:{id", "customer:{id}}", "{{id}}"] {
+        assert_eq!(KeyTemplate::parse(wrong), None, "{wrong}");
+    }
+}
+
+#[test]
+fn stored_text_gets_the_type_and_shape_of_the_input() {
+    let floats =
+        |numbers: &[f32]| numbers.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<u8>>();
+    assert_eq!(tensor(Fp32, &[-1], &["1.5", "true"]), Some((vec![2], floats(&[1.5, 1.0]))));
+    assert_eq!(tensor(Fp32, &[-1, 1], &["2", "[3]"]), Some((vec![2, 1], floats(&[2.0, 3.0]))));
+    assert_eq!(tensor(Fp32, &[-1, -1], &["[1, 2]"]), Some((vec![1, 2], floats(&[1.0, 2.0]))));
+    assert_eq!(tensor(Fp32, &[2], &["[1, 2]"]), Some((vec![2], floats(&[1.0, 2.0]))));
+    assert_eq!(tensor(Uint8, &[-1], &["41.0"]), Some((vec![1], vec![41])));
+    assert_eq!(tensor(Bool, &[-1], &["True", "0"]), Some((vec![2], vec![1, 0])));
+    assert_eq!(tensor(Bytes, &[-1], &["[a"]), Some((vec![1], b"\x02\0\0\0[a".to_vec())));
+    assert_eq!(
+        tensor(Int64, &[-1], &["9007199254740993"]).unwrap().1,
+        9_007_199_254_740_993_i64.to_le_bytes()
+    );
+}
+
+#[test]
+fn a_value_that_would_change_does_not_fit() {
+    let cases: [(DataType, &[i64], &[&str]); 9] = [
+        (Fp32, &[-1], &["many"]),
+        (Fp32, &[-1], &[""]),
+        (Fp32, &[-1], &["1e300"]),
+        (Fp16, &[-1], &["70000"]),
+        (Int64, &[-1], &["1.5"]),
+        (Uint8, &[-1], &["256"]),
+        (Bool, &[-1], &["2"]),
+        (Fp32, &[-1, 2], &["[1, 2, 3]"]),
+        (Fp32, &[-1, -1], &["[1, 2]", "[1]"]),
+    ];
+    for (data_type, shape, rows) in cases {
+        assert_eq!(tensor(data_type, shape, rows), None, "{rows:?}");
+    }
+    let mut column = Column::new(Uint8, &[-1, 2]);
+    assert!(!column.push(b"[1, 300]") && column.push(b"[2, 3]"));
+    assert_eq!(column.finish().1.to_vec(), [2, 3]);
+}
+
+#[test]
+fn the_lists_of_defaults_are_short() {
+    let (mut defaults, mut parameters) = (UsedDefaults::default(), ParameterMap::new());
+    defaults.add("age", &[0, 3, 4], 9);
+    defaults.add("tenure", &[], 9);
+    defaults.add("income", &[4, 5], 9);
+    defaults.write(&mut parameters);
+    assert_eq!(text_parameter(&parameters, "starling_defaults"), Some("age,income"));
+    assert_eq!(text_parameter(&parameters, "starling_default_rows"), Some("0,3-5"));
+    defaults.add("zip", &Vec::from_iter((0..10_000).step_by(2)), 10_000);
+    defaults.write(&mut parameters);
+    let rows = text_parameter(&parameters, "starling_default_rows").unwrap();
+    assert!(rows.len() < 2_100 && rows.ends_with(",..."), "{rows}");
+}

@@ -1,0 +1,173 @@
+//! `ReadLookup`, and the checks of lookups and bindings against the cluster before they enter the Raft log.
+
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use starling_control::lookups::{Inputs, Lookup, ReadError, models_using};
+use starling_control::resources::document::spec_of;
+use starling_control::resources::{Kind, all_of};
+use starling_control::suggestions::did_you_mean;
+use starling_domain::{ResourceKey, State};
+use starling_proto::admin::read_lookup_response::Field;
+use starling_proto::admin::{ReadLookupRequest, ReadLookupResponse};
+use starling_serving::error::bounded;
+use starling_serving::lookups::StoredValue;
+use starling_serving::request_schema::RequestSchema;
+use tonic::Status;
+
+use super::recent_fields::{self, WINDOW_TEXT};
+use super::resources::{find, key};
+use super::{Caller, invalid, lists};
+use crate::servers::node::RunningNode;
+
+/// With values of bounded length, this keeps a response below gRPC's usual limit.
+const FIELDS_MAX: usize = 1_000;
+
+pub(super) async fn read(
+    running: &RunningNode,
+    caller: &Caller,
+    ReadLookupRequest { name, id }: ReadLookupRequest,
+) -> Result<ReadLookupResponse, Status> {
+    let state = lists::state(running, false, caller.timeout).await?.state;
+    find(&state, &key(Lookup::NAME, &name)?)?;
+    if !caller.models.are_all()
+        && !models_using(&state, &name).iter().any(|(model, _)| caller.models.have(model))
+    {
+        return Err(Status::permission_denied(format!(
+            "lookup '{name}' is used by no model that your token is for"
+        )));
+    }
+    let store = running.resources.lookups.store(&name);
+    let store =
+        store.ok_or_else(|| Status::failed_precondition(format!("this node cannot read lookup '{name}'")))?;
+    let mut stored = store.read_all(&id).await.map_err(|error| {
+        let text = format!("lookup '{name}': {error}");
+        match error {
+            ReadError::InvalidId(_) => Status::invalid_argument(text),
+            // UNAVAILABLE would mean that this node is, and the command line would try again.
+            ReadError::Failed(_) => Status::failed_precondition(text),
+        }
+    })?;
+    stored.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let field = |(name, StoredValue { text, updated }): (String, StoredValue)| Field {
+        name: bounded(name),
+        value: bounded(String::from_utf8_lossy(&text).into_owned()),
+        updated: updated
+            .and_then(|at| jiff::Timestamp::try_from(at).ok())
+            .map(|at| format!("{at:.0}"))
+            .unwrap_or_default(),
+    };
+    Ok(ReadLookupResponse {
+        left_out: stored.len().saturating_sub(FIELDS_MAX) as u64,
+        fields: stored.into_iter().take(FIELDS_MAX).map(field).collect(),
+        node_id: running.consensus.node_id().get(),
+    })
+}
+
+/// Refuses a checked document that would make requests fail. Documents of other kinds pass.
+pub(super) async fn check_put(
+    running: &RunningNode,
+    key: &ResourceKey,
+    document: &str,
+    is_dry_run: bool,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let name = key.name.as_str();
+    match key.kind.as_str() {
+        Lookup::NAME => {
+            let (lookup, state) =
+                (spec::<Lookup>(document)?, lists::state(running, false, timeout).await?.state);
+            let conflict =
+                |(model, inputs): (String, Inputs)| Some((inputs.conflict_with(name, &lookup)?, model));
+            match models_using(&state, name).into_iter().find_map(conflict) {
+                Some((why, model)) => Err(Status::failed_precondition(format!("model '{model}': {why}"))),
+                None => Ok(()),
+            }
+        }
+        Inputs::NAME => {
+            let (inputs, state) =
+                (spec::<Inputs>(document)?, lists::state(running, false, timeout).await?.state);
+            // A dry run has not written the lookups of the same manifests.
+            if !is_dry_run {
+                require_lookups(&inputs, &state)?;
+            }
+            let Some(model) = state.models.get(name) else { return Ok(()) };
+            if let Some(why) = inputs.unfit_default(&RequestSchema::of(&state, model, None)) {
+                return Err(Status::invalid_argument(why));
+            }
+            require_unsent(running, &state, key, &inputs, timeout).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses to delete a lookup that a model uses.
+pub(super) async fn check_delete(
+    running: &RunningNode,
+    key: &ResourceKey,
+    timeout: Duration,
+) -> Result<(), Status> {
+    if key.kind.as_str() != Lookup::NAME {
+        return Ok(());
+    }
+    let state = lists::state(running, false, timeout).await?.state;
+    let models: Vec<String> =
+        models_using(&state, key.name.as_str()).into_iter().map(|(model, _)| model).collect();
+    match models.first() {
+        None => Ok(()),
+        Some(first) => Err(Status::failed_precondition(bounded(format!(
+            "lookup '{}' provides inputs of these models: {}; change their `inputs` first, or run `starling delete inputs {first}`",
+            key.name,
+            models.join(", ")
+        )))),
+    }
+}
+
+fn require_lookups(inputs: &Inputs, state: &State) -> Result<(), Status> {
+    let names: std::collections::BTreeSet<&str> =
+        inputs.0.values().map(|binding| binding.lookup.as_str()).collect();
+    for name in names {
+        let Some(resource) = all_of::<Lookup>(state).find(|lookup| lookup.key.name.as_str() == name) else {
+            let meant = did_you_mean(name, all_of::<Lookup>(state).map(|lookup| lookup.key.name.as_str()));
+            let problem = format!("there is no lookup '{name}'; declare it with `kind: Lookup` first{meant}");
+            return Err(Status::failed_precondition(problem));
+        };
+        if let Some(why) = spec_of::<Lookup>(resource).and_then(|lookup| inputs.conflict_with(name, &lookup))
+        {
+            return Err(Status::failed_precondition(why));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a new binding without `override` while callers still send its input.
+async fn require_unsent(
+    running: &RunningNode,
+    state: &State,
+    key: &ResourceKey,
+    inputs: &Inputs,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let known = state.resources.get(key).and_then(|known| spec_of::<Inputs>(known)).unwrap_or_default();
+    let is_closed =
+        |inputs: &Inputs, input: &str| inputs.0.get(input).is_some_and(|binding| !binding.is_overridable);
+    let closing: Vec<&String> =
+        inputs.0.keys().filter(|input| is_closed(inputs, input) && !is_closed(&known, input)).collect();
+    if closing.is_empty() {
+        return Ok(());
+    }
+    let recent = recent_fields::gather(running, key.name.as_str(), timeout).await?;
+    match closing.into_iter().find(|input| recent.sending(input) > 0) {
+        None => Ok(()),
+        Some(input) => Err(Status::failed_precondition(format!(
+            "{} of {} requests in {WINDOW_TEXT} had the input '{input}', and would be refused from now on; set `override: true` for it until its callers have stopped sending it",
+            recent.sending(input),
+            recent.requests()
+        ))),
+    }
+}
+
+fn spec<Spec: DeserializeOwned>(document: &str) -> Result<Spec, Status> {
+    let mut document: serde_json::Value = serde_json::from_str(document).map_err(invalid)?;
+    serde_json::from_value(document["spec"].take()).map_err(invalid)
+}
