@@ -1,0 +1,78 @@
+"""A real Redis on loopback, with a minimal client."""
+
+import os
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+from node import ROOT, eventually
+
+PROGRAM = Path(os.environ.get("REDIS", ROOT / ".cache/debian/usr/bin/redis-server"))
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def packed(*words):
+    encoded = [str(word).encode() for word in words]
+    return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded)
+
+
+class Redis:
+    """Keeps its port and its data when it is started again. `options` are flags of `redis-server`."""
+
+    def __init__(self, *options, password=None):
+        self._folder = tempfile.TemporaryDirectory(prefix="starling-redis-")
+        self.port, self._password = free_port(), password
+        self.url = f"redis://{f':{password}@' if password else ''}127.0.0.1:{self.port}"
+        self._command = [PROGRAM, "--bind", "127.0.0.1", "--port", self.port, "--dir", self._folder.name]
+        self._command += ["--appendonly", "yes", "--appendfsync", "no", "--requirepass", password or "", *options]
+        self.start()
+
+    def start(self):
+        # `make` unpacks Debian's packages, with the libraries that Redis needs beside it.
+        libraries = ":".join(map(str, PROGRAM.parent.parent.glob("lib/*-linux-gnu")))
+        environment = {**os.environ, "LD_LIBRARY_PATH": libraries}
+        self.process = subprocess.Popen(list(map(str, self._command)), stdout=subprocess.DEVNULL, env=environment)
+        eventually("Redis answers", self._answers)
+
+    def _answers(self):
+        assert self.process.poll() is None, "Redis has ended"
+        try:
+            return self.call("PING") == "PONG"
+        except OSError:
+            return False
+
+    def call(self, *words):
+        """Returns a reply that is a status, a number or a string. An error is an OSError."""
+        with socket.create_connection(("127.0.0.1", self.port), timeout=30) as connection:
+            replies = connection.makefile("rb")
+            if self._password:
+                connection.sendall(packed("AUTH", self._password))
+                replies.readline()
+            connection.sendall(packed(*words))
+            line = replies.readline().decode().rstrip()
+            if line[:1] in ("-", ""):
+                raise OSError(line)
+            return replies.read(int(line[1:])).decode() if line[0] == "$" else line[1:]
+
+    def put(self, key, **fields):
+        self.call("HSET", key, *(word for field in fields.items() for word in field))
+
+    def count(self, command):
+        """The number of times that a command has run since the start."""
+        _, found, rest = self.call("INFO", "commandstats").partition(f"cmdstat_{command}:calls=")
+        return int(rest.split(",")[0]) if found else 0
+
+    def end(self):
+        self.process.terminate()
+        self.process.wait()
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+        self._folder.cleanup()
