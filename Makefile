@@ -11,13 +11,16 @@ CACHE := $(CURDIR)/.cache
 PROMETHEUS := $(or $(shell command -v prometheus),$(CACHE)/debian/usr/bin/prometheus)
 ALERTMANAGER := $(or $(shell command -v prometheus-alertmanager),$(CACHE)/debian/usr/bin/prometheus-alertmanager)
 NGINX := $(or $(shell command -v nginx),$(CACHE)/debian/usr/sbin/nginx)
+REDIS := $(or $(shell command -v redis-server),$(CACHE)/debian/usr/bin/redis-server)
 CHROMIUM := $(or $(shell command -v chromium),$(SHARED)/chromium/chromium)
 OTELCOL := $(SHARED)/otelcol/otelcol
+# PostgreSQL refuses to run as root, and cannot be moved. The user that root's tests start it as cannot read root's home.
+PGVECTOR := $(if $(filter 0,$(shell id -u)),/var/cache/starling,$(SHARED))/pgvector
 ACTIONLINT := $(SHARED)/go/actionlint
 HELM := $(or $(shell command -v helm),$(SHARED)/kubernetes-helm/bin/helm)
 COMPOSE := $(or $(shell command -v docker-compose),$(SHARED)/docker-compose/bin/docker-compose)
 TEST_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/debug/starling STARLING_TEST_SPEEDUP=3 \
-    PROMETHEUS=$(PROMETHEUS) ALERTMANAGER=$(ALERTMANAGER) NGINX=$(NGINX) CHROMIUM=$(CHROMIUM)
+    PROMETHEUS=$(PROMETHEUS) ALERTMANAGER=$(ALERTMANAGER) NGINX=$(NGINX) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM)
 
 ONNXRUNTIME_VERSION := 1.32.0
 ONNXRUNTIME := $(CACHE)/onnxruntime/$(ONNXRUNTIME_VERSION)/libonnxruntime.so
@@ -93,7 +96,7 @@ demo-record: build packages-interop ## What two nodes were asked and answered, i
 bench: release ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-lookups)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -112,6 +115,11 @@ bench-streams: release packages-interop ## Measure a model between two topics of
 bench-record: release packages-interop packages-datafusion ## Measure a query over ten million recorded predictions beside PyPI's datafusion
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/datafusion \
 	    python3 bench/tables/record.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-quality
+bench-quality: release packages-interop packages-duckdb ## Measure `starling quality` on ten million predictions beside the same join and AUC in DuckDB
+	PYTHONPATH=$(CACHE)/interop:$(CACHE)/duckdb \
+	    python3 bench/tables/quality.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-texts
 bench-texts: release packages-interop packages-tokenizers ## Measure vectors of texts beside bare sessions and plain Python (fetches 113 MB)
@@ -152,6 +160,16 @@ bench-factors: release packages-interop ## Measure what it costs to explain an a
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
 	    python3 bench/factors/measure.py $(if $(filter-out 0,$(QUICK)),--quick)
 
+.PHONY: bench-json
+bench-json: release packages-interop ## Measure the request rate of one row as plain JSON beside the same row in the protocol's JSON
+	PYTHONPATH=$(CACHE)/interop:tests/interop \
+	    python3 bench/plain_json/measure.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-lookups
+bench-lookups: release $(REDIS) ## Measure the latency that a Redis lookup adds to a prediction, relative to a bare HMGET
+	REDIS=$(REDIS) PYTHONPATH=tests/interop python3 bench/lookups/measure.py target/release/starling \
+	    $(if $(AGAINST),--against $(AGAINST)) $(if $(filter-out 0,$(QUICK)),--quick)
+
 .PHONY: bench-python
 bench-python: release packages-interop packages-triton ## Measure Python models beside plain Python, Triton's Python backend and KServe's server
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
@@ -189,7 +207,7 @@ check: $(ORT_DYLIB_PATH) ## Test one crate or Python suite: P=serving or P=test_
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --part='$(P)' --filter='$(T)'
 
 .PHONY: test-setup
-test-setup: programs $(ORT_DYLIB_PATH) packages-interop $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(CHROMIUM)
+test-setup: programs $(ORT_DYLIB_PATH) packages-interop $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
 	@tests/interop/kafka.sh fetch
 	@tools/prune-builds.sh
 
@@ -230,9 +248,9 @@ interop: ## Run only the Python suites: official clients, browsers, brokers, bad
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
-test-outside: build test-deploy packages-interop packages-outside $(OTELCOL) $(ACTIONLINT) ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
+test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi $(OTELCOL) $(ACTIONLINT) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
 	PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling OTELCOL=$(OTELCOL) \
-	    ACTIONLINT=$(ACTIONLINT) \
+	    ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) OPENAPI_PACKAGES=$(CACHE)/openapi \
 	    python3 -m unittest discover --start-directory tests/outside
 
 .PHONY: test-deploy
@@ -243,6 +261,10 @@ test-deploy: build packages-kubernetes $(HELM) $(COMPOSE) ## Check the Helm char
 .PHONY: picture
 picture: release packages-interop $(CHROMIUM) ## Take the picture in README anew, of three nodes under traffic (8 minutes)
 	PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/release/starling CHROMIUM=$(CHROMIUM) python3 tests/interop/picture.py
+
+.PHONY: picture-quality
+picture-quality: build packages-interop $(CHROMIUM) ## Take the screenshot in the guide to model quality anew (2 minutes)
+	PYTHONPATH=$(CACHE)/interop CHROMIUM=$(CHROMIUM) python3 tests/interop/quality_picture.py
 
 .PHONY: fmt
 fmt: ## Format the code
@@ -277,15 +299,18 @@ clean: ## Remove what this clone has built; shared dependencies and downloads st
 .PHONY: clean-shared
 clean-shared: clean ## Also remove the dependencies and downloads that all clones share
 	cargo clean
-	rm -rf $(SHARED)
+	rm -rf $(SHARED) $(PGVECTOR)
 
 # `packages-NAME` installs the Python packages in PACKAGES_NAME, and links them as .cache/NAME.
 PACKAGES_interop := --requirement tests/interop/requirements.txt
 PACKAGES_outside := --requirement tests/outside/requirements.txt
+PACKAGES_openapi := openapi-spec-validator==0.9.0 schemathesis==4.32.5
+PACKAGES_feast := feast==0.68.0
 PACKAGES_kubernetes := kubernetes-validate==1.37.0
 PACKAGES_linters := --requirement tools/requirements.txt
 PACKAGES_models := --requirement models/digits/requirements.txt
 PACKAGES_datafusion := datafusion==55.0.0
+PACKAGES_duckdb := duckdb==2.0.1
 PACKAGES_polars := polars==2.2.0
 PACKAGES_trees := lightgbm==4.7.0 onnxmltools==1.16.0 scikit-learn-intelex==2026.2.0 tl2cgen==1.0.0 treelite==4.8.1
 PACKAGES_maturin := 'maturin>=1.16,<2' ziglang
@@ -305,11 +330,15 @@ $(CACHE)/onnxruntime $(CACHE)/debian:
 $(ONNXRUNTIME): | $(CACHE)/onnxruntime
 	deploy/fetch-onnxruntime.sh $(CACHE)/onnxruntime
 
+# The package that is named like the program, after those that it needs and a minimal system lacks.
+DEBIAN_PACKAGES = $(DEBIAN_NEEDS_$(@F)) $(@F)
+DEBIAN_NEEDS_redis-server := libatomic1 libjemalloc2 liblzf1 redis-tools
+
 # Unpacked and not installed: that needs no root, and starts no service.
 $(CACHE)/debian/usr/%: | $(CACHE)/debian
 	@[ -e $@ ] || { cd $(CACHE)/debian \
-	    && { apt-get download $(@F) || { apt-get update && apt-get download $(@F); }; } >/dev/null 2>&1 \
-	    && dpkg-deb --extract $(@F)_*.deb . && rm $(@F)_*.deb; } || \
+	    && { apt-get download $(DEBIAN_PACKAGES) || { apt-get update && apt-get download $(DEBIAN_PACKAGES); }; } >/dev/null 2>&1 \
+	    && $(foreach name,$(DEBIAN_PACKAGES),dpkg-deb --extract $(name)_*.deb . && rm $(name)_*.deb &&) true; } || \
 	    { echo "$(@F) cannot be fetched; put it on the PATH: apt-get install $(@F)"; exit 1; }
 
 $(SHARED)/chromium/chromium:
@@ -323,6 +352,10 @@ $(OTELCOL): tests/outside/collector-builder.yaml
 
 $(ACTIONLINT):
 	GOBIN=$(@D) go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+
+$(PGVECTOR)/bin/postgres:
+	@command -v micromamba >/dev/null || { echo "PostgreSQL with pgvector is missing: install micromamba to have it fetched"; exit 1; }
+	micromamba create --quiet --yes --prefix $(PGVECTOR) --channel conda-forge postgresql pgvector
 
 # Each folder is named after its package on conda-forge.
 $(SHARED)/kubernetes-helm/bin/helm $(SHARED)/docker-compose/bin/docker-compose:

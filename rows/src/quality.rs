@@ -1,7 +1,11 @@
-//! Measures how good a model's predictions are on rows with a ground truth label.
+//! Measures how good a model's predictions are on rows with a ground truth label. This file does it for a
+//! table that is scored now, and [`logged`] for the inference log.
 
+pub mod logged;
+mod score_range;
 mod scores;
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
@@ -156,6 +160,7 @@ impl RowReceiver for Quality {
                 });
                 all.add(&label, of_row);
             }
+            self.numbers.keep_error(&label);
             if self.labels.len() <= 2 {
                 self.scores.keep_last(is_first);
             }
@@ -242,6 +247,16 @@ fn plain(label: &str) -> String {
         "true" | "True" => "1".to_owned(),
         "false" | "False" => "0".to_owned(),
         text => text.parse().map_or_else(|_| text.to_owned(), |number: f64| number.to_string()),
+    }
+}
+
+/// Compares numbers by their value, and other labels as texts.
+fn by_value(one: &str, other: &str) -> Ordering {
+    match (one.parse::<f64>(), other.parse::<f64>()) {
+        (Ok(one), Ok(other)) => one.total_cmp(&other),
+        (Ok(_), Err(_)) => Ordering::Less,
+        (Err(_), Ok(_)) => Ordering::Greater,
+        (Err(_), Err(_)) => one.cmp(other),
     }
 }
 

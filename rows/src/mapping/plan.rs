@@ -271,7 +271,7 @@ pub fn texts(inputs: &[ColumnSpec], options: &MapOptions) -> Vec<String> {
 
 /// Index of the only name that matches. Upper and lower case, spaces and punctuation may differ if a single
 /// name remains.
-fn alike<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
+pub(crate) fn alike<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
     let lower = |name: &str| name.to_lowercase();
     let letters =
         |name: &str| name.to_lowercase().chars().filter(|c| c.is_alphanumeric()).collect::<String>();
@@ -382,7 +382,7 @@ fn kind_of(data_type: &DataType) -> Kind {
     }
 }
 
-fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
+pub(crate) fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.collect();
     let shown = names[..names.len().min(NAMES_SHOWN)].join(", ");
     match names.len().saturating_sub(NAMES_SHOWN) {

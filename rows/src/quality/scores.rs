@@ -2,16 +2,14 @@
 //! once all rows are known, so it is counted in each of these ways.
 
 use starling_statistics::auc::auc;
+use starling_statistics::quality::regression;
 
-use super::Measurement;
-
-/// The probabilities of a row may miss a sum of 1 by this much, which allows for half precision.
-const SUM_TOLERANCE: f64 = 1e-2;
+use super::score_range::{ScoreRange, largest};
+use super::{Measurement, by_value};
 
 #[derive(Debug, Default)]
 pub(super) struct Scores {
-    /// Name of the output.
-    name: String,
+    range: ScoreRange,
     /// The only column that counts, from 0.
     column: Option<usize>,
     /// Names of the output's columns; empty if the model gives none.
@@ -22,13 +20,9 @@ pub(super) struct Scores {
     empty_rows: u64,
     /// Number of values in a row that count.
     width: usize,
-    /// The smallest and the largest value.
-    range: Option<(f64, f64)>,
-    has_fractions: bool,
-    has_other_sums: bool,
     right: RightRows,
-    squares: f64,
-    distances: f64,
+    /// Prediction minus label, for each row.
+    errors: Vec<f64>,
     /// The first and the last value of the newest row.
     newest: (f64, f64),
     /// For each row: its first and last value, and whether it has the same label as the first row.
@@ -47,7 +41,7 @@ struct RightRows {
 
 impl Scores {
     pub(super) fn new(name: String, column: Option<usize>) -> Self {
-        Self { name, column, ..Self::default() }
+        Self { range: ScoreRange::new(name), column, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, label: &str, values: &[f64]) {
@@ -62,25 +56,16 @@ impl Scores {
         }
         self.rows += 1;
         (self.width, self.newest) = (values.len(), (first, last));
-        for &value in values {
-            let (low, high) = self.range.unwrap_or((value, value));
-            self.range = Some((low.min(value), high.max(value)));
-            self.has_fractions |= value.fract() != 0.0;
-        }
-        self.has_other_sums |= values.len() > 1 && (values.iter().sum::<f64>() - 1.0).abs() > SUM_TOLERANCE;
+        self.range.add(values);
         let truth = label.parse().unwrap_or(f64::NAN);
         let is_positive = self.scored_class().map_or(truth == 1.0, |class| class == label);
-        // Of equal values the first wins, as in NumPy.
-        let largest = values.iter().enumerate().rev().max_by(|(_, one), (_, other)| one.total_cmp(other));
-        let largest = largest.map_or(0, |(index, _)| index);
+        let largest = largest(values);
         self.right.above_half += u64::from((last >= 0.5) == is_positive);
         self.right.above_zero += u64::from((last > 0.0) == is_positive);
         self.right.as_class += u64::from(last == truth);
         self.right.largest_by_name +=
             u64::from(self.classes.get(largest).is_some_and(|class| class == label));
         self.right.largest_by_index += u64::from(largest as f64 == truth);
-        self.squares += (last - truth).powi(2);
-        self.distances += (last - truth).abs();
     }
 
     /// Keeps the newest row for the AUC.
@@ -88,10 +73,19 @@ impl Scores {
         self.kept.push((self.newest.0, self.newest.1, has_first_label));
     }
 
+    /// Keeps the newest row for RMSE and MAE.
+    pub(super) fn keep_error(&mut self, label: &str) {
+        self.errors.push(self.newest.1 - label.parse().unwrap_or(f64::NAN));
+    }
+
     pub(super) fn require_finite(&self) -> Result<(), String> {
         match self.non_finite_rows {
             0 => Ok(()),
-            rows => Err(format!("'{}' is NaN or infinite in {rows} of {} rows", self.name, rows + self.rows)),
+            rows => Err(format!(
+                "'{}' is NaN or infinite in {rows} of {} rows",
+                self.range.name,
+                rows + self.rows
+            )),
         }
     }
 
@@ -103,8 +97,8 @@ impl Scores {
         }
         let named = self.scored_class().filter(|class| [first, second].contains(class));
         // Otherwise, high scores stand for the label that sorts last, as in scikit-learn.
-        let positive = named.unwrap_or_else(|| if is_later(first, second) { first } else { second });
-        let is_difference = self.width == 2 && !self.are_probabilities();
+        let positive = named.unwrap_or_else(|| if by_value(first, second).is_gt() { first } else { second });
+        let is_difference = self.width == 2 && !self.range.are_probabilities();
         let ranked = self.kept.iter().map(|&(first_value, last_value, has_first_label)| {
             let score = if is_difference { last_value - first_value } else { last_value };
             (score, has_first_label == (positive == first))
@@ -114,11 +108,11 @@ impl Scores {
         if self.are_classes() {
             notes.push(format!(
                 "'{}' is a class and not a probability, so the AUC is that of a single threshold",
-                self.name
+                self.range.name
             ));
-        } else if !self.are_probabilities() {
+        } else if !self.range.are_probabilities() {
             let by = if is_difference { "the difference of its two columns" } else { "this score" };
-            notes.push(format!("{}, so the rows are ranked by {by}", self.no_probability()));
+            notes.push(format!("{}, so the rows are ranked by {by}", self.range.no_probability()));
         }
         // Scores of the other class look like those of a very bad model.
         if named.is_none() && positive.parse::<f64>().is_err() {
@@ -133,27 +127,27 @@ impl Scores {
         let is_index = |label: &String| label.parse().is_ok_and(|index: usize| index < self.width.max(2));
         let is_binary = self.width == 1 && self.scored_class().is_some() && is_named;
         let is_indexed = labels.iter().all(is_index) && (self.width > 1 || self.scored_class().is_none());
-        let has_negatives = self.range.is_some_and(|(low, _)| low < 0.0);
-        let unless_probabilities =
-            |way: &str| (!self.are_probabilities()).then(|| format!("{}, so {way}", self.no_probability()));
+        let unless_probabilities = |way: &str| {
+            (!self.range.are_probabilities()).then(|| format!("{}, so {way}", self.range.no_probability()))
+        };
         let (right, note) = match self.width {
             1 if self.are_classes() && self.column.is_none() => (self.right.as_class, None),
             2.. if is_named => {
                 (self.right.largest_by_name, unless_probabilities("its largest column is the class"))
             }
             _ if !is_binary && !is_indexed => {
-                let gives = if self.are_probabilities() { "probabilities" } else { "scores" };
+                let gives = if self.range.are_probabilities() { "probabilities" } else { "scores" };
                 return Err(format!("the model gives {gives}, and does not say of which classes"));
             }
             2.. => (self.right.largest_by_index, unless_probabilities("its largest column is the class")),
-            _ if self.are_probabilities() => (self.right.above_half, None),
-            _ if has_negatives || self.is_named_logit() => {
+            _ if self.range.are_probabilities() => (self.right.above_half, None),
+            _ if self.range.are_logits() => {
                 (self.right.above_zero, unless_probabilities("it is read as a logit and cut at 0"))
             }
             _ => {
                 return Err(format!(
                     "{}, and no threshold for it is known; --score names another output",
-                    self.no_probability()
+                    self.range.no_probability()
                 ));
             }
         };
@@ -161,19 +155,19 @@ impl Scores {
     }
 
     pub(super) fn rmse(&self) -> Result<Measurement, String> {
-        self.error((self.squares / self.rows as f64).sqrt())
+        self.error(regression::rmse(&self.errors))
     }
 
     pub(super) fn mae(&self) -> Result<Measurement, String> {
-        self.error(self.distances / self.rows as f64)
+        self.error(regression::mae(&self.errors))
     }
 
     fn error(&self, value: f64) -> Result<Measurement, String> {
         self.require_numbers()?;
         let notes = match self.width {
             1 => Vec::new(),
-            2 if self.are_probabilities() => {
-                vec![format!("the prediction is the second probability of '{}'", self.name)]
+            2 if self.range.are_probabilities() => {
+                vec![format!("the prediction is the second probability of '{}'", self.range.name)]
             }
             _ => return Err(self.choose_a_column()),
         };
@@ -187,7 +181,7 @@ impl Scores {
     fn require_numbers(&self) -> Result<(), String> {
         match (self.empty_rows, self.column) {
             (0, _) => Ok(()),
-            (_, Some(column)) => Err(format!("'{}' has no column {}", self.name, column + 1)),
+            (_, Some(column)) => Err(format!("'{}' has no column {}", self.range.name, column + 1)),
             (_, None) => Err("the model does not give each row a probability or another number".to_owned()),
         }
     }
@@ -198,36 +192,12 @@ impl Scores {
         class.filter(|_| self.classes.len() > 1).map(String::as_str)
     }
 
-    fn is_named_logit(&self) -> bool {
-        self.name.to_lowercase().contains("logit")
-    }
-
-    fn are_probabilities(&self) -> bool {
-        let is_within = self.range.is_some_and(|(low, high)| low >= 0.0 && high <= 1.0 + SUM_TOLERANCE);
-        is_within && !self.has_other_sums && !self.is_named_logit()
-    }
-
     fn are_classes(&self) -> bool {
-        let is_counted = self.range.is_some_and(|range| range.0 >= 0.0 || range == (-1.0, 1.0));
-        self.width == 1 && !self.has_fractions && is_counted && !self.is_named_logit()
-    }
-
-    fn no_probability(&self) -> String {
-        let (low, high) = self.range.unwrap_or_default();
-        let sums = if self.has_other_sums { ", and its rows do not add up to 1" } else { "" };
-        format!("'{}' is not a probability (its values are from {low:.3} to {high:.3}{sums})", self.name)
+        self.width == 1 && self.range.are_classes()
     }
 
     fn choose_a_column(&self) -> String {
-        let (name, width) = (&self.name, self.width);
+        let (name, width) = (&self.range.name, self.width);
         format!("'{name}' has {width} columns; name one with --score '{name}[N]', counted from 1")
-    }
-}
-
-/// Compares numbers by their value, and other labels as texts.
-fn is_later(one: &str, other: &str) -> bool {
-    match (one.parse::<f64>(), other.parse::<f64>()) {
-        (Ok(one), Ok(other)) => one > other,
-        _ => one > other,
     }
 }

@@ -14,9 +14,9 @@ use super::requests::type_name;
 use crate::RowsError;
 
 /// Name and type of a value, as callers and models know it.
-type LogicalColumn<'a> = (&'a str, &'a DataType);
+pub(super) type LogicalColumn<'a> = (&'a str, &'a DataType);
 /// The field of a table that holds each value.
-type PhysicalColumns<'a> = IndexMap<LogicalColumn<'a>, &'a str>;
+pub(super) type PhysicalColumns<'a> = IndexMap<LogicalColumn<'a>, &'a str>;
 
 /// For each table, expressions that produce the columns of all tables, with the same names and types
 /// everywhere.
@@ -72,7 +72,7 @@ fn nothing(data_type: &DataType) -> Result<Expr, RowsError> {
 
 /// Recovers the original names of the fields: `account_text` beside an `account` of another type holds the
 /// texts that were recorded as `account`.
-fn held<'a>(table: &'a Schema, column: &str) -> PhysicalColumns<'a> {
+pub(super) fn held<'a>(table: &'a Schema, column: &str) -> PhysicalColumns<'a> {
     let fields: &'a [FieldRef] = match table.field_with_name(column).map(Field::data_type) {
         Ok(DataType::Struct(fields)) => &fields[..],
         _ => &[],

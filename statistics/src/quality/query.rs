@@ -32,7 +32,7 @@ pub struct QualityQuery {
     /// By default the task follows from the outputs and the labels. Both kinds of classification mean the same
     /// here: the number of classes decides between them.
     pub task: Option<Task>,
-    /// The class that a high score stands for. By default it follows from the model's predicted classes, or is
+    /// The positive class, as the labels or the model spell it. By default it follows from the model's predicted classes, or is
     /// the label that sorts last.
     pub positive: Option<String>,
     /// Scores from this value on predict the positive class. By default the model's own class counts, or 0.5.

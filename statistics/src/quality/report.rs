@@ -11,7 +11,7 @@ pub type Metrics = BTreeMap<Metric, Measured>;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct QualityReport {
-    /// `None` if no prediction has a label and the query names no task.
+    /// As long as no prediction has a label, the task follows from the outputs alone.
     pub task: Option<Task>,
     /// The positive class of a binary task.
     pub positive: Option<String>,

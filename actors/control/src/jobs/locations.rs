@@ -25,6 +25,19 @@ pub(super) fn check(address: &str) -> Result<(), String> {
     }
 }
 
+/// Checks the `from` of a table that is read outside a job. The text of an error follows the name of the field.
+pub(crate) fn check_table(from: &[String]) -> Result<(), String> {
+    from.iter().try_for_each(|address| check(address))?;
+    let has = |scheme: &str| from.iter().any(|address| address.starts_with(scheme));
+    if from.is_empty() || has(TOPIC) {
+        return Err("must be a table: files, a folder or db://NAME/TABLE".to_owned());
+    }
+    if has(DATABASE) && from.len() > 1 {
+        return Err("must be one table of a database, with nothing beside it".to_owned());
+    }
+    Ok(())
+}
+
 fn is_topic(rest: &str) -> bool {
     rest.split_once('/')
         .is_some_and(|(brokers, topic)| !brokers.is_empty() && !topic.is_empty() && !topic.contains('/'))

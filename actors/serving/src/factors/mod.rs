@@ -30,6 +30,7 @@ use starling_domain::Signature;
 use starling_domain::models::DataType;
 
 use crate::engine::bundle::ModelKind;
+use crate::engine::named_columns::checked;
 use crate::engine::oversize::SplitRequest;
 use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::{InferError, OnnxRuntime, message_tensors};
@@ -40,7 +41,7 @@ use mixtures::Mixtures;
 pub(crate) use mixtures::ModelRunner;
 pub use table::Background;
 use table::Table;
-pub use target::{OutputChoice, default_output, find_output, is_label};
+pub use target::{OutputChoice, default_output, find_output, is_label, is_probability};
 use trees::TreesOfModel;
 
 /// Inputs that count as one feature, by the name of that feature. An input with several elements can be named as a
@@ -242,13 +243,17 @@ impl Explainer {
     }
 
     /// Explains each row of a request. The same row and `seed` have the same factors; further rows count the
-    /// seed up.
+    /// seed up. The request, and those that the runner gets, have the form that the model takes.
     pub(crate) fn explain(
         &self,
-        mut request: CheckedRequest,
+        request: CheckedRequest,
         seed: u64,
         runner: &mut ModelRunner<'_>,
     ) -> Result<Vec<Attribution>, InferError> {
+        let mut request = checked::to_listed(&self.signature, request);
+        let (rows_max, call_time_max) = (runner.rows_max, runner.call_time_max);
+        let mut run = |rows: CheckedRequest| (runner.run)(checked::to_native(&self.signature, rows)?);
+        let runner = &mut ModelRunner { rows_max, call_time_max, run: &mut run };
         for (input, spec) in request.inputs.iter_mut().zip(&self.signature.inputs) {
             if let InputData::Typed(contents) = &input.data {
                 input.data =

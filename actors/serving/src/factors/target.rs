@@ -53,7 +53,8 @@ pub fn is_label(name: &str) -> bool {
     words(name).last().is_some_and(|word| matches!(word.as_str(), "label" | "labels" | "class" | "classes"))
 }
 
-fn is_probability(name: &str) -> bool {
+/// Whether the name is that of probabilities, such as `output_probability` or `predict_proba`.
+pub fn is_probability(name: &str) -> bool {
     words(name).iter().any(|word| word.contains("proba") || matches!(word.as_str(), "prob" | "probs"))
 }
 

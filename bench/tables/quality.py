@@ -1,0 +1,164 @@
+"""Times `starling quality` on 10 million logged predictions and 1 million labels, beside the same join and AUC in DuckDB.
+
+python3 quality.py STARLING [--quick]
+
+A second model with a quarter of the rows shows how time and memory grow.
+"""
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+from skl2onnx import to_onnx
+from sklearn.linear_model import LogisticRegression
+
+os.environ["STARLING_BIN"] = str(Path(sys.argv[1]).resolve())
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/interop"))
+from node import Node
+
+ROWS, ROUNDS = (200_000, 1) if "--quick" in sys.argv else (10_000_000, 5)
+FILES = 10
+WEEK_US = 7 * 86_400_000_000
+AUC = """
+WITH joined AS (
+    SELECT version, outputs.probabilities[2] AS score, churned
+    FROM read_parquet('{table}/generated-*.parquet') JOIN read_parquet('{labels}') AS labels ON kept.customer_id = labels.customer_id
+    WHERE outcome = 'OK' AND time > now() - INTERVAL 30 DAYS
+), ties AS (
+    SELECT version, score, sum(churned) AS positives, sum(1 - churned) AS negatives FROM joined GROUP BY version, score
+), ranked AS (
+    SELECT *, sum(negatives) OVER (PARTITION BY version ORDER BY score) - negatives / 2 AS below FROM ties
+)
+SELECT version, sum(positives * below) / sum(positives) / sum(negatives) FROM ranked GROUP BY version
+"""
+
+
+def deploy(node: Any, folder: Path, model: str) -> Path:
+    """Returns the model's table, which has one prediction."""
+    features = np.array([[0.0], [1.0]], np.float32)
+    onnx = to_onnx(LogisticRegression().fit(features, [0, 1]), features, options={"zipmap": False})
+    (folder / "model.onnx").write_bytes(onnx.SerializeToString())
+    labels = {"from": str(folder / f"{model}.parquet"), "column": "churned", "by": "customer_id"}
+    spec = {
+        "versions": {"v1": {"artifact": "model.onnx"}},
+        "route": {"v1": "100%"},
+        "capture": {},
+        "keep": ["customer_id"],
+        "quality": {"labels": labels},
+    }
+    manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": model}, "spec": spec}
+    (folder / "model.json").write_text(json.dumps(manifest))
+    node.run("apply", "-f", folder / "model.json", "--wait")
+    status, _, answer = node.ask("POST", f"/v1/models/{model}:predict", json.dumps({"X": 0.5, "customer_id": -1}))
+    assert status == 200, answer
+    node.run("query", f"SELECT 1 FROM {model}")
+    return Path(node.data / "record/tables" / model)
+
+
+def fill(table: Path, labels: Path, rows: int) -> None:
+    """Adds files to the Delta table, and writes labels for a tenth of their rows."""
+    (first,) = table.glob("*.parquet")
+    schema, random, count = pq.read_schema(first), np.random.default_rng(1), rows // FILES
+    customers, added, outcomes = random.permutation(rows).reshape(FILES, count) * 7919, [], []
+    for number, ids in enumerate(customers):
+        scores = random.beta(2, 5, count).astype(np.float32)
+        both = pa.FixedSizeListArray.from_arrays(np.column_stack([1 - scores, scores]).ravel(), 2)
+        known = {
+            "time": pa.array(
+                time.time_ns() // 1000 - np.sort(random.integers(0, WEEK_US, count))[::-1], pa.timestamp("us", "UTC")
+            ),
+            "version": pa.array(["v1", "v2"]).take(random.integers(0, 2, count)),
+            "outcome": pa.repeat("OK", count),
+            "kept": pa.StructArray.from_arrays([pa.array(ids)], ["customer_id"]),
+            "outputs": pa.StructArray.from_arrays(
+                [pa.array((scores > 0.5).astype(np.int64)), both], ["label", "probabilities"]
+            ),
+        }
+        columns = [
+            known[field.name].cast(field.type) if field.name in known else pa.nulls(count, field.type)
+            for field in schema
+        ]
+        path = table / f"generated-{number}.parquet"
+        pq.write_table(pa.Table.from_arrays(columns, schema=schema), path)
+        add = {
+            "path": path.name,
+            "size": path.stat().st_size,
+            "partitionValues": {},
+            "modificationTime": 0,
+            "dataChange": True,
+        }
+        added.append(json.dumps({"add": add}))
+        outcomes.append(
+            pa.table({"customer_id": ids[::10], "churned": (random.random(count) < scores).astype(np.int64)[::10]})
+        )
+    commits = len(list((table / "_delta_log").glob("*.json")))
+    (table / "_delta_log" / f"{commits:020}.json").write_text("\n".join(added))
+    pq.write_table(pa.concat_tables(outcomes).take(random.permutation(rows // 10)), labels)
+
+
+def starling(node: Any, model: str) -> tuple[float, dict[str, float]]:
+    """Returns the seconds of the whole command, and the AUC of each version."""
+    began = time.monotonic()
+    report = json.loads(node.run("quality", model, "--last", "30d", "-o", "json"))
+    seconds = time.monotonic() - began
+    metrics = [(group["version"], metric) for group in report["versions"] for metric in group["metrics"]]
+    return seconds, {version: metric.get("value") for version, metric in metrics if metric["name"] == "auc"}
+
+
+def in_duckdb(table: Path, labels: Path) -> tuple[float, dict[str, float]]:
+    """Uses a new connection, which has cached nothing. Starting Python and importing DuckDB are not timed."""
+    began = time.monotonic()
+    with duckdb.connect() as connection:
+        found = dict(connection.sql(AUC.format(table=table, labels=labels)).fetchall())
+    return time.monotonic() - began, found
+
+
+def peak_mebibytes(node: Any, model: str) -> float:
+    """Watches the worker process in a run of its own, because watching takes CPU time."""
+    command, peak = threading.Thread(target=starling, args=(node, model)), 0
+    command.start()
+    while command.is_alive():
+        try:
+            status = Path(f"/proc/{node.newest_child()}/status").read_text()
+            peak = max(peak, int(status.split("VmHWM:")[1].split()[0]))
+        except (OSError, ValueError, IndexError, subprocess.SubprocessError):
+            time.sleep(0.005)
+    return peak / 1024
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        node = Node("--record-interval", "1h", "--job-places", folder)
+        try:
+            for model, rows in (("quarter", ROWS // 4), ("whole", ROWS)):
+                table, labels = deploy(node, folder, model), folder / f"{model}.parquet"
+                fill(table, labels, rows)
+                rounds = []
+                for _ in range(ROUNDS):
+                    (ours, found), (theirs, expected) = starling(node, model), in_duckdb(table, labels)
+                    assert all(abs(found[version] - auc) < 1e-9 for version, auc in expected.items()), (found, expected)
+                    rounds.append((ours, theirs, ours / theirs))
+                ours, theirs, ratio = (statistics.median(column) for column in zip(*rounds, strict=True))
+                print(
+                    f"{rows:,} predictions, {rows // 10:,} labels: starling quality {ours:.2f} s and {peak_mebibytes(node, model):.0f} MiB, "
+                    f"DuckDB {duckdb.__version__} {theirs:.2f} s, ratio {ratio:.2f}",
+                    flush=True,
+                )
+            print("target: a ratio of at most 2 for 10 million predictions, in at most 1,024 MiB")
+        finally:
+            node.stop()
+
+
+main()

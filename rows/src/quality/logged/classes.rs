@@ -1,0 +1,165 @@
+//! Matches the labels with a model's classes, and these with the columns of its score.
+//!
+//! The inference log does not have the names of the columns. They follow from the classes that the model predicted
+//! beside the scores, unless the query lists them.
+
+use std::collections::BTreeSet;
+
+use super::codes::NONE;
+use super::outputs::Predictions;
+use crate::quality::by_value;
+use crate::quality::score_range::largest;
+
+/// The classes of one version.
+#[derive(Debug, Default)]
+pub(super) struct ModelClasses {
+    /// The classes that it is known to have, sorted.
+    pub known: Vec<String>,
+    /// The class of each column, where it is known. A single score counts as the second of two columns.
+    pub columns: Vec<Option<String>>,
+}
+
+impl ModelClasses {
+    /// `names` has the name of each class number in `predictions`, and `listed` the classes of the query.
+    pub(super) fn of(
+        predictions: &Predictions,
+        names: &[String],
+        listed: Vec<String>,
+    ) -> Result<Self, String> {
+        let (width, count) = (predictions.width, predictions.width.max(2));
+        let seen: BTreeSet<u16> =
+            predictions.classes.iter().copied().filter(|class| *class != NONE).collect();
+        let known = sorted(seen.iter().map(|class| &names[usize::from(*class)]).chain(&listed));
+        if !listed.is_empty() {
+            if width > 0 && listed.len() != count {
+                let (name, given) = (&predictions.score_name, listed.len());
+                return Err(format!("classes: there are {given}, but '{name}' has scores for {count}"));
+            }
+            return Ok(Self { known, columns: listed.into_iter().map(Some).collect() });
+        }
+        let mut columns = vec![None; count];
+        // A single score may be that of class 0, which shows once both classes are predicted.
+        let is_observable = width == 1 && known.len() == 2;
+        if count == 2 && !known.is_empty() && are_indexes(&known, 2) && !is_observable {
+            return Ok(Self { known: indexes(2), columns: indexes(2).into_iter().map(Some).collect() });
+        } else if width == 0 && known.len() == 2 {
+            columns = known.iter().cloned().map(Some).collect();
+        } else if width > 0 && known.len() <= count {
+            // The mean scores of the rows with each predicted class.
+            let mut means = vec![(0.0, vec![0.0; width]); known.len()];
+            let places: Vec<Option<usize>> =
+                names.iter().map(|name| known.iter().position(|class| class == name)).collect();
+            for (scores, class) in predictions.finite() {
+                let Some(place) = places.get(usize::from(class)).copied().flatten() else { continue };
+                means[place].0 += 1.0;
+                means[place].1.iter_mut().zip(scores).for_each(|(sum, score)| *sum += score);
+            }
+            let mean = |(rows, sums): &(f64, Vec<f64>)| sums.iter().map(|sum| sum / rows.max(1.0)).collect();
+            let means: Vec<Vec<f64>> = means.iter().map(mean).collect();
+            // How far the scores lean to the second of two classes.
+            let lean = |mean: &[f64]| mean[width - 1] - if width == 1 { 0.5 } else { mean[0] };
+            for (index, (class, mean)) in known.iter().zip(&means).enumerate() {
+                let column = match (count, known.len()) {
+                    (2, 2) => usize::from(lean(mean) > lean(&means[1 - index])),
+                    (2, _) => usize::from(lean(mean) > 0.0),
+                    _ => largest(mean),
+                };
+                if columns[column].replace(class.clone()).is_some() {
+                    return Ok(Self { known, columns: vec![None; count] });
+                }
+            }
+        }
+        Ok(Self { known, columns })
+    }
+
+    /// Names the columns of classes that were never predicted, if the classes are numbered or sorted.
+    pub(super) fn complete(&mut self, labels: &[String]) {
+        let count = self.columns.len();
+        let all = sorted(self.known.iter().chain(labels));
+        let is_numbered = are_indexes(if self.known.is_empty() { labels } else { &self.known }, count);
+        // Without predicted classes nothing confirms the order of names.
+        let guesses = [is_numbered.then(|| indexes(count)), Some(all).filter(|_| !self.known.is_empty())];
+        let fits = |guess: &Vec<String>| {
+            let mut pairs = self.columns.iter().zip(guess);
+            guess.len() == count
+                && pairs.all(|(known, guess)| known.as_ref().is_none_or(|known| known == guess))
+        };
+        if let Some(guess) = guesses.into_iter().flatten().find(fits) {
+            self.known = sorted(self.known.iter().chain(&guess));
+            self.columns = guess.into_iter().map(Some).collect();
+        }
+    }
+
+    pub(super) fn has(&self, class: &str) -> bool {
+        self.known.iter().any(|known| known == class)
+    }
+
+    pub(super) fn column_of(&self, class: &str) -> Option<usize> {
+        self.columns.iter().position(|known| known.as_deref() == Some(class))
+    }
+}
+
+/// Spells each label as the model spells its class. Labels that differ only in case get the first one's spelling,
+/// unless the model tells them apart.
+pub(super) fn respelled(labels: &[String], classes: &[String]) -> Vec<String> {
+    let are_flags = classes.is_empty() && labels.iter().take(2).all(|label| as_flag(label).is_some());
+    let classes = if are_flags { indexes(2) } else { classes.to_vec() };
+    let lower: Vec<String> = classes.iter().map(|class| class.to_lowercase()).collect();
+    let mut spelled: Vec<(String, String)> = Vec::with_capacity(labels.len());
+    for label in labels {
+        let folded = label.to_lowercase();
+        let is_same_flag = |class: &&String| as_flag(class).is_some() && as_flag(class) == as_flag(label);
+        let same = classes.iter().find(|class| *class == label);
+        let same =
+            same.or_else(|| lower.iter().position(|class| *class == folded).map(|index| &classes[index]));
+        let same = same.or_else(|| classes.iter().find(is_same_flag).filter(|_| classes.len() <= 2));
+        let same =
+            same.or_else(|| spelled.iter().find(|(earlier, _)| *earlier == folded).map(|(_, name)| name));
+        let name = same.unwrap_or(label).clone();
+        spelled.push((folded, name));
+    }
+    spelled.into_iter().map(|(_, name)| name).collect()
+}
+
+fn as_flag(label: &str) -> Option<bool> {
+    match label.to_lowercase().as_str() {
+        "1" | "true" | "t" | "yes" | "y" => Some(true),
+        "0" | "-1" | "false" | "f" | "no" | "n" => Some(false),
+        _ => None,
+    }
+}
+
+pub(super) fn sorted<'a>(classes: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let mut classes: Vec<String> = classes.into_iter().cloned().collect();
+    classes.sort_by(|one, other| by_value(one, other));
+    classes.dedup();
+    classes
+}
+
+fn indexes(count: usize) -> Vec<String> {
+    (0..count).map(|index| index.to_string()).collect()
+}
+
+pub(super) fn are_indexes(classes: &[String], count: usize) -> bool {
+    classes.iter().all(|class| class.parse().is_ok_and(|index: usize| index < count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_get_the_spelling_of_the_models_classes() {
+        let texts = |all: &str| all.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        for (labels, classes, expected) in [
+            ("No YES yes maybe", "0 1", "0 1 1 maybe"),
+            ("0 1", "no yes", "no yes"),
+            ("n y", "", "0 1"),
+            ("Cat cat dog", "", "Cat Cat dog"),
+            ("a A B", "a A b", "a A b"),
+            ("y t", "0 1 2", "y t"),
+        ] {
+            assert_eq!(respelled(&texts(labels), &texts(classes)), texts(expected));
+        }
+    }
+}

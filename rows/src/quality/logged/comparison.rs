@@ -1,0 +1,238 @@
+//! Compares two versions on the same labelled rows. A version's prediction comes from the inference log if it served
+//! the request or ran as its shadow, and otherwise from a replay.
+
+use std::cmp::Reverse;
+use std::sync::{Mutex, PoisonError};
+
+use starling_statistics::quality::{ComparedVersion, Comparison, QualityReport};
+
+use super::codes::{Codes, NONE};
+use super::join::{Joined, LabelledRow, Origin, prediction_ids};
+use super::keys::FastMap;
+use super::labels::Labels;
+use super::outputs::{ChosenOutputs, Predictions};
+use super::reading::Reader;
+use super::replay::{ReplayedModel, replay};
+use super::{Measurement, NO_LABELS, integers, unusable_note};
+use crate::RowsError;
+use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
+
+/// Loads the baseline (0) or the candidate (1), or says why it cannot be replayed.
+#[allow(async_fn_in_trait)]
+pub trait ModelLoader {
+    async fn load(&self, index: usize) -> Result<ReplayedModel, String>;
+}
+
+/// The two versions of a comparison, the baseline first.
+pub struct Pair<Loader> {
+    pub versions: [String; 2],
+    pub shadows: LogFiles,
+    pub loader: Loader,
+    /// Most rows that are replayed, newest first.
+    pub replay_rows_max: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Served,
+    Shadow,
+    Replay,
+}
+
+/// A labelled row, with the source and the index of each version's prediction.
+struct Case {
+    row: LabelledRow,
+    origin: Origin,
+    predictions: [Option<(Source, u32)>; 2],
+}
+
+impl Case {
+    fn is_complete(&self) -> bool {
+        self.predictions.iter().all(Option::is_some)
+    }
+}
+
+pub(super) async fn add_to(
+    report: &mut QualityReport,
+    measurement: &Measurement<'_>,
+    pair: &Pair<impl ModelLoader>,
+    (labels, outputs, groups): (&Labels, &ChosenOutputs, &[RowGroup]),
+    mut joined: Joined,
+) -> Result<(), RowsError> {
+    let (mut cases, mut found) = served(&mut joined, &pair.versions);
+    add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
+    // A key counts once: with its newest row that needs no replay, or else with its newest row.
+    cases.sort_unstable_by_key(|case| {
+        (case.row.key, !case.is_complete(), Reverse(case.row.time), case.origin.id)
+    });
+    cases.dedup_by_key(|case| case.row.key);
+    cases.sort_unstable_by_key(|case| (!case.is_complete(), Reverse(case.row.time), case.origin.id));
+    let complete = cases.partition_point(Case::is_complete);
+    let (mut problems, incomplete) = (Vec::new(), cases.len() - complete);
+    cases.truncate(complete.saturating_add(pair.replay_rows_max));
+    for (side, version) in pair.versions.iter().enumerate() {
+        let mut wanted: Vec<&mut Case> =
+            cases.iter_mut().filter(|case| case.predictions[side].is_none()).collect();
+        if wanted.is_empty() {
+            continue;
+        }
+        wanted.sort_unstable_by_key(|case| (case.origin.group, case.origin.position));
+        let origins: Vec<Origin> = wanted.iter().map(|case| case.origin).collect();
+        let replayed = async {
+            let model = pair.loader.load(side).await?;
+            let keep = |at: usize, score: (&str, &[f64]), class: u16| {
+                wanted[at].predictions[side] = Some((Source::Replay, found[side].push(score, class)));
+            };
+            let replayed = replay(measurement, &model, groups, &origins, &mut joined.classes, keep);
+            Box::pin(replayed).await.map_err(|error| error.to_string())
+        };
+        match replayed.await {
+            Ok(None) => {}
+            Ok(Some(skipped)) => problems.push(format!("version {version} {skipped}")),
+            Err(reason) => problems.push(format!("version {version} cannot be replayed: {reason}")),
+        }
+    }
+    cases.retain(Case::is_complete);
+    if cases.is_empty() && !problems.is_empty() {
+        return Err(RowsError::Refused(problems.join("; ")));
+    }
+    report.notes.extend(problems.iter().map(|problem| format!("Rows are left out: {problem}.")));
+    if incomplete > pair.replay_rows_max && problems.is_empty() {
+        report
+            .notes
+            .push(format!("Only the newest {} of {incomplete} rows were replayed.", pair.replay_rows_max));
+    }
+    let total = joined.total();
+    let [baseline, candidate] =
+        pair.versions.clone().map(|version| ComparedVersion { version, ..Default::default() });
+    let mut comparison = Comparison {
+        baseline,
+        candidate,
+        rows: total.rows,
+        labelled_rows: total.labelled,
+        ..Comparison::default()
+    };
+    if cases.is_empty() {
+        let metrics = report.task.iter().flat_map(|task| task.metrics());
+        comparison.differences = metrics.map(|metric| (*metric, Err(NO_LABELS.to_owned()))).collect();
+        comparison.baseline.metrics.clone_from(&comparison.differences);
+        comparison.candidate.metrics.clone_from(&comparison.differences);
+    } else {
+        let (setting, values) =
+            ((outputs.column, measurement.names), cases.iter().map(|case| case.row.label));
+        let reader = Reader::new(measurement.query, setting, &labels.values, &joined.classes, values);
+        measure(report, &mut comparison, &reader, cases, &found).map_err(RowsError::Refused)?;
+    }
+    report.comparison = Some(comparison);
+    Ok(())
+}
+
+/// All labelled rows, with the predictions that the two versions have served.
+fn served(joined: &mut Joined, versions: &[String; 2]) -> (Vec<Case>, [Predictions; 2]) {
+    let (mut cases, mut found) = (Vec::new(), [Predictions::default(), Predictions::default()]);
+    for (rows, name) in std::mem::take(&mut joined.labelled).into_iter().zip(joined.versions.texts()) {
+        for row in &rows.rows {
+            let predictions = [0, 1].map(|side| {
+                (versions[side] == name)
+                    .then(|| (Source::Served, found[side].copy(&rows.predictions, row.index)))
+            });
+            cases.push(Case { row: *row, origin: rows.origins[row.index as usize], predictions });
+        }
+    }
+    (cases, found)
+}
+
+async fn add_shadows(
+    measurement: &Measurement<'_>,
+    pair: &Pair<impl ModelLoader>,
+    cases: &mut [Case],
+    found: &mut [Predictions; 2],
+    joined: &mut Joined,
+) -> Result<(), RowsError> {
+    // The table has the shadows of all models. Without these outputs, it has none of this model.
+    let outputs =
+        ChosenOutputs::among(&pair.shadows.fields_of("outputs"), measurement.query, measurement.names);
+    let Ok(outputs) = outputs else { return Ok(()) };
+    // A shadow's time is that of its prediction, which is later than the request.
+    let groups = pair.shadows.row_groups(measurement.query.from_us..i64::MAX).await?;
+    let by_id: FastMap<u64, u32> = cases.iter().map(|case| case.origin.id).zip(0..).collect();
+    let coded = ["model", "version"].map(|name| LogField::column(name).with_dictionary());
+    let fields = coded.into_iter().chain(["decision", "row"].map(LogField::column)).chain(outputs.fields());
+    let (model, versions) = (&measurement.recording.model, &pair.versions);
+    let shared = Mutex::new((cases, found, &mut joined.classes));
+    for_each_batch(&groups, &fields.collect::<Vec<_>>(), |_, batch| {
+        let [models, shadows, decisions, rows, others @ ..] = &batch.fields[..] else { return Ok(()) };
+        let ([models], [shadows], [decisions], [rows]) =
+            (&models[..], &shadows[..], &decisions[..], &rows[..])
+        else {
+            return Ok(());
+        };
+        let (is_of_model, shadows) = (Codes::of(models)?.is_any_of(&[model]), Codes::of(shadows)?);
+        let (ids, outputs) = (prediction_ids(decisions, Some(&integers(rows)?))?, outputs.batch(others)?);
+        for (side, version) in versions.iter().enumerate() {
+            let is_of_version = shadows.is_any_of(&[version]);
+            let rows = (0..batch.rows).filter(|row| is_of_model[*row] && is_of_version[*row]);
+            let (rows, matches): (Vec<u32>, Vec<u32>) =
+                rows.filter_map(|row| Some((row as u32, *by_id.get(&ids[row])?))).unzip();
+            let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let (cases, found, classes) = &mut *shared;
+            for ((row, case), class) in rows.iter().zip(matches).zip(classes.numbers(&outputs.classes, &rows))
+            {
+                let (score, known) =
+                    (outputs.score(*row as usize), &mut cases[case as usize].predictions[side]);
+                // A shadow that failed has no outputs.
+                if known.is_none() && (class != NONE || !score.1.is_empty()) {
+                    *known = Some((Source::Shadow, found[side].push(score, class)));
+                }
+            }
+        }
+        Ok(())
+    })
+}
+
+fn measure(
+    report: &mut QualityReport,
+    comparison: &mut Comparison,
+    reader: &Reader<'_>,
+    mut cases: Vec<Case>,
+    found: &[Predictions; 2],
+) -> Result<(), String> {
+    let readings = [reader.reading(&found[0])?, reader.reading(&found[1])?];
+    let row = |case: &Case, side: usize| LabelledRow {
+        index: case.predictions[side].map_or(0, |(_, index)| index),
+        ..case.row
+    };
+    let sides = [&mut comparison.baseline, &mut comparison.candidate];
+    if readings[0].task() != readings[1].task() || readings[0].positive() != readings[1].positive() {
+        return Err(format!(
+            "versions {} and {} do not predict the same classes",
+            sides[0].version, sides[1].version
+        ));
+    }
+    for (side, reading) in readings.iter().enumerate() {
+        let before = cases.len();
+        cases.retain(|case| reader.is_usable(reading, &found[side], &row(case, side)));
+        report.notes.extend(reading.notes.iter().cloned());
+        report.notes.extend(unusable_note(&sides[side].version, before - cases.len()));
+    }
+    let samples = [0, 1].map(|side| {
+        let rows: Vec<LabelledRow> = cases.iter().map(|case| row(case, side)).collect();
+        reader.sample(&readings[side], &found[side], rows.iter())
+    });
+    for (side, version) in sides.into_iter().enumerate() {
+        let count = |wanted: Source| {
+            cases
+                .iter()
+                .filter(|case| case.predictions[side].is_some_and(|(source, _)| source == wanted))
+                .count() as u64
+        };
+        version.served_rows = count(Source::Served);
+        version.shadow_rows = count(Source::Shadow);
+        version.replayed_rows = count(Source::Replay);
+        version.metrics = samples[side].metrics();
+    }
+    comparison.measured_rows = cases.len() as u64;
+    comparison.differences = samples[1].differences(&samples[0]);
+    (report.task, report.positive) = (Some(readings[0].task()), readings[0].positive());
+    Ok(())
+}

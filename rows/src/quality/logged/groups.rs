@@ -1,0 +1,199 @@
+//! Computes the metrics of each version: in all, in each period and in each segment.
+
+use std::collections::BTreeMap;
+
+use starling_statistics::quality::{
+    ClassCoverage, Estimate, Group, Metric, QualityQuery, QualityReport, Sample, Segment, Task,
+};
+
+use super::codes::{NONE, VALUES_MAX};
+use super::join::{BY_CLASS, Count, GroupKey, Joined, LabelledRow, VersionRows};
+use super::keys::FastMap;
+use super::reading::{Reader, Reading};
+use super::{NO_LABELS, Periods, unusable_note};
+use crate::{RowsError, cores};
+
+/// Above this number of labelled rows the groups are measured one after the other, to save memory.
+const PARALLEL_ROWS_MAX: usize = 4_000_000;
+
+pub(super) fn add_to(
+    report: &mut QualityReport,
+    query: &QualityQuery,
+    periods: Periods,
+    reader: &Reader<'_>,
+    mut joined: Joined,
+) -> Result<(), RowsError> {
+    let segments = joined.segments.len();
+    let versions = std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
+    let versions: Vec<Version> = cores::on_all(versions, |(rows, number)| {
+        Version::new(number, rows, reader, periods, segments, query.has_segments_by_period)
+    });
+    let name = |version: &Version| joined.versions.text(version.number).unwrap_or_default();
+    let mut by_name: Vec<&Version> = versions.iter().collect();
+    by_name.sort_by_key(|version| name(version));
+    if let Some(reading) = by_name.iter().rev().find_map(|version| version.reading.as_ref()?.as_ref().ok()) {
+        (report.task, report.positive) = (Some(reading.task()), reading.positive());
+    } else if let Some(reason) = by_name.iter().find_map(|version| version.reading.as_ref()?.as_ref().err()) {
+        return Err(RowsError::Refused(reason.clone()));
+    }
+    for version in by_name {
+        match &version.reading {
+            Some(Ok(reading)) => report.notes.extend(reading.notes.iter().cloned()),
+            Some(Err(reason)) => {
+                report.notes.push(format!("Version {} is not measured: {reason}.", name(version)))
+            }
+            None => {}
+        }
+        report.notes.extend(unusable_note(name(version), version.unusable));
+    }
+    for (field, _) in query.segments.iter().zip(&joined.segments).filter(|(_, values)| values.is_full) {
+        report.notes.push(format!(
+            "The segment '{field}' is left out: it has more than {VALUES_MAX} different values."
+        ));
+    }
+
+    let task = report.task;
+    let measure = |(key, count): (GroupKey, Count)| {
+        let [version, period, field, value] = key.parts();
+        let version = &versions[usize::from(version)];
+        let segment = |field: usize| Segment {
+            field: query.segments[field].clone(),
+            value: joined.segments[field].text(value).map(str::to_owned),
+        };
+        let mut group = Group {
+            version: name(version).to_owned(),
+            period: periods.period(period),
+            segment: (field != NONE).then(|| segment(field.into())),
+            rows: count.rows,
+            labelled_rows: count.labelled,
+            ..Group::default()
+        };
+        version.measure(key, reader, task, &mut group);
+        // With `missing`, one class is meant to have no labels.
+        if let (NONE, NONE, Some(Ok(reading)), None) = (period, field, &version.reading, &query.missing) {
+            group.coverage_by_class = coverage_by_class(&joined, version.number, reading);
+        }
+        group
+    };
+    let mut counts = Vec::from_iter(group_counts(&joined));
+    // The largest groups go first, so that the cores finish together.
+    counts.sort_unstable_by_key(|(_, count)| std::cmp::Reverse(count.labelled));
+    report.groups = match versions.iter().map(|version| version.rows.rows.len()).sum() {
+        0..=PARALLEL_ROWS_MAX => cores::on_all(counts, measure),
+        _ => counts.into_iter().map(measure).collect(),
+    };
+    report.groups.sort_by(|one, other| {
+        (&one.version, one.period, &one.segment).cmp(&(&other.version, other.period, &other.segment))
+    });
+    Ok(())
+}
+
+/// Adds up the counters of the join for each group of the report.
+fn group_counts(joined: &Joined) -> FastMap<GroupKey, Count> {
+    let mut groups: FastMap<GroupKey, Count> = FastMap::default();
+    for (key, count) in &joined.counts {
+        let (version, period, field, value) = match key.parts() {
+            [NONE, ..] => continue,
+            [version, period, BY_CLASS, _] => (version, period, NONE, NONE),
+            [_, _, field, _] if joined.segments[usize::from(field)].is_full => continue,
+            [version, period, field, value] => (version, period, field, value),
+        };
+        groups.entry(GroupKey::new(version, NONE, field, value)).or_default().add(*count);
+        if period != NONE {
+            groups.entry(GroupKey::new(version, period, field, value)).or_default().add(*count);
+        }
+    }
+    groups
+}
+
+struct Version {
+    number: u16,
+    rows: VersionRows,
+    /// `None` if no row has a label.
+    reading: Option<Result<Reading, String>>,
+    /// Number of labelled rows that are left out.
+    unusable: usize,
+    /// The indexes of each group's rows.
+    members: FastMap<GroupKey, Vec<u32>>,
+}
+
+impl Version {
+    fn new(
+        number: u16,
+        mut rows: VersionRows,
+        reader: &Reader<'_>,
+        periods: Periods,
+        segments: usize,
+        has_segments_by_period: bool,
+    ) -> Self {
+        let reading = (!rows.rows.is_empty()).then(|| reader.reading(&rows.predictions));
+        let (before, mut members) = (rows.rows.len(), FastMap::<GroupKey, Vec<u32>>::default());
+        let Some(Ok(read)) = &reading else { return Self { number, rows, reading, unusable: 0, members } };
+        rows.rows.retain(|row| reader.is_usable(read, &rows.predictions, row));
+        // A key counts once in each period and once in all, with its newest row. The order in which the rows were
+        // read must not decide between rows of the same time.
+        rows.rows.sort_unstable_by(|one, other| {
+            let scores =
+                |row: &LabelledRow| rows.predictions.scores(row.index).iter().map(|score| score.to_bits());
+            (one.key, other.time).cmp(&(other.key, one.time)).then_with(|| scores(one).cmp(scores(other)))
+        });
+        let mut previous = None;
+        for (row, at) in rows.rows.iter().zip(0..) {
+            let period = periods.number(row.time);
+            let values = &rows.segments[row.index as usize * segments..][..segments];
+            let mut add = |period: u16, values: &[u16]| {
+                members.entry(GroupKey::new(number, period, NONE, NONE)).or_default().push(at);
+                for (value, field) in values.iter().zip(0..) {
+                    members.entry(GroupKey::new(number, period, field, *value)).or_default().push(at);
+                }
+            };
+            if previous.is_none_or(|(key, _)| key != row.key) {
+                add(NONE, values);
+            }
+            if period != NONE && previous != Some((row.key, period)) {
+                add(period, if has_segments_by_period { values } else { &[] });
+            }
+            previous = Some((row.key, period));
+        }
+        Self { number, unusable: before - rows.rows.len(), rows, reading, members }
+    }
+
+    fn measure(&self, key: GroupKey, reader: &Reader<'_>, task: Option<Task>, group: &mut Group) {
+        if let Some(Ok(reading)) = &self.reading {
+            let members = self.members.get(&key).map_or(&[][..], Vec::as_slice);
+            let rows = members.iter().map(|index| &self.rows.rows[*index as usize]);
+            let sample = reader.sample(reading, &self.rows.predictions, rows);
+            (group.measured_rows, group.metrics) = (members.len() as u64, sample.metrics());
+            if let (Sample::Classes(sample), None, None) = (&sample, group.period, &group.segment) {
+                (group.confusion, group.calibration) = (sample.confusion(), sample.calibration_bins());
+            }
+        }
+        for metric in task.iter().flat_map(|task| task.metrics()) {
+            group.metrics.entry(*metric).or_insert_with(|| match &self.reading {
+                None => Err(NO_LABELS.to_owned()),
+                Some(Err(reason)) => Err(reason.clone()),
+                Some(Ok(reading)) => Err(format!("this version is a {} model", reading.task().name())),
+            });
+        }
+        let coverage = Estimate::share(group.labelled_rows, group.rows);
+        group.metrics.insert(Metric::Coverage, coverage.ok_or_else(|| "there are no predictions".to_owned()));
+    }
+}
+
+fn coverage_by_class(joined: &Joined, version: u16, reading: &Reading) -> Vec<ClassCoverage> {
+    let mut by_class: BTreeMap<&str, Count> = BTreeMap::new();
+    for (key, count) in &joined.counts {
+        if let [of, _, BY_CLASS, number] = key.parts()
+            && of == version
+            && let Some(class) = reading.counted_class(number)
+        {
+            by_class.entry(class).or_default().add(*count);
+        }
+    }
+    let coverage = |(class, count): (&str, Count)| ClassCoverage {
+        predicted: class.to_owned(),
+        rows: count.rows,
+        labelled_rows: count.labelled,
+    };
+    by_class.into_iter().map(coverage).collect()
+}

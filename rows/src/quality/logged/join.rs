@@ -1,0 +1,339 @@
+//! Streams the logged predictions past the labels. It counts all rows, and keeps only those with a label.
+
+use std::sync::{Mutex, PoisonError};
+
+use datafusion::arrow::array::{ArrayRef, Int64Array};
+use starling_statistics::quality::QualityQuery;
+
+use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
+use super::keys::{FastMap, Key, for_each_key, is_hash, with_row};
+use super::labels::{Found, Labels};
+use super::outputs::{ChosenOutputs, Predictions};
+use super::{Budget, HashFunction, Periods, integers};
+use crate::RowsError;
+use crate::quality::score_range::largest;
+use crate::record::scan::{LogBatch, LogField, RowGroup, for_each_batch};
+
+/// Most counters, which bounds the size of the report too.
+const COUNTERS_MAX: usize = 50_000;
+/// Memory for a labelled row while its metrics are computed.
+const WORKING_BYTES: usize = 48;
+/// In place of a segment field: the counter is one for a predicted class.
+pub(super) const BY_CLASS: u16 = NONE - 1;
+/// A version without a class output is counted by its highest score. The column is added to this number.
+pub(super) const FIRST_COLUMN: u16 = 2 * VALUES_MAX as u16;
+
+/// Identifies a group of rows by the numbers of its version, period, segment field and value. The period and the
+/// field are [`NONE`] for all of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct GroupKey(u64);
+
+impl GroupKey {
+    pub(super) fn new(version: u16, period: u16, field: u16, value: u16) -> Self {
+        Self([version, period, field, value].into_iter().fold(0, |all, part| all << 16 | u64::from(part)))
+    }
+
+    pub(super) fn parts(self) -> [u16; 4] {
+        [48, 32, 16, 0].map(|shift| (self.0 >> shift) as u16)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Count {
+    pub rows: u64,
+    pub labelled: u64,
+}
+
+impl Count {
+    pub(super) fn add(&mut self, other: Self) {
+        self.rows += other.rows;
+        self.labelled += other.labelled;
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LabelledRow {
+    /// Rows with the same key count once.
+    pub key: u64,
+    pub time: i64,
+    /// Index into the values of the labels.
+    pub label: u32,
+    /// Index into the predictions, segments and origins of the version.
+    pub index: u32,
+}
+
+/// The place of a row in the inference log.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Origin {
+    /// Fingerprint of the prediction id and the row in its request.
+    pub id: u64,
+    pub group: u32,
+    pub position: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct VersionRows {
+    pub rows: Vec<LabelledRow>,
+    pub predictions: Predictions,
+    /// For each row, the number of its value in each segment field.
+    pub segments: Vec<u16>,
+    /// Kept only for a comparison.
+    pub origins: Vec<Origin>,
+}
+
+impl VersionRows {
+    fn bytes(&self) -> usize {
+        // Each segment field also needs the index of the row in two groups.
+        self.rows.len() * (size_of::<LabelledRow>() + WORKING_BYTES)
+            + self.predictions.bytes() * 3 / 2
+            + self.segments.len() * (size_of::<u16>() + 2 * size_of::<u32>())
+            + self.origins.len() * (size_of::<Origin>() + WORKING_BYTES)
+    }
+}
+
+/// Numbers of predictions that have no label of their own, by the cause.
+#[derive(Debug, Default)]
+pub(super) struct Unlabelled {
+    /// The prediction is younger than `after`.
+    pub pending: u64,
+    pub without_key: u64,
+    pub other_time: u64,
+    pub conflict: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Joined {
+    pub versions: Dictionary,
+    pub classes: Dictionary,
+    pub segments: Vec<Dictionary>,
+    /// By the number of the version.
+    pub labelled: Vec<VersionRows>,
+    /// Each row is counted once [`BY_CLASS`], and once for each segment field.
+    pub counts: FastMap<GroupKey, Count>,
+    pub unlabelled: Unlabelled,
+}
+
+impl Joined {
+    pub(super) fn total(&self) -> Count {
+        let mut total = Count::default();
+        self.counts
+            .iter()
+            .filter(|(key, _)| key.parts()[2] == BY_CLASS)
+            .for_each(|(_, count)| total.add(*count));
+        total
+    }
+}
+
+pub(super) struct Join<'a> {
+    pub query: &'a QualityQuery,
+    pub periods: Periods,
+    /// Predictions up to this time are old enough.
+    pub complete_until: i64,
+    pub key: LogField,
+    pub segments: Vec<LogField>,
+    pub outputs: &'a ChosenOutputs,
+    pub labels: &'a Labels,
+    /// The value of predictions without a label.
+    pub missing: Option<u32>,
+    pub hash: &'a HashFunction,
+    pub keeps_origins: bool,
+    pub budget: &'a Budget,
+}
+
+/// The fields that every join reads, before the key, the segments and the outputs.
+const FIXED_FIELDS: usize = 5;
+
+impl Join<'_> {
+    pub(super) fn run(&self, groups: &[RowGroup]) -> Result<Joined, RowsError> {
+        // A field that the log does not have costs nothing to read.
+        let only_if = |is_needed: bool, name: &str| LogField::column(if is_needed { name } else { "" });
+        let fixed: [LogField; FIXED_FIELDS] = [
+            LogField::column("time"),
+            LogField::column("outcome").with_dictionary(),
+            LogField::column("version").with_dictionary(),
+            only_if(self.keeps_origins || self.labels.rules.is_per_request, "row"),
+            only_if(self.keeps_origins, "decision"),
+        ];
+        let segments = self.segments.iter().cloned().map(LogField::with_dictionary);
+        let fields: Vec<LogField> = fixed
+            .into_iter()
+            .chain([self.key.clone()])
+            .chain(segments)
+            .chain(self.outputs.fields())
+            .collect();
+        let segments = self.segments.iter().map(|_| Dictionary::default()).collect();
+        let joined = Mutex::new(Joined { segments, ..Joined::default() });
+        for_each_batch(groups, &fields, |group, batch| self.add(group, &batch, &joined))?;
+        Ok(joined.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<Joined>) -> Result<(), RowsError> {
+        let lock = || joined.lock().unwrap_or_else(PoisonError::into_inner);
+        let [time, outcome, version, row, decision, key, others @ ..] = &batch.fields[..] else {
+            return Ok(());
+        };
+        let (Some(time), Some(outcome), Some(version)) = (time.first(), outcome.first(), version.first())
+        else {
+            return Ok(());
+        };
+        let (times, versions) = (integers(time)?, Codes::of(version)?);
+        let times: &[i64] = times.values();
+        let mut unlabelled = Unlabelled::default();
+        let rows = self.measured_rows(times, &Codes::of(outcome)?, &versions, &mut unlabelled.pending);
+        let (segments, outputs) = others.split_at(self.segments.len());
+        let segments: Vec<Vec<Codes>> =
+            segments.iter().map(|types| Codes::of_all(types)).collect::<Result<_, _>>()?;
+        let outputs = self.outputs.batch(outputs)?;
+        let in_request = row.first().map(integers).transpose()?;
+        let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
+
+        let mut shared = lock();
+        let versions = shared.versions.numbers(&[versions], &rows);
+        let classes = shared.classes.numbers(&outputs.classes, &rows);
+        let numbers = |(values, codes): (&mut Dictionary, &Vec<Codes>)| values.numbers(codes, &rows);
+        let segments: Vec<Vec<u16>> = shared.segments.iter_mut().zip(&segments).map(numbers).collect();
+        require_few(&shared)?;
+        drop(shared);
+
+        let (mut counts, mut kept) = (FastMap::<GroupKey, Count>::default(), Vec::new());
+        let threshold = self.query.threshold.unwrap_or(0.5);
+        for (at, (&row, &found)) in rows.iter().zip(&found).enumerate() {
+            let row = row as usize;
+            let label = match found {
+                Some(Found::Label(label)) => Some(label),
+                Some(Found::Nothing | Found::OtherTime) => self.missing,
+                Some(Found::Conflict) | None => None,
+            };
+            unlabelled.without_key += u64::from(found.is_none());
+            unlabelled.other_time += u64::from(found == Some(Found::OtherTime));
+            unlabelled.conflict += u64::from(found == Some(Found::Conflict));
+            kept.extend(label.map(|label| (at, row, label)));
+            let class = match classes[at] {
+                NONE => match outputs.score(row).1 {
+                    [score] => FIRST_COLUMN + u16::from(*score >= threshold),
+                    scores => FIRST_COLUMN + largest(scores).min(VALUES_MAX) as u16,
+                },
+                class => class,
+            };
+            let one = Count { rows: 1, labelled: u64::from(matches!(found, Some(Found::Label(_)))) };
+            let period = self.periods.number(times[row]);
+            counts.entry(GroupKey::new(versions[at], period, BY_CLASS, class)).or_default().add(one);
+            let period = if self.query.has_segments_by_period { period } else { NONE };
+            for (field, values) in segments.iter().enumerate() {
+                counts
+                    .entry(GroupKey::new(versions[at], period, field as u16, values[at]))
+                    .or_default()
+                    .add(one);
+            }
+        }
+        let ids =
+            decision.first().map(|decision| prediction_ids(decision, in_request.as_ref())).transpose()?;
+
+        let mut shared = lock();
+        counts.into_iter().for_each(|(key, count)| shared.counts.entry(key).or_default().add(count));
+        shared.unlabelled.pending += unlabelled.pending;
+        shared.unlabelled.without_key += unlabelled.without_key;
+        shared.unlabelled.other_time += unlabelled.other_time;
+        shared.unlabelled.conflict += unlabelled.conflict;
+        let known = shared.versions.texts().count();
+        shared.labelled.resize_with(known, VersionRows::default);
+        let bytes = |shared: &Joined| shared.labelled.iter().map(VersionRows::bytes).sum::<usize>();
+        let before = bytes(&shared);
+        for (at, row, label) in kept {
+            let Some(version) = shared.labelled.get_mut(usize::from(versions[at])) else { continue };
+            let index = version.predictions.push(outputs.score(row), classes[at]);
+            version.rows.push(LabelledRow {
+                key: keys[row].unwrap_or_default(),
+                time: times[row],
+                label,
+                index,
+            });
+            version.segments.extend(segments.iter().map(|values| values[at]));
+            let (group, position) = (group as u32, (batch.position + row) as u32);
+            version.origins.extend(ids.as_ref().map(|ids| Origin { id: ids[row], group, position }));
+        }
+        self.budget.take(bytes(&shared) - before)
+    }
+
+    /// The successful predictions in the time range that are old enough.
+    fn measured_rows(
+        &self,
+        times: &[i64],
+        outcomes: &Codes,
+        versions: &Codes,
+        pending: &mut u64,
+    ) -> Vec<u32> {
+        let is_ok = outcomes.is_any_of(&["OK"]);
+        let is_wanted = !self.query.versions.is_empty() && !self.keeps_origins;
+        let is_wanted = is_wanted.then(|| versions.is_any_of(&self.query.versions));
+        let mut rows = Vec::with_capacity(times.len());
+        for (row, time) in times.iter().enumerate() {
+            let is_in_range = (self.query.from_us..self.query.until_us).contains(time);
+            if is_in_range && is_ok[row] && is_wanted.as_ref().is_none_or(|is_wanted| is_wanted[row]) {
+                if *time <= self.complete_until { rows.push(row as u32) } else { *pending += 1 }
+            }
+        }
+        rows
+    }
+
+    /// Returns the key of every row of the batch, and the label of each of `rows`; `None` if a row has no key.
+    #[allow(clippy::type_complexity)]
+    fn look_up(
+        &self,
+        types: &[ArrayRef],
+        in_request: Option<&Int64Array>,
+        times: &[i64],
+        rows: &[u32],
+    ) -> Result<(Vec<Option<u64>>, Vec<Option<Found>>), RowsError> {
+        let (labels, mut keys) = (self.labels, vec![None; times.len()]);
+        // Prediction ids and request ids are never hashed.
+        let may_be_hashed = !labels.rules.is_per_request;
+        for values in types.iter().rev().filter(|values| values.null_count() < values.len()) {
+            for_each_key(values, labels.rules.is_numeric, |row, key, _| {
+                let own = key.fingerprint();
+                let is_hashed = may_be_hashed && matches!(key, Key::Text(text) if is_hash(text));
+                keys[row] =
+                    Some(if is_hashed { labels.unhashed(own, self.hash).unwrap_or(own) } else { own });
+            })?;
+        }
+        let in_request = in_request.filter(|_| labels.rules.is_per_request);
+        let find = |row: &u32| {
+            let row = *row as usize;
+            let key = keys[row]?;
+            let own = in_request.map_or(key, |in_request| with_row(key, in_request.value(row)));
+            keys[row] = Some(own);
+            Some(labels.find(if labels.has_rows { own } else { key }, times[row]))
+        };
+        let found = rows.iter().map(find).collect();
+        Ok((keys, found))
+    }
+}
+
+fn require_few(joined: &Joined) -> Result<(), RowsError> {
+    let reason = if joined.versions.is_full {
+        format!("more than {VALUES_MAX} versions made predictions in this time; choose a shorter time")
+    } else if joined.classes.is_full {
+        format!(
+            "the model predicts more than {VALUES_MAX} different classes; set `prediction` to the output with the class, or `task: regression`"
+        )
+    } else if joined.counts.len() > COUNTERS_MAX {
+        format!(
+            "the report would have more than {COUNTERS_MAX} groups; choose longer periods or fewer segments"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(RowsError::Refused(reason))
+}
+
+/// The fingerprint of each row's prediction id and its index in the request.
+pub(super) fn prediction_ids(
+    decisions: &ArrayRef,
+    in_request: Option<&Int64Array>,
+) -> Result<Vec<u64>, RowsError> {
+    let mut ids = vec![0; decisions.len()];
+    for_each_key(decisions, false, |row, key, _| {
+        ids[row] = with_row(key.fingerprint(), in_request.map_or(0, |in_request| in_request.value(row)));
+    })?;
+    Ok(ids)
+}

@@ -1,0 +1,172 @@
+//! Reduces join keys to 64-bit fingerprints that do not depend on a key's type: `17`, `17.0` and `'17'` are equal.
+//!
+//! Different whole numbers never share a fingerprint. For texts, the chance that any of 10 million predictions gets
+//! one of 1 million labels by a collision is about one in two million.
+
+use std::collections::HashMap;
+use std::fmt::Write;
+use std::hash::{BuildHasherDefault, Hasher};
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::RowsError;
+
+pub(super) type FastMap<Key, Value> = HashMap<Key, Value, BuildHasherDefault<FastHasher>>;
+
+/// A hasher for keys that are a single `u64`.
+#[derive(Default)]
+pub(super) struct FastHasher(u64);
+
+impl Hasher for FastHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.write_u64(xxh3_64(bytes));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        self.0 = mix(self.0 ^ number);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+/// Scrambles the bits; no two numbers give the same result.
+fn mix(number: u64) -> u64 {
+    let number = (number ^ (number >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    number ^ (number >> 29)
+}
+
+/// The fingerprint of one row of a request, from that of the request.
+pub(super) fn with_row(request: u64, row: i64) -> u64 {
+    mix(mix(request) ^ 0x5555_5555_5555_5555).wrapping_add(row.cast_unsigned())
+}
+
+/// Whether the text has the form of a logged hash: 16 bytes in URL-safe Base64.
+pub(super) fn is_hash(text: &[u8]) -> bool {
+    let is_base64 = |letter: &u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_');
+    text.len() == 22 && b"AQgw".contains(&text[21]) && text.iter().all(is_base64)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Key<'a> {
+    Whole(i64),
+    Text(&'a [u8]),
+}
+
+impl<'a> Key<'a> {
+    /// `007` is the number 7 only if `is_numeric`, because the other side of the join has lost such zeros.
+    pub(super) fn of_text(text: &'a [u8], is_numeric: bool) -> Self {
+        let whole = || {
+            let text = if is_numeric { text.trim_ascii() } else { text };
+            let unsigned = text.strip_prefix(b"-").unwrap_or(text);
+            let digits = unsigned.iter().take_while(|letter| letter.is_ascii_digit()).count();
+            let is_whole = match &unsigned[digits..] {
+                [] => true,
+                [b'.', zeros @ ..] => zeros.iter().all(|digit| *digit == b'0'),
+                _ => false,
+            };
+            if !is_whole || (digits > 1 && unsigned[0] == b'0' && !is_numeric) {
+                return None;
+            }
+            str::from_utf8(&text[..text.len() - unsigned.len() + digits]).ok()?.parse().ok()
+        };
+        whole().map_or(Self::Text(text), Self::Whole)
+    }
+
+    pub(super) fn fingerprint(self) -> u64 {
+        match self {
+            Self::Whole(number) => number.cast_unsigned(),
+            Self::Text(text) => xxh3_64(text),
+        }
+    }
+}
+
+/// Calls `take` with the index and the key of each row that has one. A text that is a number is given both ways.
+pub(super) fn for_each_key(
+    keys: &ArrayRef,
+    is_numeric: bool,
+    mut take: impl FnMut(usize, Key<'_>, Option<&[u8]>),
+) -> Result<(), RowsError> {
+    let mut take_text = |row: usize, text: &[u8]| {
+        if !text.is_empty() {
+            take(row, Key::of_text(text, is_numeric), Some(text));
+        }
+    };
+    match keys.data_type() {
+        DataType::FixedSizeBinary(16) => {
+            for (row, id) in keys.as_fixed_size_binary().iter().enumerate() {
+                id.into_iter().for_each(|id| take_text(row, uuid(id).as_bytes()));
+            }
+        }
+        DataType::Float16 | DataType::Float32 | DataType::Float64 => {
+            let digits = if *keys.data_type() == DataType::Float64 { 53 } else { 24 };
+            let numbers = cast(keys, &DataType::Float64)?;
+            for (row, number) in numbers.as_primitive::<Float64Type>().iter().enumerate() {
+                let Some(number) = number.filter(|number| !number.is_nan()) else { continue };
+                if number.abs() > (1_u64 << digits) as f64 {
+                    return Err(RowsError::Refused(format!(
+                        "labels.by: the key has the type {}, which cannot hold such large whole numbers exactly; use integers or strings",
+                        keys.data_type()
+                    )));
+                }
+                match number.fract() == 0.0 {
+                    true => take(row, Key::Whole(number as i64), None),
+                    false => take(row, Key::Text(number.to_string().as_bytes()), None),
+                }
+            }
+        }
+        whole if whole.is_integer() && *whole != DataType::UInt64 => {
+            let numbers = cast(keys, &DataType::Int64)?;
+            for (row, number) in numbers.as_primitive::<Int64Type>().iter().enumerate() {
+                if let Some(number) = number {
+                    take(row, Key::Whole(number), None);
+                }
+            }
+        }
+        other => {
+            let is_bytes = matches!(other, DataType::Binary | DataType::LargeBinary | DataType::BinaryView);
+            let texts = if is_bytes { ArrayRef::clone(keys) } else { cast(keys, &DataType::Utf8)? };
+            for (row, text) in cast(&texts, &DataType::Binary)?.as_binary::<i32>().iter().enumerate() {
+                if let Some(text) = text {
+                    take_text(row, text);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn uuid(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(36);
+    for (index, byte) in bytes.iter().enumerate() {
+        let _ = write!(text, "{}{byte:02x}", if matches!(index, 4 | 6 | 8 | 10) { "-" } else { "" });
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_is_the_number_that_it_spells() {
+        for (text, is_numeric, expected) in [
+            ("17", false, Some(17)),
+            ("-17.00", false, Some(-17)),
+            ("0", false, Some(0)),
+            ("007", false, None),
+            (" 007", true, Some(7)),
+            ("17.5", true, None),
+            ("c-17", true, None),
+            (".", true, None),
+            ("99999999999999999999", true, None),
+        ] {
+            let expected = expected.map_or(Key::Text(text.as_bytes()), Key::Whole);
+            assert_eq!(Key::of_text(text.as_bytes(), is_numeric), expected, "{text}");
+        }
+    }
+}

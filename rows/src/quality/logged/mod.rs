@@ -1,0 +1,251 @@
+//! Measures the quality of logged predictions against labels that arrived later.
+//!
+//! ```text
+//! labels ──► hash table ─┐
+//!                        ├─► join ──► labelled rows ──► reading ──► groups, or a comparison
+//! inference log ─────────┘            and counters
+//! ```
+//!
+//! Memory grows with the labels and the labelled rows, and not with the predictions.
+
+mod classes;
+mod codes;
+mod comparison;
+mod groups;
+mod join;
+mod keys;
+mod labels;
+mod outputs;
+mod reading;
+mod replay;
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use datafusion::arrow::array::{ArrayRef, AsArray, Int64Array};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Int64Type};
+use starling_statistics::quality::{Period, QualityQuery, QualityReport, Task};
+use tokio::task::block_in_place;
+
+use self::codes::NONE;
+pub use self::comparison::{ModelLoader, Pair};
+use self::join::{Join, Joined};
+use self::labels::{JoinRules, Labels};
+use self::outputs::ChosenOutputs;
+use self::reading::Reader;
+pub use self::replay::ReplayedModel;
+use crate::record::query::Recording;
+use crate::record::scan::{LogField, LogFiles};
+use crate::{RowsError, memory};
+
+const PERIODS_MAX: u64 = 1_000;
+const SEGMENTS_MAX: usize = 8;
+const NO_LABELS: &str = "no prediction has a label";
+
+/// The function with which the inference log hashes values.
+pub type HashFunction = Box<dyn Fn(&[u8]) -> String + Send + Sync>;
+
+/// Recognises outputs by their names.
+#[derive(Debug, Clone, Copy)]
+pub struct OutputNames {
+    pub is_label: fn(&str) -> bool,
+    pub is_probability: fn(&str) -> bool,
+}
+
+/// One quality query on one model.
+pub struct Measurement<'a> {
+    pub query: &'a QualityQuery,
+    pub recording: &'a Recording,
+    /// The files of the recording.
+    pub log: LogFiles,
+    pub hash: HashFunction,
+    pub names: OutputNames,
+}
+
+impl Measurement<'_> {
+    /// Reports each version on its own, or compares the two of `pair`. Needs a runtime with several threads.
+    pub async fn report(&self, pair: Option<&Pair<impl ModelLoader>>) -> Result<QualityReport, RowsError> {
+        let (query, log) = (self.query, &self.log);
+        if log.is_empty() {
+            return Err(RowsError::NothingRecorded);
+        }
+        if query.segments.len() > SEGMENTS_MAX {
+            return Err(RowsError::Refused(format!("segments: there may be at most {SEGMENTS_MAX} fields")));
+        }
+        let periods = Periods::of(query)?;
+        let key = match &query.labels {
+            Some(table) => log.find("labels.by", table.logged_as.as_ref().unwrap_or(&table.by))?,
+            None => LogField::column("decision"),
+        };
+        let segments =
+            query.segments.iter().filter(|_| pair.is_none()).map(|name| log.find("segments", name));
+        let segments: Vec<LogField> = segments.collect::<Result<_, _>>()?;
+        let outputs = ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?;
+
+        let is_log_numeric = log.types_of(&key).iter().any(|data_type| data_type.is_numeric());
+        let rules = JoinRules {
+            is_numeric: is_log_numeric,
+            is_per_request: ["decision", "request_id"].map(LogField::column).contains(&key),
+            times: query.from_us..query.until_us,
+            after: query.after.filter(|after| !after.is_zero()).map_or(i64::MAX, micros),
+        };
+        let budget = Budget { used: AtomicUsize::new(0), limit: memory::for_queries() };
+        let mut labels = match &query.labels {
+            Some(table) => Box::pin(Labels::of_table(table, rules, &budget)).await?,
+            None => Box::pin(Labels::of_feedback(self.recording, rules, &budget)).await?,
+        };
+        let missing = query.missing.as_ref().and_then(|missing| labels.intern(missing));
+        let groups = log.row_groups(query.from_us..query.until_us).await?;
+        let join = Join {
+            query,
+            periods,
+            complete_until: query.now_us.saturating_sub(query.after.map_or(0, micros)),
+            key,
+            segments,
+            outputs: &outputs,
+            labels: &labels,
+            missing,
+            hash: &self.hash,
+            keeps_origins: pair.is_some(),
+            budget: &budget,
+        };
+        let joined = join.run(&groups)?;
+
+        let mut report = QualityReport {
+            task: Some(self.likely_task(&outputs, &joined)),
+            pending_rows: joined.unlabelled.pending,
+            notes: join_notes(query, &labels, &joined, is_log_numeric),
+            ..QualityReport::default()
+        };
+        if let Some(pair) = pair {
+            Box::pin(comparison::add_to(&mut report, self, pair, (&labels, &outputs, &groups), joined))
+                .await?;
+        } else {
+            let values = joined.labelled.iter().flat_map(|version| &version.rows).map(|row| row.label);
+            let reader =
+                Reader::new(query, (outputs.column, self.names), &labels.values, &joined.classes, values);
+            block_in_place(|| groups::add_to(&mut report, query, periods, &reader, joined))?;
+        }
+        let mut seen = HashSet::new();
+        report.notes.retain(|note| seen.insert(note.clone()));
+        Ok(report)
+    }
+
+    /// The task as far as the outputs show it. It names the unknown metrics as long as there are no labels.
+    fn likely_task(&self, outputs: &ChosenOutputs, joined: &Joined) -> Task {
+        let classes = joined.classes.texts().count();
+        let is_classifier = classes > 0 || outputs.names().any(self.names.is_probability);
+        match self.query.task.map_or(is_classifier, |task| task != Task::Regression) {
+            true if classes > 2 => Task::Multiclass,
+            true => Task::Binary,
+            false => Task::Regression,
+        }
+    }
+}
+
+/// Explains predictions that have no label for another reason than that none has arrived.
+fn join_notes(query: &QualityQuery, labels: &Labels, joined: &Joined, is_log_numeric: bool) -> Vec<String> {
+    let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
+    let by = query.labels.as_ref().map_or("decision", |table| table.by.as_str());
+    if unlabelled.without_key > 0 {
+        let rows = unlabelled.without_key;
+        notes.push(format!("{rows} predictions cannot have a label, because their requests had no '{by}'."));
+    }
+    if unlabelled.conflict > 0 {
+        let (when, advice) = match labels.has_times() {
+            true => (" for the same time", ""),
+            false => ("", "; with `labels.time` the newest label counts"),
+        };
+        notes.push(format!(
+            "{} predictions are left out because the label table has duplicate keys with different labels{when}{advice}.",
+            unlabelled.conflict
+        ));
+    }
+    if total.labelled > 0 || unlabelled.conflict > 0 || total.rows == unlabelled.without_key {
+        return notes;
+    }
+    let kind = |is_numeric: bool| if is_numeric { "numbers" } else { "strings" };
+    notes.push(match (&query.labels, labels.count) {
+        (None, 0) => "No labels have been sent as feedback.".to_owned(),
+        (None, count) => format!("None of the {count} labels that were sent is for a prediction in this time."),
+        (Some(_), 0) => "The label table has no labels.".to_owned(),
+        (Some(_), _) if unlabelled.other_time > 0 => format!(
+            "{} predictions have labels with their key, but none whose time is after the prediction and within `after`.",
+            unlabelled.other_time
+        ),
+        (Some(_), count) => format!(
+            "None of the {count} labels matches a prediction by '{by}'{}. The label table has the key as {}, and the inference log as {}.",
+            if labels.has_times() { " and by time" } else { "" },
+            kind(labels.key_type.as_ref().is_some_and(DataType::is_numeric)),
+            kind(is_log_numeric)
+        ),
+    });
+    notes
+}
+
+fn unusable_note(version: &str, rows: usize) -> Option<String> {
+    (rows > 0).then(|| {
+        format!("{rows} labeled rows of version {version} are left out: the prediction is missing, NaN or infinite, or the label does not fit the model.")
+    })
+}
+
+fn micros(duration: Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
+}
+
+fn integers(values: &ArrayRef) -> Result<Int64Array, RowsError> {
+    Ok(cast(values, &DataType::Int64)?.as_primitive::<Int64Type>().clone())
+}
+
+/// Numbers the periods of a query, the newest first.
+#[derive(Debug, Clone, Copy)]
+struct Periods {
+    from: i64,
+    until: i64,
+    /// `None` if the query has no periods.
+    length: Option<i64>,
+}
+
+impl Periods {
+    fn of(query: &QualityQuery) -> Result<Self, RowsError> {
+        let length = query.every.map(|every| micros(every).max(1));
+        let span = query.until_us.saturating_sub(query.from_us).max(0).unsigned_abs();
+        if length.is_some_and(|length| span.div_ceil(length.unsigned_abs()) > PERIODS_MAX) {
+            return Err(RowsError::Refused(format!(
+                "there would be more than {PERIODS_MAX} periods; choose longer ones"
+            )));
+        }
+        Ok(Self { from: query.from_us, until: query.until_us, length })
+    }
+
+    /// The time must be in the range of the query.
+    fn number(self, time: i64) -> u16 {
+        self.length.map_or(NONE, |length| ((self.until - 1 - time) / length) as u16)
+    }
+
+    fn period(self, number: u16) -> Option<Period> {
+        let length = self.length.filter(|_| number != NONE)?;
+        let until_us = self.until - i64::from(number) * length;
+        Some(Period { from_us: until_us.saturating_sub(length).max(self.from), until_us })
+    }
+}
+
+/// Counts the memory of a query against the limit for queries.
+struct Budget {
+    used: AtomicUsize,
+    limit: usize,
+}
+
+impl Budget {
+    fn take(&self, bytes: usize) -> Result<(), RowsError> {
+        if self.used.fetch_add(bytes, Ordering::Relaxed) + bytes <= self.limit {
+            return Ok(());
+        }
+        Err(RowsError::Refused(format!(
+            "the labels and the labeled predictions need more than the {} MiB of memory that a query may use; choose a shorter time, or fewer labels with `labels.query`",
+            self.limit >> 20
+        )))
+    }
+}

@@ -1,0 +1,464 @@
+//! Decides how the outputs of a version are read, and turns its labelled rows into samples for the metrics.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use starling_statistics::quality::{ClassSample, QualityQuery, Sample, Task};
+
+use super::OutputNames;
+use super::classes::{ModelClasses, are_indexes, respelled, sorted};
+use super::codes::{Dictionary, NONE, VALUES_MAX};
+use super::join::{FIRST_COLUMN, LabelledRow};
+use super::labels::Value;
+use super::outputs::Predictions;
+use crate::quality::plain;
+use crate::quality::score_range::{ScoreRange, largest};
+
+/// Most classes that a message names.
+const NAMED_MAX: usize = 5;
+
+/// Everything about the query and the labels that is the same for all versions.
+pub(super) struct Reader<'a> {
+    query: &'a QualityQuery,
+    /// The column of the score that the query names.
+    column: Option<usize>,
+    names: OutputNames,
+    values: &'a [Value],
+    /// The name of each predicted class, by its number.
+    classes: Vec<String>,
+    /// The different labels of the joined rows, the most frequent first; `None` if there are too many for classes.
+    labels: Option<Vec<String>>,
+    /// For each value, its index in `labels`.
+    label_of_value: Vec<u16>,
+    /// The labels look like a quantity: they have fractions, or more than two different numbers.
+    are_quantities: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Score {
+    Column(usize),
+    /// The second of two logits minus the first, or the other way round for column 0.
+    Difference(usize),
+    /// This number minus the only score, which stands for the negative class.
+    Complement(f64),
+}
+
+impl Score {
+    fn of(self, scores: &[f64]) -> f64 {
+        match self {
+            Self::Column(column) => scores[column],
+            Self::Difference(column) => scores[column] - scores[1 - column],
+            Self::Complement(whole) => whole - scores[0],
+        }
+    }
+}
+
+/// The origin of a row's predicted class.
+#[derive(Debug, Clone, Copy)]
+enum Predicted {
+    ClassOutput,
+    AtLeast(f64),
+    AboveZero,
+    Largest,
+}
+
+/// How the rows of one version are read.
+pub(super) struct Reading {
+    pub notes: Vec<String>,
+    /// The score of the positive class, or the predicted number. `None` if there are more than two classes.
+    score: Option<Score>,
+    classifier: Option<Classifier>,
+}
+
+/// A class is an index into `classes`; [`NONE`] leaves a row out.
+struct Classifier {
+    classes: Arc<[String]>,
+    /// The class of each of the reader's labels, of each predicted class, and of each column.
+    of_label: Vec<u16>,
+    of_output: Vec<u16>,
+    of_column: Vec<u16>,
+    predicted: Result<Predicted, String>,
+    /// The reason why the scores cannot be used.
+    no_scores: Option<String>,
+    not_probabilities: Option<String>,
+}
+
+fn quoted(classes: &[String]) -> String {
+    let shown: Vec<String> = classes.iter().take(NAMED_MAX).map(|class| format!("'{class}'")).collect();
+    format!("{}{}", shown.join(", "), if classes.len() > NAMED_MAX { ", …" } else { "" })
+}
+
+fn index_in(classes: &[String], class: &str) -> u16 {
+    classes.iter().position(|known| known == class).map_or(NONE, |index| index as u16)
+}
+
+impl<'a> Reader<'a> {
+    /// `joined` has the value of each joined row.
+    pub(super) fn new(
+        query: &'a QualityQuery,
+        (column, names): (Option<usize>, OutputNames),
+        values: &'a [Value],
+        classes: &Dictionary,
+        joined: impl Iterator<Item = u32>,
+    ) -> Self {
+        let mut rows = vec![0_u64; values.len()];
+        joined.for_each(|value| rows[value as usize] += 1);
+        let used = || values.iter().zip(&rows).enumerate().filter(|(_, (_, rows))| **rows > 0);
+        let mut counts: HashMap<String, u64> = HashMap::new();
+        for (_, (value, rows)) in used() {
+            *counts.entry(value.name()).or_default() += rows;
+            if counts.len() > VALUES_MAX {
+                break;
+            }
+        }
+        let numbers = || counts.keys().filter_map(|label| label.parse::<f64>().ok());
+        let are_quantities = numbers().count() > 2 || numbers().any(|number| number.fract() != 0.0);
+        let mut labels: Vec<String> = sorted(counts.keys());
+        labels.sort_by_key(|label| std::cmp::Reverse(counts[label]));
+        let labels = Some(labels).filter(|labels| labels.len() <= VALUES_MAX);
+        let mut label_of_value = Vec::new();
+        if let Some(labels) = &labels {
+            let indexes: HashMap<&str, u16> = labels.iter().map(String::as_str).zip(0..).collect();
+            label_of_value = vec![NONE; values.len()];
+            used().for_each(|(index, (value, _))| label_of_value[index] = indexes[value.name().as_str()]);
+        }
+        let classes = classes.texts().map(plain).collect();
+        Self { query, column, names, values, classes, labels, label_of_value, are_quantities }
+    }
+
+    /// Fails if the labels do not fit the outputs. The message says which setting helps.
+    pub(super) fn reading(&self, predictions: &Predictions) -> Result<Reading, String> {
+        let (query, name, width) = (self.query, &predictions.score_name, predictions.width);
+        if let Some(column) = self.column.filter(|column| *column >= width) {
+            return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
+        }
+        let has_classes = predictions.classes.iter().any(|class| *class != NONE);
+        let is_classifier = has_classes
+            || (self.names.is_probability)(name)
+            || query.positive.is_some()
+            || query.threshold.is_some()
+            || !query.classes.is_empty()
+            || (width > 1 && self.column.is_none())
+            || !self.are_quantities;
+        if width == 0 && !has_classes {
+            return Err("the predictions have no score and no class".to_owned());
+        }
+        if query.task.map_or(!is_classifier, |task| task == Task::Regression) {
+            if width > 1 && self.column.is_none() {
+                return Err(format!(
+                    "'{name}' has {width} columns; name one with `score: {name}[N]`, counted from 1"
+                ));
+            }
+            let score = Some(Score::Column(self.column.unwrap_or(0)));
+            return Ok(Reading { notes: Vec::new(), score, classifier: None });
+        }
+        let Some(labels) = &self.labels else {
+            return Err(format!(
+                "there are more than {VALUES_MAX} different labels, which are too many for classes; if they are quantities, set `task: regression`"
+            ));
+        };
+        let listed = query.classes.iter().map(|class| plain(class)).collect();
+        let mut model = ModelClasses::of(predictions, &self.classes, listed)?;
+        let labels = respelled(labels, &model.known);
+        let column = self.column.filter(|_| width > 1);
+        let mut range = ScoreRange::new(name.clone());
+        for (scores, _) in predictions.finite() {
+            range.add(column.map_or(scores, |column| &scores[column..=column]));
+        }
+        let has_many = model.columns.len() > 2
+            || model.known.len() > 2
+            || (width == 0 && sorted(&labels).len() > 2 && !are_indexes(&model.known, 2));
+        if has_many {
+            model.complete(&labels);
+        }
+        let version = Version { predictions, has_classes, has_many, model, labels, range, column };
+        let mut reading = match has_many && column.is_none() && query.positive.is_none() {
+            true => self.multiclass(&version)?,
+            false => self.binary(&version)?,
+        };
+        if width > 0 && !version.range.are_probabilities() {
+            let reason = version.range.no_probability();
+            reading
+                .notes
+                .push(format!("The score {reason}, so log loss, Brier score and calibration are unknown."));
+        }
+        Ok(reading)
+    }
+
+    fn multiclass(&self, version: &Version<'_>) -> Result<Reading, String> {
+        let Version { predictions, model, labels, range, .. } = version;
+        if self.query.threshold.is_some() {
+            return Err("threshold: the model has more than two classes; name one with `positive`".to_owned());
+        }
+        let unknown = sorted(labels.iter().filter(|label| !model.has(label)));
+        let columns: Option<Vec<String>> = model.columns.iter().cloned().collect();
+        let columns = columns.filter(|columns| columns.len() == predictions.width);
+        let no_scores = columns.is_none().then(|| version.unnamed_scores());
+        if let Some(reason) = no_scores.as_ref().filter(|_| !version.has_classes) {
+            return Err(reason.clone());
+        }
+        if labels.iter().all(|label| !model.has(label)) {
+            return Err(format!("{}; `labels.query` can rename the labels", version.mismatch(&unknown)));
+        }
+        let mut notes = Vec::new();
+        if !unknown.is_empty() {
+            notes.push(format!(
+                "The model never predicts the labels {}; they count as errors.",
+                quoted(&unknown)
+            ));
+        }
+        let classes = sorted(labels.iter().chain(&model.known));
+        let of = |names: &[String]| names.iter().map(|name| index_in(&classes, name)).collect();
+        let classifier = Classifier {
+            of_label: of(labels),
+            of_output: of(&self.classes),
+            of_column: of(&columns.unwrap_or_default()),
+            predicted: Ok(if version.has_classes { Predicted::ClassOutput } else { Predicted::Largest }),
+            no_scores,
+            not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
+            classes: classes.into(),
+        };
+        Ok(Reading { notes, score: None, classifier: Some(classifier) })
+    }
+
+    /// With more than two classes, the positive class is measured against all others.
+    fn binary(&self, version: &Version<'_>) -> Result<Reading, String> {
+        let Version { predictions, model, labels, range, has_many, .. } = version;
+        let (mut notes, mut frequent) = (Vec::new(), Vec::new());
+        for label in labels {
+            if frequent.len() < 2 && !frequent.contains(label) {
+                frequent.push(label.clone());
+            }
+        }
+        let spellings = sorted(frequent.iter().chain(&model.known));
+        let wanted =
+            self.query.positive.as_ref().and_then(|wanted| respelled(&[plain(wanted)], &spellings).pop());
+        let column = version.column.or_else(|| model.column_of(wanted.as_ref()?));
+        let column = column.or_else(|| (!has_many).then_some(1));
+        let of_column = |column: usize| model.columns.get(column).cloned().flatten();
+        // The model's name for the positive class. The labels may have another.
+        let own =
+            version.column.and_then(of_column).or_else(|| wanted.clone().filter(|wanted| model.has(wanted)));
+        let own = own.or_else(|| of_column(column?));
+        let own_negative = model.known.iter().find(|class| Some(*class) != own.as_ref());
+        let other_label = |than: &String| frequent.iter().find(|label| *label != than).cloned();
+        let positive = match (wanted.clone().or_else(|| own.clone()), own_negative, column) {
+            (Some(positive), ..) => positive,
+            (None, Some(negative), _) if !has_many => {
+                other_label(negative).unwrap_or_else(|| format!("not {negative}"))
+            }
+            (None, _, Some(column)) if !has_many && are_indexes(&frequent, 2) => column.to_string(),
+            (None, _, Some(column)) if !has_many => {
+                let in_order = sorted(&frequent);
+                let positive = in_order.get(column).or_else(|| in_order.last()).cloned().unwrap_or_default();
+                notes.push(format!("High scores are taken to mean '{positive}'; `positive` sets this."));
+                positive
+            }
+            _ => return Err(version.unnamed_scores()),
+        };
+        let own_negative = own_negative
+            .filter(|negative| wanted.is_none() || (labels.contains(negative) && **negative != positive));
+        let negative = own_negative.cloned().or_else(|| other_label(&positive)).filter(|_| !has_many);
+        let negative = negative.unwrap_or_else(|| format!("not {positive}"));
+        let classes = [negative, positive.clone()];
+        let is_foreign = |label: &String| !classes.contains(label);
+        let is_known = labels.contains(&positive) || model.has(&positive);
+        if wanted.is_some() && !is_known && frequent.len() > 1 {
+            return Err(format!(
+                "positive: no label is '{positive}'; the labels are {}",
+                quoted(&sorted(labels))
+            ));
+        }
+        let is_unrelated =
+            labels.iter().all(|label| !model.has(label) && (own.is_none() || *label != positive));
+        if *has_many && is_unrelated && !model.known.is_empty() {
+            return Err(format!(
+                "{}; `labels.query` can rename the labels",
+                version.mismatch(&sorted(labels))
+            ));
+        }
+        if !has_many && frequent.iter().any(is_foreign) {
+            let advice = "set `positive` to the label that a high score stands for";
+            return Err(format!("{}; {advice}", version.mismatch(&sorted(labels))));
+        }
+        if let Some(own) = own.as_ref().filter(|own| **own != positive) {
+            notes.push(format!("The label '{positive}' is taken to be the model's class '{own}'."));
+        }
+        let strays = sorted(labels.iter().filter(|label| !has_many && is_foreign(label)));
+        if !strays.is_empty() {
+            notes.push(format!(
+                "The labels {} are neither {} and are left out.",
+                quoted(&strays),
+                quoted(&classes).replace("', '", "' nor '")
+            ));
+        }
+        let width = predictions.width;
+        let has_scores = width > 0 && (width > 2 || !has_many);
+        let score = column.filter(|_| has_scores).map(|column| match width {
+            2 if version.column.is_none() && !range.are_probabilities() => Score::Difference(column),
+            1 if column == 0 => Score::Complement(f64::from(range.are_probabilities())),
+            _ => Score::Column(column.min(width - 1)),
+        });
+        let predicted = match (self.query.threshold, score) {
+            (Some(threshold), Some(_)) => Ok(Predicted::AtLeast(threshold)),
+            (Some(_), None) => Err(version.unnamed_scores()),
+            (None, _) if version.has_classes => Ok(Predicted::ClassOutput),
+            (None, None) => Err(version.unnamed_scores()),
+            (None, _) if *has_many && version.column.is_none() => Ok(Predicted::Largest),
+            (None, _) if range.are_probabilities() => Ok(Predicted::AtLeast(0.5)),
+            (None, Some(Score::Difference(_))) => Ok(Predicted::AboveZero),
+            (None, _) if range.are_logits() => Ok(Predicted::AboveZero),
+            (None, _) => Err(format!("{}; set `threshold`", range.no_probability())),
+        };
+        let own = own.unwrap_or_else(|| positive.clone());
+        let of_label = |label: &String| {
+            if *has_many { u16::from(*label == positive) } else { index_in(&classes, label) }
+        };
+        let classifier = Classifier {
+            of_label: labels.iter().map(of_label).collect(),
+            of_output: self.classes.iter().map(|class| u16::from(*class == own)).collect(),
+            of_column: (0..width.max(2)).map(|index| u16::from(Some(index) == column)).collect(),
+            predicted,
+            no_scores: score.is_none().then(|| version.unnamed_scores()),
+            not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
+            classes: classes.into(),
+        };
+        Ok(Reading { notes, score, classifier: Some(classifier) })
+    }
+
+    /// Whether the row has finite scores and a label that fits.
+    pub(super) fn is_usable(&self, reading: &Reading, predictions: &Predictions, row: &LabelledRow) -> bool {
+        let fits = match &reading.classifier {
+            None => matches!(self.values[row.label as usize], Value::Number(_)),
+            Some(classifier) => {
+                let needs_class = matches!(classifier.predicted, Ok(Predicted::ClassOutput));
+                self.label(classifier, row) != NONE
+                    && (!needs_class || predictions.classes[row.index as usize] != NONE)
+            }
+        };
+        fits && predictions.scores(row.index).iter().all(|score| score.is_finite())
+    }
+
+    fn label(&self, classifier: &Classifier, row: &LabelledRow) -> u16 {
+        classifier.of_label[usize::from(self.label_of_value[row.label as usize])]
+    }
+
+    /// All `rows` must be usable.
+    pub(super) fn sample<'row>(
+        &self,
+        reading: &Reading,
+        predictions: &Predictions,
+        rows: impl Iterator<Item = &'row LabelledRow> + Clone,
+    ) -> Sample {
+        let score =
+            |row: &LabelledRow| reading.score.map_or(0.0, |score| score.of(predictions.scores(row.index)));
+        let Some(classifier) = &reading.classifier else {
+            let error = |row: &LabelledRow| match self.values[row.label as usize] {
+                Value::Number(label) => score(row) - label,
+                Value::Text(_) => f64::NAN,
+            };
+            return Sample::Errors(rows.map(error).collect());
+        };
+        let by_class = |row: &LabelledRow, all: &mut Vec<f64>| {
+            let start = all.len();
+            all.resize(start + classifier.classes.len(), 0.0);
+            for (class, score) in classifier.of_column.iter().zip(predictions.scores(row.index)) {
+                all[start + usize::from(*class)] = *score;
+            }
+        };
+        let scores: Result<Vec<f64>, String> = match (&classifier.no_scores, reading.score) {
+            (Some(reason), _) => Err(reason.clone()),
+            (None, Some(_)) => Ok(rows.clone().map(score).collect()),
+            (None, None) => {
+                let mut all = Vec::new();
+                rows.clone().for_each(|row| by_class(row, &mut all));
+                Ok(all)
+            }
+        };
+        let predict = |by: Predicted, row: &LabelledRow| match by {
+            Predicted::ClassOutput => {
+                classifier.of_output[usize::from(predictions.classes[row.index as usize])]
+            }
+            Predicted::AtLeast(threshold) => u16::from(score(row) >= threshold),
+            Predicted::AboveZero => u16::from(score(row) > 0.0),
+            Predicted::Largest => classifier.of_column[largest(predictions.scores(row.index))],
+        };
+        Sample::Classes(ClassSample {
+            classes: Arc::clone(&classifier.classes),
+            predicted: classifier
+                .predicted
+                .clone()
+                .map(|by| rows.clone().map(|row| predict(by, row)).collect()),
+            labels: rows.map(|row| self.label(classifier, row)).collect(),
+            scores,
+            not_probabilities: classifier.not_probabilities.clone(),
+        })
+    }
+}
+
+/// The facts about one classifier from which its reading follows.
+struct Version<'a> {
+    predictions: &'a Predictions,
+    /// It has an output with the predicted class.
+    has_classes: bool,
+    /// It has more than two classes.
+    has_many: bool,
+    model: ModelClasses,
+    /// The reader's labels in the model's spelling.
+    labels: Vec<String>,
+    range: ScoreRange,
+    column: Option<usize>,
+}
+
+impl Version<'_> {
+    fn unnamed_scores(&self) -> String {
+        let name = &self.predictions.score_name;
+        match self.predictions.width {
+            0 => "the model has no score; `score` names the output with it".to_owned(),
+            1 => format!("'{name}' does not have a score for each class"),
+            _ => format!(
+                "it is not known which class each column of '{name}' stands for; list them in `classes`"
+            ),
+        }
+    }
+
+    fn mismatch(&self, labels: &[String]) -> String {
+        format!(
+            "the labels are {}, but the model's classes are {}",
+            quoted(labels),
+            quoted(&self.model.known)
+        )
+    }
+}
+
+impl Reading {
+    /// `None` for regression.
+    pub(super) fn classes(&self) -> Option<&[String]> {
+        self.classifier.as_ref().map(|classifier| &classifier.classes[..])
+    }
+
+    pub(super) fn task(&self) -> Task {
+        match self.classes() {
+            None => Task::Regression,
+            Some([_, _]) => Task::Binary,
+            Some(_) => Task::Multiclass,
+        }
+    }
+
+    pub(super) fn positive(&self) -> Option<String> {
+        self.classes().filter(|classes| classes.len() == 2).map(|classes| classes[1].clone())
+    }
+
+    /// The predicted class of the rows that the join has counted under this number, if that is known.
+    pub(super) fn counted_class(&self, number: u16) -> Option<&str> {
+        let classifier = self.classifier.as_ref()?;
+        let class = match (number.checked_sub(FIRST_COLUMN), &classifier.predicted) {
+            (None, _) => classifier.of_output.get(usize::from(number)),
+            (Some(column), Ok(Predicted::AtLeast(_) | Predicted::Largest)) => {
+                classifier.of_column.get(usize::from(column))
+            }
+            (Some(_), _) => None,
+        };
+        classifier.classes.get(usize::from(*class?)).map(String::as_str)
+    }
+}

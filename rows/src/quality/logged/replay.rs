@@ -1,0 +1,247 @@
+//! Runs a version on the logged inputs of labelled rows.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, ListArray, RecordBatch, UInt32Array,
+};
+use datafusion::arrow::compute::kernels::zip::zip;
+use datafusion::arrow::compute::{cast, filter_record_batch, is_not_null, take};
+use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
+use datafusion::parquet::arrow::ArrowWriter;
+use datafusion::parquet::errors::ParquetError;
+use indexmap::IndexSet;
+
+use super::Measurement;
+use super::codes::Dictionary;
+use super::join::Origin;
+use super::outputs::ChosenOutputs;
+use crate::mapping::plan::{alike, plan};
+use crate::mapping::{MapOptions, RowSource};
+use crate::model::{ColumnSpec, Element, RowModel};
+use crate::quality::OneColumnPerOutput;
+use crate::quarantine::Quarantine;
+use crate::record::scan::{LogBatch, LogField, LogFiles, RowGroup};
+use crate::scoring::{RowReceiver, RowScorer, score};
+use crate::source::{Selection, Source};
+use crate::{RowsError, cores};
+
+/// The column with each row's index among the replayed rows.
+const INDEX: &str = "starling_replayed_row";
+
+/// A loaded version.
+pub struct ReplayedModel {
+    pub model: Arc<dyn RowModel>,
+    /// The name of a matrix and those of its columns. The log may have one form, and the model take the other.
+    pub named_matrix: Option<(String, Vec<String>)>,
+}
+
+/// Calls `keep` with the index into `origins`, the score and the class of each row. `origins` are sorted by their
+/// place in the log. If some rows were skipped, returns the rest of a sentence about the version that says why.
+pub(super) async fn replay(
+    measurement: &Measurement<'_>,
+    replayed: &ReplayedModel,
+    groups: &[RowGroup],
+    origins: &[Origin],
+    classes: &mut Dictionary,
+    keep: impl FnMut(usize, (&str, &[f64]), u16),
+) -> Result<Option<String>, RowsError> {
+    let (model, (feeds, fields)) = (&replayed.model, feeds(&measurement.log, replayed)?);
+    let outputs = model.outputs().iter().map(|output| output.name.clone()).collect();
+    let mut receiver = Receiver { measurement, outputs, classes, keep };
+    let scored: Arc<dyn RowModel> =
+        Arc::new(OneColumnPerOutput { model: Arc::clone(model), classes: Arc::default() });
+    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+    let (mut first, mut incomplete) = (0, None);
+    for origins in origins.chunk_by(|one, other| one.group == other.group) {
+        let positions: Vec<u32> = origins.iter().map(|origin| origin.position).collect();
+        for batch in groups[origins[0].group as usize].read(&fields, Some(&positions)).await? {
+            let batch = batch?;
+            let indexes = Int64Array::from_iter_values(first..first + batch.rows as i64);
+            first += batch.rows as i64;
+            let mut columns: Vec<(&str, ArrayRef)> = vec![(INDEX, Arc::new(indexes))];
+            let mut is_complete = vec![true; batch.rows];
+            for feed @ Feed { input, .. } in &feeds {
+                // NULL means that the request did not have the input. A missing number was logged as NaN.
+                let values = feed.values(&batch)?;
+                if values.is_some() || !input.optional {
+                    for row in (0..batch.rows)
+                        .filter(|row| values.as_ref().is_none_or(|values| values.is_null(*row)))
+                    {
+                        incomplete.get_or_insert(&input.name);
+                        is_complete[row] = false;
+                    }
+                }
+                columns.extend(values.map(|values| (input.name.as_str(), values)));
+            }
+            let rows =
+                filter_record_batch(&RecordBatch::try_from_iter(columns)?, &BooleanArray::from(is_complete))?;
+            if rows.num_rows() > 0 {
+                Box::pin(score_batch(&scored, &rows, &quarantine, &mut receiver)).await?;
+            }
+        }
+    }
+    Ok(match (incomplete, quarantine.first()) {
+        (Some(input), _) => Some(format!("needs the input '{input}', which logged requests lack")),
+        (None, Some(first)) => {
+            // The place of the row is in a temporary file.
+            let reason = first.split_once(": ").map_or(first.as_str(), |(_, reason)| reason);
+            Some(format!("refuses {} logged rows, the first because of this: {reason}", quarantine.count()))
+        }
+        (None, None) => None,
+    })
+}
+
+/// The places of one model input among the fields that are read.
+struct Feed<'a> {
+    input: &'a ColumnSpec,
+    own: Option<usize>,
+    /// The input is a named column: the logged matrix, the index of the column, and the number of columns.
+    in_matrix: Option<(usize, usize, usize)>,
+    /// The input is a matrix: its logged columns.
+    columns: Option<Vec<usize>>,
+}
+
+impl Feed<'_> {
+    /// Joins the forms and types in which the input was logged; `None` if no row has it.
+    fn values(&self, batch: &LogBatch) -> Result<Option<ArrayRef>, RowsError> {
+        let mut forms: Vec<ArrayRef> = self.own.map(|own| batch.fields[own].clone()).unwrap_or_default();
+        if let Some((matrix, column, width)) = self.in_matrix {
+            for lists in batch.fields[matrix].iter().filter_map(|lists| lists.as_list_opt::<i32>()) {
+                let place = |row: usize| {
+                    let is_whole = lists.is_valid(row) && lists.value_length(row) as usize == width;
+                    is_whole.then(|| lists.value_offsets()[row] as u32 + column as u32)
+                };
+                forms.push(take(lists.values(), &(0..batch.rows).map(place).collect::<UInt32Array>(), None)?);
+            }
+        }
+        if let Some(fields) = &self.columns {
+            let mut columns: Vec<Float64Array> = Vec::new();
+            for field in fields {
+                let Some(column) = merged(&batch.fields[*field], self.input)? else { break };
+                columns.push(cast(&column, &DataType::Float64)?.as_primitive::<Float64Type>().clone());
+            }
+            let row = |row: usize| {
+                let is_whole =
+                    columns.len() == fields.len() && columns.iter().all(|column| column.is_valid(row));
+                is_whole.then(|| columns.iter().map(move |column| Some(column.value(row))))
+            };
+            forms.push(Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(
+                (0..batch.rows).map(row),
+            )));
+        }
+        merged(&forms, self.input)
+    }
+}
+
+/// Finds the model's inputs in the log, and returns the fields to read.
+fn feeds<'a>(
+    log: &LogFiles,
+    replayed: &'a ReplayedModel,
+) -> Result<(Vec<Feed<'a>>, Vec<LogField>), RowsError> {
+    let mut logged: Vec<&str> = log.fields_of("inputs").into_iter().map(|(name, _)| name).collect();
+    logged.sort_unstable();
+    logged.dedup();
+    let (inputs, mut feeds, mut read) = (replayed.model.inputs(), Vec::new(), IndexSet::new());
+    let mut find = |name: &str| Some(read.insert_full(alike(name, logged.iter().copied())?).0);
+    for input in inputs {
+        let mut feed = Feed { input, own: find(&input.name), in_matrix: None, columns: None };
+        if let Some((matrix, columns)) = &replayed.named_matrix {
+            let column = columns.iter().position(|column| *column == input.name);
+            feed.in_matrix = column.and_then(|column| Some((find(matrix)?, column, columns.len())));
+            if input.name == *matrix {
+                feed.columns = columns.iter().map(|column| find(column)).collect();
+            }
+        }
+        match (feed.own.is_some() || feed.in_matrix.is_some() || feed.columns.is_some(), &logged[..]) {
+            (true, _) => feeds.push(feed),
+            // Exporters name a model's only input as they like.
+            (false, [only]) if inputs.len() == 1 => feeds.push(Feed { own: find(only), ..feed }),
+            (false, _) if input.optional => {}
+            (false, _) => {
+                return Err(RowsError::Refused(format!(
+                    "the inference log does not have its input '{}'",
+                    input.name
+                )));
+            }
+        }
+    }
+    Ok((feeds, read.into_iter().map(|index| LogField::named("inputs", logged[index])).collect()))
+}
+
+/// Makes one array of an input that was logged with several types.
+fn merged(types: &[ArrayRef], input: &ColumnSpec) -> Result<Option<ArrayRef>, RowsError> {
+    let is_text = |values: &&ArrayRef| values.as_string_opt::<i32>().is_some();
+    let mut used: Vec<&ArrayRef> = types.iter().filter(|values| values.null_count() < values.len()).collect();
+    used.sort_by_key(|values| (is_text(values) != (input.element == Element::Bytes), values.null_count()));
+    let Some((first, others)) = used.split_first() else { return Ok(None) };
+    let mut all = Arc::clone(first);
+    for other in others {
+        let common = match (all.data_type(), other.data_type()) {
+            (one, other) if one.is_integer() && other.is_integer() => DataType::Int64,
+            (one, other) if one.is_numeric() && other.is_numeric() => DataType::Float64,
+            (DataType::List(_), DataType::List(_)) => all.data_type().clone(),
+            _ => continue,
+        };
+        all = zip(&is_not_null(&all)?, &cast(&all, &common)?, &cast(other, &common)?)?;
+    }
+    Ok(Some(all))
+}
+
+/// The rows go through a temporary file, so that they are scored exactly as those of a batch job are.
+async fn score_batch(
+    model: &Arc<dyn RowModel>,
+    rows: &RecordBatch,
+    quarantine: &Arc<Quarantine>,
+    receiver: &mut impl RowReceiver,
+) -> Result<(), RowsError> {
+    let file = tempfile::Builder::new().suffix(".parquet").tempfile()?;
+    let unwritable = |error: ParquetError| RowsError::storage(file.path().display(), error);
+    let mut writer = ArrowWriter::try_new(file.as_file(), rows.schema(), None).map_err(unwritable)?;
+    writer.write(rows).map_err(unwritable)?;
+    writer.close().map_err(unwritable)?;
+    let selection = Selection { from: vec![file.path().display().to_string()], ..Selection::default() };
+    let source = Source::open(&selection, Arc::clone(quarantine)).await?;
+    let options = MapOptions { keep: Some(vec![INDEX.to_owned()]), ..MapOptions::default() };
+    let mapping = plan(&source.columns(), model.inputs(), &options, RowSource::OfTable)?;
+    let scorer = RowScorer {
+        model: Arc::clone(model),
+        mapping,
+        quarantine: Arc::clone(quarantine),
+        watch: None,
+        log: None,
+    };
+    score(source, scorer, cores::count(), receiver).await
+}
+
+struct Receiver<'a, Keep> {
+    measurement: &'a Measurement<'a>,
+    /// Names of the model's outputs, which are the last columns of a batch.
+    outputs: Vec<String>,
+    classes: &'a mut Dictionary,
+    keep: Keep,
+}
+
+impl<Keep: FnMut(usize, (&str, &[f64]), u16)> RowReceiver for Receiver<'_, Keep> {
+    async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        let Some(indexes) = rows.column_by_name(INDEX).filter(|indexes| !indexes.is_empty()) else {
+            return Ok(());
+        };
+        let columns = &rows.columns()[rows.num_columns().saturating_sub(self.outputs.len())..];
+        let named = || self.outputs.iter().map(String::as_str).zip(columns);
+        let types: Vec<(&str, &DataType)> =
+            named().map(|(name, column)| (name, column.data_type())).collect();
+        let chosen = ChosenOutputs::among(&types, self.measurement.query, self.measurement.names)?;
+        let arrays = |wanted: &str| {
+            named().filter(|(name, _)| *name == wanted).map(|(_, column)| Arc::clone(column)).collect()
+        };
+        let outputs = chosen.batch(&chosen.names().map(arrays).collect::<Vec<Vec<ArrayRef>>>())?;
+        let classes = self.classes.numbers(&outputs.classes, &Vec::from_iter(0..rows.num_rows() as u32));
+        for (row, (index, class)) in
+            indexes.as_primitive::<Int64Type>().values().iter().zip(classes).enumerate()
+        {
+            (self.keep)(*index as usize, outputs.score(row), class);
+        }
+        Ok(())
+    }
+}
