@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
-use crate::models::Origin;
+use crate::models::{NamedMatrix, Origin};
 use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
 use crate::rollouts::spec::{Description, Guardrail, Micro, Millis, MissingReward, Strategy};
@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// Highest feature level that this binary can read and decide.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(13);
-pub(super) const STATE_NEWEST: u16 = 12;
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(14);
+pub(super) const STATE_NEWEST: u16 = 14;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -66,13 +66,14 @@ stored_without!(
         model, from, strategy, gates, on_failure, on_inconclusive, inconclusive_after, retry_on_stable, interval,
         webhooks
     }
-    description: Description::default()
+    description: Description::default(),
+    new_inputs: Vec::new()
 );
 
 impl<V> Extended for RolloutSpec<V> {
     type More = SpecAdditions;
 
-    const NEWEST: u16 = 3;
+    const NEWEST: u16 = 4;
 
     fn more(&self) -> Option<SpecAdditions> {
         (!self.fits_feature_level_4()).then(|| SpecAdditions::of(self))
@@ -107,15 +108,18 @@ impl<V> Extended for RolloutSpec<V> {
     }
 
     fn parts(&self) -> Vec<Vec<u8>> {
-        if self.description.is_empty() {
+        if self.description.is_empty() && self.new_inputs.is_empty() {
             return self.more().iter().map(freeze).collect();
         }
-        vec![freeze(&SpecAdditions::of(self)), freeze(&self.description)]
+        let mut parts = vec![freeze(&SpecAdditions::of(self)), freeze(&self.description)];
+        parts.extend((!self.new_inputs.is_empty()).then(|| freeze(&self.new_inputs)));
+        parts
     }
 
     fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
         let spec = self.grown(found.part_since(2)?);
-        Ok(Self { description: found.part_since(3)?.unwrap_or_default(), ..spec })
+        let description = found.part_since(3)?.unwrap_or_default();
+        Ok(Self { description, new_inputs: found.part_since(4)?.unwrap_or_default(), ..spec })
     }
 }
 
@@ -192,6 +196,9 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let origins: Vec<_> = state.models.iter().flat_map(|model| origins(model)).collect();
     let idle_times = state.models.iter().filter(|model| model.idle_millis > 0);
     let idle_times: Vec<_> = idle_times.map(|model| (&model.name, model.idle_millis)).collect();
+    let matrices: Vec<_> = state.models.iter().flat_map(|model| matrices(model)).collect();
+    let new_inputs = rollouts.iter().map(|rollout| (&rollout.name, &rollout.spec.new_inputs));
+    let new_inputs: Vec<_> = new_inputs.filter(|(_, names)| !names.is_empty()).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -208,6 +215,8 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (10, !memory_limits.is_empty(), freeze(&memory_limits)),
         (11, !origins.is_empty(), freeze(&origins)),
         (12, !idle_times.is_empty(), freeze(&idle_times)),
+        (13, !matrices.is_empty(), freeze(&matrices)),
+        (14, !new_inputs.is_empty(), freeze(&new_inputs)),
     ]
 }
 
@@ -278,6 +287,16 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             state.models.set_idle_time(&model, idle_millis);
         }
     }
+    if found.version >= 13 {
+        for (model, ordinal, matrix) in found.next_of_state::<Vec<(ModelName, Ordinal, NamedMatrix)>>()? {
+            state.models.restore_matrix(&model, ordinal, matrix);
+        }
+    }
+    if found.version >= 14 {
+        for (name, new_inputs) in found.next_of_state::<Vec<_>>()? {
+            change_rollout(state, &name, |rollout| rollout.spec.new_inputs = new_inputs)?;
+        }
+    }
     Ok(())
 }
 
@@ -299,6 +318,11 @@ fn origins(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &Origin)
     let known =
         model.versions.values().filter_map(|version| Some((version.ordinal, version.origin.as_deref()?)));
     known.map(|(ordinal, origin)| (&model.name, ordinal, origin))
+}
+
+fn matrices(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &NamedMatrix)> {
+    let versions = model.versions.values();
+    versions.filter_map(|version| Some((&model.name, version.ordinal, version.signature.matrix.as_ref()?)))
 }
 
 impl MoreOfRollout {

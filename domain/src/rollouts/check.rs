@@ -6,15 +6,18 @@ use serde::Serialize;
 use super::super::routes::rules::{self, Condition};
 use super::super::routes::shadows::COMPARED_OUTPUTS_MAX;
 use super::super::{
-    Model, Ordinal, PartsPerMillion, Phase, Rejection, RolloutName, Route, Signature, VersionRef,
+    FeatureLevel, Model, Ordinal, PartsPerMillion, Phase, Rejection, RolloutName, Route, Signature,
+    VersionRef,
 };
 use super::field_units::as_written;
+use super::new_inputs::{NEW_INPUTS_SINCE, first_conflict};
 use super::spec::{
     ARMS_MAX, Arm, BanditPolicy, GATES_MAX, GUARDRAILS_MAX, Gate, GateTest, Guardrail, MaxDrop, Micro,
     Millis, Pause, Reward, RewardKind, RolloutSpec, STEPS_MAX, Strategy, Validation, WAIT_MAX,
     WEBHOOK_BYTES_MAX, WEBHOOKS_MAX,
 };
 use crate::codec::{Decode, Encode};
+use crate::models::{TENSOR_NAME_BYTES_MAX, TENSORS_MAX};
 
 /// Shortest time between two checks by the leader.
 pub const INTERVAL_MIN: Millis = Millis(100);
@@ -103,9 +106,10 @@ pub(super) fn checked(
     model: &Model,
     route: &Route,
     spec: &RolloutSpec<VersionRef>,
+    level: FeatureLevel,
 ) -> Result<RolloutSpec, Rejection> {
     let resolved = spec.resolved(|version| ready_version(model, version))?;
-    check(model, &resolved)
+    check(model, &resolved, level)
         .and_then(|()| owns_all(model, route, &resolved))
         .map_err(|(field, problem)| Rejection::InvalidRollout { rollout: name.clone(), field, problem })?;
     Ok(resolved)
@@ -117,6 +121,7 @@ pub(super) fn checked_arms(
     model: &Model,
     spec: &RolloutSpec,
     arms: &[Arm<VersionRef>],
+    level: FeatureLevel,
 ) -> Result<Vec<Arm>, Rejection> {
     let mut resolved = Vec::with_capacity(arms.len());
     for arm in arms {
@@ -127,7 +132,7 @@ pub(super) fn checked_arms(
         Strategy::Bandit(bandit) => bandit.floor,
         _ => PartsPerMillion::default(),
     };
-    check_arms(model, spec.from, "arms", &resolved, floor)
+    check_arms(model, spec.from, "arms", &resolved, floor, level)
         .map_err(|(field, problem)| Rejection::InvalidRollout { rollout: name.clone(), field, problem })?;
     Ok(resolved)
 }
@@ -159,21 +164,23 @@ fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Prob
 /// Checks everything in a plan that does not depend on its model. Returns the path of the wrong field.
 pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
     let (name, next_ordinal) = (spec.model.clone(), Ordinal::default());
-    check(&Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() }, spec)
+    let model = Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() };
+    check(&model, spec, NEW_INPUTS_SINCE)
 }
 
-fn check(model: &Model, spec: &RolloutSpec) -> Result<(), Problem> {
+fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), Problem> {
     in_range("spec.interval", spec.interval.0, INTERVAL_MIN.0, WAIT_MAX.0)?;
     wait("spec.inconclusiveAfter", spec.inconclusive_after)?;
     at_most("spec.notify", spec.webhooks.len(), WEBHOOKS_MAX)?;
     for (index, url) in spec.webhooks.iter().enumerate() {
         in_range(&format!("spec.notify[{index}].webhook"), url.len() as u64, 1, WEBHOOK_BYTES_MAX as u64)?;
     }
+    check_new_inputs(&spec.new_inputs)?;
     check_gates("spec.gates", spec, &spec.gates)?;
     match &spec.strategy {
         Strategy::BlueGreen { to, validate, steps, every, keep_warm } => {
             let path = "spec.strategy.blueGreen";
-            check_candidate(model, spec.from, *to, "spec.to")?;
+            check_candidate(model, spec.from, *to, "spec.to", level)?;
             if let Some(validation) = validate {
                 check_validation(&format!("{path}.validate"), validation)?;
             }
@@ -183,7 +190,7 @@ fn check(model: &Model, spec: &RolloutSpec) -> Result<(), Problem> {
         }
         Strategy::Canary { to, steps } => {
             let path = "spec.strategy.canary.steps";
-            check_candidate(model, spec.from, *to, "spec.to")?;
+            check_candidate(model, spec.from, *to, "spec.to", level)?;
             let weights: Vec<PartsPerMillion> = steps.iter().map(|step| step.weight).collect();
             check_growth(path, &weights)?;
             for (index, step) in steps.iter().enumerate() {
@@ -195,13 +202,13 @@ fn check(model: &Model, spec: &RolloutSpec) -> Result<(), Problem> {
             Ok(())
         }
         Strategy::Shadow { to, validation } => {
-            check_candidate(model, spec.from, *to, "spec.to")?;
+            check_candidate(model, spec.from, *to, "spec.to", level)?;
             check_validation("spec.strategy.shadow", validation)
         }
         Strategy::AbTest(experiment) => {
             let path = "spec.strategy.abTest";
             let none = PartsPerMillion::default();
-            check_arms(model, spec.from, &format!("{path}.arms"), &experiment.arms, none)?;
+            check_arms(model, spec.from, &format!("{path}.arms"), &experiment.arms, none, level)?;
             check_reward(&format!("{path}.metric"), &experiment.metric)?;
             check_units_are_told_apart(&format!("{path}.metric"), &experiment.metric)?;
             check_guardrails(&format!("{path}.guardrails"), &experiment.guardrails)?;
@@ -214,7 +221,7 @@ fn check(model: &Model, spec: &RolloutSpec) -> Result<(), Problem> {
             let arms = bandit.arms.len().max(1) as u64;
             let whole = u64::from(PartsPerMillion::WHOLE.get());
             in_range(&format!("{path}.floor"), bandit.floor.get().into(), 0, whole / arms)?;
-            check_arms(model, spec.from, &format!("{path}.arms"), &bandit.arms, bandit.floor)?;
+            check_arms(model, spec.from, &format!("{path}.arms"), &bandit.arms, bandit.floor, level)?;
             check_reward(&format!("{path}.reward"), &bandit.reward)?;
             enrolment(&format!("{path}.enrolment"), bandit.enrolment)?;
             in_range(&format!("{path}.publishEvery"), bandit.publish_every.0, INTERVAL_MIN.0, WAIT_MAX.0)?;
@@ -234,17 +241,47 @@ fn check(model: &Model, spec: &RolloutSpec) -> Result<(), Problem> {
     }
 }
 
-fn check_candidate(model: &Model, stable: Ordinal, to: Ordinal, field: &str) -> Result<(), Problem> {
+fn check_new_inputs(names: &[String]) -> Result<(), Problem> {
+    at_most("spec.newInputs", names.len(), TENSORS_MAX)?;
+    for (index, name) in names.iter().enumerate() {
+        let path = format!("spec.newInputs[{index}]");
+        if name.is_empty() {
+            return Err((path, SpecProblem::Empty));
+        }
+        in_range(&path, name.len() as u64, 1, TENSOR_NAME_BYTES_MAX as u64)?;
+        if names.iter().take(index).any(|earlier| earlier == name) {
+            return Err((path, SpecProblem::Twice(name.clone())));
+        }
+    }
+    Ok(())
+}
+
+fn check_candidate(
+    model: &Model,
+    stable: Ordinal,
+    to: Ordinal,
+    field: &str,
+    level: FeatureLevel,
+) -> Result<(), Problem> {
     if stable == to {
         return Err((field.to_owned(), SpecProblem::SameVersion(label(model, to))));
     }
-    check_signature(model, stable, to, field)
+    check_signature(model, stable, to, field, level)
 }
 
-fn check_signature(model: &Model, stable: Ordinal, to: Ordinal, field: &str) -> Result<(), Problem> {
+/// Whether callers send the inputs that only the new version takes is checked before the log, because it depends on
+/// their recent requests and on lookups.
+fn check_signature(
+    model: &Model,
+    stable: Ordinal,
+    to: Ordinal,
+    field: &str,
+    level: FeatureLevel,
+) -> Result<(), Problem> {
     let signature = |ordinal| model.versions.get(&ordinal).map(|version| &version.signature);
     let (Some(old), Some(new)) = (signature(stable), signature(to)) else { return Ok(()) };
-    let Some(tensor) = first_difference(old, new) else { return Ok(()) };
+    let found = if level >= NEW_INPUTS_SINCE { first_conflict(old, new) } else { first_difference(old, new) };
+    let Some(tensor) = found else { return Ok(()) };
     let (version, stable) = (label(model, to), label(model, stable));
     Err((field.to_owned(), SpecProblem::OtherSignature { version, stable, tensor }))
 }
@@ -253,6 +290,7 @@ fn check_signature(model: &Model, stable: Ordinal, to: Ordinal, field: &str) -> 
 /// it has become required, has another type, or takes fewer shapes; an output if it is gone, or has another
 /// type or other shapes.
 pub fn first_difference(old: &Signature, new: &Signature) -> Option<String> {
+    let (old, new) = old.in_common_form(new);
     for input in &new.inputs {
         let Some(before) = old.inputs.iter().find(|before| before.name == input.name) else {
             if input.optional {
@@ -293,6 +331,7 @@ fn check_arms(
     path: &str,
     arms: &[Arm],
     floor: PartsPerMillion,
+    level: FeatureLevel,
 ) -> Result<(), Problem> {
     at_most(path, arms.len(), ARMS_MAX)?;
     if arms.len() < 2 {
@@ -310,7 +349,7 @@ fn check_arms(
         }
         let whole = u64::from(PartsPerMillion::WHOLE.get());
         in_range(&format!("{path}[{index}].weight"), arm.weight.get().into(), floor.get().into(), whole)?;
-        check_signature(model, stable, arm.version, &format!("{path}[{index}].version"))?;
+        check_signature(model, stable, arm.version, &format!("{path}[{index}].version"), level)?;
     }
     if !arms.iter().any(|arm| arm.version == stable) {
         return Err((path.to_owned(), SpecProblem::StableIsNoArm(label(model, stable))));

@@ -66,7 +66,7 @@ fn start(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>, agai
         let what = "the number of rollouts that are not over".to_owned();
         return Err(Rejection::LimitReached { what, limit: ACTIVE_MAX as u64 });
     }
-    let spec = checked(name, model, route, spec)?;
+    let spec = checked(name, model, route, spec, state.cluster.feature_level)?;
     let weights = spec.stages().into_iter().next().map(|stage| stage.weights).unwrap_or_default();
     Ok(event(RolloutEvent::RolloutStarted { name: name.clone(), spec: Box::new(spec), weights }))
 }
@@ -172,7 +172,8 @@ fn set_arms(state: &State, name: &RolloutName, arms: &[Arm<VersionRef>]) -> Deci
     if rollout.spec.arms().is_empty() {
         return Err(Rejection::NotAnExperiment(name.clone()));
     }
-    let arms = checked_arms(name, model_of(state, rollout)?, &rollout.spec, arms)?;
+    let arms =
+        checked_arms(name, model_of(state, rollout)?, &rollout.spec, arms, state.cluster.feature_level)?;
     if arms == rollout.spec.arms() && rollout.quarantined.is_empty() {
         return Ok(vec![]);
     }

@@ -11,6 +11,7 @@ mod deciding;
 mod evolving;
 mod field_units;
 pub mod learning;
+mod new_inputs;
 mod quarantine;
 pub mod spec;
 pub mod stages;
@@ -28,6 +29,7 @@ pub use credits::Credits;
 pub(super) use deciding::{decide, require_no_owner};
 pub(super) use evolving::{epoch_began, evolve, stage_in_force};
 pub use learning::{FeedbackDelta, Learning, RewardCell, RewardSum, RewardTotals};
+pub use new_inputs::{NEW_INPUTS_SINCE, first_conflict, newly_required};
 pub use spec::RolloutSpec;
 pub use stages::{Stage, StageKind};
 

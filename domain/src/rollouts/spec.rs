@@ -112,6 +112,9 @@ pub struct RolloutSpec<V = Ordinal> {
     /// The purpose of the rollout.
     #[serde(skip_serializing_if = "Description::is_empty")]
     pub description: Description,
+    /// Inputs that a new version requires and the stable one does not.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub new_inputs: Vec<String>,
 }
 
 /// Reaction to a failed gate.
@@ -442,6 +445,7 @@ impl<V> RolloutSpec<V> {
             interval: Millis::from_secs(5),
             webhooks: Vec::new(),
             description: Description::default(),
+            new_inputs: Vec::new(),
         }
     }
 
@@ -503,6 +507,9 @@ impl<V> RolloutSpec<V> {
 
     /// Feature level from which every member can read the plan.
     pub fn feature_level(&self) -> FeatureLevel {
+        if !self.new_inputs.is_empty() {
+            return super::NEW_INPUTS_SINCE;
+        }
         if !self.description.is_empty() {
             return DESCRIPTION_SINCE;
         }
@@ -588,6 +595,7 @@ impl<V> RolloutSpec<V> {
             interval: self.interval,
             webhooks: self.webhooks.clone(),
             description: self.description.clone(),
+            new_inputs: self.new_inputs.clone(),
         })
     }
 }

@@ -22,10 +22,10 @@ use crate::log::{
     Log, addresses, cluster_id, delete_version, drain, join, label, labels, mark_failed, model, node_uuid,
     ppm, raise, register, register_with, remove, request_id, set_placement, set_route,
 };
-use crate::rollouts::{by_decision, described, steered};
+use crate::rollouts::{by_decision, described, new_inputs, steered};
 use crate::{
     golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, idle_times,
-    memory_limits, origins,
+    memory_limits, named_columns, origins,
 };
 
 /// If this variable is set, missing files are written. Existing files are never changed.
@@ -77,7 +77,7 @@ fn full_signature() -> Signature {
         shape: vec![],
         optional: false,
     }];
-    Signature { inputs: (0..).zip(types).map(tensor).collect(), outputs, batchable: true }
+    Signature { inputs: (0..).zip(types).map(tensor).collect(), outputs, batchable: true, matrix: None }
 }
 
 fn full_settings() -> VersionSettings {
@@ -162,7 +162,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 label: None,
                 digest: digest(),
                 size_bytes: 0,
-                signature: Signature { inputs: vec![], outputs: vec![], batchable: false },
+                signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
                 settings: VersionSettings::default(),
             }),
         ),
@@ -184,7 +184,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 label: None,
                 digest: digest(),
                 size_bytes: 0,
-                signature: Signature { inputs: vec![], outputs: vec![], batchable: false },
+                signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
                 settings: local_settings(),
             }),
         ),
@@ -520,6 +520,8 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(memory_limits::commands())
         .chain(origins::commands())
         .chain(idle_times::commands())
+        .chain(named_columns::commands())
+        .chain(new_inputs::commands())
 }
 
 fn all_events() -> impl Iterator<Item = (String, Event)> {
@@ -531,6 +533,8 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(memory_limits::events())
         .chain(origins::events())
         .chain(idle_times::events())
+        .chain(named_columns::events())
+        .chain(new_inputs::events())
 }
 
 fn all_outcomes() -> impl Iterator<Item = (String, Outcome)> {
@@ -552,6 +556,8 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v10", memory_limits::full_state()),
         ("state-0601-v11", origins::full_state()),
         ("state-0601-v12", idle_times::full_state()),
+        ("state-0601-v13", named_columns::full_state()),
+        ("state-0601-v14", new_inputs::full_state()),
     ]
 }
 

@@ -6,6 +6,7 @@ pub mod described;
 mod ending;
 mod experiments;
 mod learning;
+pub mod new_inputs;
 mod owning;
 mod quarantining;
 mod refused_plans;
