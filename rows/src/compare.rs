@@ -30,21 +30,22 @@ pub struct ModelPair<M> {
 impl<M: RowModel> ModelPair<M> {
     /// Fails unless `other` takes all inputs of `one`, in any order, and needs no further ones.
     pub fn new(one: M, other: M) -> Result<Self, RowsError> {
-        let takes = |model: &M| {
-            let inputs =
-                model.inputs().iter().map(|input| format!("{} {}", input.name, input.element.name()));
-            inputs.collect::<Vec<_>>().join(", ")
+        let takes_all = one.inputs().iter().all(|input| takes(&other, &input.name));
+        if !takes_all || !other.inputs().iter().all(|input| input.optional || takes(&one, &input.name)) {
+            return Err(different_inputs(&one, &other));
+        }
+        Self::overlapping(one, other)
+    }
+
+    /// Each model gets the inputs that it takes. Fails if they share none, or one with different types.
+    pub fn overlapping(one: M, other: M) -> Result<Self, RowsError> {
+        let has_same_type = |ours: &ColumnSpec| {
+            let theirs = other.inputs().iter().find(|theirs| theirs.name == ours.name)?;
+            Some(theirs.element == ours.element)
         };
-        let is_among = |input: &ColumnSpec, model: &M| {
-            model.inputs().iter().any(|same| same.name == input.name && same.element == input.element)
-        };
-        let takes_all = one.inputs().iter().all(|input| is_among(input, &other));
-        if !takes_all || !other.inputs().iter().all(|input| input.optional || is_among(input, &one)) {
-            return Err(RowsError::Refused(format!(
-                "the versions take different inputs, so that nothing can be asked of both: {}; and {}",
-                takes(&one),
-                takes(&other)
-            )));
+        let shared: Vec<bool> = one.inputs().iter().filter_map(has_same_type).collect();
+        if shared.contains(&false) || (shared.is_empty() && !one.inputs().is_empty()) {
+            return Err(different_inputs(&one, &other));
         }
         let named = |model: &M, prefix: &str| {
             let named =
@@ -57,9 +58,26 @@ impl<M: RowModel> ModelPair<M> {
                 || other.inputs().iter().any(|same| same.name == ours.name && same.takes_gaps),
             ..ours.clone()
         };
-        let inputs = one.inputs().iter().map(of_both).collect();
+        let added = other.inputs().iter().filter(|input| !input.optional && !takes(&one, &input.name));
+        let inputs = one.inputs().iter().map(of_both).chain(added.cloned()).collect();
         Ok(Self { one, other, inputs, outputs })
     }
+}
+
+fn takes(model: &impl RowModel, name: &str) -> bool {
+    model.inputs().iter().any(|input| input.name == name)
+}
+
+fn different_inputs<M: RowModel>(one: &M, other: &M) -> RowsError {
+    let listed = |model: &M| {
+        let inputs = model.inputs().iter().map(|input| format!("{} {}", input.name, input.element.name()));
+        inputs.collect::<Vec<_>>().join(", ")
+    };
+    RowsError::Refused(format!(
+        "the versions take different inputs, so that nothing can be asked of both: {}; and {}",
+        listed(one),
+        listed(other)
+    ))
 }
 
 impl<M: RowModel> RowModel for ModelPair<M> {
@@ -90,8 +108,9 @@ impl<M: RowModel> RowModel for ModelPair<M> {
                 |answer: Tensor| Tensor { name: format!("{prefix}{}", answer.name), classes: None, ..answer };
             answers.into_iter().map(named).collect::<Vec<_>>()
         };
-        let one = named(self.one.run(inputs.clone())?, ONE);
-        Ok([one, named(self.other.run(inputs)?, OTHER)].concat())
+        let run =
+            |model: &M| model.run(inputs.iter().filter(|input| takes(model, &input.name)).cloned().collect());
+        Ok([named(run(&self.one)?, ONE), named(run(&self.other)?, OTHER)].concat())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Converts messages that are JSON objects to inputs of a model, and its answers back to JSON objects.
 
+mod extra_fields;
 mod output;
 mod plain;
 
@@ -10,6 +11,7 @@ use datafusion::arrow::array::{BooleanArray, RecordBatch};
 use datafusion::arrow::compute::filter_record_batch;
 use serde_json::value::RawValue;
 
+pub use self::extra_fields::{ExtraField, read_extra};
 pub use self::output::write;
 use self::plain::Fields;
 use crate::RowsError;

@@ -43,7 +43,7 @@ METHODS = {
     "viewer": {
         "grpc.reflection.v1.ServerReflection": "ServerReflectionInfo",
         INFERENCE: "ServerMetadata ModelReady ModelMetadata ModelConfig ModelStatistics RepositoryIndex",
-        ADMIN: "ListModels ListVersions ListNodes ListRoutes Explain ClusterStatus Overview Signals ClusterVerify Events Series",
+        ADMIN: "ListModels ListVersions ListNodes ListRoutes RequestSchema Explain ClusterStatus Overview Signals ClusterVerify Events Series",
         RESOURCES: "GetResource ListResources WatchResources TestAlert",
         ROLLOUTS: "GetRollout ListRollouts WatchRollout RolloutHistory GateHistory DryRunRollout",
     },
@@ -70,7 +70,7 @@ METHODS = {
 }
 PATHS = {
     "anyone": ["GET /livez", "GET /readyz", "GET /v2/health/live", "GET /v2/health/ready"],
-    "viewer": ["GET /v2", "GET /v2/models", "GET /v2/models/digits", "GET /v2/models/digits/ready", "GET /v2/models/stats", "POST /v2/repository/index"],
+    "viewer": ["GET /openapi.json", "GET /v1/models/digits/openapi.json", "GET /v2", "GET /v2/models", "GET /v2/models/digits", "GET /v2/models/digits/ready", "GET /v2/models/stats", "POST /v2/repository/index"],
     "predictor": ["POST /v2/models/digits/infer", "POST /v2/models/digits/versions/1/infer", "POST /v1/feedback"],
     "deployer": ["POST /v2/repository/models/digits/load", "POST /v2/repository/models/digits/unload"],
     "admin": ["POST /v2/logging", "POST /v2/trace/setting"],
@@ -197,6 +197,7 @@ class Tokens(unittest.TestCase):
         bearer = {"authorization": f"Bearer {token}"}
         body = json.dumps(IMAGE).encode()
         self.assertEqual(ask("POST /v2/models/digits/infer", bearer, body)[0], 200)
+        self.assertEqual(ask("GET /v1/models/fraud/openapi.json", bearer)[0], 404)
         status, said = ask("POST /v2/models/fraud/infer", bearer, body)
         self.assertEqual((status, json.loads(said)["error"]), (404, "there is no model 'fraud' that you may ask about"))
         for words in (
@@ -469,6 +470,26 @@ class Clients(unittest.TestCase):
         self.assertIn("digits", subprocess.run(command, capture_output=True, text=True, check=True).stdout)
         command[2:4] = []
         self.assertEqual(subprocess.run(command, capture_output=True).returncode, 60, "nobody else trusts the cluster's authority")
+
+    def test_the_snippets_of_describe_send_the_token_and_trust_the_cluster(self):
+        _, described = starling("describe", "model", "digits", token=node.tokens["predictor"])
+        shell = next(line for line in described.splitlines() if " curl " in line)
+        python = described.split("# or from Python")[1].split("\n\n")[0]
+        environment = {**os.environ, "STARLING_TOKEN": node.tokens["predictor"], "STARLING_CA": str(node.authority)}
+        for line in (["sh", "-c", shell], ["python3", "-c", python]):
+            done = subprocess.run(line, capture_output=True, text=True, env=environment, timeout=60)
+            self.assertIn("output_label", done.stdout, done.stderr)
+
+    def test_only_predictors_see_the_sample_in_a_models_openapi_document(self):
+        request = Path(node.folder.name) / "request.json"
+        request.write_text(json.dumps({"inputs": [{**IMAGE["inputs"][0], "data": [7.25] * 64}]}))
+        golden = Path(node.folder.name) / "golden.json"
+        golden.write_text(node.run("model", "golden", "digits", "--input", request))
+        node.serve("sampled", "v1", MODELS / "digits-v1.onnx", "--golden", golden)
+        self.addCleanup(node.run, "model", "delete", "sampled")
+        for role in ("viewer", "predictor"):
+            status, document = ask("GET /v1/models/sampled/openapi.json", node.bearer(role))
+            self.assertEqual((status, "7.25" in document), (200, role == "predictor"))
 
     def test_prometheus(self):
         with tempfile.TemporaryDirectory() as folder:

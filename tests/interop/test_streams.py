@@ -33,7 +33,9 @@ from confluent_kafka.admin import (
 )
 
 from node import BINARY, FETCHED_RUNTIME, MODELS, Node, eventually
+from onnx_file import identity
 from stores import Kafka
+from sum_model import sum_of
 
 KEYS = 50
 DAY_MS = 86_400_000
@@ -149,6 +151,30 @@ class Streams(unittest.TestCase):
         calls = 'starling_requests_total{code="Ok",operation="InferAll",protocol="grpc"}'
         self.assertTrue(any(node.metric(calls) for node in (first, second)), "they were asked together")
 
+    def test_messages_bring_the_inputs_of_every_version_and_the_pass_through_fields(self):
+        first.serve("wider", "v1", sum_of("age"))
+        first.serve("wider", "v2", sum_of("age", "tenure"))
+        spec = {"route": {"v1": 60, "v2": 40}, "keep": ["id", "age"], "capture": {}}
+        manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "wider"}, "spec": spec}
+        with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
+            json.dump(manifest, file)
+            file.flush()
+            first.run("apply", "-f", file.name, "--force")
+        topic, answers = kafka.topic("wider"), kafka.topic("wider-scores")
+        kafka.write("wider", [(f"c-{n}", json.dumps({"id": n, "age": 1, "tenure": 2}), {}) for n in range(40)])
+        declare("wider", topic, answers, model="wider", keep=["id"])
+        read = [json.loads(message.value()) for message in kafka.read("wider-scores", 40)]
+        self.assertEqual({tuple(row) for row in read}, {("id", "score")})
+        self.assertEqual({row["score"] for row in read}, {1, 3})
+        logged = lambda: json.loads(first.run("query", "SELECT count(DISTINCT kept.id) AS ids FROM wider", "-o", "json"))
+
+        def has_all_ids():
+            # The query fails until the first row is logged.
+            with contextlib.suppress(AssertionError):
+                return logged() == [{"ids": 40}]
+
+        eventually("every id is logged", has_all_ids)
+
     def test_whoever_dies_nothing_is_lost_and_nothing_is_doubled(self):
         topic, answers = kafka.topic("shaky", 4), kafka.topic("shaky-scores", 4)
         start("shaky", topic, answers)
@@ -161,6 +187,14 @@ class Streams(unittest.TestCase):
         kafka.start()
         kafka.write("shaky", messages(1_000, 4_000))
         self.once_and_in_order(kafka.read("shaky-scores", 5_000, 120), 5_000)
+
+    def test_a_message_may_have_a_matrix_or_its_named_columns(self):
+        first.serve("named", "v1", identity([("x", "y", "FP32", [-1, 2])]), "--columns", "a,b")
+        topic, answers = kafka.topic("forms", 1), kafka.topic("forms-scores", 1)
+        started.append("forms")
+        first.run("run", "named", "--from", topic, "--to", answers, "--on-cluster", "--name", "forms")
+        kafka.write("forms", [("key", json.dumps(row), {}) for row in ({"b": 2, "a": 1}, {"x": [3, 4]})])
+        self.assertEqual([json.loads(answer.value())["y"] for answer in kafka.read("forms-scores", 2)], [[1, 2], [3, 4]])
 
     def test_without_a_cluster_the_same_command_answers_until_it_is_ended(self):
         topic, answers = kafka.topic("local", 2), kafka.topic("local-scores", 2)

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use starling_domain::models::DataType;
+use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
 
 use crate::engine::tensor::bytes_elements;
+use crate::engine::tensor::check::typed_field;
 use crate::engine::tensor::data_type::{element_bytes, from_name};
+use crate::engine::tensor::respond::typed;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct MessageTensor<'a> {
@@ -37,12 +40,51 @@ pub fn outputs(response: &ModelInferResponse) -> BTreeMap<&str, MessageTensor<'_
 
 /// The inputs of a request, in its order.
 pub fn inputs(request: &ModelInferRequest) -> Vec<(&str, MessageTensor<'_>)> {
-    let tensor = |(index, input)| {
-        let input: &starling_proto::inference::model_infer_request::InferInputTensor = input;
-        let raw = request.raw_input_contents.get(index);
-        (input.name.as_str(), tensor(&input.datatype, &input.shape, raw, input.contents.as_ref()))
-    };
-    request.inputs.iter().enumerate().map(tensor).collect()
+    let named = request.inputs.iter().enumerate();
+    named.map(|(index, named)| (named.name.as_str(), input(request, index))).collect()
+}
+
+/// The input at `index`, which must exist.
+pub fn input(request: &ModelInferRequest, index: usize) -> MessageTensor<'_> {
+    let (input, raw) = (&request.inputs[index], request.raw_input_contents.get(index));
+    tensor(&input.datatype, &input.shape, raw, input.contents.as_ref())
+}
+
+/// Adds an input in the form of the others, raw or typed, so that the response keeps its form too.
+pub fn push_input(
+    request: &mut ModelInferRequest,
+    name: &str,
+    data_type: DataType,
+    shape: Vec<i64>,
+    raw: Bytes,
+) {
+    let (name, datatype) = (name.to_owned(), data_type.name().to_owned());
+    let mut added = InferInputTensor { name, datatype, shape, ..InferInputTensor::default() };
+    let is_typed = request.raw_input_contents.is_empty() && !request.inputs.is_empty();
+    if is_typed && typed_field(data_type).is_some() {
+        added.contents = Some(typed(data_type, &raw));
+    } else {
+        if is_typed {
+            // Contents that do not fit become empty, and are refused later.
+            let all = inputs(request).into_iter().map(|(_, tensor)| tensor.raw.unwrap_or_default());
+            request.raw_input_contents = all.collect();
+            request.inputs.iter_mut().for_each(|input| input.contents = None);
+        }
+        request.raw_input_contents.push(raw);
+    }
+    request.inputs.push(added);
+}
+
+/// Keeps the inputs whose names are wanted. A request whose raw contents do not match its inputs stays as it is,
+/// so that it is refused later.
+pub fn retain_inputs(request: &mut ModelInferRequest, is_wanted: impl Fn(&str) -> bool) {
+    let ModelInferRequest { inputs, raw_input_contents, .. } = request;
+    if !raw_input_contents.is_empty() && raw_input_contents.len() != inputs.len() {
+        return;
+    }
+    let mut names = inputs.iter().map(|input| input.name.as_str());
+    raw_input_contents.retain(|_| names.next().is_some_and(&is_wanted));
+    inputs.retain(|input| is_wanted(&input.name));
 }
 
 fn tensor<'a>(

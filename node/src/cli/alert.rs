@@ -11,6 +11,7 @@ use futures::StreamExt;
 use serde_json::Value;
 use starling_control::alerts::{Alert, Silence};
 use starling_control::catalog::KINDS;
+use starling_control::pass_through::PassThrough;
 use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{
@@ -140,8 +141,9 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
 /// Prints the cluster's warnings about applied documents, such as an alert that matches no model. Call it after
 /// all documents are written, because one may provide what another needs.
 pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(), CliError> {
-    let may_warn =
-        |one: &&Document| [Alert::NAME, Silence::NAME, Capture::NAME].contains(&one.key.kind.as_str());
+    let may_warn = |one: &&Document| {
+        [Alert::NAME, Silence::NAME, Capture::NAME, PassThrough::NAME].contains(&one.key.kind.as_str())
+    };
     if !documents.iter().any(|one| may_warn(&one)) {
         return Ok(());
     }

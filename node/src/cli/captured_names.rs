@@ -1,18 +1,29 @@
 //! Finds names in the `drop` and `hash` of a capture that no input or output of its model has. They may be
-//! misspelt. Pure.
+//! misspelt.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 use starling_control::record::names;
 use starling_control::suggestions::did_you_mean;
-use starling_proto::admin::Model;
+use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::admin::{Model, RequestSchemaRequest};
+
+use crate::cli::connection::Channel;
+
+/// The names in a model's request schema, which include its pass-through fields. Empty if the node cannot tell.
+pub async fn request_fields(client: &mut AdminClient<Channel>, model: &str) -> Vec<String> {
+    let request = RequestSchemaRequest { model: model.to_owned(), version: String::new() };
+    let fields = client.request_schema(request).await.map(|schema| schema.into_inner().fields);
+    fields.into_iter().flatten().filter_map(|field| Some(field.tensor?.name)).collect()
+}
 
 /// Returns a line for each unknown name; none if the model has no versions yet. `capture` is the document as
-/// JSON.
-pub fn unknown(capture: &str, model: &Model) -> Vec<String> {
+/// JSON. `fields` are the other names that requests may have.
+pub fn unknown(capture: &str, model: &Model, fields: &[String]) -> Vec<String> {
     let tensors = model.versions.iter().flat_map(|version| version.inputs.iter().chain(&version.outputs));
-    let known: BTreeSet<&str> = tensors.map(|tensor| tensor.name.as_str()).collect();
+    let known: BTreeSet<&str> =
+        tensors.map(|tensor| tensor.name.as_str()).chain(fields.iter().map(String::as_str)).collect();
     if known.is_empty() {
         return Vec::new();
     }
@@ -48,14 +59,14 @@ mod tests {
             ..Version::default()
         };
         let model = Model { name: "churn".to_owned(), versions: vec![version], ..Model::default() };
-        let capture = r#"{"spec": {"drop": ["Customer", "custmer"], "hash": ["SCORE"]}}"#;
+        let capture = r#"{"spec": {"drop": ["Customer", "custmer"], "hash": ["SCORE", "order_id"]}}"#;
         assert_eq!(
-            unknown(capture, &model),
+            unknown(capture, &model, &["order_id".to_owned()]),
             [
                 "`drop: [custmer]` fits no input or output of model churn, only parameters of that name and what later versions have; did you mean 'customer'?"
             ]
         );
-        assert!(unknown(capture, &Model::default()).is_empty());
-        assert!(unknown(r#"{"spec": {}}"#, &model).is_empty());
+        assert!(unknown(capture, &Model::default(), &[]).is_empty());
+        assert!(unknown(r#"{"spec": {}}"#, &model, &[]).is_empty());
     }
 }

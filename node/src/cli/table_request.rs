@@ -15,6 +15,7 @@ pub use starling_rows::single_request::is_table;
 use starling_serving::engine::tensor::KEEP_LIST_PARAMETER;
 use starling_serving::engine::tensor::input_rules::{missing_parameter, without_missing_texts};
 use starling_serving::engine::tensor::respond;
+use starling_serving::request::pass_through::KEPT_PARAMETER;
 
 use super::CliError;
 
@@ -62,9 +63,12 @@ pub fn request(tensors: Vec<Tensor>) -> ModelInferRequest {
     request
 }
 
-/// Returns the outputs, with the classes that columns of probabilities stand for.
+/// Returns the outputs, with the classes that columns of probabilities stand for. Pass-through fields are left
+/// out, because tables and messages copy their own.
 pub fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String> {
-    let outputs = answer.outputs.into_iter().zip(answer.raw_output_contents).flat_map(|(output, raw)| {
+    let outputs = answer.outputs.into_iter().zip(answer.raw_output_contents);
+    let outputs = outputs.filter(|(output, _)| !output.parameters.contains_key(KEPT_PARAMETER));
+    let outputs = outputs.flat_map(|(output, raw)| {
         let as_list = output
             .parameters
             .contains_key(KEEP_LIST_PARAMETER)

@@ -33,6 +33,7 @@ pub fn spec_to_wire<V>(spec: &RolloutSpec<V>, name: impl Fn(&V) -> String) -> wi
         interval_ms: spec.interval.0,
         webhooks: spec.webhooks.clone(),
         description: spec.description.as_str().to_owned(),
+        new_inputs: spec.new_inputs.clone(),
     }
 }
 
@@ -60,6 +61,7 @@ pub(crate) fn spec_from_wire(
         interval: Millis(spec.interval_ms),
         webhooks: spec.webhooks.clone(),
         description: spec.description.parse().map_err(|error| format!("spec.description: {error}"))?,
+        new_inputs: spec.new_inputs.clone(),
     })
 }
 
@@ -100,6 +102,7 @@ mod tests {
             interval: Millis(6),
             webhooks: vec!["http://x".into()],
             description: "Trained on June.\nAsk Ann.".parse().unwrap(),
+            new_inputs: vec!["tenure".into()],
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use prometheus::IntCounter;
 use starling_control::tokens::Role;
 
+use super::rest::rows::{Verb, split_verb};
 use Role::{Admin, Anyone, Deployer, Predictor, Viewer};
 
 const INFERENCE: &str = "inference.GRPCInferenceService";
@@ -58,6 +59,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "ListVersions",
             "ListNodes",
             "ListRoutes",
+            "RequestSchema",
             "Explain",
             "ClusterStatus",
             "Overview",
@@ -86,6 +88,8 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "Logs",
             "ShadowExamples",
             "Query",
+            "Quality",
+            "Drift",
             "Forget",
             "DecisionFactors",
             "ModelFactors",
@@ -94,8 +98,9 @@ const METHODS: &[(&str, Role, &[&str])] = &[
     ),
     (ADMINISTRATION, Admin, &["DrainNode", "UndrainNode", "RemoveNode", "Backup"]),
     (RESOURCES, Viewer, &["GetResource", "ListResources", "WatchResources", "TestAlert"]),
-    // `admin/resource_permissions.rs` asks for the role admin for all kinds but silences.
+    // `admin/resource_permissions.rs` asks for the role admin for all kinds but silences and drift references.
     (RESOURCES, Deployer, &["PutResource", "DeleteResource", "SteerJob", "SteerAutomation"]),
+    (RESOURCES, Deployer, &["ReadLookup"]),
     (RESOURCES, Admin, &["TestContact"]),
     (
         ROLLOUTS,
@@ -128,16 +133,36 @@ pub(super) const REST_INFER: &str = "/v2/models/{model}/infer";
 /// Predictions with a version that the client names.
 pub(super) const REST_INFER_VERSION: &str = "/v2/models/{model}/versions/{version}/infer";
 
+/// Predictions for rows of plain JSON.
+const PREDICT: &str = "/v1/models/{model}:predict";
+const PREDICT_VERSION: &str = "/v1/models/{model}/versions/{version}:predict";
+/// The same with the conventions of MLflow.
+pub(super) const INVOCATIONS: &str = "/v1/models/{model}/invocations";
+pub(super) const INVOCATIONS_VERSION: &str = "/v1/models/{model}/versions/{version}/invocations";
+
 /// Paths of all endpoints for predictions.
-pub(super) const PREDICTIONS: [&str; 3] =
-    ["/inference.GRPCInferenceService/ModelInfer", REST_INFER, REST_INFER_VERSION];
+pub(super) const PREDICTIONS: [&str; 7] = [
+    "/inference.GRPCInferenceService/ModelInfer",
+    REST_INFER,
+    REST_INFER_VERSION,
+    PREDICT,
+    PREDICT_VERSION,
+    INVOCATIONS,
+    INVOCATIONS_VERSION,
+];
 
 /// Starts a run of an automation. A signature of GitHub does in place of a token.
 pub(super) const SIGNED: &str = "/v1/automations/{name}";
 
 /// Paths whose clients read only errors in an object.
-const WITH_ERRORS_IN_OBJECTS: [&str; 5] =
-    ["/v1/embeddings", "/v1/models", "/v1/models/{model}", "/v1/rerank", "/v2/rerank"];
+const WITH_ERRORS_IN_OBJECTS: [&str; 6] = [
+    "/v1/embeddings",
+    "/v1/models",
+    "/v1/models/{model}",
+    "/v1/models/{model}/versions/{version}",
+    "/v1/rerank",
+    "/v2/rerank",
+];
 
 const METRICS_PATHS: &[(Role, &[&str])] = &[(Viewer, &["/metrics"]), (Anyone, &["/livez", "/readyz"])];
 
@@ -171,6 +196,7 @@ const REST_PATHS: &[(Role, &[&str])] = &[
     (Predictor, &["/ui/models/{model}/try"]),
     (Deployer, &["/ui/models/{model}/drift", "/ui/models/{model}/factors", "/ui/models/{model}/route"]),
     (Deployer, &["/ui/alerts/{alert}/silence", "/ui/alerts/{alert}/silences/{silence}/end"]),
+    (Deployer, &["/ui/models/{model}/quality"]),
     (Deployer, &["/ui/jobs/{job}/{action}"]),
     (Deployer, &["/ui/logs", "/ui/query", "/ui/query/{file}"]),
     (
@@ -188,9 +214,15 @@ const REST_PATHS: &[(Role, &[&str])] = &[
     (
         Viewer,
         &[
+            "/openapi.json",
+            "/v1/models/{model}/openapi.json",
+            "/v1/models/{model}/versions/{version}/openapi.json",
             "/v1/cluster/scale",
             "/v1/models",
             "/v1/models/{model}",
+            "/v1/models/{model}/health",
+            "/v1/models/{model}/ping",
+            "/v1/models/{model}/versions/{version}",
             "/v2",
             "/v2/",
             "/v2/models",
@@ -212,6 +244,12 @@ const REST_PATHS: &[(Role, &[&str])] = &[
         &[
             REST_INFER,
             REST_INFER_VERSION,
+            PREDICT,
+            PREDICT_VERSION,
+            "/v1/models/{model}:explain",
+            "/v1/models/{model}/versions/{version}:explain",
+            INVOCATIONS,
+            INVOCATIONS_VERSION,
             "/v1/embeddings",
             "/v1/rerank",
             "/v2/rerank",
@@ -280,7 +318,7 @@ impl Endpoint {
     }
 
     pub(super) fn is_prediction(&self) -> bool {
-        [GRPC_INFER, REST_INFER, REST_INFER_VERSION].contains(&self.name)
+        self.name == GRPC_INFER || PREDICTIONS.contains(&self.name)
     }
 
     /// Whether refusals have to be objects as well.
@@ -292,7 +330,8 @@ impl Endpoint {
 /// The part of the table that one port serves.
 pub(super) enum Endpoints {
     Grpc(HashMap<String, Endpoint>),
-    Http(matchit::Router<Endpoint>),
+    /// A router for each verb that follows a path, and one for the paths without a verb.
+    Http(Vec<(Option<Verb>, matchit::Router<Endpoint>)>),
 }
 
 impl Endpoints {
@@ -319,24 +358,36 @@ impl Endpoints {
     }
 
     fn http(table: &[(Role, &'static [&'static str])]) -> Self {
-        let mut endpoints = matchit::Router::new();
+        let verbs = [None, Some(Verb::Predict), Some(Verb::Explain)];
+        let mut routers = verbs.map(|verb| (verb, matchit::Router::new()));
         for (least, paths) in table {
             for path in *paths {
-                if let Err(conflict) = endpoints.insert(*path, Endpoint::new(path, *least)) {
+                let (pattern, verb) = without_verb(path);
+                if let Some((_, router)) = routers.iter_mut().find(|(own, _)| *own == verb)
+                    && let Err(conflict) = router.insert(pattern, Endpoint::new(path, *least))
+                {
                     tracing::error!(path, %conflict, "this path is not served");
                 }
             }
         }
-        Self::Http(endpoints)
+        Self::Http(routers.into())
     }
 
     /// Returns the endpoint with this path. `None` if it does not exist.
     pub(super) fn at(&self, path: &str) -> Option<&Endpoint> {
         match self {
             Self::Grpc(methods) => methods.get(path),
-            Self::Http(paths) => paths.at(path).ok().map(|found| found.value),
+            Self::Http(routers) => {
+                let (path, verb) = without_verb(path);
+                let (_, router) = routers.iter().find(|(own, _)| *own == verb)?;
+                router.at(path).ok().map(|found| found.value)
+            }
         }
     }
+}
+
+fn without_verb(path: &str) -> (&str, Option<Verb>) {
+    split_verb(path).map_or((path, None), |(path, verb)| (path, Some(verb)))
 }
 
 /// Whether this path, or the pattern of a path, belongs to the web UI.
@@ -365,6 +416,10 @@ pub(super) mod tests {
     use crate::config::{RawSettings, resolve};
     use crate::servers::grpc::SERVICES;
     use crate::servers::{Node, metrics, rest};
+
+    pub(in crate::servers) fn rest_paths() -> impl Iterator<Item = &'static str> {
+        REST_PATHS.iter().flat_map(|(_, paths)| paths.iter().copied())
+    }
 
     /// Paths of all methods in the served services, and whether each takes a stream.
     fn declared() -> BTreeSet<(String, bool)> {

@@ -81,7 +81,8 @@ impl RowCondition {
         }
         match equality(expr) {
             Some((path, values)) if is_widened(path) => {
-                let columns = columns(table, path);
+                let of_twin = twin(path).map(|twin| columns(table, &twin)).unwrap_or_default();
+                let columns = [columns(table, path), of_twin].concat();
                 if columns.is_empty() {
                     meant.missing.insert(named(path));
                 }
@@ -158,6 +159,17 @@ fn is_widened(path: &[Ident]) -> bool {
         [_, _] => true,
         _ => false,
     }
+}
+
+/// `kept.x` for `inputs.x`, and the reverse. A field can be an input at one time and a pass-through field at another.
+fn twin(path: &[Ident]) -> Option<[Ident; 2]> {
+    let [of, name] = path else { return None };
+    let other = match of.value.as_str() {
+        "inputs" => "kept",
+        "kept" => "inputs",
+        _ => return None,
+    };
+    Some([Ident::new(other), name.clone()])
 }
 
 /// The columns that hold this value, one for each of its types, with their SQL. Upper and lower case may

@@ -17,7 +17,7 @@ use crate::resources::{FieldError, Kind};
 use crate::signals::{Monitored, Probe, Signal};
 
 /// Fields of a rollout that a template leaves open, and its fence, which belongs to the model.
-const LEFT_OPEN: [&str; 4] = ["model", "from", "to", "fence"];
+const LEFT_OPEN: [&str; 5] = ["model", "from", "to", "newInputs", "fence"];
 
 /// The `spec` of a rollout without `model`, `from` and `to`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]

@@ -11,7 +11,11 @@ use crate::automations::{Automation, Template};
 use crate::contacts::Contact;
 use crate::factors::Factors;
 use crate::jobs::Job;
+use crate::lookups::{Inputs, Lookup};
+use crate::pass_through::PassThrough;
+use crate::quality::Quality;
 use crate::record::Capture;
+use crate::record::drift_reference::DriftReference;
 use crate::resources::KindInfo;
 use crate::tokens::Token;
 
@@ -24,8 +28,13 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::of::<Token>(),
     KindInfo::of::<Capture>(),
     KindInfo::of::<Factors>(),
+    KindInfo::of::<Quality>(),
     KindInfo::of::<Automation>(),
     KindInfo::of::<Template>(),
+    KindInfo::of::<PassThrough>(),
+    KindInfo::of::<DriftReference>(),
+    KindInfo::of::<Lookup>(),
+    KindInfo::of::<Inputs>(),
 ];
 
 /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
@@ -69,7 +78,7 @@ mod tests {
     fn every_signal_about_a_resource_is_measured_by_the_kind_of_that_resource() {
         for signal in Signal::ALL {
             let per = signal.per()[0];
-            if !matches!(per, Per::Cluster | Per::Node | Per::Model | Per::Version | Per::Rollout) {
+            if !matches!(per, Per::Cluster | Per::Node | Per::Model | Per::Version | Per::Segment | Per::Rollout) {
                 let kind = find_kind(per.name()).unwrap();
                 assert_eq!(format!("{per:?}"), kind.name);
                 assert!(kind.signals.iter().any(|(measured, _)| *measured == signal), "{signal:?}");
@@ -115,7 +124,7 @@ mod tests {
         for (refused, expected) in [
             (
                 refusal(|document| document["kind"] = json!("Contract")),
-                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Automation, Template; did you mean 'Contact'?",
+                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs; did you mean 'Contact'?",
             ),
             (
                 refusal(|document| document["apiVersion"] = json!("v1")),

@@ -28,10 +28,10 @@ use crate::{InferError, LoadedVersion, message_tensors};
 pub use wire::to_wire;
 
 /// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
-const WANTED: &str = "factors";
+pub const WANTED: &str = "factors";
 /// Parameters of an answer: the factors as JSON, or the reason why there are none.
-const FACTORS: &str = "starling_factors";
-const MISSING: &str = "starling_factors_missing";
+pub const FACTORS: &str = "starling_factors";
+pub const MISSING: &str = "starling_factors_missing";
 /// Longest time for an explanation.
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(10);
 /// Share of the caller's remaining time that an explanation may take, so that the answer is sent in time.
@@ -62,7 +62,7 @@ pub struct Explaining {
 
 /// A request whose answer is to be explained.
 pub(crate) struct PendingExplanation {
-    request: ModelInferRequest,
+    pub(crate) request: ModelInferRequest,
     /// Number of factors that the request asks for.
     wanted: usize,
 }

@@ -90,7 +90,11 @@ impl InferenceInner {
         Ok((routed, may_rely))
     }
 
-    async fn wait_for_epoch(&self, epoch: u64, deadline: Option<Instant>) -> Result<(), InferError> {
+    pub(super) async fn wait_for_epoch(
+        &self,
+        epoch: u64,
+        deadline: Option<Instant>,
+    ) -> Result<(), InferError> {
         let timeout = bounded_by(deadline, self.config.min_epoch_wait_max);
         self.routing.wait_for(epoch, timeout).await.map_err(|behind| {
             InferError::Unavailable(format!(
@@ -160,12 +164,14 @@ impl InferenceInner {
     /// Returns the answer and the node that gave it. A draining node asks its peers first.
     async fn answer(
         &self,
-        request: Box<ModelInferRequest>,
+        mut request: Box<ModelInferRequest>,
         version: &RoutedVersion,
         decision: &Decision,
         context: &RequestContext<'_>,
         patience: Duration,
     ) -> Result<NodeResponse, InferError> {
+        // A peer gets only these inputs too, so it needs to know nothing about the other fields.
+        version.schema.fit(&mut request, &version.version.signature)?;
         self.usage.record(version);
         if !self.routing.is_draining(self.this_node)
             && let Some(loaded) = self.local.get(version.id)

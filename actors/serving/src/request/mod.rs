@@ -9,5 +9,7 @@ pub mod error_texts;
 mod fenced;
 pub mod model_config;
 pub(super) mod model_queries;
+pub mod pass_through;
+pub mod recent_fields;
 pub mod serve;
 pub(super) mod split_run;

@@ -11,6 +11,7 @@ use starling_proto::inference::{
     ModelConfigResponse, ModelMetadataResponse, ModelStatistics, ModelStatisticsResponse,
     RepositoryIndexResponse,
 };
+use starling_proto::peer::RecentFieldsResponse;
 
 use super::model_config::{config, index_entry, metadata, statistics_of_none};
 use super::serve::Inference;
@@ -19,6 +20,7 @@ use crate::engine::text::is_prompt_name;
 use crate::placement::absence::{Absence, absences};
 use crate::placement::node_ready::{MissingVersion, missing_versions};
 use crate::placement::readiness_view::ReadinessView;
+use crate::request_schema::RequestSchema;
 use crate::routing::router::{find_model, find_version};
 use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::run_statistics::FailureCounts;
@@ -102,6 +104,53 @@ impl Inference {
             let (model, version) = described(table, model, version)?;
             Ok(metadata(model, version))
         })
+    }
+
+    /// The fields that a caller may send. `version` is a label or ordinal; if empty, the route decides.
+    pub fn request_schema(&self, model: &str, version: &str) -> Result<Arc<RequestSchema>, InferError> {
+        self.inner.look_up(|table| {
+            let model = find_model(table, model)?;
+            if version.is_empty() && !model.model.versions.is_empty() {
+                return Ok(Arc::clone(&model.schema));
+            }
+            let (model, version) = described(table, model.model.name.as_str(), version)?;
+            let pinned = Some(version.id.ordinal);
+            let schema =
+                || RequestSchema::with_declared(table.state(), &model.model, pinned, &model.declared);
+            Ok(Arc::clone(version.pinned_schema.get_or_init(|| Arc::new(schema()))))
+        })
+    }
+
+    /// Like [`Self::request_schema`], but waits as a prediction does: for `min_epoch`, and for a node that has just
+    /// started to learn about the model. A failure counts as a refused request.
+    pub async fn schema_for_prediction(
+        &self,
+        model: &str,
+        version: &str,
+        min_epoch: Option<u64>,
+    ) -> Result<Arc<RequestSchema>, InferError> {
+        if min_epoch.is_none()
+            && let Ok(schema) = self.request_schema(model, version)
+        {
+            return Ok(schema);
+        }
+        let after_waiting = async {
+            if let Some(epoch) = min_epoch {
+                self.inner.wait_for_epoch(epoch, None).await?;
+            }
+            if self.request_schema(model, version).is_err() {
+                self.inner.wait_until_caught_up(None).await?;
+            }
+            self.request_schema(model, version)
+        };
+        // Boxed, because every request holds space for the largest of its futures.
+        Box::pin(after_waiting).await.inspect_err(|error| self.inner.metrics.refused(error))
+    }
+
+    /// Counts the fields of the requests that this node has received and answered `within` the recent past.
+    pub fn recent_fields(&self, model: &str, within: Duration) -> RecentFieldsResponse {
+        let table = self.inner.routing.table();
+        table.model(model).map(|model| model.recent_fields.read(within, Instant::now())).unwrap_or_default()
     }
 
     /// The signature in Triton's format.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use starling_domain::{NodeId, Ordinal};
+use starling_domain::{NodeId, Ordinal, Principal};
 use starling_proto::admin::Route;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_raft::cluster_node::ClusterNode;
@@ -20,11 +20,14 @@ use super::decision_records::{
 use super::dispatch::{NodeResponse, WAITERS_MAX};
 use super::error_texts::{ErrorText, ErrorTexts};
 use super::model_config::is_batched;
+use super::pass_through::KeptFields;
+use super::recent_fields::SentFields;
 use crate::capturing::{CaptureRecorder, PendingCapture};
 use crate::explaining::{self, Explaining};
 use crate::fence;
 use crate::fence::LeaseManager;
 use crate::fence::renewal::LeaseDeps as LeaseParts;
+use crate::lookups::FeatureStores;
 use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::peers::direct_forwarding::DirectPool;
@@ -150,6 +153,7 @@ pub(crate) struct InferenceInner {
     pub(crate) shadowing: Shadowing,
     pub(crate) capturing: Arc<CaptureRecorder>,
     pub(crate) explaining: Arc<Explaining>,
+    pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,
     pub(crate) waiters: Semaphore,
     pub(crate) catching_up: Arc<CatchingUp>,
@@ -230,6 +234,7 @@ impl Inference {
             shadowing,
             capturing,
             explaining: Arc::default(),
+            feature_stores: Arc::default(),
             error_texts: ErrorTexts::default(),
             routing,
             board,
@@ -265,23 +270,31 @@ impl Inference {
     /// otherwise each future on its way would reserve space for it.
     pub async fn predict(
         &self,
-        request: Box<ModelInferRequest>,
+        mut request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
     ) -> Result<Prediction, InferError> {
         let inner = &*self.inner;
         let classification = Classification::of(&request)?;
         let found = inner.admit_and_route(&request, context).await.and_then(|(admitted, routed)| {
             classification.check(&routed.version.version.signature.outputs)?;
-            let to_explain = inner.explaining.begin(&request, routed.version.id)?;
-            Ok((admitted, routed, to_explain))
+            Ok((admitted, routed))
         });
-        let (_admitted, routed, to_explain) = match found {
-            Ok(found) => found,
-            Err(error) => {
-                inner.metrics.refused(&error);
-                return Err(error);
-            }
-        };
+        let refused = |error: &InferError| inner.metrics.refused(error);
+        let (_admitted, routed) = found.inspect_err(refused)?;
+        let schema = &routed.model.schema;
+        let sent = SentFields::of(schema, &request);
+        let is_directed = !request.model_version.is_empty() || routed.decision.rule.is_some();
+        // The node's own trial requests bring every input. A failed lookup counts against no version.
+        let mut filled = None;
+        if schema.has_lookups() && context.principal != Principal::node(inner.this_node) {
+            // Boxed, because every request holds space for the largest of its futures.
+            let filling = Box::pin(inner.feature_stores.fill(&mut request, &routed, context));
+            filled = Some(filling.await.inspect_err(refused)?);
+        }
+        let context = filled.as_ref().map_or(context, |filled| &filled.context);
+        let outputs = &routed.version.version.signature.outputs;
+        let kept = KeptFields::of(schema, outputs, &mut request).inspect_err(refused)?;
+        let to_explain = inner.explaining.begin(&request, routed.version.id).inspect_err(refused)?;
         if let Some(span) = context.traced {
             span.set_routed(&routed);
         }
@@ -294,7 +307,8 @@ impl Inference {
         let record = inner.recorder.begin(&request, context, &routed);
         // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
         routed.model.shadows.iter().for_each(|shadow| inner.usage.record(&shadow.version));
-        let shadowed = inner.shadowing.begin(&request, &routed, context);
+        let suits_shadows = filled.as_ref().is_none_or(|filled| filled.suits_shadows);
+        let shadowed = if suits_shadows { inner.shadowing.begin(&request, &routed, context) } else { None };
         let captured = inner.capturing.begin(&request, context, &routed);
         let answer = inner.answer_or_retry(request, &routed, context, tally).await;
         let latency = context.arrived.elapsed();
@@ -302,12 +316,16 @@ impl Inference {
         let by = answer.as_ref().map(|answered| (answered.by, answered.retried_on.as_ref()));
         PendingRecord::finish(record, latency, by);
         let NodeResponse { mut response, by, account, retried_on } = answer?;
+        routed.model.recent_fields.count(schema, &sent, is_directed, context.arrived);
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;
-        if let Some(to_explain) = to_explain {
+        // The shadows and the inference log have taken the outputs by now.
+        kept.add_to(&version.version.signature.outputs, &mut response);
+        if let Some(mut to_explain) = to_explain {
             match by == inner.this_node {
                 true => {
+                    schema.fit(&mut to_explain.request, &version.version.signature)?;
                     let version = (version.id, inner.local.get(version.id));
                     let (decision, deadline) = (&routed.decision, context.deadline);
                     let explained =
@@ -317,6 +335,9 @@ impl Inference {
                 }
                 false => explaining::note_if_missing(&mut response),
             }
+        }
+        if let Some(filled) = &filled {
+            filled.name_defaults(&mut response);
         }
         response.model_version.clone_from(&version.ordinal_text);
         let decided = (!quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });
@@ -428,6 +449,11 @@ impl Inference {
     /// Access for the component that keeps backgrounds.
     pub fn explaining(&self) -> &Explaining {
         &self.inner.explaining
+    }
+
+    /// Access for the component that connects to feature stores.
+    pub fn feature_stores(&self) -> &Arc<FeatureStores> {
+        &self.inner.feature_stores
     }
 
     /// Admission control, which every request passes.

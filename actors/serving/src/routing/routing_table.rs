@@ -2,7 +2,7 @@
 //! one hash and one look-up.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use starling_domain::rollouts::{BY_DECISION_SINCE, Rollout};
 use starling_domain::routes::fence::{Fence, WhenCutOff};
@@ -12,6 +12,8 @@ use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
 use crate::VersionKey;
+use crate::request::recent_fields::RecentFields;
+use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 
 /// Identifies a version across the cluster. Model ids and ordinals are never reused, so an id always means
 /// the same artefact.
@@ -67,6 +69,10 @@ pub struct RoutedVersion {
     pub has_idle_time: bool,
     /// Whether the version is ready and may be unloaded, so that a request has it loaded again.
     pub loads_on_demand: bool,
+    /// The schema of the whole model, which knows the fields of its other versions.
+    pub schema: Arc<RequestSchema>,
+    /// The schema for requests that name this version. Made when it is first asked for.
+    pub(crate) pinned_schema: OnceLock<Arc<RequestSchema>>,
 }
 
 /// Behaviour for requests to a fenced model while this node has no lease.
@@ -93,6 +99,11 @@ pub struct RoutedModel {
     pub rules: Vec<RoutedRule>,
     /// Sorted by ordinal.
     pub shadows: Vec<Arc<RoutedShadow>>,
+    /// The fields that callers may send.
+    pub schema: Arc<RequestSchema>,
+    /// The fields that resource documents add.
+    pub declared: DeclaredFields,
+    pub(crate) recent_fields: Arc<RecentFields>,
     by_ordinal: HashMap<Ordinal, Arc<RoutedVersion>>,
     by_label: HashMap<String, Arc<RoutedVersion>>,
 }
@@ -100,11 +111,17 @@ pub struct RoutedModel {
 impl RoutedModel {
     /// `known` is an older entry of the same model. Unchanged parts are reused from it.
     fn new(
+        state: &State,
         model: &Arc<Model>,
         route: Option<&Arc<Route>>,
         rollout: Option<&Rollout>,
         known: Option<&Self>,
     ) -> Self {
+        let declared = DeclaredFields::of(state, model.name.as_str());
+        let schema = RequestSchema::with_declared(state, model, None, &declared);
+        let unchanged = known.map(|known| &known.schema).filter(|known| ***known == schema);
+        let schema = unchanged.map_or_else(|| Arc::new(schema), Arc::clone);
+        let same_model = known.filter(|known| known.model.id == model.id);
         let weight_of = |ordinal: Ordinal| {
             let weights = route.map_or(&[][..], |route| &route.weights);
             weights.iter().find(|(named, _)| *named == ordinal).map_or(0, |(_, weight)| weight.get())
@@ -120,6 +137,8 @@ impl RoutedModel {
                 propensity: f64::from(weight_of(version.ordinal)) / 1_000_000.0,
                 has_idle_time: model.idle_millis > 0,
                 loads_on_demand: model.idle_millis > 0 && version.phase == Phase::Ready,
+                schema: Arc::clone(&schema),
+                pinned_schema: OnceLock::new(),
             });
             by_label.insert(version.label.as_str().to_owned(), Arc::clone(&routed));
             by_ordinal.insert(version.ordinal, routed);
@@ -142,6 +161,9 @@ impl RoutedModel {
             fence,
             rules: Vec::new(),
             shadows: Vec::new(),
+            schema,
+            declared,
+            recent_fields: same_model.map_or_else(Arc::default, |known| Arc::clone(&known.recent_fields)),
             by_ordinal,
             by_label,
         };
@@ -284,16 +306,30 @@ impl RoutingTable {
     pub fn updated(&self, state: &State) -> Option<Self> {
         let mut by_name = self.by_name.clone();
         let mut changed = BTreeSet::new();
-        for name in state.models_changed_since(&self.state) {
+        let mut names = state.models_changed_since(&self.state);
+        let has_other_documents = declared::have_changed(state, &self.state);
+        let has_other_fields = |known: &RoutedModel| {
+            has_other_documents && known.declared != DeclaredFields::of(state, known.model.name.as_str())
+        };
+        if has_other_documents {
+            names.extend(
+                self.models().filter(|known| has_other_fields(known)).map(|it| it.model.name.clone()),
+            );
+        }
+        for name in names {
             let known = self.by_name.get(&name);
             let route = state.routes.get(name.as_str());
             let rollout = state.rollouts.owner_of(&name).map(|rollout| &**rollout);
             match state.models.get(name.as_str()) {
-                Some(model) if known.is_some_and(|known| known.is_made_from(model, route, rollout)) => {
+                Some(model)
+                    if known.is_some_and(|known| {
+                        known.is_made_from(model, route, rollout) && !has_other_fields(known)
+                    }) =>
+                {
                     continue;
                 }
                 Some(model) => {
-                    let routed = RoutedModel::new(model, route, rollout, known.map(Arc::as_ref));
+                    let routed = RoutedModel::new(state, model, route, rollout, known.map(Arc::as_ref));
                     by_name.insert(name.clone(), Arc::new(routed))
                 }
                 None if known.is_none() => continue,
@@ -302,7 +338,7 @@ impl RoutingTable {
             changed.insert(name);
         }
         let ids_include_draw = state.cluster.feature_level >= BY_DECISION_SINCE;
-        if changed.is_empty() && ids_include_draw == self.ids_include_draw {
+        if changed.is_empty() && !has_other_documents && ids_include_draw == self.ids_include_draw {
             return None;
         }
         let kept = self.fenced.iter().filter(|model| !changed.contains(&model.model.name));

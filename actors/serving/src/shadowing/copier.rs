@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
-use starling_proto::inference::ModelInferResponse;
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
@@ -149,7 +149,10 @@ impl Copier {
     /// Runs the copy on this node if it has the version, otherwise on a node that has it. The run must begin
     /// by `start_by`. A run that has begun is awaited; the version's `max_run_time` limits it.
     async fn ask(&self, copy: &PendingCopy, start_by: Instant) -> CopyOutcome {
-        let request = copy.original.request.clone();
+        let shadow = &copy.shadow.version;
+        let Some(request) = shadow.schema.fitted(&copy.original.request, &shadow.version.signature) else {
+            return CopyOutcome::Dropped(DropReason::InputMissing);
+        };
         if copy.shadow.version.loads_on_demand {
             // The original request has had the shadow loaded if it was idle, which may not have ended yet.
             let mut view = self.forwarder.board.watch_view();
@@ -158,7 +161,7 @@ impl Copier {
         }
         let answer = match self.local.get(copy.shadow()) {
             Some(version) => version.infer_copy(request, start_by).await,
-            None => match self.ask_a_peer(copy, start_by).await {
+            None => match self.ask_a_peer(copy, &request, start_by).await {
                 Ok(answer) => answer,
                 Err(reason) => return CopyOutcome::Dropped(reason),
             },
@@ -175,6 +178,7 @@ impl Copier {
     async fn ask_a_peer(
         &self,
         copy: &PendingCopy,
+        request: &ModelInferRequest,
         start_by: Instant,
     ) -> Result<Result<ModelInferResponse, InferError>, DropReason> {
         let version = &copy.shadow.version;
@@ -191,7 +195,7 @@ impl Copier {
         };
         let decision = copy.original.decision.to_string();
         let forwarded = Forwarded {
-            request: &copy.original.request,
+            request,
             version,
             epoch: copy.original.decision.epoch.get(),
             decision: &decision,

@@ -40,10 +40,12 @@ pub enum DropReason {
     /// The limit for copies at other nodes is reached.
     PeersBusy,
     Stopped,
+    /// The request lacks an input that the shadow needs and the live version does not.
+    InputMissing,
 }
 
 impl DropReason {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::QueueFull,
         Self::QueueBytes,
         Self::NodeBusy,
@@ -52,6 +54,7 @@ impl DropReason {
         Self::NoInstance,
         Self::PeersBusy,
         Self::Stopped,
+        Self::InputMissing,
     ];
 
     /// Name in metrics and reports.
@@ -65,6 +68,7 @@ impl DropReason {
             Self::NoInstance => "no_instance",
             Self::PeersBusy => "peers_busy",
             Self::Stopped => "stopped",
+            Self::InputMissing => "input_missing",
         }
     }
 }

@@ -24,6 +24,11 @@ impl<T: Default> Sharded<T> {
         lock(&self.parts[this_thread() % PARTS])
     }
 
+    /// Reads one part after the other.
+    pub(crate) fn for_each(&self, mut read: impl FnMut(&T)) {
+        self.parts.iter().for_each(|part| read(&lock(part)));
+    }
+
     /// Takes every part and leaves an empty one.
     pub(crate) fn take_all(&self) -> Vec<T> {
         self.parts.iter().map(|part| std::mem::take(&mut *lock(part))).collect()

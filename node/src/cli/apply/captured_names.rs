@@ -1,5 +1,6 @@
 //! Reports names in captures that no input or output of their model has.
 
+use starling_control::pass_through::PassThrough;
 use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::admin_client::AdminClient;
@@ -12,10 +13,21 @@ use crate::cli::connection::Channel;
 pub async fn warn(client: &mut AdminClient<Channel>, documents: &[Document]) -> Result<(), CliError> {
     for capture in documents.iter().filter(|document| document.key.kind.as_str() == Capture::NAME) {
         if let Some(model) = current_model(client, capture.key.name.as_str()).await? {
-            for line in captured_names::unknown(&capture.text, &model) {
+            let mut fields = captured_names::request_fields(client, &model.name).await;
+            // A dry run has not written the document, and a node may not have applied it yet.
+            let is_kept = |one: &&Document| {
+                one.key.kind.as_str() == PassThrough::NAME && one.key.name == capture.key.name
+            };
+            fields.extend(documents.iter().filter(is_kept).filter_map(kept_fields).flatten());
+            for line in captured_names::unknown(&capture.text, &model, &fields) {
                 output::remark(&format!("capture {}: {line}", capture.key.name));
             }
         }
     }
     Ok(())
+}
+
+fn kept_fields(document: &Document) -> Option<Vec<String>> {
+    let mut document: serde_json::Value = serde_json::from_str(&document.text).ok()?;
+    serde_json::from_value::<PassThrough>(document.get_mut("spec")?.take()).ok().map(|kept| kept.fields)
 }

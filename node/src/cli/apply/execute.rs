@@ -97,6 +97,7 @@ pub async fn execute(
                     async move { client.configure_route(request).await }
                 });
                 let answer = answer.await?;
+                print_notice(name, &answer);
                 let count = |what: &str, count: Option<usize>| {
                     count.map(|count| format!("{count} {what}{}", if count == 1 { "" } else { "s" }))
                 };

@@ -17,12 +17,22 @@ use super::rollout::{self, RolloutManifest};
 use super::{CliError, model, raw_values};
 use starling_control::catalog::KINDS;
 use starling_control::factors::Factors;
+use starling_control::lookups::Inputs;
+use starling_control::pass_through::PassThrough;
+use starling_control::quality::Quality;
 use starling_control::record::Capture;
 use starling_control::resources::document::{self, API_VERSION};
 use starling_control::resources::{Document, FieldError, Kind};
 
-/// Fields of a model that are resources of their own, with their kinds.
-const OF_MODELS: [(&str, &str); 2] = [("capture", Capture::NAME), ("factors", Factors::NAME)];
+/// Fields of a model that are resources of their own, with their kinds. If the third part is set, the value is that
+/// field of the resource's `spec`; otherwise it is the whole `spec`.
+const OF_MODELS: &[(&str, &str, Option<&str>)] = &[
+    ("capture", Capture::NAME, None),
+    ("factors", Factors::NAME, None),
+    ("quality", Quality::NAME, None),
+    ("keep", PassThrough::NAME, Some("fields")),
+    ("inputs", Inputs::NAME, None),
+];
 
 pub enum ParsedManifest {
     Model(ModelManifest),
@@ -133,8 +143,8 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
             }
         }
         let mut model = model::read(&document, &written, folder).map_err(wrong)?;
-        for (field, kind) in OF_MODELS {
-            let declared = beside(&model.name, field, kind, &document, &written).map_err(wrong)?;
+        for part in OF_MODELS {
+            let declared = beside(&model.name, *part, &document, &written).map_err(wrong)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
         let InOrder { spec } = source.read().map_err(|error| cannot_parse(&error))?;
@@ -200,17 +210,23 @@ fn check_kind(document: &Value) -> Parsed<()> {
 }
 
 /// Returns a field of a model's `spec` as a resource of this kind with the model's name.
-fn beside(name: &str, field: &str, kind: &str, model: &Value, written: &Value) -> Parsed<Option<Document>> {
+fn beside(
+    name: &str,
+    (field, kind, wrapper): (&str, &str, Option<&str>),
+    model: &Value,
+    written: &Value,
+) -> Parsed<Option<Document>> {
     if model["spec"][field].is_null() {
         return Ok(None);
     }
     let of = |model: &Value| {
-        serde_json::json!({
-            "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": name }, "spec": model["spec"][field],
-        })
+        let value = &model["spec"][field];
+        let spec = wrapper.map_or_else(|| value.clone(), |wrapper| serde_json::json!({ wrapper: value }));
+        serde_json::json!({ "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": name }, "spec": spec })
     };
     let document = raw_values::resource(of(model), &of(written)).map_err(|error| {
-        let path = error.path.replacen("spec", &format!("spec.{field}"), 1);
+        let of_value = wrapper.map_or_else(|| "spec".to_owned(), |wrapper| format!("spec.{wrapper}"));
+        let path = error.path.replacen(&of_value, &format!("spec.{field}"), 1);
         FieldError { path, ..error }
     })?;
     Ok(Some(document))
@@ -391,13 +407,15 @@ mod tests {
                 &with("  versions: { v1: { artefact: a.onnx, artifact: a.onnx } }\n"),
                 "line 5: spec.versions.v1: has both `artifact` and `artefact`",
             ),
+            (&with("  keep: [id, ID]\n"), "line 5: spec.keep[1]: 'ID' is there twice"),
+            (&with("  keep: 90d\n"), "line 5: spec.keep: "),
             (
                 &with("  capture: { keep: 1d, retention: 2d }\n"),
                 "spec.capture: has both `retention` and `keep`",
             ),
             (
                 "apiVersion: starling/v1\nkind: Rolout\n",
-                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Automation, Template; did you mean 'Rollout'?",
+                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs; did you mean 'Rollout'?",
             ),
             (&with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
             (&with("  versions: { v1: { artefact: missing.onnx } }\n"), "missing.onnx cannot be read"),

@@ -9,6 +9,8 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use starling_control::duration::Lasting;
 use starling_control::factors::Factors;
+use starling_control::lookups::Inputs;
+use starling_control::quality::Quality;
 use starling_control::record::Capture;
 use starling_control::resources::FieldError;
 use starling_domain::placement::IDLE_MILLIS_MAX;
@@ -49,6 +51,18 @@ pub struct ModelForm {
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Factors>")]
     factors: Option<IgnoredAny>,
+    /// Pass-through fields, such as `[customer_id]`. They are returned with the response and logged with each row.
+    #[expect(dead_code, reason = "read as a document of its own")]
+    #[schemars(with = "Option<Vec<String>>")]
+    keep: Option<IgnoredAny>,
+    /// Inputs that come from feature stores, by name.
+    #[expect(dead_code, reason = "read as a document of its own")]
+    #[schemars(with = "Option<Inputs>")]
+    inputs: Option<IgnoredAny>,
+    /// Where the labels are, for measuring model quality.
+    #[expect(dead_code, reason = "read as a document of its own")]
+    #[schemars(with = "Option<Quality>")]
+    quality: Option<IgnoredAny>,
     placement: Option<Placement>,
 }
 

@@ -51,6 +51,9 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
         lines.push("numbers behind the last step:".to_owned());
         lines.extend(evidence);
     }
+    if let Some(spec) = rollout.spec.as_ref().filter(|spec| !spec.new_inputs.is_empty()) {
+        lines.extend([String::new(), format!("new inputs: {}", spec.new_inputs.join(", "))]);
+    }
     let description = rollout.spec.as_ref().map_or("", |spec| spec.description.as_str());
     if !description.is_empty() {
         lines.push(String::new());

@@ -14,7 +14,7 @@ use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_rows::mapping::MapOptions;
-use starling_rows::messages::{self, RowRequest};
+use starling_rows::messages::{self, ExtraField, RowRequest};
 use starling_rows::model::{ColumnSpec, RowModel};
 use starling_rows::stream::{Incoming, MessageScorer, Outgoing, OutputRanks, RowOutputs};
 use tokio::runtime::Handle;
@@ -26,10 +26,11 @@ use starling_node::servers::rest::decode::{OutputForm, decode, decode_raw};
 use starling_node::servers::rest::encode::encode;
 
 /// Parameters of an answer, and the headers that pass them on.
-const HEADERS: [(&str, &str); 3] = [
+const HEADERS: [(&str, &str); 4] = [
     ("starling_version", "starling-version"),
     ("starling_decision", "starling-decision"),
     ("starling_epoch", "starling-epoch"),
+    ("starling_defaults", "starling-defaults"),
 ];
 
 pub enum ModelLocation {
@@ -48,6 +49,20 @@ impl ModelLocation {
         match self {
             Self::Cluster(cluster) => cluster.inputs(),
             Self::Here(model) => model.inputs(),
+        }
+    }
+
+    fn matrix(&self) -> Option<&ColumnSpec> {
+        match self {
+            Self::Cluster(cluster) => cluster.matrix(),
+            Self::Here(_) => None,
+        }
+    }
+
+    fn extra(&self) -> &[ExtraField] {
+        match self {
+            Self::Cluster(cluster) => cluster.extra(),
+            Self::Here(_) => &[],
         }
     }
 }
@@ -104,9 +119,10 @@ impl MessageScorer for MessageAnswers {
 
     fn input_fields(&self) -> Vec<String> {
         let maps = &self.options.maps;
-        let inputs = self.by.inputs().iter().map(|input| &input.name);
-        let unmapped = inputs.filter(|input| !maps.iter().any(|(_, mapped)| mapped == *input));
-        maps.iter().flat_map(|(fields, _)| fields).chain(unmapped).cloned().collect()
+        let inputs = self.by.inputs().iter().map(|input| input.name.as_str());
+        let inputs = inputs.chain(self.by.extra().iter().map(ExtraField::name));
+        let unmapped = inputs.filter(|input| !maps.iter().any(|(_, mapped)| mapped == input));
+        maps.iter().flat_map(|(fields, _)| fields).cloned().chain(unmapped.map(str::to_owned)).collect()
     }
 
     fn on_commit(&mut self) {
@@ -119,6 +135,7 @@ impl MessageScorer for MessageAnswers {
 impl MessageAnswers {
     fn answer_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         if let ModelLocation::Cluster(cluster) = &mut self.by {
+            self.runtime.block_on(cluster.refresh_extra());
             cluster.begin_group();
         }
         let answers = self.answer_in_parts(incoming);
@@ -191,6 +208,33 @@ impl MessageAnswers {
         Ok(write(forms, answers))
     }
 
+    /// A message may have the matrix whose columns the model's inputs are.
+    async fn read_rows(
+        &self,
+        rows: &[&[u8]],
+        options: &MapOptions,
+    ) -> Result<Vec<Result<messages::RowRequest, String>>, starling_rows::RowsError> {
+        let Some(matrix) = self.by.matrix() else {
+            return messages::read(rows, self.by.inputs(), options).await;
+        };
+        let as_matrix = std::slice::from_ref(matrix);
+        if options.maps.iter().any(|(_, input)| *input == matrix.name) {
+            return messages::read(rows, as_matrix, options).await;
+        }
+        let mut read = messages::read(rows, self.by.inputs(), options).await?;
+        let (refused, places): (Vec<&[u8]>, Vec<usize>) =
+            rows.iter().copied().zip(0..).filter(|(_, place): &(_, usize)| read[*place].is_err()).unzip();
+        let without_maps = MapOptions { maps: Vec::new(), keep: options.keep.clone() };
+        for (place, again) in
+            places.into_iter().zip(messages::read(&refused, as_matrix, &without_maps).await?)
+        {
+            if again.is_ok() {
+                read[place] = again;
+            }
+        }
+        Ok(read)
+    }
+
     async fn read(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Result<MessageRequest, String>>, String> {
         if self.values == Values::Tensors {
             let input = |input: &ColumnSpec| TensorMetadata {
@@ -198,7 +242,8 @@ impl MessageAnswers {
                 datatype: input.element.name().to_owned(),
                 shape: input.shape.clone(),
             };
-            let inputs: Vec<TensorMetadata> = self.by.inputs().iter().map(input).collect();
+            let inputs = self.by.matrix().map_or_else(|| self.by.inputs(), std::slice::from_ref);
+            let inputs: Vec<TensorMetadata> = inputs.iter().map(input).collect();
             let read = |message: &Incoming<'_>| {
                 let decoded = decode_raw(Bytes::copy_from_slice(message.value), &inputs);
                 let decoded = decoded.map_err(|error| error.text().to_owned())?;
@@ -210,8 +255,15 @@ impl MessageAnswers {
             incoming.iter().map(|message| message.is_decoded || !is_of_protocol(message.value)).collect();
         let rows = incoming.iter().zip(&is_row).filter(|(_, is_row)| **is_row);
         let rows: Vec<&[u8]> = rows.map(|(message, _)| message.value).collect();
-        let questions = messages::read(&rows, self.by.inputs(), &self.options).await;
-        let mut questions = questions.map_err(|error| error.to_string())?.into_iter();
+        let (extra, mut options) = (self.by.extra(), self.options.clone());
+        options.maps.retain(|(_, input)| !extra.iter().any(|field| field.name() == input));
+        let questions = self.read_rows(&rows, &options).await;
+        let mut questions = questions.map_err(|error| error.to_string())?;
+        let added = messages::read_extra(&rows, extra, &self.options.maps).await;
+        for (question, added) in questions.iter_mut().zip(added.map_err(|error| error.to_string())?) {
+            question.iter_mut().for_each(|question| question.tensors.extend(added.iter().cloned()));
+        }
+        let mut questions = questions.into_iter();
         let read = |(message, is_row): (&Incoming<'_>, bool)| {
             if is_row {
                 let mut question = questions.next().unwrap_or_else(|| Err("it was not read".to_owned()))?;

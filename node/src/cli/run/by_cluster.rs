@@ -8,18 +8,23 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use sha2::{Digest, Sha256};
+use starling_proto::admin::RequestSchemaRequest;
+use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::feedback::CountRequest;
 use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelStreamInferResponse,
 };
 use starling_proto::messages::InferAllRequest;
 use starling_proto::messages::messages_client::MessagesClient;
+use starling_rows::messages::ExtraField;
 use starling_rows::model::ColumnSpec;
 use starling_rows::stream::OutputRanks;
 use starling_serving::COUNT_WITH;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use tonic::Code;
 
 use super::super::{CliError, connection, table_request};
@@ -41,6 +46,8 @@ const SIGNATURES_MAX: usize = 64;
 const ROUTING_KEY_BYTES_MAX: usize = 1_024;
 /// After this time without an answer, the messages are given back and read again.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// Time after which the extra fields of the model are fetched again.
+const EXTRA_FIELDS_LAST: Duration = Duration::from_secs(2);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 pub(super) type MessageResult = Result<ModelInferResponse, String>;
@@ -51,6 +58,11 @@ pub struct ClusterScorer {
     model: String,
     version: String,
     inputs: Vec<ColumnSpec>,
+    /// The fields that the model accepts besides `inputs`.
+    extra: Vec<ExtraField>,
+    /// The matrix that the model accepts in place of `inputs`, if those are its columns.
+    matrix: Option<ColumnSpec>,
+    extra_fetched: Instant,
     /// By the ordinal of a version.
     ranks: HashMap<String, Arc<OutputRanks>>,
     /// Requests of one group are counted together, once their answers are written.
@@ -71,10 +83,14 @@ impl ClusterScorer {
             model,
             version,
             inputs: Vec::new(),
+            extra: Vec::new(),
+            matrix: None,
+            extra_fetched: Instant::now(),
             ranks: HashMap::new(),
             group: String::new(),
         };
         (cluster.inputs, _) = cluster.signature(&cluster.version).await?;
+        cluster.fetch_extra().await;
         Ok(cluster)
     }
 
@@ -85,6 +101,40 @@ impl ClusterScorer {
 
     pub(super) fn inputs(&self) -> &[ColumnSpec] {
         &self.inputs
+    }
+
+    pub(super) fn extra(&self) -> &[ExtraField] {
+        &self.extra
+    }
+
+    pub(super) fn matrix(&self) -> Option<&ColumnSpec> {
+        self.matrix.as_ref()
+    }
+
+    /// Notices new versions and pass-through fields, which cause no refusal.
+    pub(super) async fn refresh_extra(&mut self) {
+        if self.extra_fetched.elapsed() >= EXTRA_FIELDS_LAST {
+            self.fetch_extra().await;
+        }
+    }
+
+    /// Returns whether the fields have changed. They stay as they are if the node gives no schema, as an earlier
+    /// release does.
+    async fn fetch_extra(&mut self) -> bool {
+        let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
+        let mut client = AdminClient::new(self.connections[0].clone());
+        let fetched = tokio::time::timeout(EXTRA_FIELDS_LAST, client.request_schema(request)).await;
+        self.extra_fetched = Instant::now();
+        let Ok(Ok(schema)) = fetched else { return false };
+        let schema = RequestSchema::from_wire(schema.into_inner());
+        // A message that has all overridable inputs needs no lookup key, so such a key becomes an extra field.
+        let is_optional_key = |field: &RequestField| {
+            field.is_lookup_key && !field.is_input() && field.presence != Presence::Required
+        };
+        self.inputs.retain(|input| !schema.field(&input.name).is_some_and(is_optional_key));
+        self.matrix = matrix_of(&schema, &self.inputs);
+        let extra = extra_fields(&schema, &self.inputs);
+        std::mem::replace(&mut self.extra, extra) != self.extra
     }
 
     /// Fetches the inputs and the outputs of a version; of the one with the most traffic if `version` is empty.
@@ -115,9 +165,8 @@ impl ClusterScorer {
     /// Fetches the model's inputs again. Returns whether they have changed.
     pub(super) async fn refresh_inputs(&mut self) -> bool {
         let Ok((inputs, _)) = self.signature(&self.version).await else { return false };
-        let has_changed = inputs != self.inputs;
-        self.inputs = inputs;
-        has_changed
+        let before = std::mem::replace(&mut self.inputs, inputs);
+        self.fetch_extra().await || before != self.inputs
     }
 
     /// Begins a new group. Requests of the group before it are not counted any more.
@@ -170,6 +219,34 @@ impl ClusterScorer {
         }
         Ok(answers)
     }
+}
+
+fn matrix_of(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Option<ColumnSpec> {
+    let names = || inputs.iter().take_while(|input| !input.optional).map(|input| &input.name);
+    let input = &schema.matrices.iter().find(|matrix| names().eq(&matrix.columns))?.input;
+    table_request::spec(&input.name, input.data_type.name(), &input.shape, false).ok()
+}
+
+/// The fields of a schema that callers send and that these inputs do not cover, by name or as a matrix.
+fn extra_fields(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Vec<ExtraField> {
+    let is_covered = |name: &str| {
+        let has_it = |input: &ColumnSpec| {
+            schema
+                .matrices
+                .iter()
+                .any(|matrix| matrix.is(&input.name, &input.shape) && matrix.has_column(name))
+        };
+        inputs.iter().any(|input| input.name == name || has_it(input))
+    };
+    let extra = |field: &RequestField| {
+        let Some(data_type) = field.data_type else { return Some(ExtraField::Value(field.name.clone())) };
+        let (name, datatype, shape) = (field.name.clone(), data_type.name().to_owned(), field.shape.clone());
+        table_request::remote_spec(&TensorMetadata { name, datatype, shape }).ok().map(ExtraField::Input)
+    };
+    let may_be_sent =
+        |field: &RequestField| field.looked_up.as_ref().is_none_or(|source| source.is_overridable);
+    let fields = schema.fields.iter().filter(|field| may_be_sent(field) && !is_covered(&field.name));
+    fields.filter_map(extra).collect()
 }
 
 /// Divides requests of these sizes among calls. Returns the number of requests in each.

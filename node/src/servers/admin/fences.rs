@@ -41,7 +41,7 @@ pub(super) async fn write_route(
     force: bool,
 ) -> Result<WriteResponse, Status> {
     let notice =
-        signature_compatibility::check(&node.running()?.consensus.applied().state, &write.command, force)?;
+        signature_compatibility::check(node.running()?, &write.command, force, caller.timeout).await?;
     let accepted = write_until_in_force(node, caller, write).await?;
     let notice = if accepted.changed { notice } else { String::new() };
     Ok(WriteResponse { notice, ..answer(&accepted) })

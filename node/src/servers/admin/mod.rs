@@ -6,6 +6,7 @@ mod backup;
 mod cluster;
 mod decisions;
 mod deployer;
+mod drift;
 mod event_text;
 mod events;
 mod explain;
@@ -15,7 +16,9 @@ mod jobs;
 mod lists;
 mod live_options;
 mod logs;
+mod lookups;
 mod model_sample;
+mod new_inputs;
 mod open_page;
 mod other_nodes;
 mod overview;
@@ -24,10 +27,12 @@ mod progress;
 mod pull;
 mod push;
 mod pushed_kind;
+mod quality;
 mod query;
 mod rates;
 mod recall;
 mod recent_changes;
+mod recent_fields;
 mod request_errors;
 mod resource_permissions;
 mod resources;
@@ -48,6 +53,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
+use starling_control::quality::response::Confidence;
 use starling_control::tokens::Role;
 use starling_domain::{Principal, RequestId};
 use starling_proto::admin::admin_server::Admin;
@@ -66,6 +72,7 @@ pub(crate) use deployer::Deployer;
 pub(crate) use event_text::CONTROLLER_NOTES;
 pub(crate) use other_nodes::PeerAdminService;
 pub(super) use pages::{EventFilter, page};
+pub(crate) use quality::start_quality_monitor;
 pub(super) use recent_changes::ChangeCache;
 pub(crate) use rollouts::PeerRolloutService;
 
@@ -169,6 +176,7 @@ grpc_calls! {
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
         fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
+        fn request_schema(RequestSchemaRequest) -> RequestSchemaResponse;
         fn explain(ExplainRequest) -> Explanation;
         fn decision_factors(DecisionFactorsRequest) -> DecisionFactorsResponse;
         fn model_factors(ModelFactorsRequest) -> ModelFactorsResponse;
@@ -180,6 +188,8 @@ grpc_calls! {
         fn cluster_verify(ClusterVerifyRequest) -> ClusterVerifyResponse;
         fn backup(BackupRequest) -> BackupStream;
         fn query(QueryRequest) -> QueryStream;
+        fn drift(DriftRequest) -> DriftResponse;
+        fn quality(QualityRequest) -> QualityResponse;
         fn forget(ForgetRequest) -> ForgetResponse;
         fn events(EventsRequest) -> EventStream;
         fn series(SeriesRequest) -> SeriesResponse;
@@ -224,8 +234,12 @@ impl AdminService {
         request: Request<DeleteVersionRequest>,
     ) -> Result<Response<WriteResponse>, Status> {
         let caller = self.caller(&request)?;
-        let write = writes::delete_version(request.into_inner())?;
-        self.write(caller, write).await
+        let (node, write) = (self.node.clone(), writes::delete_version(request.into_inner())?);
+        self.on_control(self.time_to_write(&caller), async move {
+            new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
+            Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
+        })
+        .await
     }
 
     async fn set_route(&self, request: Request<SetRouteRequest>) -> Result<Response<WriteResponse>, Status> {
@@ -348,6 +362,16 @@ impl AdminService {
         self.on_control(timeout, model_sample::get(self.node.clone(), request.into_inner(), caller)).await
     }
 
+    async fn request_schema(
+        &self,
+        request: Request<RequestSchemaRequest>,
+    ) -> Result<Response<RequestSchemaResponse>, Status> {
+        let RequestSchemaRequest { model, version } = request.get_ref();
+        self.caller(&request)?.models.check(model)?;
+        let schema = self.node.running()?.inference.request_schema(model, version);
+        Ok(Response::new(schema.map_err(|error| infer_status(&error))?.to_wire()))
+    }
+
     async fn list_errors(
         &self,
         request: Request<ListErrorsRequest>,
@@ -448,6 +472,21 @@ impl AdminService {
         let models = self.caller(&request)?.models;
         let stream = query::stream(&self.node, request.into_inner(), models, asked)?;
         Ok(Response::new(Box::pin(stream)))
+    }
+
+    async fn drift(&self, request: Request<DriftRequest>) -> Result<Response<DriftResponse>, Status> {
+        let Caller { timeout, models, .. } = self.caller(&request)?;
+        models.check(&request.get_ref().model)?;
+        self.on_control(drift::TIMEOUT, drift::compare(self.node.clone(), request.into_inner(), timeout)).await
+    }
+
+    async fn quality(&self, request: Request<QualityRequest>) -> Result<Response<QualityResponse>, Status> {
+        self.caller(&request)?.models.check(&request.get_ref().model)?;
+        let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
+            .map_err(|error| infer_status(&error))?;
+        let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
+        let (node, request) = (self.node.clone(), request.into_inner());
+        self.on_control(timeout, async move { quality::measure(&node, request, Confidence::Report).await }).await
     }
 
     async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetResponse>, Status> {

@@ -6,17 +6,23 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use starling_domain::NodeId;
+use starling_proto::admin::QualityResponse;
 use starling_proto::admin::{
     ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, LogsRequest,
     ModelSampleRequest, ModelSampleResponse, ShadowExamplesRequest, ShadowExamplesResponse, SilentNode,
 };
+use starling_proto::peer::MeasureQualityRequest;
 use starling_proto::peer::peer_admin_client::PeerAdminClient;
 use starling_proto::peer::peer_admin_server::{PeerAdmin, PeerAdminServer};
-use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
+use starling_proto::peer::{
+    CheckStreamSchemasRequest, CheckStreamSchemasResponse, RecentFieldsRequest, RecentFieldsResponse,
+};
 use starling_raft::peers::PeerChannel;
 use tonic::{Code, Request, Response, Status};
 
-use super::{LogStream, decisions, logs, model_sample, request_errors, shadows, stream_schemas};
+use super::{
+    LogStream, decisions, logs, model_sample, quality, recent_fields, request_errors, shadows, stream_schemas,
+};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::grpc_calls::grpc_calls;
@@ -148,6 +154,8 @@ grpc_calls! {
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn logs(LogsRequest) -> LogStream;
         fn check_stream_schemas(CheckStreamSchemasRequest) -> CheckStreamSchemasResponse;
+        fn measure_quality(MeasureQualityRequest) -> QualityResponse;
+        fn recent_fields(RecentFieldsRequest) -> RecentFieldsResponse;
     }
 }
 
@@ -186,6 +194,20 @@ impl PeerAdminService {
         request: Request<CheckStreamSchemasRequest>,
     ) -> Result<Response<CheckStreamSchemasResponse>, Status> {
         stream_schemas::check_here(&self.node, request.get_ref()).await.map(Response::new)
+    }
+
+    async fn recent_fields(
+        &self,
+        request: Request<RecentFieldsRequest>,
+    ) -> Result<Response<RecentFieldsResponse>, Status> {
+        Ok(Response::new(recent_fields::own(self.node.running()?, request.get_ref())))
+    }
+
+    async fn measure_quality(
+        &self,
+        request: Request<MeasureQualityRequest>,
+    ) -> Result<Response<QualityResponse>, Status> {
+        quality::measure_here(&self.node, request.into_inner()).await.map(Response::new)
     }
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<LogStream>, Status> {

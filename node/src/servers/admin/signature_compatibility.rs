@@ -1,29 +1,57 @@
 //! Checks whether versions of a model accept the same requests. This is required wherever weights or shadows
 //! choose the version, since the caller cannot.
 
-use starling_domain::rollouts::first_difference;
+use std::time::Duration;
+
 use starling_domain::rollouts::spec::Strategy;
+use starling_domain::rollouts::{NEW_INPUTS_SINCE, first_conflict, first_difference};
 use starling_domain::routes::shadows::Comparison;
-use starling_domain::{Command, Model, RolloutCommand, Route, RouteCommand, State, Version, VersionRef};
+use starling_domain::{
+    Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, Signature, State, Version, VersionRef,
+};
+use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
+use super::new_inputs::CallerChanges;
+use super::recent_fields::{self, WINDOW_TEXT};
 use crate::embedding_mix;
-use crate::signature_diff::{differences, incompatibility};
+use crate::servers::node::RunningNode;
+use crate::signature_diff::differences;
+
+/// Finds a tensor in which the second signature breaks the callers of the first.
+type Difference = fn(&Signature, &Signature) -> Option<String>;
+
+const WAY_OUT: &str =
+    "give all requests to one of them, or set the weights with --force if callers are prepared for both";
 
 /// Refuses a change of a route if a version would get requests that it does not accept, by weight or as a
 /// shadow. Rules may name any version, and `force` permits any weights. Returns a notice about changes that
 /// callers will see; empty if there are none.
-pub(super) fn check(state: &State, command: &Command, force: bool) -> Result<String, Status> {
+pub(super) async fn check(
+    running: &RunningNode,
+    command: &Command,
+    force: bool,
+    timeout: Duration,
+) -> Result<String, Status> {
     let Command::Route(command) = command else { return Ok(String::new()) };
+    let state = running.consensus.applied().state;
+    let difference = difference_at(state.cluster.feature_level);
     match command {
         RouteCommand::Set { model, weights, .. } => {
             let Some(known) = state.models.get(model.as_str()) else { return Ok(String::new()) };
             let weights = weights.iter().map(|(version, weight)| (version, weight.get()));
             let to = weighted(known, weights);
-            if !force {
-                require_alike(&to)?;
+            let route = state.routes.get(model.as_str());
+            let live = route.and_then(|route| live(known, route));
+            if !force && to.len() > 1 {
+                require_alike(&to, difference)?;
+                // Until now, only the inputs that the versions share were compared.
+                if let Some((route, live)) =
+                    route.zip(live).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE)
+                {
+                    require_ready_callers(running, &state, (known, &**route, live), &to, timeout).await?;
+                }
             }
-            let live = state.routes.get(model.as_str()).and_then(|route| live(known, route));
             let change = live.map(|live| notice(live, &to)).unwrap_or_default();
             Ok(joined(change, embedding_mix::warning(to)))
         }
@@ -31,17 +59,71 @@ pub(super) fn check(state: &State, command: &Command, force: bool) -> Result<Str
             let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
             let Some((model, route)) = known else { return Ok(String::new()) };
             let Some(live) = live(model, route) else { return Ok(String::new()) };
-            let checked = shadows.iter().enumerate().try_for_each(|(index, shadow)| {
-                let Some(version) = model.version(&shadow.version) else { return Ok(()) };
+            let (schema, mut changes) = (RequestSchema::of(&state, model, None), Vec::new());
+            for (index, shadow) in shadows.iter().enumerate() {
+                let Some(version) = model.version(&shadow.version) else { continue };
                 let path = format!("shadows[{index}]");
-                require_stand_in(live, version).map_err(|status| at(&format!("{path}.version"), &status))?;
+                require_stand_in(live, version, difference)
+                    .map_err(|status| at(&format!("{path}.version"), &status))?;
                 require_outputs(live, &shadow.comparison)
-                    .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))
-            });
-            checked.map(|()| String::new())
+                    .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
+                changes.push(CallerChanges::between(&schema, live, version));
+            }
+            if changes.iter().all(CallerChanges::is_empty) {
+                return Ok(String::new());
+            }
+            // A shadow harms no caller, so the counts serve only a warning.
+            let recent =
+                recent_fields::gather(running, model.name.as_str(), timeout).await.unwrap_or_default();
+            let obstacle = changes.iter().find_map(|changes| changes.obstacle(&recent));
+            Ok(obstacle
+                .map(|it| format!("{it}; as a shadow it can be compared only on the other requests"))
+                .unwrap_or_default())
         }
         _ => Ok(String::new()),
     }
+}
+
+fn difference_at(level: FeatureLevel) -> Difference {
+    if level >= NEW_INPUTS_SINCE { first_conflict } else { first_difference }
+}
+
+/// Refuses a split between versions with different inputs unless the recent requests suit all of them. Nothing
+/// names the new inputs here, so a model without recent requests is refused too.
+async fn require_ready_callers(
+    running: &RunningNode,
+    state: &State,
+    (model, route, live): (&Model, &Route, &Version),
+    versions: &[&Version],
+    timeout: Duration,
+) -> Result<(), Status> {
+    // These versions could share traffic without any help.
+    let is_reordered = |version: &&Version| live.signature.reordered_matrix(&version.signature).is_some();
+    if require_alike(versions, first_difference).is_ok() && !versions.iter().any(is_reordered) {
+        return Ok(());
+    }
+    let schema = RequestSchema::of(state, model, None);
+    let changes = versions.iter().map(|version| (*version, CallerChanges::between(&schema, live, version)));
+    let changes: Vec<_> = changes.filter(|(_, changes)| !changes.is_empty()).collect();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let recent = recent_fields::gather(running, model.name.as_str(), timeout).await?;
+    for (version, changes) in changes {
+        let has_traffic =
+            route.weights.iter().any(|(named, weight)| *named == version.ordinal && weight.get() > 0);
+        let is_unproven = recent.drawn.requests == 0 && changes.adds_inputs() && !has_traffic;
+        let unproven = || format!("no request in {WINDOW_TEXT} shows that callers send the new inputs");
+        if let Some(why) = changes.obstacle(&recent).or_else(|| is_unproven.then(unproven)) {
+            return Err(Status::failed_precondition(format!(
+                "version '{}' cannot answer the requests of '{}': {}; {why}; {WAY_OUT}",
+                version.label,
+                live.label,
+                differences(&live.signature, &version.signature)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Adds a warning to the notice of a rollout that would split the traffic between embedding models.
@@ -79,25 +161,22 @@ fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef,
 
 /// Refuses weights between versions that do not accept the same requests. A single version with the whole
 /// weight may differ from the previous one.
-fn require_alike(versions: &[&Version]) -> Result<(), Status> {
+fn require_alike(versions: &[&Version], difference: Difference) -> Result<(), Status> {
     let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
     let refused = |one: &Version, others: &[&Version]| {
-        others.iter().find_map(|other| require_stand_in(one, other).err())
+        others.iter().find_map(|other| require_stand_in(one, other, difference).err())
     };
     // The heaviest version may accept the requests of two others that do not accept each other's.
-    let is_accepted_by_all = |one: &&Version| {
-        versions.iter().all(|other| first_difference(&one.signature, &other.signature).is_none())
-    };
+    let is_accepted_by_all =
+        |one: &&Version| versions.iter().all(|other| difference(&one.signature, &other.signature).is_none());
     let refused = match refused(heaviest, others) {
         None if !versions.iter().any(is_accepted_by_all) => {
             (1..).zip(others).find_map(|(next, one)| refused(one, &others[next..]))
         }
         found => found,
     };
-    refused.map_or(Ok(()), |status| {
-        let way_out = "give all requests to one of them, or set the weights with --force if callers are prepared for both";
-        Err(Status::new(status.code(), format!("{}; {way_out}", status.message())))
-    })
+    refused
+        .map_or(Ok(()), |status| Err(Status::new(status.code(), format!("{}; {WAY_OUT}", status.message()))))
 }
 
 /// Describes how the first incompatible version differs from the live one.
@@ -128,17 +207,29 @@ pub(super) fn at(path: &str, status: &Status) -> Status {
 
 /// Refuses a rollout between versions with different signatures. The log refuses it too, but cannot describe
 /// the difference.
-pub(super) fn require_successor(stable: &Version, candidate: &Version) -> Result<(), Status> {
-    let Some(differences) = incompatibility(&stable.signature, &candidate.signature) else { return Ok(()) };
+pub(super) fn require_successor(
+    stable: &Version,
+    candidate: &Version,
+    level: FeatureLevel,
+) -> Result<(), Status> {
+    let (old, new) = (&stable.signature, &candidate.signature);
+    if difference_at(level)(old, new).is_none() {
+        return Ok(());
+    }
+    let advice = match first_conflict(old, new) {
+        Some(_) => "push a version with the same signature",
+        None => "upgrade all nodes so that versions may take different inputs",
+    };
+    let differences = differences(old, new);
     Err(Status::invalid_argument(format!(
-        "version '{}' cannot answer the requests of '{}': {differences}; push a version with the same signature, or go from step to step with `starling route set --force`",
+        "version '{}' cannot answer the requests of '{}': {differences}; {advice}, or go from step to step with `starling route set --force`",
         candidate.label, stable.label
     )))
 }
 
-fn require_stand_in(one: &Version, other: &Version) -> Result<(), Status> {
+fn require_stand_in(one: &Version, other: &Version, difference: Difference) -> Result<(), Status> {
     // One version may accept more than the other. Then requests for the other are accepted by both.
-    let is_other = |old: &Version, new: &Version| first_difference(&old.signature, &new.signature).is_some();
+    let is_other = |old: &Version, new: &Version| difference(&old.signature, &new.signature).is_some();
     if !is_other(one, other) || !is_other(other, one) {
         return Ok(());
     }
@@ -153,7 +244,7 @@ fn require_stand_in(one: &Version, other: &Version) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use starling_domain::models::{DataType, TensorSpec, VersionSettings};
-    use starling_domain::{ArtefactDigest, Ordinal, Phase, Signature};
+    use starling_domain::{ArtefactDigest, Ordinal, Phase};
 
     use super::*;
 
@@ -165,7 +256,7 @@ mod tests {
             label: label.parse().unwrap(),
             digest: ArtefactDigest::new([7; 32]),
             size_bytes: 3,
-            signature: Signature { inputs: vec![input], outputs: Vec::new(), batchable: false },
+            signature: Signature { inputs: vec![input], outputs: Vec::new(), batchable: false, matrix: None },
             settings: VersionSettings::default(),
             phase: Phase::Ready,
             origin: None,
@@ -182,7 +273,7 @@ mod tests {
         ] {
             let [a, b, c] = shapes;
             let versions = [version("a", a), version("b", b), version("c", c)];
-            let checked = require_alike(&versions.iter().collect::<Vec<_>>());
+            let checked = require_alike(&versions.iter().collect::<Vec<_>>(), first_difference);
             let said = checked.err().map(|status| status.message().to_owned()).unwrap_or_default();
             assert!(
                 said.starts_with(expected) && said.is_empty() == expected.is_empty(),

@@ -1,6 +1,8 @@
 //! Hides from a token for some models what is about others. Pure.
 
 use starling_control::jobs::Job;
+use starling_control::quality::Quality;
+use starling_control::record::drift_reference::DriftReference;
 use starling_control::resources::Kind;
 use starling_control::resources::document::spec_of;
 use starling_domain::{Event, ResourceEvent, ResourceKey, RolloutEvent, State};
@@ -17,11 +19,26 @@ pub(super) fn is_visible(thing: &str, state: &State, models: &ModelPatterns) -> 
     let (kind, name) = thing.split_once(['/', ' ']).unwrap_or((thing, ""));
     match kind {
         // A version follows the name of its model, and a capture is called like it.
-        "model" | "version" | "capture" => models.have(name.split(' ').next().unwrap_or_default()),
+        "model" | "version" | "segment" | "quality" | "passthrough" | "inputs" | "capture" => {
+            models.have(name.split(' ').next().unwrap_or_default())
+        }
         "rollout" => state.rollouts.get(name).is_some_and(|rollout| models.have(rollout.spec.model.as_str())),
         "job" => model_of_job(name, state).is_some_and(|model| models.have(&model)),
+        "driftreference" => model_of_reference(name, state).is_some_and(|model| models.have(&model)),
         _ => true,
     }
+}
+
+/// Whether the token may read a resource. A drift reference describes the training data of its model, and a
+/// `Quality` its labels, so both are hidden from tokens for other models.
+pub(super) fn is_readable(key: &ResourceKey, state: &State, models: &ModelPatterns) -> bool {
+    ![DriftReference::NAME, Quality::NAME].contains(&key.kind.as_str())
+        || is_visible(&named(key, ' '), state, models)
+}
+
+fn model_of_reference(name: &str, state: &State) -> Option<String> {
+    let key = ResourceKey { kind: DriftReference::NAME.parse().ok()?, name: name.parse().ok()? };
+    Some(spec_of::<DriftReference>(state.resources.get(&key)?)?.model)
 }
 
 fn model_of_job(name: &str, state: &State) -> Option<String> {

@@ -65,6 +65,9 @@ pub struct RolloutForm {
     /// The purpose of the rollout.
     #[schemars(extend("maxLength" = 1000))]
     description: Option<Text<Description>>,
+    /// Inputs that a new version requires and the stable one does not. The rollout does not start while recent
+    /// requests lack them.
+    new_inputs: Option<Vec<Text>>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -139,6 +142,7 @@ pub fn plan(form: RolloutForm) -> Parsed<RolloutSpec<VersionChoice>> {
         interval: form.interval.map_or(plan.interval, millis),
         webhooks: at("notify", each(form.notify, webhook))?,
         description: form.description.map_or(plan.description, |text| text.0),
+        new_inputs: form.new_inputs.into_iter().flatten().map(|name| name.0).collect(),
         ..plan
     };
     let name = plan.strategy_name();

@@ -58,6 +58,7 @@ fn defaults(strategy: Strategy<VersionChoice>) -> RolloutSpec<VersionChoice> {
         interval: Millis(5_000),
         webhooks: vec![],
         description: Description::default(),
+        new_inputs: vec![],
     }
 }
 
@@ -479,7 +480,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ("  to: v2\n".to_owned(), "spec.model: is missing; write `model: digits`"),
         (
             "  modl: digits\n  to: v2\n".to_owned(),
-            "spec.modl: is not known here; known are model, from, to, strategy, gates, onFailure, onInconclusive, inconclusiveAfter, retryOnStable, interval, notify, fence, description; did you mean 'model'?",
+            "spec.modl: is not known here; known are model, from, to, strategy, gates, onFailure, onInconclusive, inconclusiveAfter, retryOnStable, interval, notify, fence, description, newInputs; did you mean 'model'?",
         ),
         (
             "  model: digits\n  strategy: shadow\n".to_owned(),

@@ -29,6 +29,15 @@ pub fn class_names(classes: &str) -> Vec<String> {
 /// Name of the parameter which says that a table has the probabilities as a list too, besides a column for each class.
 pub const KEEP_LIST_PARAMETER: &str = "as_list";
 
+/// Parameter of an MLflow model's answer with the form in which its `predict` returned the outputs: `value`, `values`,
+/// `record`, `records`, `columns` or `series:NAME`. MLflow's own server writes each of them differently.
+pub const MLFLOW_FORM_PARAMETER: &str = "mlflow_form";
+
+pub(crate) fn note_mlflow_form(form: &str, response: &mut ModelInferResponse) {
+    let parameter = InferParameter { parameter_choice: Some(ParameterChoice::StringParam(form.to_owned())) };
+    response.parameters.insert(MLFLOW_FORM_PARAMETER.to_owned(), parameter);
+}
+
 /// Marks the probabilities of a Python model. Streams wrote them as a list before their classes were known, and
 /// consumers still read that field.
 pub(crate) fn keep_lists(response: &mut ModelInferResponse) {
@@ -106,7 +115,7 @@ fn shape_without_rows(found: &[i64], declared: &[i64]) -> Vec<i64> {
     known.enumerate().map(length).collect()
 }
 
-fn typed(data_type: DataType, raw: &Bytes) -> InferTensorContents {
+pub(crate) fn typed(data_type: DataType, raw: &Bytes) -> InferTensorContents {
     let mut contents = InferTensorContents::default();
     match data_type {
         DataType::Bool => contents.bool_contents = raw.iter().map(|byte| *byte != 0).collect(),

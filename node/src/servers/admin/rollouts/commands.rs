@@ -9,7 +9,7 @@ use starling_proto::admin::{RolloutSpec as SpecWire, SetRolloutArmsRequest, Star
 use tonic::Status;
 
 use super::super::writes::AdminWrite;
-use super::super::{Caller, invalid, lists};
+use super::super::{Caller, invalid, lists, new_inputs};
 use super::{plan_checks, unknown};
 use crate::rollout_wire::{arms_from_wire, spec_from_wire};
 use crate::servers::Node;
@@ -21,27 +21,17 @@ pub(super) async fn start(
     request: StartRolloutRequest,
 ) -> Result<AdminWrite, Status> {
     let StartRolloutRequest { name, spec, again, request_id } = request;
-    let (name, spec) = resolved(node, caller, &name, spec.as_ref(), again).await?;
-    let command = RolloutCommand::Start { name, spec: Box::new(spec), again };
-    AdminWrite::new(&request_id, Command::Rollout(command))
-}
-
-/// Returns the plan with a version in every place.
-async fn resolved(
-    node: &Arc<Node>,
-    caller: &Caller,
-    name: &str,
-    spec: Option<&SpecWire>,
-    again: bool,
-) -> Result<(RolloutName, RolloutSpec<VersionRef>), Status> {
-    if let Some(spec) = spec {
+    if let Some(spec) = &spec {
         caller.models.check(&spec.model)?;
     }
     let applied = lists::state(node.running()?, false, caller.timeout).await?;
-    resolved_by(&applied.state, name, spec, again)
+    let (name, spec) = resolved_by(&applied.state, &name, spec.as_ref(), again)?;
+    let command = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again });
+    new_inputs::check_rollout(node.running()?, &applied.state, &command, caller.timeout).await?;
+    AdminWrite::new(&request_id, command)
 }
 
-/// Does the same for a given state.
+/// Returns the plan with a version in every place.
 pub(super) fn resolved_by(
     state: &State,
     name: &str,
@@ -110,6 +100,7 @@ pub(super) async fn set_arms(
         let known = ordinal.and_then(|ordinal| rollout.arm(ordinal)).filter(|_| sent.name.is_empty());
         arms.push(Arm { name: known.cloned().unwrap_or(arm.name), version, weight: arm.weight });
     }
-    let command = RolloutCommand::SetArms { name: rollout.name.clone(), arms };
-    AdminWrite::new(&request.request_id, Command::Rollout(command))
+    let command = Command::Rollout(RolloutCommand::SetArms { name: rollout.name.clone(), arms });
+    new_inputs::check_rollout(node.running()?, &applied.state, &command, caller.timeout).await?;
+    AdminWrite::new(&request.request_id, command)
 }

@@ -25,7 +25,8 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
             return Err(refused(&path, Rejection::UnknownVersion { model, version }));
         };
         if let Some(stable) = stable {
-            require_successor(stable, known).map_err(|status| at(&path, &status))?;
+            require_successor(stable, known, state.cluster.feature_level)
+                .map_err(|status| at(&path, &status))?;
         }
     }
     let validation = match &spec.strategy {

@@ -1,0 +1,116 @@
+//! Returns the pass-through fields of a request with its response. The node that received the request holds them
+//! meanwhile, so they enter no queue, batch or peer.
+
+use bytes::Bytes;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+
+use crate::InferError;
+use crate::engine::tensor::input_rules::NULL_PARAMETER;
+use crate::engine::tensor::respond::typed;
+use crate::message_tensors;
+use crate::request_schema::{Presence, RequestSchema};
+
+/// Parameter that marks an output tensor as a pass-through field.
+pub const KEPT_PARAMETER: &str = "starling_kept";
+
+/// The pass-through fields of one request, in its order.
+#[derive(Debug, Default)]
+pub(crate) struct KeptFields(Vec<KeptField>);
+
+#[derive(Debug)]
+struct KeptField {
+    name: String,
+    data_type: DataType,
+    shape: Vec<i64>,
+    raw: Bytes,
+}
+
+impl KeptFields {
+    /// Checks and copies the fields. If the request lists one among the outputs that it wants, removes it there,
+    /// because the version has only `outputs`.
+    pub(crate) fn of(
+        schema: &RequestSchema,
+        outputs: &[TensorSpec],
+        request: &mut ModelInferRequest,
+    ) -> Result<Self, InferError> {
+        let mut kept: Vec<KeptField> = Vec::new();
+        if !schema.has_extra_fields() {
+            return Ok(Self(kept));
+        }
+        let rows = rows_of(schema, request);
+        for (index, input) in request.inputs.iter().enumerate() {
+            let Some(field) = schema.field(&input.name).filter(|field| field.is_kept) else { continue };
+            let refuse = |problem: String| {
+                let (name, model) = (&field.name, &request.model_name);
+                InferError::InvalidArgument(format!(
+                    "pass-through field '{name}' for model '{model}' {problem}"
+                ))
+            };
+            if kept.iter().any(|earlier| earlier.name == input.name) {
+                return Err(refuse("came twice".to_owned()));
+            }
+            let tensor = message_tensors::input(request, index);
+            let (Some(data_type), Some(raw)) = (tensor.data_type(), tensor.raw) else {
+                return Err(refuse("has contents that do not fit its data type and shape".to_owned()));
+            };
+            // The version checks its own inputs.
+            if !field.is_input() {
+                check_values(input, rows).map_err(refuse)?;
+            }
+            kept.push(KeptField { name: field.name.clone(), data_type, shape: input.shape.clone(), raw });
+        }
+        let is_output = |name: &str| outputs.iter().any(|output| output.name == name);
+        let is_kept = |name: &str| schema.field(name).is_some_and(|field| field.is_kept);
+        request.outputs.retain(|wanted| is_output(&wanted.name) || !is_kept(&wanted.name));
+        Ok(Self(kept))
+    }
+
+    /// Adds the fields after the outputs. An output of the model wins over a field of the same name.
+    pub(crate) fn add_to(self, outputs: &[TensorSpec], response: &mut ModelInferResponse) {
+        for KeptField { name, data_type, shape, raw } in self.0 {
+            if outputs.iter().any(|output| output.name == name) {
+                continue;
+            }
+            let datatype = data_type.name().to_owned();
+            let mut output = InferOutputTensor { name, datatype, shape, ..InferOutputTensor::default() };
+            let parameter_choice = Some(ParameterChoice::BoolParam(true));
+            output.parameters.insert(KEPT_PARAMETER.to_owned(), InferParameter { parameter_choice });
+            match response.raw_output_contents.is_empty() {
+                true => output.contents = Some(typed(data_type, &raw)),
+                false => response.raw_output_contents.push(raw),
+            }
+            response.outputs.push(output);
+        }
+    }
+}
+
+/// Number of rows of a request; `None` if none of its inputs has an axis for them.
+fn rows_of(schema: &RequestSchema, request: &ModelInferRequest) -> Option<i64> {
+    let has_rows = |input: &&InferInputTensor| match schema.field(&input.name) {
+        Some(field) => {
+            let is_needed = field.presence != Presence::Optional || field.looked_up.is_some();
+            field.is_input() && is_needed && field.shape.first() == Some(&-1)
+        }
+        None => schema.knows(&input.name),
+    };
+    request.inputs.iter().find(has_rows)?.shape.first().copied()
+}
+
+/// A field has one value for each row, or one for the whole request.
+fn check_values(input: &InferInputTensor, rows: Option<i64>) -> Result<(), String> {
+    if input.parameters.contains_key(NULL_PARAMETER) {
+        return Err("has a null; send a value in every row, or leave the field out".to_owned());
+    }
+    match (&input.shape[..], rows) {
+        ([] | [1] | [1, 1], _) | ([_] | [_, 1], None) => Ok(()),
+        ([values] | [values, 1], Some(rows)) if *values == rows => Ok(()),
+        ([values] | [values, 1], Some(rows)) => {
+            Err(format!("has {values} values for {rows} rows; send one for each row, or one for all"))
+        }
+        _ => Err("must have one value for each row, so the shape [rows] or [rows,1]".to_owned()),
+    }
+}

@@ -1,0 +1,142 @@
+//! Counts the fields of the requests that a model has answered on this node in the last minute. Only names are
+//! counted, so this needs no inference logging.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::peer::{FieldCounts, RecentFieldsResponse};
+
+use crate::request_schema::RequestSchema;
+use crate::traffic::sharded::Sharded;
+
+/// Longest time for which counts are kept.
+pub const RECENT_FIELDS_WINDOW: Duration = Duration::from_secs(60);
+const SLOT: Duration = Duration::from_secs(1);
+/// Enough for the window, and for the additional slots that changes of the schema begin.
+const SLOTS_MAX: usize = 128;
+
+/// The fields of one request. The first two cases need no allocation.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum SentFields {
+    All,
+    /// All fields, as the columns of the model's only matrix.
+    AllAsMatrix,
+    /// Distinct indices into the schema's fields, followed by its matrices.
+    Some(Vec<usize>),
+}
+
+impl SentFields {
+    /// The result is right only for a request that is then answered.
+    pub(crate) fn of(schema: &RequestSchema, request: &ModelInferRequest) -> Self {
+        if schema.is_plain() {
+            match (&request.inputs[..], &schema.matrices[..]) {
+                ([only], [matrix])
+                    if matrix.columns.len() == schema.fields.len() && only.name == matrix.input.name =>
+                {
+                    return Self::AllAsMatrix;
+                }
+                (inputs, _) if inputs.len() == schema.fields.len() => return Self::All,
+                _ => {}
+            }
+        }
+        let mut places = Vec::with_capacity(request.inputs.len().min(schema.fields.len()));
+        for input in &request.inputs {
+            places.extend(schema.position(&input.name));
+            if let Some(index) = schema.matrices.iter().position(|one| one.is(&input.name, &input.shape)) {
+                places.push(schema.fields.len() + index);
+                places.extend(schema.matrices[index].columns.iter().filter_map(|name| schema.position(name)));
+            }
+            // Refuses nothing, but keeps a request that repeats a matrix from filling the memory.
+            if places.len() > 2 * (schema.fields.len() + schema.matrices.len()) {
+                break;
+            }
+        }
+        places.sort_unstable();
+        places.dedup();
+        Self::Some(places)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    requests: u64,
+    with_all: u64,
+    with_matrix: u64,
+    /// By the indices of [`SentFields::Some`].
+    with_field: Vec<u64>,
+}
+
+#[derive(Debug)]
+struct Slot {
+    ends: Instant,
+    schema: Arc<RequestSchema>,
+    drawn: Counts,
+    directed: Counts,
+}
+
+/// The counts of one model. They outlast changes of its route and its versions.
+#[derive(Debug, Default)]
+pub(crate) struct RecentFields(Sharded<VecDeque<Slot>>);
+
+impl RecentFields {
+    /// `is_directed` is true if the request named its version or a rule chose it.
+    pub(crate) fn count(
+        &self,
+        schema: &Arc<RequestSchema>,
+        sent: &SentFields,
+        is_directed: bool,
+        at: Instant,
+    ) {
+        let mut slots = self.0.local();
+        if !slots.back().is_some_and(|slot| at < slot.ends && Arc::ptr_eq(&slot.schema, schema)) {
+            let is_over = |slot: &Slot| slot.ends + RECENT_FIELDS_WINDOW < at;
+            while slots.len() >= SLOTS_MAX || slots.front().is_some_and(is_over) {
+                slots.pop_front();
+            }
+            let (drawn, directed) = (Counts::default(), Counts::default());
+            slots.push_back(Slot { ends: at + SLOT, schema: Arc::clone(schema), drawn, directed });
+        }
+        let Some(slot) = slots.back_mut() else { return };
+        let counts = if is_directed { &mut slot.directed } else { &mut slot.drawn };
+        counts.requests += 1;
+        match sent {
+            SentFields::All => counts.with_all += 1,
+            SentFields::AllAsMatrix => {
+                counts.with_all += 1;
+                counts.with_matrix += 1;
+            }
+            SentFields::Some(places) => {
+                counts.with_field.resize(schema.fields.len() + schema.matrices.len(), 0);
+                places.iter().for_each(|place| counts.with_field[*place] += 1);
+            }
+        }
+    }
+
+    /// The counts of the time `within` before `now`, rounded up to whole slots.
+    pub(crate) fn read(&self, within: Duration, now: Instant) -> RecentFieldsResponse {
+        let (mut drawn, mut directed) = (FieldCounts::default(), FieldCounts::default());
+        self.0.for_each(|slots| {
+            for slot in slots.iter().filter(|slot| now.saturating_duration_since(slot.ends) < within) {
+                slot.drawn.add_to(&mut drawn, &slot.schema);
+                slot.directed.add_to(&mut directed, &slot.schema);
+            }
+        });
+        RecentFieldsResponse { drawn: Some(drawn), directed: Some(directed) }
+    }
+}
+
+impl Counts {
+    fn add_to(&self, sum: &mut FieldCounts, schema: &RequestSchema) {
+        sum.requests += self.requests;
+        let fields = schema.fields.iter().map(|field| (&field.name, self.with_all));
+        let matrices = schema.matrices.iter().map(|matrix| (&matrix.input.name, self.with_matrix));
+        for (place, (name, implied)) in fields.chain(matrices).enumerate() {
+            let count = implied + self.with_field.get(place).copied().unwrap_or(0);
+            if count > 0 {
+                *sum.with_field.entry(name.clone()).or_default() += count;
+            }
+        }
+    }
+}

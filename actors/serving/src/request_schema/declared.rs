@@ -1,0 +1,56 @@
+//! Reads the fields that resource documents add to the requests of a model. The documents were checked before they
+//! entered the Raft log.
+
+use serde_json::Value;
+use starling_domain::{KindName, Resource, ResourceKey, State};
+
+use crate::lookups::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
+
+/// Kind of the document that holds the `keep` of the model with the same name.
+pub const PASS_THROUGH_KIND: &str = "PassThrough";
+/// The kinds that [`DeclaredFields::of`] reads.
+const KINDS: &[&str] = &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND];
+
+/// The source of an input that callers need not send.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LookedUp {
+    /// Name of the lookup.
+    pub lookup: String,
+    /// Whether a caller may send the input all the same.
+    pub is_overridable: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DeclaredFields {
+    /// The pass-through fields.
+    pub kept: Vec<String>,
+    /// The lookups, with their key fields and the inputs that they provide.
+    pub lookups: Vec<BoundLookup>,
+}
+
+impl DeclaredFields {
+    pub fn of(state: &State, model: &str) -> Self {
+        let kept = spec(state, PASS_THROUGH_KIND, model)
+            .and_then(|mut spec| serde_json::from_value(spec.get_mut("fields")?.take()).ok())
+            .unwrap_or_default();
+        Self { kept, lookups: bindings::of_model(state, model) }
+    }
+}
+
+/// Returns the `spec` of a document.
+pub fn spec(state: &State, kind: &str, name: &str) -> Option<Value> {
+    let key = ResourceKey { kind: kind.parse().ok()?, name: name.parse().ok()? };
+    let mut document: Value = serde_json::from_str(&state.resources.get(&key)?.document).ok()?;
+    document.get_mut("spec").map(Value::take)
+}
+
+/// Whether a document that declares fields was added, changed or deleted since an older state.
+pub(crate) fn have_changed(state: &State, older: &State) -> bool {
+    !state.resources.is_same(&older.resources) && !revisions(state).eq(revisions(older))
+}
+
+fn revisions(state: &State) -> impl Iterator<Item = u64> {
+    let kinds = KINDS.iter().filter_map(|kind| kind.parse::<KindName>().ok());
+    let revision = |resource: &std::sync::Arc<Resource>| resource.revision.get();
+    kinds.flat_map(|kind| state.resources.of_kind(&kind)).map(revision)
+}

@@ -1,0 +1,45 @@
+//! Gives each version the inputs that it knows.
+
+use starling_domain::Signature;
+use starling_proto::inference::ModelInferRequest;
+
+use super::RequestSchema;
+use crate::InferError;
+use crate::engine::named_columns;
+use crate::message_tensors::retain_inputs;
+
+impl RequestSchema {
+    /// Removes the fields that the model knows and the version with this signature does not. A name that the model
+    /// does not know stays, so that the version refuses it.
+    pub(crate) fn fit(
+        &self,
+        request: &mut ModelInferRequest,
+        signature: &Signature,
+    ) -> Result<(), InferError> {
+        if self.is_plain() {
+            return Ok(());
+        }
+        named_columns::adapt(request, signature, self.matrices.iter())?;
+        match self.versions_differ {
+            true => retain_inputs(request, |name| signature.knows_input(name) || !self.knows(name)),
+            // The schema finds a name by its hash, while a signature compares it with every input.
+            false => retain_inputs(request, |name| self.field(name).is_none_or(|field| field.is_input())),
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs.
+    pub(crate) fn fitted(
+        &self,
+        request: &ModelInferRequest,
+        signature: &Signature,
+    ) -> Option<ModelInferRequest> {
+        let mut request = request.clone();
+        self.fit(&mut request, signature).ok()?;
+        let is_sent = |name: &str| request.inputs.iter().any(|input| input.name == name);
+        let has_all = |form: &Signature| form.inputs.iter().all(|spec| spec.optional || is_sent(&spec.name));
+        let is_complete =
+            self.is_plain() || has_all(&signature.by_column()) || has_all(&signature.by_matrix());
+        is_complete.then_some(request)
+    }
+}

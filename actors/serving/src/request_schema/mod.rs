@@ -1,0 +1,288 @@
+//! Describes the fields that a caller may send to a model: the inputs of all its versions, its pass-through fields
+//! and the keys of its lookups. A schema is a function of the replicated state.
+
+pub mod declared;
+mod fitting;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::collections::HashMap;
+
+use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
+use starling_domain::{Model, Ordinal, Phase, State, Version};
+
+use crate::lookups::bindings::BoundLookup;
+pub use declared::{DeclaredFields, LookedUp};
+
+/// Whether requests must have a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Presence {
+    Optional,
+    /// A version in the traffic split or in the rollout needs the field, and another version does not. Callers
+    /// should send it. A request without it fails only if it gets a version that needs it.
+    Expected,
+    /// Every version that may answer needs the field.
+    Required,
+}
+
+/// A field of a request. It travels as an input tensor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestField {
+    pub name: String,
+    /// `None` if no version takes the field. It may then have any type.
+    pub data_type: Option<DataType>,
+    /// As in a signature, so usually with the axis of the rows. `[-1]` if no version takes the field.
+    pub shape: Vec<i64>,
+    pub presence: Presence,
+    /// False for an input that only versions without traffic or copies take, and for fields that are no inputs.
+    pub is_used: bool,
+    /// The field is named in `keep`, and is returned with the response.
+    pub is_kept: bool,
+    pub is_lookup_key: bool,
+    /// Set if a lookup provides this input. Its presence is then optional.
+    pub looked_up: Option<LookedUp>,
+}
+
+impl RequestField {
+    /// Whether some version of the model takes the field.
+    pub fn is_input(&self) -> bool {
+        self.data_type.is_some()
+    }
+
+    /// Whether examples and forms ask for the field.
+    pub fn is_asked_for(&self) -> bool {
+        self.looked_up.is_none() && (self.is_used || self.is_kept || self.is_lookup_key)
+    }
+
+    fn named(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            data_type: None,
+            shape: vec![-1],
+            presence: Presence::Optional,
+            is_used: false,
+            is_kept: false,
+            is_lookup_key: false,
+            looked_up: None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RequestSchema {
+    /// The inputs of the main version in its order, those of the other versions, and the fields that are no inputs.
+    /// A matrix with named columns is listed as its columns.
+    pub fields: Vec<RequestField>,
+    /// Matrices that may be sent in place of their columns. Those of versions with traffic come first.
+    pub matrices: Vec<NamedMatrix>,
+    /// The main version: the one with the most traffic, or the one that a request names.
+    pub ordinal: Ordinal,
+    /// Outputs of the main version.
+    pub outputs: Vec<TensorSpec>,
+    /// Whether the main version takes any number of rows.
+    pub batchable: bool,
+    by_name: HashMap<String, usize>,
+    has_lookups: bool,
+    has_extra_fields: bool,
+    versions_differ: bool,
+}
+
+/// The part that a version has in a model's traffic, from the least to the greatest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Idle,
+    Shadow,
+    /// Only a rule sends it requests.
+    ByRule,
+    /// It is in the traffic split or in the rollout.
+    Routed,
+    Main,
+}
+
+impl RequestSchema {
+    /// The schema for requests that the route decides, or for those that name the version `pinned`.
+    pub fn of(state: &State, model: &Model, pinned: Option<Ordinal>) -> Self {
+        Self::with_declared(state, model, pinned, &DeclaredFields::of(state, model.name.as_str()))
+    }
+
+    pub(crate) fn with_declared(
+        state: &State,
+        model: &Model,
+        pinned: Option<Ordinal>,
+        declared: &DeclaredFields,
+    ) -> Self {
+        let role = roles(state, model, pinned);
+        let mut versions: Vec<(Role, &Version)> =
+            model.versions.values().rev().map(|version| (role(version.ordinal), &**version)).collect();
+        versions.sort_by_key(|(role, _)| std::cmp::Reverse(*role));
+        Self::new(&versions, declared.clone())
+    }
+
+    /// `versions` are sorted by role, the main one first.
+    fn new(versions: &[(Role, &Version)], declared: DeclaredFields) -> Self {
+        let Some((_, main)) = versions.first() else { return Self::default() };
+        let mut schema = Self {
+            ordinal: main.ordinal,
+            outputs: main.signature.outputs.clone(),
+            batchable: main.signature.batchable,
+            versions_differ: versions.iter().any(|(_, other)| !takes_the_same(main, other)),
+            ..Self::default()
+        };
+        for matrix in versions.iter().filter_map(|(_, version)| version.signature.matrix.as_ref()) {
+            if !schema.matrices.contains(matrix) {
+                schema.matrices.push(matrix.clone());
+            }
+        }
+        // For each input, the number of versions that may answer and need it.
+        let mut needed_by: HashMap<String, usize> = HashMap::new();
+        for (role, version) in versions {
+            if *role == Role::Idle && takes_the_same(main, version) {
+                continue;
+            }
+            for input in schema.inputs_by_column(version) {
+                let field = schema.field_or_new(&input.name);
+                if !field.is_input() {
+                    (field.data_type, field.shape) = (Some(input.data_type), input.shape);
+                }
+                field.is_used |= *role > Role::Idle;
+                if !input.optional && *role >= Role::Routed {
+                    field.presence = Presence::Expected;
+                }
+                if !input.optional && *role >= Role::ByRule {
+                    *needed_by.entry(input.name).or_default() += 1;
+                }
+            }
+        }
+        let answering = versions.iter().filter(|(role, _)| *role >= Role::ByRule).count();
+        for field in schema.fields.iter_mut().filter(|field| needed_by.get(&field.name) == Some(&answering)) {
+            field.presence = Presence::Required;
+        }
+        schema.declare(declared);
+        schema.index();
+        schema
+    }
+
+    /// The inputs of a version. Its matrix is listed as columns if this version or another one names them.
+    pub fn inputs_by_column(&self, version: &Version) -> Vec<TensorSpec> {
+        let expanded = |input: &TensorSpec| {
+            let is_it = |matrix: &&NamedMatrix| matrix.is(&input.name, &input.shape);
+            match self.matrices.iter().find(is_it) {
+                Some(matrix) => matrix.column_inputs().collect(),
+                None => vec![input.clone()],
+            }
+        };
+        version.signature.by_column().inputs.iter().flat_map(expanded).collect()
+    }
+
+    fn declare(&mut self, declared: DeclaredFields) {
+        declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
+        for name in declared.kept {
+            self.field_or_new(&name).is_kept = true;
+        }
+    }
+
+    /// The key of a lookup is needed as much as the inputs that it provides.
+    fn declare_lookup(&mut self, lookup: &BoundLookup) {
+        let mut presence = Presence::Optional;
+        for input in &lookup.inputs {
+            let matrix = self.matrices.iter().find(|matrix| matrix.input.name == input.name);
+            let names = matrix.map_or_else(|| std::slice::from_ref(&input.name), |matrix| &matrix.columns);
+            // A binding may be declared before the version that takes its input.
+            for place in names.iter().filter_map(|name| self.by_name.get(name)) {
+                let field = &mut self.fields[*place];
+                if !field.is_input() {
+                    continue;
+                }
+                let most = if input.is_overridable { Presence::Expected } else { Presence::Required };
+                presence = presence.max(field.presence.min(most));
+                field.presence = Presence::Optional;
+                field.looked_up =
+                    Some(LookedUp { lookup: lookup.name.clone(), is_overridable: input.is_overridable });
+            }
+        }
+        for name in &lookup.key_fields {
+            let field = self.field_or_new(name);
+            (field.is_lookup_key, field.presence) = (true, field.presence.max(presence));
+        }
+    }
+
+    /// The type and shape of an input or a matrix that some version takes.
+    pub fn input_type(&self, name: &str) -> Option<(DataType, &[i64])> {
+        let field = self.field(name).and_then(|field| Some((field.data_type?, &field.shape[..])));
+        field.or_else(|| {
+            let matrix = self.matrices.iter().find(|matrix| matrix.input.name == name)?;
+            Some((matrix.input.data_type, &matrix.input.shape[..]))
+        })
+    }
+
+    fn field_or_new(&mut self, name: &str) -> &mut RequestField {
+        let place = self.position(name).unwrap_or_else(|| {
+            self.by_name.insert(name.to_owned(), self.fields.len());
+            self.fields.push(RequestField::named(name));
+            self.fields.len() - 1
+        });
+        &mut self.fields[place]
+    }
+
+    /// Computes the answers that every request needs.
+    fn index(&mut self) {
+        self.has_lookups = self.fields.iter().any(|field| field.looked_up.is_some());
+        self.has_extra_fields = self.fields.iter().any(|field| field.is_kept || field.is_lookup_key);
+    }
+
+    /// Index of a field in [`Self::fields`].
+    pub fn position(&self, name: &str) -> Option<usize> {
+        self.by_name.get(name).copied()
+    }
+
+    pub fn field(&self, name: &str) -> Option<&RequestField> {
+        self.position(name).map(|place| &self.fields[place])
+    }
+
+    /// Whether a request may have a tensor with this name.
+    pub fn knows(&self, name: &str) -> bool {
+        self.by_name.contains_key(name) || self.matrices.iter().any(|matrix| matrix.input.name == name)
+    }
+
+    /// Whether a lookup provides an input of some version.
+    pub fn has_lookups(&self) -> bool {
+        self.has_lookups
+    }
+
+    /// Whether the model has pass-through fields or lookup keys.
+    pub fn has_extra_fields(&self) -> bool {
+        self.has_extra_fields
+    }
+
+    /// Whether every version takes every field, so that requests reach it as they are.
+    pub fn is_plain(&self) -> bool {
+        !(self.versions_differ || self.has_extra_fields || self.has_lookups)
+    }
+}
+
+fn takes_the_same(one: &Version, other: &Version) -> bool {
+    one.signature.inputs == other.signature.inputs && one.signature.matrix == other.signature.matrix
+}
+
+fn roles(state: &State, model: &Model, pinned: Option<Ordinal>) -> impl Fn(Ordinal) -> Role + use<> {
+    let mut roles: HashMap<Ordinal, Role> = HashMap::new();
+    let route = state.routes.get(model.name.as_str()).filter(|_| pinned.is_none());
+    let weights = route.map_or(&[][..], |route| &route.weights);
+    if let Some(route) = route {
+        roles.extend(route.shadows.iter().map(|shadow| (shadow.version, Role::Shadow)));
+        roles.extend(route.rules.iter().map(|rule| (rule.version, Role::ByRule)));
+        let prepared = route.fence.iter().flat_map(|fence| &fence.prepared).flat_map(|next| &next.weights);
+        let weighted = weights.iter().chain(prepared).filter(|(_, weight)| weight.get() > 0);
+        roles.extend(weighted.map(|(ordinal, _)| (*ordinal, Role::Routed)));
+        let of_rollout = state.rollouts.owner_of(&model.name).map(|rollout| rollout.versions());
+        roles.extend(of_rollout.into_iter().flatten().map(|ordinal| (ordinal, Role::Routed)));
+    }
+    let rank = |version: &&std::sync::Arc<Version>| {
+        let weight = weights.iter().find(|(ordinal, _)| *ordinal == version.ordinal);
+        (weight.map_or(0, |(_, weight)| weight.get()), version.phase == Phase::Ready, version.ordinal)
+    };
+    let main = pinned.or_else(|| model.versions.values().max_by_key(rank).map(|version| version.ordinal));
+    roles.extend(main.map(|main| (main, Role::Main)));
+    move |ordinal| roles.get(&ordinal).copied().unwrap_or(Role::Idle)
+}

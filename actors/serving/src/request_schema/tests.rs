@@ -1,0 +1,104 @@
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use starling_domain::models::VersionSettings;
+use starling_domain::{ArtefactDigest, Signature};
+use starling_proto::inference::ModelInferRequest;
+
+use super::*;
+use crate::message_tensors::push_input;
+use crate::request::recent_fields::{RecentFields, SentFields};
+
+fn version(inputs: &[&str]) -> Version {
+    let input = |name: &&str| TensorSpec {
+        name: (*name).to_owned(),
+        data_type: DataType::Fp32,
+        shape: vec![-1],
+        optional: false,
+    };
+    let inputs = inputs.iter().map(input).collect();
+    Version {
+        ordinal: Ordinal::new(1),
+        label: "v1".parse().unwrap(),
+        digest: ArtefactDigest::new([7; 32]),
+        size_bytes: 3,
+        signature: Signature { inputs, outputs: Vec::new(), batchable: true, matrix: None },
+        settings: VersionSettings::default(),
+        phase: Phase::Ready,
+        origin: None,
+    }
+}
+
+/// Each input holds the bytes of its name.
+fn request(names: &[&str]) -> ModelInferRequest {
+    let mut request = ModelInferRequest::default();
+    for name in names {
+        push_input(&mut request, name, DataType::Uint8, vec![1], Bytes::copy_from_slice(name.as_bytes()));
+    }
+    request
+}
+
+fn keeping_id() -> DeclaredFields {
+    DeclaredFields { kept: vec!["id".to_owned()], ..DeclaredFields::default() }
+}
+
+#[test]
+fn the_presence_of_an_input_follows_from_the_versions_that_may_answer() {
+    use Presence::{Expected, Optional, Required};
+    let (old, new) = (version(&["age", "zip"]), version(&["age", "tenure"]));
+    for (role, zip, tenure, is_used) in [
+        (Role::Idle, Required, Optional, false),
+        (Role::Shadow, Required, Optional, true),
+        (Role::ByRule, Expected, Optional, true),
+        (Role::Routed, Expected, Expected, true),
+    ] {
+        let schema = RequestSchema::new(&[(Role::Main, &old), (role, &new)], keeping_id());
+        let found: Vec<_> = schema.fields.iter().map(|field| (field.name.as_str(), field.presence)).collect();
+        assert_eq!(
+            found,
+            [("age", Required), ("zip", zip), ("tenure", tenure), ("id", Optional)],
+            "{role:?}"
+        );
+        assert_eq!(schema.fields[2].is_used, is_used, "{role:?}");
+        assert_eq!(RequestSchema::from_wire(schema.to_wire()).fields, schema.fields);
+    }
+    assert!(
+        RequestSchema::new(&[(Role::Main, &old), (Role::Routed, &old)], DeclaredFields::default()).is_plain()
+    );
+}
+
+#[test]
+fn a_version_gets_its_own_inputs_and_the_names_that_nobody_knows() {
+    let (old, new) = (version(&["age"]), version(&["age", "tenure"]));
+    let schema = RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], keeping_id());
+    let sent = request(&["id", "tenure", "typo", "age"]);
+    assert_eq!(schema.fitted(&sent, &old.signature), Some(request(&["typo", "age"])));
+    assert_eq!(schema.fitted(&sent, &new.signature), Some(request(&["tenure", "typo", "age"])));
+    assert_eq!(schema.fitted(&request(&["age"]), &new.signature), None);
+}
+
+#[test]
+fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
+    let (old, new) = (version(&["age"]), version(&["age", "tenure"]));
+    let plain = Arc::new(RequestSchema::new(&[(Role::Main, &old)], DeclaredFields::default()));
+    let both =
+        Arc::new(RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], DeclaredFields::default()));
+    let (recent, began) = (RecentFields::default(), Instant::now());
+    let at = |seconds| began + Duration::from_secs(seconds);
+    for (schema, names, is_directed, seconds) in [
+        (&plain, &["age"][..], false, 0),
+        (&both, &["age", "tenure", "tenure"], false, 30),
+        (&both, &["age"], true, 30),
+    ] {
+        recent.count(schema, &SentFields::of(schema, &request(names)), is_directed, at(seconds));
+    }
+    let drawn = |seconds| {
+        let counts = recent.read(Duration::from_secs(60), at(seconds)).drawn.unwrap();
+        (counts.requests, counts.with_field.get("age").copied(), counts.with_field.get("tenure").copied())
+    };
+    assert_eq!(
+        [drawn(40), drawn(62), drawn(92)],
+        [(2, Some(2), Some(1)), (1, Some(1), Some(1)), (0, None, None)]
+    );
+}

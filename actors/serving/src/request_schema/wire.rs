@@ -1,0 +1,91 @@
+//! Converts a schema to and from the message of the admin API.
+
+use starling_domain::Ordinal;
+use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
+use starling_proto::admin::RequestSchemaResponse;
+use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
+
+use super::{LookedUp, Presence, RequestField, RequestSchema};
+use crate::engine::tensor::data_type::from_name;
+
+const PRESENCES: [(Presence, &str); 3] =
+    [(Presence::Optional, "optional"), (Presence::Expected, "expected"), (Presence::Required, "required")];
+
+impl RequestSchema {
+    pub fn to_wire(&self) -> RequestSchemaResponse {
+        let matrix = |matrix: &NamedMatrix| Matrix {
+            tensor: Some(spec_to_wire(&matrix.input)),
+            columns: matrix.columns.clone(),
+            renamed: matrix.is_renamed,
+        };
+        RequestSchemaResponse {
+            fields: self.fields.iter().map(field_to_wire).collect(),
+            matrices: self.matrices.iter().map(matrix).collect(),
+            outputs: self.outputs.iter().map(spec_to_wire).collect(),
+            batchable: self.batchable,
+            ordinal: self.ordinal.get(),
+        }
+    }
+
+    /// The result describes requests. Only a node's own schema can fit a request to a version.
+    pub fn from_wire(wire: RequestSchemaResponse) -> Self {
+        let matrix = |matrix: Matrix| {
+            let input = spec_from_wire(matrix.tensor?)?;
+            Some(NamedMatrix { input, columns: matrix.columns, is_renamed: matrix.renamed })
+        };
+        let fields: Vec<RequestField> = wire.fields.into_iter().filter_map(field_from_wire).collect();
+        let mut schema = Self {
+            by_name: fields.iter().enumerate().map(|(place, field)| (field.name.clone(), place)).collect(),
+            fields,
+            matrices: wire.matrices.into_iter().filter_map(matrix).collect(),
+            ordinal: Ordinal::new(wire.ordinal),
+            outputs: wire.outputs.into_iter().filter_map(spec_from_wire).collect(),
+            batchable: wire.batchable,
+            ..Self::default()
+        };
+        schema.index();
+        schema
+    }
+}
+
+fn field_to_wire(field: &RequestField) -> Field {
+    let presence = PRESENCES.iter().find(|(presence, _)| *presence == field.presence);
+    let datatype = field.data_type.map_or("", DataType::name).to_owned();
+    Field {
+        tensor: Some(TensorType { name: field.name.clone(), datatype, shape: field.shape.clone() }),
+        presence: presence.map_or("", |(_, word)| word).to_owned(),
+        used: field.is_used,
+        kept: field.is_kept,
+        lookup_key: field.is_lookup_key,
+        lookup: field.looked_up.as_ref().map(|source| source.lookup.clone()).unwrap_or_default(),
+        overridable: field.looked_up.as_ref().is_some_and(|source| source.is_overridable),
+    }
+}
+
+fn field_from_wire(field: Field) -> Option<RequestField> {
+    let TensorType { name, datatype, shape } = field.tensor?;
+    let presence = PRESENCES.iter().find(|(_, word)| *word == field.presence);
+    let looked_up = LookedUp { lookup: field.lookup, is_overridable: field.overridable };
+    Some(RequestField {
+        name,
+        data_type: from_name(&datatype),
+        shape,
+        presence: presence.map_or(Presence::Optional, |(presence, _)| *presence),
+        is_used: field.used,
+        is_kept: field.kept,
+        is_lookup_key: field.lookup_key,
+        looked_up: (!looked_up.lookup.is_empty()).then_some(looked_up),
+    })
+}
+
+fn spec_to_wire(spec: &TensorSpec) -> TensorType {
+    TensorType {
+        name: spec.name.clone(),
+        datatype: spec.data_type.name().to_owned(),
+        shape: spec.shape.clone(),
+    }
+}
+
+fn spec_from_wire(TensorType { name, datatype, shape }: TensorType) -> Option<TensorSpec> {
+    Some(TensorSpec { name, data_type: from_name(&datatype)?, shape, optional: false })
+}

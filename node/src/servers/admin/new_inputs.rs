@@ -1,0 +1,235 @@
+//! Checks that callers are ready for a version that takes other inputs than the one that answers them now.
+
+use std::time::Duration;
+
+use starling_domain::rollouts::{NEW_INPUTS_SINCE, RolloutSpec, newly_required};
+use starling_domain::{
+    Command, Model, ModelCommand, Ordinal, RolloutCommand, RolloutName, State, Version, VersionRef,
+};
+use starling_serving::request_schema::{Presence, RequestSchema};
+use tonic::Status;
+
+use super::Caller;
+use super::recent_fields::{self, RecentFields, WINDOW_TEXT};
+use crate::servers::node::RunningNode;
+
+/// Most fields that a message names.
+const NAMED_MAX: usize = 8;
+
+/// The changes that a version needs in the requests of the stable one.
+#[derive(Debug)]
+pub(super) struct CallerChanges<'a> {
+    version: &'a Version,
+    /// New required inputs that callers must send.
+    sent: Vec<String>,
+    /// New required inputs that lookups provide.
+    looked_up: Vec<String>,
+    /// The keys for those lookups.
+    keys: Vec<String>,
+    /// A matrix that both versions take, with different meanings of its columns.
+    reordered: Option<&'a str>,
+}
+
+impl<'a> CallerChanges<'a> {
+    pub(super) fn between(schema: &RequestSchema, stable: &'a Version, version: &'a Version) -> Self {
+        let is_looked_up = |name: &String| schema.field(name).is_some_and(|field| field.looked_up.is_some());
+        let (looked_up, sent): (Vec<_>, Vec<_>) =
+            newly_required(&stable.signature, &version.signature).into_iter().partition(is_looked_up);
+        let keys = schema.fields.iter().filter(|field| field.is_lookup_key && !looked_up.is_empty());
+        let keys = keys.map(|field| field.name.clone()).filter(|key| !sent.contains(key)).collect();
+        Self {
+            version,
+            sent,
+            looked_up,
+            keys,
+            reordered: stable.signature.reordered_matrix(&version.signature),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.sent.is_empty() && self.keys.is_empty() && self.reordered.is_none()
+    }
+
+    /// Whether callers must send inputs that the stable version does not need.
+    pub(super) fn adds_inputs(&self) -> bool {
+        !self.sent.is_empty()
+    }
+
+    /// Describes the recent requests that the version could not answer; `None` if there were none.
+    pub(super) fn obstacle(&self, recent: &RecentFields) -> Option<String> {
+        let (label, all) = (&self.version.label, recent.drawn.requests);
+        let lacking = self.sent.iter().chain(&self.keys).map(|name| (name, recent.drawn_without(name)));
+        let lacking: Vec<String> = lacking
+            .filter(|(_, count)| *count > 0)
+            .map(|(name, count)| format!("{count} of {all} requests lacked '{name}'"))
+            .collect();
+        if !lacking.is_empty() {
+            return Some(format!(
+                "version '{label}' needs fields that callers do not send yet: in {WINDOW_TEXT}, {}",
+                listed(&lacking)
+            ));
+        }
+        let matrix = self.reordered?;
+        let count = recent.drawn_with(matrix);
+        (count > 0).then(|| {
+            format!(
+                "version '{label}' has other columns in the matrix '{matrix}', which {count} of {all} requests in {WINDOW_TEXT} sent in place of the named columns"
+            )
+        })
+    }
+}
+
+/// Refuses to start a rollout, or to add an arm, unless the rollout names the new inputs and the recent requests
+/// have them.
+pub(super) async fn check_rollout(
+    running: &RunningNode,
+    state: &State,
+    command: &Command,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let Some(plan) = Plan::of(state, command).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE)
+    else {
+        return Ok(());
+    };
+    let name = plan.name;
+    let schema = RequestSchema::of(state, plan.model, None);
+    let changes = plan.versions.iter().map(|version| CallerChanges::between(&schema, plan.stable, version));
+    let changes: Vec<CallerChanges<'_>> = changes.collect();
+    plan.check_names(&changes).map_err(|problem| {
+        Status::invalid_argument(format!("rollout '{name}': spec.newInputs: {problem}"))
+    })?;
+    if changes.iter().all(CallerChanges::is_empty) {
+        return Ok(());
+    }
+    let recent = recent_fields::gather(running, plan.model.name.as_str(), timeout).await?;
+    match changes.iter().find_map(|changes| changes.obstacle(&recent)) {
+        None => Ok(()),
+        Some(obstacle) => Err(Status::failed_precondition(format!(
+            "rollout '{name}': {obstacle}; update the callers, and try again a minute after the last such request. Version '{}' already accepts the updated requests",
+            plan.stable.label
+        ))),
+    }
+}
+
+/// The versions to which a command of a rollout would begin to send requests or copies.
+struct Plan<'a> {
+    name: &'a RolloutName,
+    model: &'a Model,
+    stable: &'a Version,
+    versions: Vec<&'a Version>,
+    new_inputs: &'a [String],
+    is_start: bool,
+}
+
+impl<'a> Plan<'a> {
+    /// `None` if the command begins nothing, as when a manifest is applied again.
+    fn of(state: &'a State, command: &'a Command) -> Option<Self> {
+        match command {
+            Command::Rollout(RolloutCommand::Start { name, spec, again }) => {
+                let known = state.rollouts.get(name.as_str());
+                known
+                    .is_none_or(|known| *again && known.is_over())
+                    .then(|| Self::of_start(state, name, spec))?
+            }
+            Command::Rollout(RolloutCommand::SetArms { name, arms }) => {
+                let known = state.rollouts.get(name.as_str())?;
+                let model = &**state.models.get(known.spec.model.as_str())?;
+                let versions = arms.iter().filter_map(|arm| model.version(&arm.version)).map(|it| &**it);
+                let versions = versions.filter(|version| known.arm(version.ordinal).is_none()).collect();
+                let stable = &**model.versions.get(&known.stable())?;
+                Some(Self {
+                    name,
+                    model,
+                    stable,
+                    versions,
+                    new_inputs: &known.spec.new_inputs,
+                    is_start: false,
+                })
+            }
+            _ => None,
+        }
+    }
+
+    fn of_start(state: &'a State, name: &'a RolloutName, spec: &'a RolloutSpec<VersionRef>) -> Option<Self> {
+        let model = &**state.models.get(spec.model.as_str())?;
+        let named = spec.candidate().into_iter().chain(spec.arms().iter().map(|arm| &arm.version));
+        let versions = named.filter_map(|named| model.version(named)).map(|version| &**version).collect();
+        let stable = &**model.version(&spec.from)?;
+        Some(Self { name, model, stable, versions, new_inputs: &spec.new_inputs, is_start: true })
+    }
+
+    fn check_names(&self, changes: &[CallerChanges<'_>]) -> Result<(), String> {
+        let stable = &self.stable.label;
+        for CallerChanges { version, sent, .. } in changes {
+            let unnamed = sent.iter().filter(|name| !self.new_inputs.contains(name));
+            let unnamed: Vec<String> = unnamed.map(|name| format!("'{name}'")).collect();
+            if !unnamed.is_empty() {
+                let advice = match self.is_start {
+                    true => format!("have the callers send them, and add `newInputs: [{}]`", listed(sent)),
+                    false => "such a version needs a new rollout that names them".to_owned(),
+                };
+                return Err(format!(
+                    "version '{}' needs inputs that '{stable}' does not, and the rollout does not name {}; {advice}",
+                    version.label,
+                    listed(&unnamed)
+                ));
+            }
+        }
+        let is_new =
+            |name: &String| changes.iter().any(|one| one.sent.contains(name) || one.looked_up.contains(name));
+        match self.new_inputs.iter().find(|name| self.is_start && !is_new(name)) {
+            None => Ok(()),
+            Some(name) => Err(format!(
+                "'{name}' is not an input that a version of the rollout requires and '{stable}' does not; remove it"
+            )),
+        }
+    }
+}
+
+/// Refuses to delete the last version that takes a field which callers still send, and which the live version
+/// ignores. Their requests would be refused from then on.
+pub(super) async fn check_deletion(
+    running: &RunningNode,
+    caller: &Caller,
+    command: &Command,
+) -> Result<(), Status> {
+    let Command::Model(ModelCommand::DeleteVersion { model, version }) = command else { return Ok(()) };
+    caller.models.check(model.as_str())?;
+    let state = running.consensus.applied().state;
+    let model = state.models.get(model.as_str()).filter(|_| state.cluster.feature_level >= NEW_INPUTS_SINCE);
+    let Some((model, version)) = model.and_then(|model| Some((model, model.version(version)?))) else {
+        return Ok(());
+    };
+    let (lost, required) = fields_lost(&state, model, version.ordinal);
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let recent = recent_fields::gather(running, model.name.as_str(), caller.timeout).await?;
+    // Otherwise the recent requests are from before a switch to a version that needs other ones.
+    let fit_the_route = required.iter().all(|name| recent.drawn_without(name) == 0);
+    match lost.iter().find(|name| fit_the_route && recent.drawn_with(name) > 0) {
+        None => Ok(()),
+        Some(name) => Err(Status::failed_precondition(format!(
+            "version '{}' is the last one that takes '{name}', which {} requests in {WINDOW_TEXT} sent; without it they would be refused. Remove the field from the callers first, or add it to `keep` of the model",
+            version.label,
+            recent.drawn_with(name)
+        ))),
+    }
+}
+
+/// Returns the unused fields that the model would no longer know without this version, and the required fields.
+fn fields_lost(state: &State, model: &Model, ordinal: Ordinal) -> (Vec<String>, Vec<String>) {
+    let remaining = Model { versions: model.versions.without(&ordinal), ..model.clone() };
+    let (before, after) = (RequestSchema::of(state, model, None), RequestSchema::of(state, &remaining, None));
+    let lost =
+        before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
+    let required = before.fields.iter().filter(|field| field.presence == Presence::Required);
+    (lost.map(|field| field.name.clone()).collect(), required.map(|field| field.name.clone()).collect())
+}
+
+fn listed(items: &[String]) -> String {
+    match items.len().saturating_sub(NAMED_MAX) {
+        0 => items.join(", "),
+        more => format!("{}, and {more} more", items[..NAMED_MAX].join(", ")),
+    }
+}

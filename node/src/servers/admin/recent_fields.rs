@@ -1,0 +1,87 @@
+//! Asks all nodes which fields the recent requests of a model had.
+
+use std::time::Duration;
+
+use starling_control::test_speedup::speedup;
+use starling_proto::peer::{FieldCounts, RecentFieldsRequest, RecentFieldsResponse};
+use starling_serving::request::recent_fields::RECENT_FIELDS_WINDOW;
+use tonic::Status;
+
+use super::other_nodes::{OtherNode, query_all};
+use crate::servers::node::RunningNode;
+
+/// The time that the counts cover, for messages.
+pub(super) const WINDOW_TEXT: &str = "the last minute";
+
+/// The sums of all nodes. Only answered requests count, so malformed ones hold nothing up.
+#[derive(Debug, Default)]
+pub(super) struct RecentFields {
+    /// Requests whose version the weights or a rollout chose.
+    pub(super) drawn: FieldCounts,
+    /// Requests that named their version, or for which a rule chose it.
+    pub(super) directed: FieldCounts,
+}
+
+impl RecentFields {
+    pub(super) fn requests(&self) -> u64 {
+        self.drawn.requests + self.directed.requests
+    }
+
+    /// Number of requests that had the field, or a matrix with such a column.
+    pub(super) fn sending(&self, field: &str) -> u64 {
+        with_field(&self.drawn, field) + with_field(&self.directed, field)
+    }
+
+    /// Like [`Self::sending`], for the requests that follow the traffic split.
+    pub(super) fn drawn_with(&self, field: &str) -> u64 {
+        with_field(&self.drawn, field)
+    }
+
+    /// Number of requests that follow the traffic split and lacked the field.
+    pub(super) fn drawn_without(&self, field: &str) -> u64 {
+        self.drawn.requests.saturating_sub(self.drawn_with(field))
+    }
+}
+
+fn with_field(counts: &FieldCounts, field: &str) -> u64 {
+    counts.with_field.get(field).copied().unwrap_or(0)
+}
+
+/// Fails if a healthy node does not answer. A node that is down gets no requests, and is left out.
+pub(super) async fn gather(
+    running: &RunningNode,
+    model: &str,
+    timeout: Duration,
+) -> Result<RecentFields, Status> {
+    let within_ms = (RECENT_FIELDS_WINDOW / speedup().get()).as_millis() as u64;
+    let request = RecentFieldsRequest { model: model.to_owned(), within_ms };
+    let ask = |mut other: OtherNode| {
+        let request = request.clone();
+        async move { other.recent_fields(request).await }
+    };
+    let (answers, silent) = query_all(running, timeout, own(running, &request), ask).await;
+    let healthy = running.peers.health().borrow().healthy.clone();
+    if let Some(node) = silent.iter().find(|node| healthy.iter().any(|id| id.get() == node.node_id)) {
+        return Err(Status::unavailable(format!(
+            "node {} did not say which fields its recent requests had: {}; try again",
+            node.node_id, node.why
+        )));
+    }
+    let mut sums = RecentFields::default();
+    for RecentFieldsResponse { drawn, directed } in answers {
+        add(&mut sums.drawn, drawn.unwrap_or_default());
+        add(&mut sums.directed, directed.unwrap_or_default());
+    }
+    Ok(sums)
+}
+
+fn add(sum: &mut FieldCounts, counts: FieldCounts) {
+    sum.requests += counts.requests;
+    for (field, count) in counts.with_field {
+        *sum.with_field.entry(field).or_default() += count;
+    }
+}
+
+pub(super) fn own(running: &RunningNode, request: &RecentFieldsRequest) -> RecentFieldsResponse {
+    running.inference.recent_fields(&request.model, Duration::from_millis(request.within_ms))
+}

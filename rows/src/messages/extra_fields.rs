@@ -1,0 +1,89 @@
+//! Reads the fields of a message that its model accepts besides the inputs of the main version: inputs of other
+//! versions, and pass-through fields. A field that is missing or does not fit is left out.
+
+use serde_json::Value;
+
+use super::plain::Fields;
+use super::read;
+use crate::RowsError;
+use crate::mapping::MapOptions;
+use crate::model::{ColumnSpec, Element, Tensor};
+use crate::source::as_json;
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum ExtraField {
+    /// An input of another version.
+    Input(ColumnSpec),
+    /// A field that no version takes. It has the type of its value.
+    Value(String),
+}
+
+impl ExtraField {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Input(input) => &input.name,
+            Self::Value(name) => name,
+        }
+    }
+}
+
+/// Returns the tensors of these fields for each message. `maps` are as in [`MapOptions`].
+pub async fn read_extra(
+    messages: &[&[u8]],
+    extra: &[ExtraField],
+    maps: &[(Vec<String>, String)],
+) -> Result<Vec<Vec<Tensor>>, RowsError> {
+    let mut tensors: Vec<Vec<Tensor>> = messages.iter().map(|_| Vec::new()).collect();
+    if extra.is_empty() {
+        return Ok(tensors);
+    }
+    let texts: Vec<_> = messages.iter().map(|message| as_json(message)).collect();
+    let objects: Vec<Fields<'_>> =
+        texts.iter().map(|text| serde_json::from_slice(text).unwrap_or_default()).collect();
+    for field in extra {
+        let map = maps.iter().find(|(_, input)| input == field.name());
+        let source =
+            map.and_then(|(columns, _)| columns.first()).map_or_else(|| field.name(), String::as_str);
+        let places = (0..messages.len()).filter(|place| objects[*place].contains_key(source));
+        let places: Vec<usize> = places.collect();
+        match field {
+            ExtraField::Value(name) => {
+                for place in places {
+                    tensors[place]
+                        .extend(objects[place].get(source).and_then(|text| value(name, text.get())));
+                }
+            }
+            ExtraField::Input(input) => {
+                let having: Vec<&[u8]> = places.iter().map(|place| messages[*place]).collect();
+                let options = MapOptions { maps: map.cloned().into_iter().collect(), keep: Some(Vec::new()) };
+                let requests = read(&having, std::slice::from_ref(input), &options).await?;
+                for (place, request) in places.into_iter().zip(requests) {
+                    tensors[place].extend(request.into_iter().flat_map(|request| request.tensors));
+                }
+            }
+        }
+    }
+    Ok(tensors)
+}
+
+/// A string, number or boolean as a tensor of one row.
+fn value(name: &str, json: &str) -> Option<Tensor> {
+    let string = |text: &str| {
+        let length = u32::try_from(text.len()).ok()?;
+        Some((Element::Bytes, [&length.to_le_bytes()[..], text.as_bytes()].concat()))
+    };
+    let (element, raw) = match serde_json::from_str(json).ok()? {
+        Value::String(text) => string(&text)?,
+        Value::Bool(flag) => (Element::Bool, vec![u8::from(flag)]),
+        Value::Number(number) => match number.as_i64() {
+            Some(whole) => (Element::Int64, whole.to_le_bytes().to_vec()),
+            None if json.contains(['.', 'e', 'E']) => {
+                (Element::Fp64, number.as_f64()?.to_le_bytes().to_vec())
+            }
+            // A float would turn a long id into that of somebody else.
+            None => string(json)?,
+        },
+        Value::Null | Value::Array(_) | Value::Object(_) => return None,
+    };
+    Some(Tensor { name: name.to_owned(), element, shape: vec![1], raw: raw.into(), classes: None })
+}
