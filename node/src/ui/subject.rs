@@ -37,6 +37,8 @@ pub(super) fn address(thing: &str, view: &PageContext) -> Option<String> {
     let named = |plural| Some(documents::address(plural, thing.split_once(['/', ' '])?.1, view));
     match thing.split(['/', ' ']).next()? {
         "contact" => named("contacts"),
+        "lookup" => named("lookups"),
+        "inputs" => named("inputs"),
         "token" => named("tokens"),
         _ => place(thing).map(|(section, name)| view.link(&[section, name])),
     }
@@ -46,7 +48,7 @@ pub(super) fn address(thing: &str, view: &PageContext) -> Option<String> {
 pub(super) fn place(thing: &str) -> Option<(&'static str, &str)> {
     let (kind, name) = thing.split_once(['/', ' '])?;
     let section = match kind {
-        "model" | "version" => "models",
+        "model" | "version" | "segment" => "models",
         "rollout" => "rollouts",
         "job" => "jobs",
         "alert" => "alerts",

@@ -1,8 +1,6 @@
 //! Conditions that are checked without any declared alert. `starling status` shows them at once, and no
 //! contact is told.
 
-use std::time::Duration;
-
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use starling_domain::State;
@@ -140,6 +138,7 @@ fn with_numbers(finding: Finding, condition: &AlertCondition, value: Option<f64>
 fn command_for(signal: Signal, about: &str) -> String {
     let (kind, name) = (about.split(' ').next().unwrap_or_default(), name_of(about));
     match kind {
+        _ if signal == Signal::QualityFailing => format!("starling quality {name}"),
         "rollout" => format!("starling rollout status {name}"),
         "node" if signal != Signal::NodeDown => format!("starling logs --node {name}"),
         _ => format!("starling describe {about}"),
@@ -183,12 +182,11 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
     all_of::<Alert>(state).filter_map(finding).collect()
 }
 
-/// Returns the values for `/metrics`: each signal for its default kind of subject, over the last minute.
+/// Returns the values for `/metrics`: each signal for its default kind of subject and window.
 pub(super) fn measured(context: &mut EvaluationContext<'_>) -> Vec<(Signal, String, f64)> {
-    const WINDOW: Duration = Duration::from_mins(1);
     let mut measured = Vec::new();
     for signal in Signal::ALL {
-        let readings = context.readings(signal, signal.per()[0], WINDOW);
+        let readings = context.readings(signal, signal.per()[0], signal.default_window());
         let known = readings
             .all
             .iter()
@@ -206,7 +204,7 @@ mod tests {
 
     #[test]
     fn each_has_its_line_and_the_command_that_shows_more() {
-        assert_eq!(built_in().len(), 16);
+        assert_eq!(built_in().len(), 18);
         let mut cluster = TestState::default();
         cluster.register("digits");
         let (here, gone) = (cluster.join().get(), cluster.join().get());

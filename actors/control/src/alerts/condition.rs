@@ -1,10 +1,12 @@
 //! The condition of an alert: [`When`] as people write it, [`AlertCondition`] as it is evaluated.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::readings::window_suffix;
 use crate::duration::Lasting;
 use crate::resources::FieldError;
 use crate::signals::{Per, Signal, Unit, window_in_words};
@@ -17,6 +19,8 @@ const LOW_FOR_MIN: Duration = Duration::from_mins(1);
 /// once.
 const CLEAR_FOR: Duration = Duration::from_mins(1);
 const HELD_FOR_MAX: Duration = Duration::from_hours(30 * 24);
+/// Limits of `over` for the signals of model quality.
+const QUALITY_WINDOWS: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(365 * 24);
 const DAYS_30: Duration = Duration::from_hours(30 * 24);
 
 /// When the alert fires: `signal` with a threshold, or `slo`.
@@ -35,7 +39,7 @@ pub struct When {
     /// Limits the alert to subjects with this name, such as `digits` or `digits-*`.
     #[serde(default)]
     only: Option<String>,
-    /// The window over which requests are counted. The default is `1m`.
+    /// The window over which requests are counted. The default is `1m`, and `7d` for model quality.
     #[serde(default)]
     over: Option<Lasting>,
     /// More than this.
@@ -50,7 +54,7 @@ pub struct When {
     /// This or less.
     #[serde(default)]
     at_most: Option<Amount>,
-    /// Minimum number of requests (for `drift`, rows). Below it the alert is not evaluated.
+    /// Minimum number of requests (for `drift` and model quality, rows). Below it the alert is not evaluated.
     #[serde(default)]
     min_requests: u64,
     /// How long the condition must be met without interruption.
@@ -188,6 +192,11 @@ impl Bound {
         }
     }
 
+    /// Whether every value of a confidence interval meets the bound.
+    pub(super) fn holds_throughout(self, (low, high): (f64, f64)) -> bool {
+        self.holds(low) && self.holds(high)
+    }
+
     fn limit(self) -> f64 {
         match self {
             Self::Above(limit) | Self::AtLeast(limit) | Self::Below(limit) | Self::AtMost(limit) => limit,
@@ -229,7 +238,8 @@ impl When {
             let known: Vec<&str> = known.iter().map(|per| per.name()).collect();
             return Err(wrong(".per", format!("of {} is {}", signal.name(), known.join(", "))));
         }
-        if !signal.is_of_requests() && signal != Signal::Drift && self.min_requests > 0 {
+        let has_count = signal.is_of_requests() || signal.is_of_labels() || signal == Signal::Drift;
+        if !has_count && self.min_requests > 0 {
             return Err(wrong(".minRequests", format!("does not apply to {}", signal.name())));
         }
         let clear = match (&self.clear.above, &self.clear.below) {
@@ -263,7 +273,14 @@ impl When {
         })
     }
 
-    fn bound(&self, signal: Signal) -> Result<ConditionTest, FieldError> {
+    fn window(&self, signal: Signal) -> Result<Duration, FieldError> {
+        if signal.is_of_labels() {
+            let over = self.over.map_or_else(|| signal.default_window(), |over| over.0);
+            let is_allowed = QUALITY_WINDOWS.contains(&over);
+            return is_allowed
+                .then_some(over)
+                .ok_or_else(|| FieldError::new("spec.when.over", "must be between a minute and a year"));
+        }
         let over = match self.over {
             None => WINDOWS[0],
             Some(_) if !signal.is_of_requests() => {
@@ -287,6 +304,11 @@ impl When {
             );
             return Err(FieldError::new("spec.when.over", problem));
         }
+        Ok(over)
+    }
+
+    fn bound(&self, signal: Signal) -> Result<ConditionTest, FieldError> {
+        let over = self.window(signal)?;
         type Make = fn(f64) -> Bound;
         let limits: [(&str, &Option<Amount>, Make); 4] = [
             ("above", &self.above, Bound::Above),
@@ -305,7 +327,14 @@ impl When {
 }
 
 fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> {
-    signal.unit().read(&text.0).map_err(|problem| FieldError::new(format!("spec.when.{name}"), problem))
+    let wrong = |problem: String| FieldError::new(format!("spec.when.{name}"), problem);
+    let amount = signal.unit().read(&text.0).map_err(wrong)?;
+    let range = match signal {
+        _ if signal.is_fraction() && !(0.0..=1.0).contains(&amount) => "from 0 to 1, which is 100%",
+        _ if signal != Signal::Bias && amount < 0.0 => "0 or more",
+        _ => return Ok(amount),
+    };
+    Err(wrong(format!("is '{}', but {} is {range}", text.0, signal.name())))
 }
 
 impl Slo {
@@ -366,18 +395,21 @@ impl AlertCondition {
         }
     }
 
+    /// The window over which model quality has to be measured; `None` for other signals.
+    pub fn quality_window(&self) -> Option<Duration> {
+        match &self.test {
+            ConditionTest::Bound { over, .. } if self.signal.is_of_labels() => Some(*over),
+            _ => None,
+        }
+    }
+
     /// Describes the condition, such as `errorRatio above 1% over 5m, for 2m`.
     pub fn describe(&self) -> String {
         let (name, unit) = (self.signal.name(), self.signal.unit());
         let test = match &self.test {
             ConditionTest::Bound { .. } if unit == Unit::Fact => name.to_owned(),
             ConditionTest::Bound { over, bound } => {
-                let over = if self.signal.is_of_requests() {
-                    format!(" over {}", window_in_words(*over))
-                } else {
-                    String::new()
-                };
-                format!("{name} {}{over}", bound.describe(unit))
+                format!("{name} {}{}", bound.describe(unit), window_suffix(self.signal, *over))
             }
             ConditionTest::Burn { rates } => {
                 let rates = rates
@@ -429,6 +461,9 @@ mod tests {
                 "latencyP99 above 200ms over 5m of digits *",
             ),
             (json!({ "signal": "nodeDown", "for": "1m" }), "nodeDown, for 1m"),
+            (json!({ "signal": "auc", "below": 0.8 }), "auc below 0.8 over 7d"),
+            (json!({ "signal": "accuracy", "below": "85%", "over": "2w" }), "accuracy below 0.85 over 14d"),
+            (json!({ "signal": "bias", "below": -2.5, "per": "version" }), "bias below -2.5 over 7d"),
             // The former name of the signal is still accepted.
             (json!({ "signal": "refusedRatio", "above": "1%" }), "turnedAwayRatio above 1% over 1m"),
             (
@@ -460,6 +495,15 @@ mod tests {
             (
                 json!({ "signal": "cpu", "above": "90%", "over": "5m" }),
                 "spec.when.over: does not apply to cpu; use `for` to set how long the condition must be met",
+            ),
+            (
+                json!({ "signal": "accuracy", "below": 80 }),
+                "spec.when.below: is '80', but accuracy is from 0 to 1, which is 100%",
+            ),
+            (json!({ "signal": "mae", "above": -1 }), "spec.when.above: is '-1', but mae is 0 or more"),
+            (
+                json!({ "signal": "auc", "below": 0.8, "over": "400d" }),
+                "spec.when.over: must be between a minute and a year",
             ),
             (json!({ "signal": "cpu", "above": 0.9 }), "spec.when.above: is '0.9': say 90% or 0.9%"),
             (json!({ "signal": "cpu", "above": "0.9" }), "spec.when.above: is '0.9': say 90% or 0.9%"),

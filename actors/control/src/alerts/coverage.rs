@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use starling_domain::State;
 
-use super::{Alert, AlertCondition, Signal, Silence, matches_pattern};
+use super::{Alert, AlertCondition, Signal, Silence, matches_pattern, quality};
 use crate::resources::document::spec_of;
 use crate::resources::{all_named, all_of};
 use crate::signals::Per;
@@ -23,11 +23,27 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
     // Rollouts come and go, so an alert usually names them before they exist.
     if let Some(only) = condition.only.as_ref().filter(|_| condition.per != Per::Rollout) {
         // There may be ten thousand alerts that each name one of a thousand models.
-        let is_model = matches!(condition.per, Per::Model | Per::Version) && state.models.get(only).is_some();
+        let is_model = match condition.per {
+            Per::Model | Per::Version => state.models.get(only).is_some(),
+            // The state does not list segments, so only the model can be checked.
+            Per::Segment => state.models.iter().any(|model| condition.covers_model(model.name.as_str())),
+            _ => false,
+        };
         if !is_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
             let why = format!("`only: {only}` matches no {}", condition.per.name());
             return Some(CoverageGap { state: "noMatch", why });
         }
+    }
+    if condition.signal.is_of_labels() {
+        let is_measured =
+            |model: Cow<'_, str>| condition.covers_model(&model) && state.models.get(&model).is_some();
+        return (!names_of(state, quality::KIND).any(is_measured)).then(|| CoverageGap {
+            state: "noData",
+            why: format!(
+                "{} needs labels, and no model that the alert covers has `quality`",
+                condition.signal.name()
+            ),
+        });
     }
     let is_logged = |model: Cow<'_, str>| condition.applies_to(&model) && state.models.get(&model).is_some();
     (condition.signal == Signal::Drift && !names_of(state, "Capture").any(is_logged)).then(|| CoverageGap {
@@ -50,9 +66,11 @@ pub(crate) fn matches_nothing(silence: &Silence, state: &State) -> Option<String
     let only = silence.only.as_ref()?;
     let mut conditions = alerts.filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
     let has_subject = |condition: AlertCondition| {
-        let kind = condition.per.name();
-        names(state, condition.per)
-            .any(|name| condition.applies_to(&name) && silence.is_for(&format!("{kind} {name}")))
+        let kind = if condition.per == Per::Segment { Per::Version } else { condition.per }.name();
+        // Segments such as `country=DE` come from the data, so any of them may exist.
+        (condition.per == Per::Segment && (only.contains('=') || only.starts_with("segment ")))
+            || names(state, condition.per)
+                .any(|name| condition.applies_to(&name) && silence.is_for(&format!("{kind} {name}")))
     };
     (!conditions.any(has_subject))
         .then(|| format!("'{only}' matches nothing that alert {} covers", silence.alert))
@@ -64,7 +82,7 @@ fn names(state: &State, per: Per) -> Names<'_> {
         Per::Cluster => Box::new([Cow::from("all")].into_iter()),
         Per::Node => Box::new(state.members.iter().map(|member| member.node_id.to_string().into())),
         Per::Model => Box::new(state.models.iter().map(|model| model.name.as_str().into())),
-        Per::Version => Box::new(state.models.iter().flat_map(|model| {
+        Per::Version | Per::Segment => Box::new(state.models.iter().flat_map(|model| {
             model.versions.values().map(move |version| format!("{} {}", model.name, version.label).into())
         })),
         Per::Rollout => Box::new(state.rollouts.iter().map(|rollout| rollout.name.as_str().into())),

@@ -251,6 +251,17 @@ impl AlertCondition {
     pub(crate) fn applies_to(&self, name: &str) -> bool {
         self.only.as_ref().is_none_or(|only| super::is_about(only, name))
     }
+
+    /// Whether the condition may apply to a version or segment of this model.
+    pub fn covers_model(&self, model: &str) -> bool {
+        let Some(only) = &self.only else { return true };
+        let first = only.split(' ').next().unwrap_or_default();
+        // A `*` may stand for the rest of the model's name and for more, as in `*country=DE`.
+        match first.split_once('*') {
+            Some((start, _)) if only.contains([' ', '=']) => model.starts_with(start),
+            _ => super::matches_pattern(first, model),
+        }
+    }
 }
 
 impl ConditionReadings {
@@ -272,7 +283,7 @@ impl ConditionReadings {
         match &condition.only {
             // The binary search keeps ten thousand alerts fast if each of them names one of a thousand
             // models.
-            Some(only) if !only.contains('*') && condition.per != Per::Version => {
+            Some(only) if !only.contains('*') && !matches!(condition.per, Per::Version | Per::Segment) => {
                 let kind =
                     all.first().and_then(|reading| reading.about.split(' ').next()).unwrap_or_default();
                 let about = format!("{kind} {only}");
@@ -302,8 +313,11 @@ impl ConditionReadings {
         if is_low && !self.first.is_complete {
             return (None, false);
         }
-        let holds = bound.holds(value);
-        (Some(holds), condition.clear.map_or(!holds, |clear: Bound| clear.holds(value)))
+        // An estimate fires only if its whole interval is beyond the limit, and resolves only when the estimate
+        // itself is back within it. In between, the alert keeps its state.
+        let interval = known(reading, condition).and(reading.interval).unwrap_or((value, value));
+        let is_clear = condition.clear.map_or_else(|| !bound.holds(value), |clear: Bound| clear.holds(value));
+        (Some(bound.holds_throughout(interval)), is_clear)
     }
 
     fn burn_verdict(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
@@ -340,11 +354,9 @@ impl ConditionReadings {
                 } else {
                     String::new()
                 };
-                format!(
-                    "{}{} (threshold: {limit}{few})",
-                    reading.describe(signal),
-                    window_suffix(signal, *over)
-                )
+                let window =
+                    if reading.why.is_empty() { window_suffix(signal, *over) } else { String::new() };
+                format!("{}{window} (threshold: {limit}{few})", reading.describe(signal))
             }
             ConditionTest::Burn { rates } => {
                 let of_rate = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {

@@ -10,6 +10,7 @@ mod episode;
 mod evaluator;
 mod metrics;
 pub mod notifications;
+mod quality;
 pub mod readings;
 mod silence;
 mod status;
@@ -42,6 +43,8 @@ use crate::duration::Lasting;
 use crate::resources::{FieldError, Kind};
 pub use crate::signals::{Signal, Unit};
 
+/// Older nodes know neither `quality` nor its signals.
+pub(crate) const QUALITY_SINCE: FeatureLevel = FeatureLevel::new(14);
 const CONTACTS_MAX: usize = 10;
 const RUNBOOK_CHARACTERS_MAX: usize = 1_000;
 const REPEAT: Duration = Duration::from_hours(4);
@@ -104,8 +107,12 @@ impl Kind for Alert {
     }
 
     fn needs(&self) -> FeatureLevel {
-        let is_new = self.when.read().is_ok_and(|condition| condition.signal == Signal::AutomationFailing);
-        if is_new { FeatureLevel::new(13) } else { Self::SINCE }
+        match self.when.read().map(|condition| condition.signal) {
+            Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
+            Ok(signal) if signal.per() == [crate::signals::Per::Lookup] => FeatureLevel::new(14),
+            Ok(signal) if signal.is_of_labels() || signal == Signal::QualityFailing => QUALITY_SINCE,
+            _ => Self::SINCE,
+        }
     }
 }
 
@@ -141,10 +148,11 @@ pub(crate) fn firing(alert: &Resource) -> impl Iterator<Item = (&str, Timestamp)
     })
 }
 
-/// Like [`matches_pattern`], but a pattern that matches a model also matches its versions.
+/// Like [`matches_pattern`], but a pattern that matches a model also matches its versions, and one that
+/// matches a version also matches its segments.
 fn is_about(pattern: &str, name: &str) -> bool {
     matches_pattern(pattern, name)
-        || name.split_once(' ').is_some_and(|(model, _)| matches_pattern(pattern, model))
+        || name.match_indices(' ').take(2).any(|(end, _)| matches_pattern(pattern, &name[..end]))
 }
 
 /// Whether the pattern matches the name. `*` stands for any text.

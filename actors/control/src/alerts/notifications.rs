@@ -188,10 +188,15 @@ fn subject(about: &str) -> BTreeMap<&'static str, String> {
         "rollout" => BTreeMap::from([("rollout", name)]),
         "contact" => BTreeMap::from([("contact", name)]),
         "job" => BTreeMap::from([("job", name)]),
+        "lookup" => BTreeMap::from([("lookup", name)]),
         "token" => BTreeMap::from([("token", name)]),
         "version" => {
             let (model, version) = name.split_once(' ').unwrap_or((&name, ""));
             BTreeMap::from([("model", model.to_owned()), ("version", version.to_owned())])
+        }
+        "segment" => {
+            let parts = name.splitn(3, ' ').map(str::to_owned);
+            ["model", "version", "segment"].into_iter().zip(parts).collect()
         }
         _ => BTreeMap::new(),
     }

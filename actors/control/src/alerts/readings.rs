@@ -10,7 +10,7 @@ use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Machine;
 
-use super::certificates;
+use super::{certificates, quality};
 use crate::resources::KindInfo;
 use crate::rollout::approvals;
 use crate::signals::{ClusterView, Per, Reading, Signal, window_in_words};
@@ -96,13 +96,15 @@ impl<'a> EvaluationContext<'a> {
         Self { is_wanted, ..self }
     }
 
-    /// `over` is the window for signals that are counted from requests.
+    /// `over` is the window for signals that are counted from requests or labels.
     pub fn readings(&mut self, signal: Signal, per: Per, over: Duration) -> Rc<Readings> {
         if let Some(seen) = self.seen.get(&(signal, per, over)) {
             return Rc::clone(seen);
         }
         let mut readings = if signal.is_of_requests() {
             self.of_requests(signal, per, over)
+        } else if signal.is_of_labels() {
+            quality::readings(&self.cluster(), signal, per, over)
         } else {
             Readings { all: self.measure(signal), is_complete: true }
         };
@@ -310,7 +312,8 @@ fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
 
 /// Returns text such as ` over 5m`, or nothing if the signal is not counted from requests.
 pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
-    if signal.is_of_requests() { format!(" over {}", window_in_words(over)) } else { String::new() }
+    let has_window = signal.is_of_requests() || signal.is_of_labels();
+    if has_window { format!(" over {}", window_in_words(over)) } else { String::new() }
 }
 
 #[cfg(test)]

@@ -4,13 +4,16 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_domain::FeatureLevel;
 use starling_domain::resources::RESOURCES_SINCE;
+use starling_domain::{FeatureLevel, ResourceName};
 
 use super::{is_about, matches_pattern};
 use crate::resources::document::API_VERSION;
 use crate::resources::{FieldError, Kind};
 use crate::signals::{Monitored, Probe, Signal, name_of};
+
+/// Leaves room for a checksum within the longest name of a resource.
+const NAME_START_MAX: usize = 100;
 
 /// A period in which an alert sends no notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -33,7 +36,14 @@ impl Silence {
     /// them again replaces the earlier silence.
     pub fn declare(alert: &str, only: Option<&str>, until: Timestamp, comment: &str) -> (String, Value) {
         let named = |pattern: &str| pattern.replace('*', "all").replace(' ', "-");
-        let name = [alert].into_iter().chain(only).map(named).collect::<Vec<_>>().join("-");
+        let mut name = [alert].into_iter().chain(only).map(named).collect::<Vec<_>>().join("-");
+        // The value of a segment may be long and have any characters. The checksum keeps such names apart.
+        if name.parse::<ResourceName>().is_err() {
+            let allowed =
+                name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
+            let start: String = allowed.take(NAME_START_MAX).collect();
+            name = format!("{start}-{:08x}", crc32c::crc32c(name.as_bytes()));
+        }
         let mut spec = json!({ "alert": alert, "until": until.to_string(), "comment": comment });
         if let Some(only) = only {
             spec["only"] = json!(only);
@@ -90,6 +100,7 @@ mod tests {
             (None, "errors"),
             (Some("digits-*"), "errors-digits-all"),
             (Some("version digits v1"), "errors-version-digits-v1"),
+            (Some("churn v1 city=Köln"), "errors-churn-v1-city-K-ln-e5a2aa88"),
         ] {
             let (name, document) = Silence::declare("errors", only, Timestamp::UNIX_EPOCH, "digits moves");
             assert_eq!(name, expected);
@@ -109,6 +120,8 @@ mod tests {
             (Some("digits-*"), "model digits", false),
             (Some("digits"), "version digits v1", true),
             (Some("version digits v1"), "version digits v1", true),
+            (Some("churn v1"), "segment churn v1 city=New York", true),
+            (Some("churn v1 city=New"), "segment churn v1 city=New York", false),
             (Some("node 1000"), "node 1003", false),
         ] {
             let silence = Silence {

@@ -58,13 +58,15 @@ pub(super) fn update(
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
     let unreached = unreachable::problem(contacts, &names, 0);
     let gap = gap(&policy.condition, context.state);
+    // Model quality is measured rarely, so its data does not come and go.
+    let stays_ok = is_new_leader || (is_recent(&known.since, now) && !policy.condition.signal.is_of_labels());
     let (state, why) = match (&gap, &unreached) {
         _ if !firing.is_empty() => ("firing", Some(short_list(&firing))),
         _ if !pending.is_empty() => ("pending", Some(short_list(&pending))),
         (Some(gap), _) => (gap.state, Some(gap.why.clone())),
         (None, Some(_)) => ("noContact", None),
         (None, None) => match missing_data(watched, context) {
-            Some(_) if known.state == "ok" && (is_new_leader || is_recent(&known.since, now)) => ("ok", None),
+            Some(_) if known.state == "ok" && stays_ok => ("ok", None),
             Some(why) => ("noData", Some(why)),
             None => ("ok", None),
         },
@@ -96,10 +98,15 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
         return None;
     }
     let seen = ConditionReadings::through(condition, context);
-    if seen.indexes(condition).into_iter().any(|place| seen.verdict(condition, place).0.is_some()) {
+    let places = seen.indexes(condition);
+    if places.iter().any(|place| seen.verdict(condition, *place).0.is_some()) {
         return None;
     }
     let signal = condition.signal.name();
+    let mut unknown = places.iter().map(|place| &seen.first.all[*place]).filter(|one| one.value.is_none());
+    if let Some(reading) = unknown.next().filter(|_| condition.signal.is_of_labels()) {
+        return Some(format!("{signal} has no data, so the alert is not evaluated: {}", reading.why));
+    }
     Some(match condition.min_requests {
         0 => format!("{signal} has no data, so the alert is not evaluated"),
         least => {

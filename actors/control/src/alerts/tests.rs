@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::resources::{Expected, STATUSES_MAX};
-use starling_domain::{Command, LogTime, NodeId, Resource, ResourceCommand};
+use starling_domain::{Command, LogTime, NodeId, Resource, ResourceCommand, ResourceKey};
 use starling_proto::peer::NodeReport;
 use starling_raft::log::history::HistoryRecord;
 
@@ -415,4 +415,49 @@ fn whoever_an_alert_names_only_now_hears_of_what_fires_already() {
     let well = world.reports(0, 50, 0);
     world.rounds(3, MINUTE, &well);
     assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+}
+
+#[test]
+fn a_quality_alert_needs_the_whole_interval_and_outlasts_a_missing_measurement() {
+    use starling_proto::admin::{QualityGroup, QualityMetric};
+    use starling_proto::peer::node_report::MeasuredQuality;
+
+    let when = json!({ "signal": "auc", "below": 0.8, "over": "1m", "clear": { "for": "0s" } });
+    let mut world = World::new(1, &[("ranking", json!({ "when": when, "notify": ["ml"] }))]);
+    let key = ResourceKey { kind: quality::KIND.parse().unwrap(), name: "m0000".parse().unwrap() };
+    let put = ResourceCommand::Put {
+        key,
+        document: "{}".into(),
+        needs: QUALITY_SINCE,
+        expected: Expected::Anything,
+    };
+    world.cluster.apply(Command::Resource(put));
+    let (node, model_id) = (world.nodes[0].get(), world.models[0]);
+    let measured = |auc: f64| {
+        let (value, low, high) = (Some(auc), Some(auc - 0.05), Some(auc + 0.05));
+        let group = QualityGroup {
+            version: "v1".to_owned(),
+            segment: "country".to_owned(),
+            segment_value: "FR".to_owned(),
+            labeled: 500,
+            measured: 500,
+            metrics: vec![QualityMetric { name: "auc".to_owned(), value, low, high, ..Default::default() }],
+            ..QualityGroup::default()
+        };
+        let quality =
+            MeasuredQuality { model_id, over_ms: 60_000, groups: vec![group], failure: String::new() };
+        NodeReport { qualities: vec![quality], ..report(node, &[]) }
+    };
+    for (report, messages) in [
+        (measured(0.78), 0),
+        (measured(0.7), 1),
+        // A new leader has not measured yet.
+        (report(node, &[]), 1),
+        (measured(0.78), 1),
+        (measured(0.81), 2),
+    ] {
+        world.rounds(2, SECOND, &[report]);
+        assert_eq!(world.told.len(), messages, "{:?}", world.told);
+    }
+    assert!(world.told[1].ends_with("is resolved: segment m0000 v1 country=FR"), "{:?}", world.told);
 }

@@ -1,23 +1,24 @@
 //! The current values of all signals.
 
-use std::time::Duration;
-
 use starling_proto::admin::SignalValue;
 
 use super::Signal;
 use super::readings::EvaluationContext;
 use crate::signals::{Per, Reading};
 
-const WINDOW: Duration = Duration::from_mins(1);
-
-/// Returns each signal of everything that it is counted for, over the last minute. `wanted` is such as
+/// Returns each signal of everything that it is counted for, over its default window. `wanted` is such as
 /// `model/digits`, which includes its versions, or `model` for all models; empty for all.
 pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalValue> {
     let mut values = Vec::new();
     for signal in Signal::ALL {
-        for per in signal.per().iter().filter(|per| may_be_wanted(wanted, **per)) {
-            let readings = context.readings(signal, *per, WINDOW);
-            let wanted = readings.all.iter().filter(|reading| is_wanted(wanted, &reading.about));
+        // The readings per segment include those per version.
+        let kinds = if signal.is_of_labels() { &signal.per()[..1] } else { signal.per() };
+        for per in kinds.iter().filter(|per| may_be_wanted(wanted, **per)) {
+            let readings = context.readings(signal, *per, signal.default_window());
+            // A model has only the quality metrics of its task.
+            let known =
+                readings.all.iter().filter(|reading| reading.value.is_some() || !signal.is_of_labels());
+            let wanted = known.filter(|reading| is_wanted(wanted, &reading.about));
             values.extend(wanted.map(|reading| value(signal, reading)));
         }
     }

@@ -56,6 +56,16 @@ pub enum ClassLabel {
     Boolean(bool),
 }
 
+impl ClassLabel {
+    pub fn text(&self) -> String {
+        match self {
+            Self::Text(text) => text.clone(),
+            Self::Number(number) => number.to_string(),
+            Self::Boolean(boolean) => boolean.to_string(),
+        }
+    }
+}
+
 /// Refuses `null`. It would be stored although it sets nothing, and older nodes could not read the document.
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Option<T>, D::Error> {
     T::deserialize(value).map(Some)
@@ -67,11 +77,7 @@ fn usual_top() -> u32 {
 
 impl Factors {
     pub fn options(&self) -> FactorOptions {
-        let class = self.class.as_ref().map(|class| match class {
-            ClassLabel::Text(text) => text.clone(),
-            ClassLabel::Number(number) => number.to_string(),
-            ClassLabel::Boolean(boolean) => boolean.to_string(),
-        });
+        let class = self.class.as_ref().map(ClassLabel::text);
         let (output, groups) = (self.output.clone(), self.groups.clone());
         FactorOptions { output, class, direction: self.direction.unwrap_or_default(), groups }
     }

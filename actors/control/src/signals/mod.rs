@@ -13,6 +13,8 @@ pub use self::monitored::{ClusterView, Monitored, Probe, Reading};
 use crate::duration::rounded;
 
 const HOUR_SECONDS: f64 = 3_600.0;
+/// The default window of the signals of model quality.
+pub(crate) const QUALITY_WINDOW: Duration = Duration::from_hours(7 * 24);
 
 /// A number, or a fact that is true or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -34,6 +36,33 @@ pub enum Signal {
     Unrecorded,
     /// The share of a model's inputs and outputs that have drifted.
     Drift,
+    /// The area under the ROC curve, on labeled predictions.
+    Auc,
+    /// The share of labeled predictions whose class is correct.
+    Accuracy,
+    /// The share of positive predictions that are correct.
+    Precision,
+    /// The share of positive labels that were predicted.
+    Recall,
+    /// The harmonic mean of precision and recall.
+    F1,
+    /// The mean cross-entropy of the predicted probabilities.
+    LogLoss,
+    /// The mean squared error of the predicted probabilities.
+    Brier,
+    /// Predicted positives divided by actual positives. It is 1 for a calibrated model.
+    Calibration,
+    /// The mean absolute error of a regression.
+    Mae,
+    /// The root mean squared error of a regression.
+    Rmse,
+    /// The mean of prediction minus label, for a regression.
+    Bias,
+    /// The share of predictions that have a label, among those that are old enough to have one.
+    #[serde(alias = "coverage")]
+    LabelCoverage,
+    /// The quality of a model cannot be measured, for example because its label table is unreachable.
+    QualityFailing,
     /// How far a node's clock is from those of the others.
     ClockSkew,
     /// Requests per second.
@@ -77,6 +106,12 @@ pub enum Signal {
     TokenTimeLeft,
     /// A token expires soon, or has expired recently.
     TokenExpiring,
+    /// A node cannot reach the store of a lookup, or at least 1% of its round trips failed in the last minute.
+    LookupFailing,
+    /// The share of ids for which the store of a lookup had nothing, in the last minute.
+    LookupMissRatio,
+    /// The 99th percentile of the round trips to the store of a lookup, in the last minute.
+    LookupLatencyP99,
 }
 
 /// The unit in which amounts of a signal are written.
@@ -90,6 +125,8 @@ pub enum Unit {
     Time,
     /// `1000`
     Count,
+    /// `0.8` or `80%`. It may be negative.
+    Number,
     /// The signal has no amount: it is true or false.
     Fact,
 }
@@ -106,6 +143,8 @@ pub enum Per {
     Model,
     /// Each version of each model.
     Version,
+    /// Each version, and each of its segments that the model's `quality` names.
+    Segment,
     /// Each rollout.
     Rollout,
     /// Each contact.
@@ -116,6 +155,8 @@ pub enum Per {
     Token,
     /// Each automation.
     Automation,
+    /// Each lookup.
+    Lookup,
 }
 
 impl Per {
@@ -126,18 +167,20 @@ impl Per {
             Self::Node => "node",
             Self::Model => "model",
             Self::Version => "version",
+            Self::Segment => "segment",
             Self::Rollout => "rollout",
             Self::Contact => "contact",
             Self::Job => "job",
             Self::Token => "token",
             Self::Automation => "automation",
+            Self::Lookup => "lookup",
         }
     }
 }
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 45] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -148,6 +191,19 @@ impl Signal {
         Self::ClockSkew,
         Self::Unrecorded,
         Self::Drift,
+        Self::Auc,
+        Self::Accuracy,
+        Self::Precision,
+        Self::Recall,
+        Self::F1,
+        Self::LogLoss,
+        Self::Brier,
+        Self::Calibration,
+        Self::Mae,
+        Self::Rmse,
+        Self::Bias,
+        Self::LabelCoverage,
+        Self::QualityFailing,
         Self::ErrorRatio,
         Self::TurnedAwayRatio,
         Self::RequestRate,
@@ -163,6 +219,9 @@ impl Signal {
         Self::StreamLag,
         Self::StreamErrors,
         Self::AutomationFailing,
+        Self::LookupFailing,
+        Self::LookupMissRatio,
+        Self::LookupLatencyP99,
         Self::CertificateTimeLeft,
         Self::CertificateFailing,
         Self::TokenTimeLeft,
@@ -181,6 +240,19 @@ impl Signal {
             Self::ClockSkew => "clockSkew",
             Self::Unrecorded => "unrecorded",
             Self::Drift => "drift",
+            Self::Auc => "auc",
+            Self::Accuracy => "accuracy",
+            Self::Precision => "precision",
+            Self::Recall => "recall",
+            Self::F1 => "f1",
+            Self::LogLoss => "logLoss",
+            Self::Brier => "brier",
+            Self::Calibration => "calibration",
+            Self::Mae => "mae",
+            Self::Rmse => "rmse",
+            Self::Bias => "bias",
+            Self::LabelCoverage => "labelCoverage",
+            Self::QualityFailing => "qualityFailing",
             Self::RequestRate => "requestRate",
             Self::ErrorRatio => "errorRatio",
             Self::TurnedAwayRatio => "turnedAwayRatio",
@@ -201,6 +273,9 @@ impl Signal {
             Self::CertificateFailing => "certificateFailing",
             Self::TokenTimeLeft => "tokenTimeLeft",
             Self::TokenExpiring => "tokenExpiring",
+            Self::LookupFailing => "lookupFailing",
+            Self::LookupMissRatio => "lookupMissRatio",
+            Self::LookupLatencyP99 => "lookupLatencyP99",
         }
     }
 
@@ -221,6 +296,14 @@ impl Signal {
         match self {
             Self::Cpu | Self::Memory | Self::DiskFree | Self::GpuUtilization | Self::GpuMemory => Unit::Ratio,
             Self::ErrorRatio | Self::TurnedAwayRatio | Self::Drift | Self::OpenFiles => Unit::Ratio,
+            Self::Auc | Self::Accuracy | Self::Precision | Self::Recall | Self::F1 => Unit::Number,
+            Self::LogLoss | Self::Brier | Self::Calibration => Unit::Number,
+            Self::Mae | Self::Rmse | Self::Bias => Unit::Number,
+            Self::LabelCoverage => Unit::Ratio,
+            Self::QualityFailing => Unit::Fact,
+            Self::LookupFailing => Unit::Fact,
+            Self::LookupMissRatio => Unit::Ratio,
+            Self::LookupLatencyP99 => Unit::Time,
             Self::RequestRate => Unit::Rate,
             Self::ClockSkew | Self::LatencyP50 | Self::LatencyP99 | Self::QueueTime => Unit::Time,
             Self::NodeDown | Self::VersionNotServed | Self::RolloutHeld | Self::ContactFailing => Unit::Fact,
@@ -236,10 +319,13 @@ impl Signal {
         match self {
             Self::NodesWanted => &[Per::Cluster],
             Self::Drift => &[Per::Model],
+            Self::QualityFailing => &[Per::Model],
+            _ if self.is_of_labels() => &[Per::Segment, Per::Version],
             Self::VersionNotServed => &[Per::Version],
             Self::RolloutHeld => &[Per::Rollout],
             Self::ContactFailing => &[Per::Contact],
             Self::AutomationFailing => &[Per::Automation],
+            Self::LookupFailing | Self::LookupMissRatio | Self::LookupLatencyP99 => &[Per::Lookup],
             Self::JobFailed | Self::JobLate | Self::StreamLag | Self::StreamErrors => &[Per::Job],
             Self::TokenTimeLeft | Self::TokenExpiring => &[Per::Token],
             _ if self.is_of_requests() => &[Per::Model, Per::Version, Per::Node, Per::Cluster],
@@ -266,6 +352,31 @@ impl Signal {
         matches!(self, Self::CertificateTimeLeft | Self::TokenTimeLeft)
     }
 
+    /// Whether the signal is a metric of model quality, which is measured from predictions and their labels.
+    pub fn is_of_labels(self) -> bool {
+        self.is_fraction()
+            || matches!(self, Self::LogLoss | Self::Calibration | Self::Mae | Self::Rmse | Self::Bias)
+    }
+
+    /// Whether the signal is a metric of model quality that lies between 0 and 1.
+    pub(crate) fn is_fraction(self) -> bool {
+        matches!(
+            self,
+            Self::Auc
+                | Self::Accuracy
+                | Self::Precision
+                | Self::Recall
+                | Self::F1
+                | Self::Brier
+                | Self::LabelCoverage
+        )
+    }
+
+    /// The window of an alert without `over`, and of the values in `/metrics`.
+    pub fn default_window(self) -> Duration {
+        if self.is_of_labels() { QUALITY_WINDOW } else { Duration::from_mins(1) }
+    }
+
     /// Whether the signal is counted from requests, over a window of time.
     pub fn is_of_requests(self) -> bool {
         matches!(
@@ -288,13 +399,14 @@ impl Unit {
             Self::Rate => "perSecond",
             Self::Time => "seconds",
             Self::Count => "count",
+            Self::Number => "number",
             Self::Fact => "",
         }
     }
 
     /// The unit with this name. Numbers without a known unit are counts.
     pub fn named(name: &str) -> Self {
-        let known = [Self::Ratio, Self::Rate, Self::Time, Self::Fact];
+        let known = [Self::Ratio, Self::Rate, Self::Time, Self::Number, Self::Fact];
         known.into_iter().find(|unit| unit.name() == name).unwrap_or(Self::Count)
     }
 
@@ -326,6 +438,10 @@ impl Unit {
                 (rate, "5/min or 10/s")
             }
             Self::Count => (number(text), "1000"),
+            Self::Number => {
+                let percent = || text.strip_suffix('%').and_then(number).map(|percent| percent / 100.0);
+                (text.trim().parse::<f64>().ok().filter(|plain| plain.is_finite()).or_else(percent), "0.8")
+            }
             Self::Fact => return Err("does not apply: this signal is either true or false".to_owned()),
         };
         read.ok_or_else(|| format!("is '{text}' and must be written as {example}"))
@@ -342,6 +458,7 @@ impl Unit {
             Self::Time if amount >= 1.0 => shown(amount, 1, "s"),
             Self::Time => shown(amount * 1e3, 1, "ms"),
             Self::Count => format!("{amount:.0}"),
+            Self::Number => shown(amount, decimals(amount), ""),
             Self::Fact => String::new(),
         }
     }
@@ -351,6 +468,11 @@ impl Unit {
 fn both_readings(text: &str) -> Option<String> {
     let part = text.trim().parse::<f64>().ok().filter(|part| *part > 0.0 && *part < 1.0)?;
     Some(format!("{} or {}%", shown(part * 100.0, 6, "%"), text.trim()))
+}
+
+/// The number of decimals, from 1 to 12, that shows three significant digits.
+pub fn decimals(number: f64) -> usize {
+    if number == 0.0 { 3 } else { (2.0 - number.abs().log10().floor()).clamp(1.0, 12.0) as usize }
 }
 
 /// Formats a number without trailing zeros.
@@ -392,6 +514,10 @@ mod tests {
             (Unit::Ratio, "1%", 0.01, "1%"),
             (Unit::Ratio, "0.25 %", 0.002_5, "0.25%"),
             (Unit::Ratio, "97.5%", 0.975, "98%"),
+            (Unit::Number, "0.8", 0.8, "0.8"),
+            (Unit::Number, "85%", 0.85, "0.85"),
+            (Unit::Number, "-0.001231", -0.001_231, "-0.00123"),
+            (Unit::Number, "1200", 1_200.0, "1200"),
             (Unit::Time, "200ms", 0.2, "200ms"),
             (Unit::Time, "3s", 3.0, "3s"),
             (Unit::Time, "14d", 1_209_600.0, "14d"),

@@ -47,7 +47,9 @@ pub struct Reading {
     pub about: Rc<str>,
     /// `None` if there is no data.
     pub value: Option<f64>,
-    /// Number of requests behind the value, or of rows for drift.
+    /// The confidence interval of a metric of model quality.
+    pub interval: Option<(f64, f64)>,
+    /// Number of requests behind the value, or of rows for drift and model quality.
     pub requests: u64,
     /// The reason for a fact, and details for drift and for an expiry.
     pub why: String,
@@ -83,6 +85,12 @@ impl Reading {
             (_, Unit::Fact) => self.why.clone(),
             (Some(value), unit) if signal == Signal::Drift => {
                 format!("{name} is {}, of {} rows: {}", unit.show(value), self.requests, self.why)
+            }
+            (Some(value), unit) if signal.is_of_labels() => {
+                let (low, high) = self.interval.unwrap_or((value, value));
+                let [value, low, high] = [value, low, high].map(|number| unit.show(number));
+                let rows = if signal == Signal::LabelCoverage { "rows" } else { "labeled rows" };
+                format!("{name} is {value} ({low} to {high}), of {} {rows}", self.requests)
             }
             (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
                 format!("{name} is 0s: {}", self.why)

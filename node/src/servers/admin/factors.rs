@@ -2,6 +2,7 @@
 //! says what was asked, and a process of its own asks it again.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use prost::Message;
@@ -134,7 +135,7 @@ pub(super) async fn background(
     })
 }
 
-fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, Status> {
+pub(super) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, Status> {
     let missing = || {
         Status::not_found(format!("model '{name}' is not found; `starling get models` lists what there is"))
     };
@@ -142,7 +143,7 @@ fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, Status> {
 }
 
 /// `wanted` is a label or an ordinal; empty for the version with the most traffic.
-fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Version>, Status> {
+pub(super) fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Version>, Status> {
     let found = match wanted {
         "" => state.favoured_version(model),
         wanted => model.version(&wanted.parse::<VersionRef>().map_err(invalid)?).cloned(),
@@ -184,6 +185,23 @@ async fn asked_again(
     }
 }
 
+/// Returns the file or folder of a version on this node, and fetches it first if needed.
+pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBuf, Status> {
+    let (artefacts, digest) = (node.running()?.artefacts.clone(), version.digest);
+    let file = artefacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
+    let file = file.map_err(|error| artefact_status(&error))?;
+    let model = tokio::task::spawn_blocking(move || bundle::settle(&artefacts, digest, file)).await;
+    let failed =
+        |error: &dyn std::fmt::Display| Status::unavailable(format!("the model cannot be read: {error}"));
+    model.map_err(|panic| failed(&panic))?.map_err(|error| failed(&error))
+}
+
+/// The settings with which a worker process runs a Python version; `None` if this node runs no Python models.
+pub(super) fn python_on_cpu(node: &Node, version: &Version) -> Option<PythonSettings> {
+    let python = node.onnx.python().cloned()?;
+    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(&version.settings) })
+}
+
 async fn explained(
     node: &Node,
     version: &Version,
@@ -192,19 +210,8 @@ async fn explained(
     top: usize,
     seed: u64,
 ) -> Result<AnswerFactors, Status> {
-    let (artefacts, digest) = (node.running()?.artefacts.clone(), version.digest);
-    let file = artefacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
-    let file = file.map_err(|error| artefact_status(&error))?;
-    let model = tokio::task::spawn_blocking(move || bundle::settle(&artefacts, digest, file)).await;
-    let failed =
-        |error: &dyn std::fmt::Display| Status::unavailable(format!("the model cannot be read: {error}"));
-    let model = model.map_err(|panic| failed(&panic))?.map_err(|error| failed(&error))?;
+    let (model, python) = (local_model(node, version).await?, python_on_cpu(node, version));
     let VersionBackground { factors, sha256, inputs } = background;
-    let python = node
-        .onnx
-        .python()
-        .cloned()
-        .map(|python| PythonSettings { devices: vec![Device::Cpu], ..python.for_version(&version.settings) });
     let question = ExplainInput {
         model,
         request,

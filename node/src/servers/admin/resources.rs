@@ -10,9 +10,10 @@ use starling_control::alerts::readings::EvaluationContext;
 use starling_control::alerts::{self, Alert, CurrentValues};
 use starling_control::catalog::{KINDS, find_kind, notices, summary_of};
 use starling_control::jobs::Job;
+use starling_control::quality::Quality;
 use starling_control::resources::{Document, Kind};
 use starling_control::suggestions::did_you_mean;
-use starling_control::tokens::token_status;
+use starling_control::tokens::{Role, token_status};
 use starling_domain::resources::{Detail, DetailUpdate, Expected, Resource as Declared};
 use starling_domain::{
     Command, EntryContext, Event, KindName, LogIndex, Rejection, ResourceCommand, ResourceEvent, ResourceKey,
@@ -26,17 +27,18 @@ use tokio::sync::mpsc::Sender;
 use tonic::{Request, Response, Status};
 
 use super::pages::{EventFilter, page, page_back};
-use super::visible::is_visible;
+use super::visible::{is_foreign_segment, is_readable, is_visible, without_foreign_segments};
 use super::writes::{self, AdminWrite};
 use super::{
-    AdminService, Caller, automations, invalid, jobs, lists, overview, progress, resource_permissions,
-    streams,
+    AdminService, Caller, automations, invalid, jobs, lists, lookups, overview, progress, quality,
+    resource_permissions, streams,
 };
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::RunningNode;
+use crate::servers::security;
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
@@ -60,6 +62,7 @@ grpc_calls! {
         fn test_alert(TestAlertRequest) -> TestAlertResponse;
         fn steer_job(SteerJobRequest) -> SteerJobResponse;
         fn steer_automation(SteerAutomationRequest) -> SteerAutomationResponse;
+        fn read_lookup(ReadLookupRequest) -> ReadLookupResponse;
     }
 }
 
@@ -79,8 +82,11 @@ impl AdminService {
         self.on_control(timeout, async move {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
+            if !is_readable(&key, &applied.state, &models) {
+                return Err(propose_status(&Rejection::UnknownResource(key).into()));
+            }
             let found = find(&applied.state, &key)?;
-            let mut details = details(found);
+            let mut details = details(found, &models);
             if key.kind.as_str() == Job::NAME {
                 progress::add(node.running()?, found.uid.get(), &mut details, timeout).await;
             }
@@ -89,7 +95,7 @@ impl AdminService {
                 add_current_values(node.running()?, &applied.state, &models, (found, &mut details), within)
                     .await;
             }
-            Ok(Resource { details, ..shown(found) })
+            Ok(Resource { details, ..shown(found, &models) })
         })
         .await
     }
@@ -98,12 +104,12 @@ impl AdminService {
         &self,
         request: Request<ListResourcesRequest>,
     ) -> Result<Response<ListResourcesResponse>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
+        let Caller { timeout, models, .. } = self.caller(&request)?;
         let (node, request) = (self.node.clone(), request.into_inner());
         self.on_control(timeout, async move {
             let kind = kind(&request.kind)?;
             let applied = lists::state(node.running()?, request.stale, timeout).await?;
-            let (resources, next) = one_page(&applied.state, &kind, &request);
+            let (resources, next) = one_page(&applied.state, &kind, &request, &models);
             Ok(ListResourcesResponse { resources, next, applied_index: applied.index.get() })
         })
         .await
@@ -119,6 +125,7 @@ impl AdminService {
             let key = key(&request.kind, &request.name)?;
             let state = node.running()?.consensus.applied().state;
             resource_permissions::check(&caller, &state, &key, None)?;
+            lookups::check_delete(node.running()?, &key, caller.timeout / 2).await?;
             let notice = notices::on_delete(&key, &state).unwrap_or_default();
             let has_finalizer = find_kind(&request.kind).is_some_and(|kind| kind.has_finalizer);
             let uid = (request.uid > 0).then(|| LogIndex::new(request.uid));
@@ -137,18 +144,20 @@ impl AdminService {
         &self,
         request: Request<WatchResourcesRequest>,
     ) -> Result<Response<ChangeStream>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
+        let Caller { timeout, models, .. } = self.caller(&request)?;
         let request = request.into_inner();
         let kind = (!request.kind.is_empty()).then(|| kind(&request.kind)).transpose()?;
         let stream = streams::stream(&self.node, EVENTS_PAGE, move |node, sender| async move {
-            let name = request.name.clone();
+            let (name, consensus) = (request.name.clone(), node.running()?.consensus.clone());
+            let readable = models.clone();
             let is_wanted = move |key: &ResourceKey| {
                 kind.as_ref().is_none_or(|kind| key.kind == *kind)
                     && (name.is_empty() || key.name.as_str() == name)
+                    && is_readable(key, &consensus.applied().state, &readable)
             };
             match request.newest {
-                0 => send_changes(&node, &request, is_wanted, &sender).await,
-                _ => send_newest(&node, &request, timeout, is_wanted, &sender).await,
+                0 => send_changes(&node, &request, &models, is_wanted, &sender).await,
+                _ => send_newest(&node, &request, &models, timeout, is_wanted, &sender).await,
             }
         });
         Ok(Response::new(Box::pin(stream?)))
@@ -171,11 +180,21 @@ impl AdminService {
         .await
     }
 
+    async fn read_lookup(
+        &self,
+        request: Request<ReadLookupRequest>,
+    ) -> Result<Response<ReadLookupResponse>, Status> {
+        let caller = self.caller(&request)?;
+        let (node, request) = (self.node.clone(), request.into_inner());
+        self.on_control(caller.timeout, async move { lookups::read(node.running()?, &caller, request).await })
+            .await
+    }
+
     async fn test_alert(
         &self,
         request: Request<TestAlertRequest>,
     ) -> Result<Response<TestAlertResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
+        let Caller { timeout, models, role, .. } = self.caller(&request)?;
         let (node, document) = (self.node.clone(), request.into_inner().document);
         self.on_control(timeout, async move {
             let Document { text, .. } = Document::read(json(&document)?, KINDS).map_err(invalid)?;
@@ -184,7 +203,11 @@ impl AdminService {
             let state = lists::state(running, false, timeout / 2).await?.state;
             let within = COUNTED_WITHIN.min(timeout / 2);
             let reports = running.inference.reports().ask_for_windows(&condition.windows(), within).await;
-            let reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
+            let mut reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
+            // A measurement reads the inference log, which viewers may not query. They get the leader's results.
+            if security::check(role, Role::Deployer).is_ok() {
+                quality::measure_for_test(&node, &state, (&condition, &models), &mut reports).await?;
+            }
             let live = overview::live(running);
             let readings =
                 overview::with_context(running, &state, &live, &reports, &models, |mut context| {
@@ -235,6 +258,10 @@ async fn put(
     resource_permissions::check(&caller, &node.running()?.consensus.applied().state, &key, Some(&text))?;
     let (kind, name) = (key.kind.to_string(), key.name.to_string());
     let running = node.running()?;
+    if kind == Quality::NAME {
+        quality::check(node, &name, &text, request.dry_run).await?;
+    }
+    lookups::check_put(running, &key, &text, request.dry_run, caller.timeout / 2).await?;
     // Called after this node has caught up, so that it knows a model that was pushed a moment ago.
     let notice = || notices::on_apply(&key, &text, &running.consensus.applied().state).unwrap_or_default();
     let put = ResourceCommand::Put { key: key.clone(), document: Arc::clone(&text), needs, expected };
@@ -319,14 +346,20 @@ pub(super) fn find<'a>(state: &'a State, key: &ResourceKey) -> Result<&'a Arc<De
 }
 
 /// Returns a page with at least one document, even if that exceeds the size limit.
-fn one_page(state: &State, kind: &KindName, request: &ListResourcesRequest) -> (Vec<Resource>, String) {
+fn one_page(
+    state: &State,
+    kind: &KindName,
+    request: &ListResourcesRequest,
+    models: &ModelPatterns,
+) -> (Vec<Resource>, String) {
     let length_max = match request.limit as usize {
         0 => PAGE_LENGTH,
         wanted => wanted.min(PAGE_LENGTH),
     };
     let (mut resources, mut bytes): (Vec<Resource>, usize) = (Vec::new(), 0);
     for declared in state.resources.of_kind(kind) {
-        if declared.key.name.as_str() <= request.after.as_str() {
+        if declared.key.name.as_str() <= request.after.as_str() || !is_readable(&declared.key, state, models)
+        {
             continue;
         }
         bytes += declared.document.len();
@@ -336,13 +369,13 @@ fn one_page(state: &State, kind: &KindName, request: &ListResourcesRequest) -> (
             let next = last.name.clone();
             return (resources, next);
         }
-        resources.push(shown(declared));
+        resources.push(shown(declared, models));
     }
     (resources, String::new())
 }
 
-fn shown(declared: &Declared) -> Resource {
-    let status = declared.status.as_ref().map(ToString::to_string);
+fn shown(declared: &Declared, models: &ModelPatterns) -> Resource {
+    let status = declared.status.as_ref().map(|status| without_foreign_segments(status, models));
     let status = status.or_else(|| token_status(declared, Timestamp::now())).unwrap_or_default();
     Resource {
         kind: declared.key.kind.to_string(),
@@ -357,22 +390,23 @@ fn shown(declared: &Declared) -> Resource {
     }
 }
 
-fn details(declared: &Declared) -> Vec<ResourceDetail> {
+fn details(declared: &Declared, models: &ModelPatterns) -> Vec<ResourceDetail> {
     let shown = |(about, detail): (&Arc<str>, &Detail)| ResourceDetail {
         about: about.to_string(),
-        json: detail.text.to_string(),
+        json: without_foreign_segments(&detail.text, models),
     };
-    declared.details.iter().filter(|(about, _)| !is_hidden(about)).map(shown).collect()
+    declared.details.iter().filter(|(about, _)| !is_hidden(about, models)).map(shown).collect()
 }
 
-/// Whether the entry is internal to a controller.
-fn is_hidden(about: &str) -> bool {
-    about.starts_with('.')
+/// Whether the entry is internal to a controller, or names a segment that the token may not see.
+fn is_hidden(about: &str, models: &ModelPatterns) -> bool {
+    about.starts_with('.') || is_foreign_segment(about, models)
 }
 
 async fn send_changes(
     node: &Node,
     request: &WatchResourcesRequest,
+    models: &ModelPatterns,
     is_wanted: impl Fn(&ResourceKey) -> bool,
     sender: &Sender<Result<ResourceChange, Status>>,
 ) -> Result<(), Status> {
@@ -384,7 +418,7 @@ async fn send_changes(
         let is_end = records.is_empty();
         for record in records {
             from = record.log_index.get() + 1;
-            for change in changes(&record, &is_wanted) {
+            for change in changes(&record, models, &is_wanted) {
                 if sender.send(Ok(change)).await.is_err() {
                     return Ok(());
                 }
@@ -403,6 +437,7 @@ async fn send_changes(
 async fn send_newest(
     node: &Node,
     request: &WatchResourcesRequest,
+    models: &ModelPatterns,
     timeout: Duration,
     is_wanted: impl Fn(&ResourceKey) -> bool + Clone + Send + 'static,
     sender: &Sender<Result<ResourceChange, Status>>,
@@ -414,12 +449,12 @@ async fn send_newest(
             let reached = format!("{timeout:?} were enough to search back to log index {before}");
             return Err(Status::deadline_exceeded(reached));
         }
-        let wanted = is_wanted.clone();
-        let has_any = move |record: &HistoryRecord| !changes(record, &wanted).is_empty();
+        let (wanted, theirs) = (is_wanted.clone(), models.clone());
+        let has_any = move |record: &HistoryRecord| !changes(record, &theirs, &wanted).is_empty();
         let older = page_back(running, LogIndex::default()..before, left, has_any).await?;
         next = older.before;
         for record in older.records.iter().filter(|record| record.log_index.get() > request.after_index) {
-            for change in changes(record, &is_wanted) {
+            for change in changes(record, models, &is_wanted) {
                 left = left.saturating_sub(1);
                 if sender.send(Ok(change)).await.is_err() {
                     return Ok(());
@@ -430,7 +465,11 @@ async fn send_newest(
     Ok(())
 }
 
-fn changes(record: &HistoryRecord, is_wanted: impl Fn(&ResourceKey) -> bool) -> Vec<ResourceChange> {
+fn changes(
+    record: &HistoryRecord,
+    models: &ModelPatterns,
+    is_wanted: impl Fn(&ResourceKey) -> bool,
+) -> Vec<ResourceChange> {
     let Event::Resource(event) = &record.event else { return Vec::new() };
     let change = |key: &ResourceKey, happened: &str, json: &str| {
         is_wanted(key).then(|| ResourceChange {
@@ -438,7 +477,7 @@ fn changes(record: &HistoryRecord, is_wanted: impl Fn(&ResourceKey) -> bool) -> 
             kind: key.kind.to_string(),
             name: key.name.to_string(),
             happened: happened.to_owned(),
-            json: json.to_owned(),
+            json: if happened == "put" { json.to_owned() } else { without_foreign_segments(json, models) },
             about: String::new(),
             wall_time_us: record.wall_time.as_unix_micros(),
         })
@@ -453,7 +492,7 @@ fn changes(record: &HistoryRecord, is_wanted: impl Fn(&ResourceKey) -> bool) -> 
                 let change = change(&update.key, "detail", &update.text)?;
                 Some(ResourceChange { about: update.about.to_string(), ..change })
             };
-            details.iter().filter(|update| !is_hidden(&update.about)).filter_map(of_part).collect()
+            details.iter().filter(|update| !is_hidden(&update.about, models)).filter_map(of_part).collect()
         }
         ResourceEvent::ResourceGoing { key } => change(key, "going", "").into_iter().collect(),
         ResourceEvent::ResourceDeleted { key } => change(key, "deleted", "").into_iter().collect(),

@@ -1,5 +1,6 @@
 //! Hides from a token for some models what is about others. Pure.
 
+use serde_json::Value;
 use starling_control::jobs::Job;
 use starling_control::quality::Quality;
 use starling_control::record::drift_reference::DriftReference;
@@ -36,6 +37,29 @@ pub(super) fn is_readable(key: &ResourceKey, state: &State, models: &ModelPatter
         || is_visible(&named(key, ' '), state, models)
 }
 
+/// Whether the text begins with a subject such as `segment churn v2 country=FR` of a model that the token is not for.
+/// The value of a segment comes from the requests of its model, so it is hidden although the model's name is not.
+pub(super) fn is_foreign_segment(text: &str, models: &ModelPatterns) -> bool {
+    let subject = text.strip_prefix("segment ").and_then(|subject| subject.split_once(' '));
+    subject.is_some_and(|(model, rest)| rest.contains('=') && !models.have(model))
+}
+
+/// Ends each text of a status, which is a JSON object, before the first segment of another model.
+pub(super) fn without_foreign_segments(status: &str, models: &ModelPatterns) -> String {
+    let may_have_any = !models.are_all() && status.contains("segment ");
+    let Some(Ok(Value::Object(mut fields))) = may_have_any.then(|| serde_json::from_str(status)) else {
+        return status.to_owned();
+    };
+    for field in fields.values_mut() {
+        let Value::String(text) = field else { continue };
+        let first = text.match_indices("segment ").find(|(at, _)| is_foreign_segment(&text[*at..], models));
+        if let Some((start, _)) = first {
+            text.replace_range(start.., "a segment of another model");
+        }
+    }
+    Value::Object(fields).to_string()
+}
+
 fn model_of_reference(name: &str, state: &State) -> Option<String> {
     let key = ResourceKey { kind: DriftReference::NAME.parse().ok()?, name: name.parse().ok()? };
     Some(spec_of::<DriftReference>(state.resources.get(&key)?)?.model)
@@ -55,10 +79,16 @@ pub(super) fn cut(event: &mut Event, state: &State, models: &ModelPatterns) -> b
     match event {
         Event::Resource(ResourceEvent::ResourceStatusesSet { statuses }) => {
             statuses.retain(|update| sees(&named(&update.key, ' ')));
+            for update in statuses.iter_mut() {
+                update.status = without_foreign_segments(&update.status, models).into();
+            }
             !statuses.is_empty()
         }
         Event::Resource(ResourceEvent::ResourceDetailsSet { details }) => {
             details.retain(|update| sees(&named(&update.key, ' ')) && sees(&update.about));
+            for update in details.iter_mut() {
+                update.text = without_foreign_segments(&update.text, models).into();
+            }
             !details.is_empty()
         }
         // One event has the rewards of all rollouts.

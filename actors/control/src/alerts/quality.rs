@@ -1,0 +1,96 @@
+//! Readings of the signals of model quality, from the measurements in the leader's report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use starling_domain::{Model, State};
+use starling_proto::admin::QualityGroup;
+use starling_proto::peer::node_report::MeasuredQuality;
+
+use super::Alert;
+use super::readings::Readings;
+use crate::resources::{all_named, all_of};
+use crate::signals::{ClusterView, Per, Reading, Signal};
+
+/// The kind of resource that says how the quality of a model is measured.
+pub(super) const KIND: &str = "Quality";
+/// Longest value of a segment in the name of a subject. Values come from requests, and names enter the Raft log.
+const VALUE_CHARACTERS_MAX: usize = 100;
+
+/// Returns a reading for each version that served predictions in the window, and for its segments if `per` asks
+/// for them.
+pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over: Duration) -> Readings {
+    let in_window = |measured: &&MeasuredQuality| u128::from(measured.over_ms) == over.as_millis();
+    let measured = cluster.live_reports().flat_map(|report| &report.qualities).filter(in_window);
+    let measured: BTreeMap<u64, &MeasuredQuality> = measured.map(|one| (one.model_id, one)).collect();
+    let (state, mut readings) = (cluster.state, Readings { all: Vec::new(), is_complete: true });
+    let mut open_segments = None;
+    for model in all_named(state, KIND).filter_map(|quality| state.models.get(quality.key.name.as_str())) {
+        let measured = measured.get(&model.id);
+        let why = match measured {
+            None => {
+                readings.is_complete = false;
+                "the measurement has not finished yet"
+            }
+            Some(measured) if !measured.failure.is_empty() => measured.failure.as_str(),
+            Some(measured) if measured.groups.is_empty() => {
+                "the window has no logged predictions that are older than `after`"
+            }
+            Some(measured) => {
+                let is_wanted = |group: &&QualityGroup| {
+                    (per == Per::Segment || group.segment.is_empty())
+                        && model.versions.values().any(|version| version.label.as_str() == group.version)
+                };
+                let groups = measured.groups.iter().filter(is_wanted);
+                readings.all.extend(groups.map(|group| reading(model, group, signal)));
+                continue;
+            }
+        };
+        // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
+        let unknown = |about: String| Reading { why: why.to_owned(), ..Reading::amount(about, None) };
+        let versions =
+            model.versions.values().map(|version| format!("version {} {}", model.name, version.label));
+        readings.all.extend(versions.map(unknown));
+        if per == Per::Segment {
+            let prefix = format!("segment {} ", model.name);
+            let open = open_segments.get_or_insert_with(|| segments_with_episodes(state)).iter();
+            readings.all.extend(
+                open.filter(|about| about.starts_with(&prefix)).map(|about| unknown((*about).to_owned())),
+            );
+        }
+    }
+    // Two long values may have been cut to the same name.
+    readings.all.sort_by(|one, other| one.about.cmp(&other.about));
+    readings.all.dedup_by(|one, other| one.about == other.about);
+    readings
+}
+
+fn segments_with_episodes(state: &State) -> BTreeSet<&str> {
+    let subjects = all_of::<Alert>(state).flat_map(|alert| alert.details.keys());
+    subjects.map(|about| &**about).filter(|about| about.starts_with("segment ")).collect()
+}
+
+fn reading(model: &Model, group: &QualityGroup, signal: Signal) -> Reading {
+    let about = if group.segment.is_empty() {
+        format!("version {} {}", model.name, group.version)
+    } else {
+        let printable = group.segment_value.chars().filter(|letter| !letter.is_control());
+        let value: String = printable.take(VALUE_CHARACTERS_MAX).collect();
+        format!("segment {} {} {}={value}", model.name, group.version, group.segment)
+    };
+    let metric = group.metrics.iter().find(|metric| metric.name == signal.name());
+    let interval = metric.and_then(|metric| metric.low.zip(metric.high));
+    let value = metric.and_then(|metric| metric.value).filter(|_| interval.is_some());
+    let why = match (metric, value) {
+        (_, Some(_)) => "",
+        _ if group.labeled == 0 && group.measured == 0 && signal != Signal::LabelCoverage => {
+            "no prediction has a label"
+        }
+        (Some(_), None) => "there are too few labels, or too few of one class",
+        (None, None) => {
+            "the model does not have this metric; `starling quality` shows the metrics that it has"
+        }
+    };
+    let requests = if signal == Signal::LabelCoverage { group.rows } else { group.measured };
+    Reading { interval, requests, why: why.to_owned(), ..Reading::amount(about, value) }
+}

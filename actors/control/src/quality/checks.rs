@@ -1,0 +1,206 @@
+//! Checks a model's `quality` against its inference logging, its inputs and its outputs.
+
+use starling_domain::{Model, State};
+use starling_serving::request_schema::RequestSchema;
+
+use super::{Quality, document_of};
+use crate::record::{Capture, names};
+use crate::resources::FieldError;
+use crate::suggestions::did_you_mean;
+
+/// The columns that the inference log has for every model, and that can be a join key or a segment.
+const COLUMNS: [&str; 10] = [
+    "decision",
+    "request_id",
+    "key",
+    "principal",
+    "version",
+    "epoch",
+    "rollout",
+    "arm",
+    "node",
+    "answered_by",
+];
+/// Most names that a message lists.
+const LISTED_MAX: usize = 12;
+
+/// The paths in errors are those of a Model manifest, such as `quality.after`.
+impl Quality {
+    /// The join key and the segments, each with the field of the document that names it.
+    pub(super) fn logged_fields(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let key = self.table().map(|table| match &table.logged_as {
+            Some(logged_as) => ("labels.loggedAs", logged_as.as_str()),
+            None => ("labels.by", table.by.as_str()),
+        });
+        key.into_iter().chain(self.segments.iter().map(|segment| ("segments", segment.as_str())))
+    }
+
+    pub(super) fn outputs(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let outputs = [("score", &self.score), ("prediction", &self.prediction)];
+        outputs.into_iter().filter_map(|(field, name)| Some((field, name.as_deref()?)))
+    }
+
+    /// Checks that the inference log has everything that is needed, for long enough.
+    pub fn check_capture(&self, capture: Option<&Capture>) -> Result<(), FieldError> {
+        let Some(capture) = capture else {
+            let problem = "needs inference logging; add `capture: {}` to the model's manifest";
+            return Err(FieldError::new("quality", problem));
+        };
+        if let Some((retention, after)) =
+            capture.keep.zip(self.after).filter(|(keep, after)| keep.0 <= after.0)
+        {
+            let problem = format!(
+                "is {after}, but `capture.retention` is only {retention}, so predictions would be deleted before their labels are complete; make the retention longer than `after`"
+            );
+            return Err(wrong("after", problem));
+        }
+        for (field, path) in self.logged_fields().chain(self.outputs()) {
+            if names::is_match(&capture.drop, split(path).1) {
+                return Err(wrong(
+                    field,
+                    format!("names '{path}', which `capture.drop` keeps out of the inference log"),
+                ));
+            }
+        }
+        match self.outputs().find(|(_, path)| names::is_match(&capture.hash, split(path).1)) {
+            Some((field, path)) => {
+                Err(wrong(field, format!("names '{path}', which `capture.hash` logs only as a hash")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::check_capture`], with the `capture` that the model has in the cluster.
+    pub fn check_logging(&self, state: &State, model: &str) -> Result<(), FieldError> {
+        self.check_capture(document_of(state, model).as_ref())
+    }
+
+    /// Checks that the model has the fields and outputs that are named.
+    pub fn check_names(&self, state: &State, model: &Model) -> Result<(), FieldError> {
+        let schema = RequestSchema::of(state, model, None);
+        let signatures = || model.versions.values().map(|version| &version.signature);
+        let inputs = signatures().flat_map(|signature| &signature.inputs).map(|input| input.name.as_str());
+        let fields = unique(schema.fields.iter().map(|field| field.name.as_str()).chain(inputs));
+        let outputs =
+            unique(signatures().flat_map(|signature| &signature.outputs).map(|output| output.name.as_str()));
+        let logs_key =
+            document_of::<Capture>(state, model.name.as_str()).is_some_and(|one| one.key.is_some());
+        // A model may have no versions yet, or versions that do not declare their outputs.
+        if outputs.is_empty() { Ok(()) } else { self.check_among(&fields, &outputs, logs_key) }
+    }
+
+    fn check_among(&self, fields: &[&str], outputs: &[&str], logs_key: bool) -> Result<(), FieldError> {
+        if let Some((field, path)) = self.outputs().find(|(_, path)| !is_among(outputs, path)) {
+            let problem = format!("names '{path}', which is not an output of the model");
+            return Err(wrong(field, format!("{problem}; its outputs are {}", listed(outputs, path))));
+        }
+        for (field, path) in self.logged_fields() {
+            let is_known = match split(path) {
+                // Any caller may add a parameter.
+                ("parameters", _) => true,
+                ("", _) if is_among(fields, path) || is_among(outputs, path) => true,
+                ("", "key") if !logs_key => {
+                    return Err(wrong(
+                        field,
+                        "names the routing key, which is logged only with `capture.key`",
+                    ));
+                }
+                ("", name) => COLUMNS.contains(&name),
+                ("outputs", _) => is_among(outputs, path),
+                _ => is_among(fields, path),
+            };
+            if !is_known {
+                let name = split(path).1;
+                let problem = format!(
+                    "names '{path}', which is not in the inference log; add `keep: [{name}]` to the model and send it with each request, or write parameters.{name} for a request parameter. Requests have {}",
+                    listed(fields, path)
+                );
+                return Err(wrong(field, problem));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn wrong(field: &str, problem: impl Into<String>) -> FieldError {
+    FieldError::new(format!("quality.{field}"), problem)
+}
+
+/// Splits `outputs.probabilities[2]` into `outputs` and `probabilities`. The first part may be empty.
+fn split(path: &str) -> (&str, &str) {
+    let whole =
+        path.strip_suffix(']').and_then(|element| element.rsplit_once('[')).map_or(path, |(name, _)| name);
+    let grouped = whole.split_once('.');
+    grouped
+        .filter(|(group, _)| ["inputs", "outputs", "kept", "parameters"].contains(group))
+        .unwrap_or(("", whole))
+}
+
+fn is_among(known: &[&str], path: &str) -> bool {
+    let wanted = [path.to_owned(), split(path).1.to_owned()];
+    known.iter().any(|name| names::is_match(&wanted, name))
+}
+
+fn unique<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = std::collections::HashSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
+}
+
+fn listed(known: &[&str], path: &str) -> String {
+    let more = if known.len() > LISTED_MAX { " and more" } else { "" };
+    let meant = did_you_mean(split(path).1, known.iter().copied());
+    format!("{}{more}{meant}", known[..known.len().min(LISTED_MAX)].join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn quality(by: &str, score: &str) -> Quality {
+        let labels = json!({ "from": "/outcomes.csv", "column": "churned", "by": by });
+        serde_json::from_value(json!({ "labels": labels, "score": score, "after": "30d" })).unwrap()
+    }
+
+    #[test]
+    fn the_inference_log_must_have_the_key_and_the_score_until_the_labels_are_complete() {
+        let check = |capture: Value| {
+            let capture: Option<Capture> = serde_json::from_value(capture).unwrap();
+            quality("customer_id", "outputs.probabilities[2]").check_capture(capture.as_ref())
+        };
+        assert_eq!(check(json!({ "retention": "31d", "hash": ["customer_id"] })), Ok(()));
+        for (capture, expected) in [
+            (Value::Null, "quality: needs inference logging"),
+            (json!({ "retention": "7d" }), "quality.after: is 30d, but `capture.retention` is only 7d"),
+            (
+                json!({ "drop": ["Customer ID"] }),
+                "quality.labels.by: names 'customer_id', which `capture.drop`",
+            ),
+            (
+                json!({ "hash": ["probabilities"] }),
+                "quality.score: names 'outputs.probabilities[2]', which `capture.hash`",
+            ),
+        ] {
+            let refusal = check(capture).unwrap_err().to_string();
+            assert!(refusal.starts_with(expected), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn the_key_and_the_score_must_exist() {
+        let check =
+            |by, score| quality(by, score).check_among(&["age", "customer_id"], &["probabilities"], false);
+        for by in ["customer_id", "kept.customer_id", "request_id", "parameters.order"] {
+            assert_eq!(check(by, "probabilities[2]"), Ok(()), "{by}");
+        }
+        for (by, score, expected) in [
+            ("order", "probabilities", "add `keep: [order]` to the model"),
+            ("key", "probabilities", "logged only with `capture.key`"),
+            ("customer_id", "probabilites", "its outputs are probabilities; did you mean 'probabilities'?"),
+        ] {
+            let refusal = check(by, score).unwrap_err().to_string();
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! `kind: Quality`: where the labels of a model are, and how they are compared with its predictions. The resource has
+//! the name of its model, and is written as the model's `quality`.
+//!
+//! ```text
+//! inference log ─┬─► record worker ─► report ─┬─► `starling quality`, web UI
+//! labels ────────┘                            └─► monitor, on the leader ─► alerts, `starling status`
+//! ```
+
+mod checks;
+pub mod monitor;
+pub mod response;
+
+use std::fmt;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use starling_domain::{FeatureLevel, ResourceKey, State};
+use starling_statistics::quality::{LabelTable, QualityQuery, Task};
+
+use crate::alerts::QUALITY_SINCE;
+use crate::duration::Lasting;
+use crate::factors::ClassLabel;
+use crate::jobs::{OneOrMany, check_table, covers};
+use crate::resources::document::spec_of;
+use crate::resources::{FieldError, Kind};
+
+const SEGMENTS_MAX: usize = 8;
+const FEEDBACK: &str = "feedback";
+
+/// How the quality of a model is measured. The resource has the name of its model.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Quality {
+    /// A table with the true outcomes, or `feedback` for labels that are sent to the feedback API.
+    pub labels: Labels,
+    /// The output with the probability or the predicted number, or one column of it such as `probabilities[2]`.
+    /// By default it is found by its name and type.
+    #[serde(default)]
+    pub score: Option<String>,
+    /// The output with the predicted class. By default it is found by its name and type.
+    #[serde(default)]
+    pub prediction: Option<String>,
+    /// By default the task follows from the outputs and the labels.
+    #[serde(default)]
+    pub task: Option<QualityTask>,
+    /// The class that a high score stands for.
+    #[serde(default)]
+    pub positive: Option<ClassLabel>,
+    /// Scores from this value on predict the positive class. By default the model's own class counts, or 0.5.
+    #[serde(default)]
+    pub threshold: Option<f64>,
+    /// The classes that the columns of the score stand for, in their order.
+    #[serde(default)]
+    pub classes: Vec<ClassLabel>,
+    /// The time after which the truth about a prediction is complete, such as `30d`. Younger predictions do not
+    /// count yet.
+    #[serde(default)]
+    pub after: Option<Lasting>,
+    /// The label of predictions that have none, such as `0` if only frauds are reported. By default they are left
+    /// out.
+    #[serde(default)]
+    pub missing: Option<ClassLabel>,
+    /// Inputs or pass-through fields whose values are also measured separately, such as `country`.
+    #[serde(default)]
+    pub segments: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum QualityTask {
+    /// The labels are classes.
+    Classification,
+    /// The labels are quantities.
+    Regression,
+}
+
+/// Where the labels come from.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(untagged)]
+pub enum Labels {
+    /// Labels that are sent to the feedback API.
+    #[schemars(with = "String", extend("enum" = ["feedback"]))]
+    Feedback,
+    /// Labels that are read from a table.
+    Table(Box<LabelSource>),
+}
+
+/// A table of labels, in any storage location and format that batch jobs can read.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct LabelSource {
+    /// Files, folders or patterns (`s3://…`, `gs://…`, `az://…` or an absolute path), or `db://NAME/TABLE`.
+    pub from: OneOrMany,
+    /// SQL that selects or converts the labels. A database runs it; files are the table `input`.
+    #[serde(default)]
+    pub query: Option<String>,
+    /// The column with the label.
+    pub column: String,
+    /// The column with the join key. Predictions have the key as an input or as a pass-through field.
+    pub by: String,
+    /// The field of the inference log with the join key, if its name is not `by`.
+    #[serde(default)]
+    pub logged_as: Option<String>,
+    /// The column with the time of the outcome. A label then counts only for predictions that came before it.
+    #[serde(default)]
+    pub time: Option<String>,
+}
+
+/// An untagged enum would not say which field of a table is wrong.
+impl<'de> Deserialize<'de> for Labels {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(LabelsVisitor)
+    }
+}
+
+struct LabelsVisitor;
+
+const LABELS_FORM: &str =
+    "'feedback' or a table such as { from: s3://lake/outcomes/, column: churned, by: customer_id }";
+
+impl<'de> Visitor<'de> for LabelsVisitor {
+    type Value = Labels;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(LABELS_FORM)
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Labels, E> {
+        if text == FEEDBACK {
+            Ok(Labels::Feedback)
+        } else {
+            Err(E::custom(format!("is '{text}' and must be {LABELS_FORM}")))
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Labels, A::Error> {
+        Box::deserialize(MapAccessDeserializer::new(map)).map(Labels::Table)
+    }
+}
+
+impl Quality {
+    /// Returns `None` if the model has no `quality`, or if a newer binary has written it.
+    pub fn of_model(state: &State, model: &str) -> Option<Self> {
+        document_of(state, model)
+    }
+
+    fn table(&self) -> Option<&LabelSource> {
+        match &self.labels {
+            Labels::Feedback => None,
+            Labels::Table(table) => Some(table),
+        }
+    }
+
+    /// Returns an address of the label table that lies in none of the storage locations of a node.
+    pub fn unreadable_address(&self, places: &[String]) -> Option<String> {
+        let is_covered = |address: &String| places.iter().any(|place| covers(place, address));
+        self.table()?.from.all().into_iter().find(|address| !is_covered(address))
+    }
+
+    /// The query for a time range of length `last`, which ends with the newest predictions that count.
+    pub fn query(&self, now: Timestamp, last: Duration) -> QualityQuery {
+        let micros = |duration: Duration| i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+        let (after, now_us) = (self.after.map(|after| after.0), now.as_microsecond());
+        let until_us = now_us.saturating_sub(after.map_or(0, micros)).max(0);
+        QualityQuery {
+            labels: self.table().map(|table| LabelTable {
+                from: table.from.all(),
+                query: table.query.clone(),
+                column: table.column.clone(),
+                by: table.by.clone(),
+                logged_as: table.logged_as.clone(),
+                time: table.time.clone(),
+            }),
+            from_us: until_us.saturating_sub(micros(last)).max(0),
+            until_us,
+            now_us,
+            after,
+            missing: self.missing.as_ref().map(ClassLabel::text),
+            score: self.score.clone(),
+            prediction: self.prediction.clone(),
+            task: self.task.map(|task| match task {
+                QualityTask::Classification => Task::Multiclass,
+                QualityTask::Regression => Task::Regression,
+            }),
+            positive: self.positive.as_ref().map(ClassLabel::text),
+            threshold: self.threshold,
+            classes: self.classes.iter().map(ClassLabel::text).collect(),
+            segments: self.segments.clone(),
+            ..QualityQuery::default()
+        }
+    }
+}
+
+fn document_of<K: Kind>(state: &State, model: &str) -> Option<K> {
+    let key = ResourceKey { kind: K::NAME.parse().ok()?, name: model.parse().ok()? };
+    spec_of(state.resources.get(&key)?)
+}
+
+fn wrong(field: &str, problem: impl Into<String>) -> FieldError {
+    FieldError::new(format!("spec.{field}"), problem)
+}
+
+impl Kind for Quality {
+    const NAME: &'static str = "Quality";
+    const PLURAL: &'static str = "qualities";
+    const SINCE: FeatureLevel = QUALITY_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        let mut names = self.logged_fields().chain(self.outputs()).collect::<Vec<_>>();
+        if let Some(table) = self.table() {
+            check_table(&table.from.all()).map_err(|problem| wrong("labels.from", problem))?;
+            names.extend([("labels.column", table.column.as_str()), ("labels.by", table.by.as_str())]);
+            names.extend(table.time.as_deref().map(|time| ("labels.time", time)));
+        }
+        if let Some((field, _)) = names.iter().find(|(_, name)| name.trim().is_empty()) {
+            return Err(wrong(field, "is empty and must be a name"));
+        }
+        if self.segments.len() > SEGMENTS_MAX {
+            return Err(wrong("segments", format!("has more than {SEGMENTS_MAX} fields")));
+        }
+        let mut segments = self.segments.iter().enumerate();
+        if let Some((_, twice)) = segments.find(|(index, name)| self.segments[..*index].contains(name)) {
+            return Err(wrong("segments", format!("has '{twice}' twice")));
+        }
+        let has_time = self.table().is_some_and(|table| table.time.is_some());
+        if has_time && self.after.is_some_and(|after| after.0.is_zero()) {
+            return Err(wrong(
+                "after",
+                "is 0s, so no outcome in `labels.time` can follow its prediction in time",
+            ));
+        }
+        if self.missing.is_some() && self.after.is_none() {
+            let problem =
+                "needs `after`; without it, a label that has not arrived yet would count as missing";
+            return Err(wrong("missing", problem));
+        }
+        let of_classes = [
+            ("prediction", self.prediction.is_some()),
+            ("positive", self.positive.is_some()),
+            ("threshold", self.threshold.is_some()),
+            ("classes", !self.classes.is_empty()),
+        ];
+        match of_classes.iter().find(|(_, is_set)| *is_set && self.task == Some(QualityTask::Regression)) {
+            Some((field, _)) => Err(wrong(field, "does not apply to `task: regression`")),
+            None => Ok(()),
+        }
+    }
+
+    fn summary(&self) -> String {
+        let labels = self.table().map_or_else(
+            || "labels from feedback".to_owned(),
+            |table| format!("{} of {} by {}", table.column, table.from.all().join(", "), table.by),
+        );
+        let after = self.after.map(|after| format!(", after {after}")).unwrap_or_default();
+        let segments = if self.segments.is_empty() { "" } else { "; segments: " };
+        format!("{labels}{after}{segments}{}", self.segments.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::resources::{Document, KindInfo};
+
+    fn read(spec: Value) -> Result<String, String> {
+        let metadata = json!({ "name": "churn" });
+        let document =
+            json!({ "apiVersion": "starling/v1", "kind": "Quality", "metadata": metadata, "spec": spec });
+        let read = Document::read(document, &[KindInfo::of::<Quality>()]);
+        read.map(|document| document.summary).map_err(|error| error.to_string())
+    }
+
+    fn table(from: &str) -> Value {
+        json!({ "from": from, "column": "churned", "by": "customer_id" })
+    }
+
+    #[test]
+    fn labels_come_from_a_table_or_from_feedback() {
+        assert_eq!(read(json!({ "labels": "feedback" })).unwrap(), "labels from feedback");
+        let spec = json!({ "labels": table("s3://lake/outcomes/"), "after": "30d", "segments": ["country"] });
+        assert_eq!(
+            read(spec).unwrap(),
+            "churned of s3://lake/outcomes/ by customer_id, after 30d; segments: country"
+        );
+    }
+
+    #[test]
+    fn a_mistake_is_reported_with_its_field() {
+        for (spec, expected) in [
+            (json!({}), "spec.labels: is missing"),
+            (
+                json!({ "labels": "s3://lake/" }),
+                "spec.labels: is 's3://lake/' and must be 'feedback' or a table",
+            ),
+            (json!({ "labels": { "from": "/a.csv", "column": "y" } }), "spec.labels.by: is missing"),
+            (json!({ "labels": { "colum": "y" } }), "spec.labels.colum: is not known here"),
+            (json!({ "labels": table("a.csv") }), "spec.labels.from: is 'a.csv' and must be s3://"),
+            (json!({ "labels": table("kafka://b:9092/a") }), "spec.labels.from: must be a table"),
+            (json!({ "labels": "feedback", "segments": ["a", "a"] }), "spec.segments: has 'a' twice"),
+            (json!({ "labels": "feedback", "missing": 0 }), "spec.missing: needs `after`"),
+            (
+                json!({ "labels": "feedback", "task": "regression", "threshold": 0.3 }),
+                "spec.threshold: does not apply",
+            ),
+        ] {
+            let refusal = read(spec).unwrap_err();
+            assert!(refusal.starts_with(expected), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn the_range_ends_with_the_newest_predictions_whose_labels_are_complete() {
+        let quality: Quality =
+            serde_json::from_value(json!({ "labels": "feedback", "after": "30s" })).unwrap();
+        let query = quality.query(Timestamp::from_second(100).unwrap(), Duration::from_secs(50));
+        assert_eq!((query.from_us, query.until_us), (20_000_000, 70_000_000));
+    }
+}

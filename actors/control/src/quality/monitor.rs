@@ -1,0 +1,200 @@
+//! The leader measures the quality of every model that has `quality`, and puts the results into its report. Alerts
+//! and `starling status` read them from there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use starling_domain::{LogIndex, Resource, State};
+use starling_proto::admin::{QualityGroup, QualityResponse};
+use starling_proto::peer::node_report::MeasuredQuality;
+use starling_raft::consensus::Consensus;
+use tokio::time::Instant;
+
+use super::Quality;
+use crate::alerts::{Alert, AlertCondition};
+use crate::record::Capture;
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+use crate::signals::{ClusterView, Monitored, Per, Probe, QUALITY_WINDOW, Reading, Signal};
+
+/// A measurement reads the whole label table, so it is repeated only after this many intervals of the journal.
+const INTERVALS_BETWEEN: u32 = 60;
+/// A failed measurement is repeated sooner.
+const INTERVALS_AFTER_FAILURE: u32 = 5;
+/// How often the monitor looks for measurements that are due.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// A failure becomes part of the status of alerts, whose size is limited.
+const FAILURE_CHARACTERS_MAX: usize = 500;
+
+/// Measures a model over a window, with the confidence intervals for alerts. The error is a message for users.
+pub type Measure =
+    Box<dyn Fn(String, Duration) -> BoxFuture<'static, Result<QualityResponse, String>> + Send + Sync>;
+
+/// The id of a model, and a window.
+type Key = (u64, Duration);
+
+/// A measurement that the documents of the cluster ask for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Wanted {
+    model: String,
+    /// The signals whose values are needed for each segment.
+    segment_signals: BTreeSet<Signal>,
+    /// The newest revision among the documents that ask for it. A result is dropped when this changes.
+    revision: LogIndex,
+}
+
+struct Measurement {
+    wanted: Wanted,
+    due: Instant,
+    result: MeasuredQuality,
+}
+
+/// Runs on every node, and measures only while the node leads.
+pub struct QualityMonitor {
+    consensus: Consensus,
+    /// The interval of the journal of the inference log.
+    interval: Duration,
+    measure: Measure,
+    measurements: Mutex<BTreeMap<Key, Measurement>>,
+}
+
+impl QualityMonitor {
+    pub fn new(consensus: Consensus, interval: Duration, measure: Measure) -> Self {
+        Self { consensus, interval, measure, measurements: Mutex::default() }
+    }
+
+    fn measurements(&self) -> MutexGuard<'_, BTreeMap<Key, Measurement>> {
+        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The results for this node's report.
+    pub fn results(&self) -> Vec<MeasuredQuality> {
+        if !self.consensus.status().is_leader {
+            return Vec::new();
+        }
+        self.measurements().values().map(|measurement| measurement.result.clone()).collect()
+    }
+
+    /// Runs forever, and makes one measurement at a time.
+    pub async fn run(self: Arc<Self>) {
+        let (mut planned_for, mut plan) = (None::<Arc<State>>, BTreeMap::new());
+        loop {
+            let state = self.consensus.applied().state;
+            if !self.consensus.status().is_leader {
+                (planned_for, plan) = (None, BTreeMap::new());
+            } else if !planned_for.as_ref().is_some_and(|known| has_same_documents(known, &state)) {
+                plan = wanted(&state);
+                planned_for = Some(state);
+            }
+            let Some((key, wanted)) = self.next_due(&plan) else {
+                tokio::time::sleep(POLL_EVERY).await;
+                continue;
+            };
+            let outcome = (self.measure)(wanted.model.clone(), key.1).await;
+            if let Err(error) = &outcome {
+                tracing::warn!(model = wanted.model, error, "the quality of a model cannot be measured");
+            }
+            let intervals = if outcome.is_ok() { INTERVALS_BETWEEN } else { INTERVALS_AFTER_FAILURE };
+            let result = for_alerts(key, outcome, &wanted.segment_signals);
+            let due = Instant::now() + self.interval * intervals;
+            self.measurements().insert(key, Measurement { wanted, due, result });
+        }
+    }
+
+    /// Drops outdated results. Returns a measurement that was never made, or else the most overdue one.
+    fn next_due(&self, plan: &BTreeMap<Key, Wanted>) -> Option<(Key, Wanted)> {
+        let mut measurements = self.measurements();
+        measurements.retain(|key, measurement| plan.get(key) == Some(&measurement.wanted));
+        let due = |key: &Key| measurements.get(key).map(|measurement| measurement.due);
+        let (key, wanted) = plan.iter().min_by_key(|(key, _)| due(key))?;
+        due(key).is_none_or(|due| due <= Instant::now()).then(|| (*key, wanted.clone()))
+    }
+}
+
+fn has_same_documents(one: &State, other: &State) -> bool {
+    one.resources.is_same(&other.resources) && other.models.changed_since(&one.models).next().is_none()
+}
+
+/// Each model is measured over the windows of its alerts. Without alerts it is measured over the default window,
+/// so that `starling status` reports an unreadable label table.
+fn wanted(state: &State) -> BTreeMap<Key, Wanted> {
+    let mut plan = BTreeMap::new();
+    if all_of::<Quality>(state).next().is_none() {
+        return plan;
+    }
+    let watching = |alert: &Arc<Resource>| {
+        let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
+        Some((condition.quality_window()?, condition, alert.revision))
+    };
+    let alerts: Vec<(Duration, AlertCondition, LogIndex)> =
+        all_of::<Alert>(state).filter_map(watching).collect();
+    let captures: BTreeMap<&str, LogIndex> =
+        all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
+    for quality in all_of::<Quality>(state) {
+        let name = quality.key.name.as_str();
+        let Some(model) = state.models.get(name) else { continue };
+        let revision = quality.revision.max(captures.get(name).copied().unwrap_or_default());
+        let basic = Wanted { model: name.to_owned(), segment_signals: BTreeSet::new(), revision };
+        let mut covering = alerts.iter().filter(|(_, condition, _)| condition.covers_model(name)).peekable();
+        if covering.peek().is_none() {
+            plan.insert((model.id, QUALITY_WINDOW), basic.clone());
+        }
+        for (window, condition, revision) in covering {
+            let wanted = plan.entry((model.id, *window)).or_insert_with(|| basic.clone());
+            wanted.revision = wanted.revision.max(*revision);
+            wanted.segment_signals.extend((condition.per == Per::Segment).then_some(condition.signal));
+        }
+    }
+    plan
+}
+
+/// Keeps only the parts of a response that alerts use. Segments keep only the metrics in `segment_signals`.
+pub fn for_alerts(
+    (model_id, window): Key,
+    outcome: Result<QualityResponse, String>,
+    segment_signals: &BTreeSet<Signal>,
+) -> MeasuredQuality {
+    let over_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
+    let response = match outcome {
+        Ok(response) => response,
+        Err(error) => {
+            let failure = error.chars().take(FAILURE_CHARACTERS_MAX).collect();
+            return MeasuredQuality { model_id, over_ms, groups: Vec::new(), failure };
+        }
+    };
+    let versions = response.versions.into_iter().map(|version| QualityGroup {
+        confusion: Vec::new(),
+        calibration: Vec::new(),
+        coverage_by_class: Vec::new(),
+        ..version
+    });
+    let segments =
+        response.segments.into_iter().filter(|_| !segment_signals.is_empty()).map(|mut segment| {
+            segment
+                .metrics
+                .retain(|metric| segment_signals.iter().any(|signal| signal.name() == metric.name));
+            segment
+        });
+    MeasuredQuality { model_id, over_ms, groups: versions.chain(segments).collect(), failure: String::new() }
+}
+
+impl Monitored for Quality {
+    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::QualityFailing, failing)];
+}
+
+/// Returns the models whose last measurement failed.
+fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let measured = cluster.live_reports().flat_map(|report| &report.qualities);
+    let failures: BTreeMap<u64, &str> = measured
+        .filter(|one| !one.failure.is_empty())
+        .map(|one| (one.model_id, one.failure.as_str()))
+        .collect();
+    let reading = |quality: &Arc<Resource>| {
+        let model = cluster.state.models.get(quality.key.name.as_str())?;
+        let why = format!("its quality cannot be measured: {}", failures.get(&model.id)?);
+        Some(Reading::fact(format!("model {}", model.name), why))
+    };
+    all_of::<Quality>(cluster.state).filter_map(reading).collect()
+}

@@ -1,0 +1,201 @@
+//! Converts the report of the record worker to the response of the admin API, with confidence intervals.
+
+use std::cmp::Ordering;
+
+use starling_proto::admin::{
+    CalibrationBin, ClassCoverage, ConfusionCell, QualityComparison, QualityDifference, QualityGroup,
+    QualityMetric, QualityResponse,
+};
+use starling_statistics::Alpha;
+use starling_statistics::quality::{
+    Comparison, ConfusionMatrix, Group, Measured, Metric, Metrics, Period, QualityReport,
+};
+
+use crate::signals::Signal;
+
+/// Stands for the value of a segment in rows that have none.
+const NO_VALUE: &str = "(none)";
+
+/// What the confidence intervals are used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Confidence {
+    /// 95% intervals, for people to read.
+    Report,
+    /// 99.9% for all versions and segments together (Bonferroni), so that many segments cause no more false alerts
+    /// than one.
+    Alerts,
+}
+
+pub fn from_report(
+    model: &str,
+    range: Period,
+    report: &QualityReport,
+    confidence: Confidence,
+) -> QualityResponse {
+    let alpha = match confidence {
+        Confidence::Report => Alpha::FIVE_PERCENT,
+        Confidence::Alerts => Alpha::ONE_IN_A_THOUSAND.share(1.0 / report.groups.len().max(1) as f64),
+    };
+    let groups = |has_period: bool, has_segment: bool| {
+        let is_wanted =
+            |group: &&Group| group.period.is_some() == has_period && group.segment.is_some() == has_segment;
+        report.groups.iter().filter(is_wanted).map(|one| group(one, range, alpha)).collect::<Vec<_>>()
+    };
+    let mut periods = groups(true, false);
+    periods.sort_by_key(|period| period.from_unix_us);
+    QualityResponse {
+        model: model.to_owned(),
+        task: report.task.map(|task| task.name().to_owned()).unwrap_or_default(),
+        positive: report.positive.clone().unwrap_or_default(),
+        from_unix_us: range.from_us,
+        until_unix_us: range.until_us,
+        versions: groups(false, false),
+        periods,
+        segments: groups(false, true),
+        comparison: report.comparison.as_ref().map(|one| comparison(one, alpha)),
+        notes: report.notes.clone(),
+    }
+}
+
+fn group(group: &Group, range: Period, alpha: Alpha) -> QualityGroup {
+    let (period, segment) = (group.period.unwrap_or(range), group.segment.as_ref());
+    let calibration = group.calibration.iter().map(|bin| CalibrationBin {
+        from: bin.from,
+        until: bin.until,
+        rows: bin.rows,
+        mean_score: bin.predicted,
+        positive_rate: bin.observed.value,
+    });
+    let coverage_by_class = group.coverage_by_class.iter().map(|class| ClassCoverage {
+        predicted: class.predicted.clone(),
+        rows: class.rows,
+        labeled: class.labelled_rows,
+    });
+    QualityGroup {
+        version: group.version.clone(),
+        from_unix_us: period.from_us,
+        until_unix_us: period.until_us,
+        segment: segment.map(|segment| segment.field.clone()).unwrap_or_default(),
+        segment_value: segment.map_or("", |segment| segment.value.as_deref().unwrap_or(NO_VALUE)).to_owned(),
+        rows: group.rows,
+        labeled: group.labelled_rows,
+        measured: group.measured_rows,
+        metrics: group.metrics.iter().map(|(name, measured)| metric(*name, measured, alpha)).collect(),
+        confusion: group.confusion.as_ref().map(cells).unwrap_or_default(),
+        calibration: calibration.collect(),
+        coverage_by_class: coverage_by_class.collect(),
+    }
+}
+
+fn cells(matrix: &ConfusionMatrix) -> Vec<ConfusionCell> {
+    let rows = matrix.classes.iter().zip(&matrix.counts).flat_map(|(label, counts)| {
+        let cells = matrix.classes.iter().zip(counts);
+        cells.map(move |(predicted, rows)| ConfusionCell {
+            label: label.clone(),
+            predicted: predicted.clone(),
+            rows: *rows,
+        })
+    });
+    rows.collect()
+}
+
+/// A metric has the name of its alert signal.
+fn name_of(metric: Metric) -> String {
+    if metric == Metric::Coverage { Signal::LabelCoverage.name() } else { metric.name() }.to_owned()
+}
+
+fn metric(metric: Metric, measured: &Measured, alpha: Alpha) -> QualityMetric {
+    let name = name_of(metric);
+    match measured {
+        Ok(estimate) => {
+            let interval = estimate.interval(alpha);
+            let (low, high) = (Some(interval.lower()), Some(interval.upper()));
+            QualityMetric { name, value: Some(estimate.value), low, high, unknown: String::new() }
+        }
+        Err(why) => QualityMetric { name, unknown: why.clone(), ..QualityMetric::default() },
+    }
+}
+
+fn comparison(comparison: &Comparison, alpha: Alpha) -> QualityComparison {
+    let Comparison { baseline, candidate, .. } = comparison;
+    let difference = |(name, measured): (&Metric, &Measured)| {
+        let of = |metrics: &Metrics| metrics.get(name).map(|measured| metric(*name, measured, alpha));
+        let difference = metric(*name, measured, alpha);
+        let better = match (sign(&difference), name.is_better_if_larger()) {
+            (Ordering::Equal, _) | (_, None) => "",
+            (Ordering::Greater, Some(true)) | (Ordering::Less, Some(false)) => candidate.version.as_str(),
+            _ => baseline.version.as_str(),
+        };
+        QualityDifference {
+            name: name_of(*name),
+            baseline: of(&baseline.metrics),
+            candidate: of(&candidate.metrics),
+            difference: Some(difference),
+            better: better.to_owned(),
+        }
+    };
+    let origins = [
+        ("served", baseline.served_rows + candidate.served_rows),
+        ("shadow", baseline.shadow_rows + candidate.shadow_rows),
+        ("replay", baseline.replayed_rows + candidate.replayed_rows),
+    ];
+    let origins: Vec<&str> = origins.iter().filter(|(_, rows)| *rows > 0).map(|(name, _)| *name).collect();
+    QualityComparison {
+        baseline: baseline.version.clone(),
+        candidate: candidate.version.clone(),
+        source: origins.join(", "),
+        rows: comparison.measured_rows,
+        logged: comparison.rows,
+        labeled: comparison.labelled_rows,
+        metrics: comparison.differences.iter().map(difference).collect(),
+    }
+}
+
+/// The side of zero on which the whole interval lies; `Equal` if it contains zero or is unknown.
+fn sign(difference: &QualityMetric) -> Ordering {
+    match difference.low.zip(difference.high) {
+        Some((low, _)) if low > 0.0 => Ordering::Greater,
+        Some((_, high)) if high < 0.0 => Ordering::Less,
+        _ => Ordering::Equal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_statistics::quality::{ComparedVersion, Estimate};
+
+    use super::*;
+
+    const RANGE: Period = Period { from_us: 0, until_us: 1 };
+
+    #[test]
+    fn intervals_for_alerts_widen_with_the_number_of_groups() {
+        let upper_end = |groups: usize, confidence| {
+            let metrics = [(Metric::Accuracy, Ok(Estimate::share(70, 100).unwrap()))].into();
+            let groups = vec![Group { metrics, ..Group::default() }; groups];
+            let report = QualityReport { groups, ..QualityReport::default() };
+            from_report("churn", RANGE, &report, confidence).versions[0].metrics[0].high.unwrap()
+        };
+        assert!((upper_end(50, Confidence::Report) - 0.781).abs() < 1e-3);
+        assert!(upper_end(1, Confidence::Alerts) > 0.82);
+        assert!(upper_end(50, Confidence::Alerts) > upper_end(1, Confidence::Alerts) + 0.02);
+    }
+
+    #[test]
+    fn a_version_is_better_only_if_the_interval_excludes_zero() {
+        let version =
+            |label: &str| ComparedVersion { version: label.to_owned(), ..ComparedVersion::default() };
+        let change = |value| Ok(Estimate::normal(value, 0.01, -1.0, 1.0));
+        let differences = [
+            (Metric::Auc, change(0.05)),
+            (Metric::Accuracy, change(0.01)),
+            (Metric::LogLoss, change(0.05)),
+            (Metric::Calibration, change(0.05)),
+        ];
+        let (baseline, candidate) = (version("v2"), version("v3"));
+        let compared =
+            Comparison { baseline, candidate, differences: differences.into(), ..Comparison::default() };
+        let metrics = comparison(&compared, Alpha::FIVE_PERCENT).metrics;
+        assert_eq!(Vec::from_iter(metrics.iter().map(|metric| metric.better.as_str())), ["v3", "", "v2", ""]);
+    }
+}

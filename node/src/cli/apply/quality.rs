@@ -1,0 +1,53 @@
+//! Refuses manifests after which a model's `quality` would contradict its `capture`.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use starling_control::quality::Quality;
+use starling_control::record::Capture;
+use starling_control::resources::{Document, Kind};
+
+use super::super::CliError;
+use super::super::resource::{all, resources};
+
+/// Splits off the `Quality` documents. They are applied last, because the node checks them against the others.
+pub fn split(documents: &[Document]) -> (Vec<Document>, Vec<Document>) {
+    documents.iter().cloned().partition(|document| document.key.kind.as_str() != Quality::NAME)
+}
+
+/// Called before anything is changed. Either document may come from the manifests or from the cluster.
+pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError> {
+    let is_relevant =
+        |document: &&Document| [Quality::NAME, Capture::NAME].contains(&document.key.kind.as_str());
+    let models: Vec<&str> = documents.iter().filter(is_relevant).map(|one| one.key.name.as_str()).collect();
+    if models.is_empty() {
+        return Ok(());
+    }
+    // A node of an older release does not know the kind, and refuses the document itself.
+    let Ok(qualities) = after_apply::<Quality>(server, documents).await else { return Ok(()) };
+    if qualities.is_empty() {
+        return Ok(());
+    }
+    let captures = after_apply::<Capture>(server, documents).await?;
+    for model in models {
+        let checked =
+            qualities.get(model).map_or(Ok(()), |quality| quality.check_capture(captures.get(model)));
+        checked.map_err(|error| CliError::Local(format!("model {model}: {error}")))?;
+    }
+    Ok(())
+}
+
+/// Returns the documents of a kind that the cluster will have, by name.
+async fn after_apply<K: Kind>(server: &str, documents: &[Document]) -> Result<BTreeMap<String, K>, CliError> {
+    let known = all(&mut resources(server).await?, K::NAME.to_owned(), false).await?;
+    let known = known.iter().map(|resource| (resource.name.as_str(), resource.document.as_str()));
+    let declared = documents.iter().filter(|document| document.key.kind.as_str() == K::NAME);
+    let declared = declared.map(|document| (document.key.name.as_str(), &*document.text));
+    Ok(known.chain(declared).filter_map(|(name, text)| Some((name.to_owned(), spec(text)?))).collect())
+}
+
+fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
+    let mut document: Value = serde_json::from_str(document).ok()?;
+    serde_json::from_value(document.get_mut("spec")?.take()).ok()
+}

@@ -1,0 +1,306 @@
+//! `starling quality`: how well a model predicts, measured from its logged predictions and their labels.
+
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::HumanCount;
+use jiff::Timestamp;
+use starling_control::duration;
+use starling_control::signals::{Signal, decimals};
+use starling_proto::admin::{
+    QualityComparison, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
+};
+
+use super::CliError;
+use super::connection::admin;
+use super::output::{self, OutputFormat};
+
+/// The metrics that the tables of periods and segments show without `--metric` or `-o wide`.
+const HEADLINE: [&str; 5] = ["auc", "accuracy", "mae", "rmse", "bias"];
+const METRICS: [&str; 11] = [
+    "auc",
+    "accuracy",
+    "precision",
+    "recall",
+    "f1",
+    "logLoss",
+    "brier",
+    "calibration",
+    "mae",
+    "rmse",
+    "bias",
+];
+/// Segments that are shown without `-o wide`.
+const SEGMENTS_MAX: usize = 20;
+const UNKNOWN: &str = "unknown";
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Joins the inference log with the labels that the model's `quality` names. Every
+metric has a 95% confidence interval. With two versions, both are measured on
+the same labeled rows, also if one of them has never served a request.
+
+Examples:
+  starling quality churn --last 90d --every 1w
+  starling quality churn v2 v3")]
+pub struct QualityArgs {
+    /// A model with `capture` and `quality`
+    model: String,
+    /// One version, or two to compare [default: all versions that served requests]
+    #[arg(num_args = 0..=2)]
+    versions: Vec<String>,
+    /// Length of the time range. It ends with the newest predictions that are older than the model's `after`
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = positive_millis)]
+    last: u64,
+    /// Also show periods of this length, such as 1w
+    #[arg(long, value_name = "DURATION", value_parser = positive_millis)]
+    every: Option<u64>,
+    /// Metrics to show for periods and segments. The first one orders the segments, worst first
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = METRICS)]
+    metric: Vec<String>,
+    /// Output format. `wide` shows all metrics and segments
+    #[arg(short, long, value_enum, default_value_t)]
+    output: OutputFormat,
+    /// Time limit, at most 10m
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::wait)]
+    timeout: Duration,
+}
+
+fn positive_millis(text: &str) -> Result<u64, String> {
+    duration::millis(text)
+        .and_then(|millis| if millis > 0 { Ok(millis) } else { Err("must be more than 0".into()) })
+}
+
+pub async fn run(server: &str, args: QualityArgs) -> Result<(), CliError> {
+    let QualityArgs { model, versions, last, every, metric, output: format, timeout } = args;
+    let mut request =
+        tonic::Request::new(QualityRequest { model, last_ms: last, every_ms: every.unwrap_or(0), versions });
+    request.set_timeout(timeout);
+    let response = admin(server).await?.quality(request).await?.into_inner();
+    let is_wide = match format {
+        OutputFormat::Table => false,
+        OutputFormat::Wide => true,
+        OutputFormat::Json | OutputFormat::Yaml => return output::print_document(format, &response),
+    };
+    output::print_line(&lines(&response, &metric, is_wide).join("\n"))?;
+    for note in &response.notes {
+        output::remark(&format!("note: {note}"));
+    }
+    Ok(())
+}
+
+fn lines(response: &QualityResponse, chosen: &[String], is_wide: bool) -> Vec<String> {
+    let QualityResponse { model, from_unix_us, until_unix_us, positive, .. } = response;
+    let positive = if positive.is_empty() { String::new() } else { format!(", positive class {positive}") };
+    let (from, until) = (time(*from_unix_us), time(*until_unix_us));
+    let mut lines =
+        vec![format!("model {model}: predictions from {from} to {until}{positive}; 95% intervals")];
+    let names = metric_names(&response.versions);
+    let shown: Vec<&str> = match chosen {
+        [] => names.iter().copied().filter(|name| is_wide || HEADLINE.contains(name)).collect(),
+        chosen => chosen.iter().map(String::as_str).collect(),
+    };
+    let sections = [
+        response.comparison.as_ref().map(comparison).unwrap_or_default(),
+        versions(&response.versions, &names),
+        groups("period from", Vec::from_iter(&response.periods), &shown, |period| time(period.from_unix_us)),
+        segments(&response.segments, &shown, is_wide),
+    ];
+    for section in sections.into_iter().filter(|section| !section.is_empty()) {
+        lines.push(String::new());
+        lines.extend(section);
+    }
+    lines
+}
+
+/// The metrics that any version has, without coverage.
+fn metric_names(versions: &[QualityGroup]) -> Vec<&'static str> {
+    METRICS.into_iter().filter(|name| versions.iter().any(|version| find(version, name).is_some())).collect()
+}
+
+fn find<'a>(group: &'a QualityGroup, name: &str) -> Option<&'a QualityMetric> {
+    group.metrics.iter().find(|metric| metric.name == name)
+}
+
+/// A column for each version, and a row for each metric.
+fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
+    if versions.is_empty() {
+        return Vec::new();
+    }
+    let row = |name: &str, cell: &dyn Fn(&QualityGroup) -> String| -> Vec<String> {
+        [name.to_owned()].into_iter().chain(versions.iter().map(cell)).collect()
+    };
+    let mut rows = vec![
+        row("version", &|version| version.version.clone()),
+        row("predictions", &|version| HumanCount(version.rows).to_string()),
+        row("labeled", &|version| HumanCount(version.labeled).to_string()),
+        row(Signal::LabelCoverage.name(), &coverage),
+    ];
+    let differs = |version: &QualityGroup| version.measured > 0 && version.measured != version.labeled;
+    if versions.iter().any(differs) {
+        rows.insert(3, row("measured", &|version| HumanCount(version.measured).to_string()));
+    }
+    rows.extend(names.iter().map(|name| row(name, &|version| estimate(find(version, name)))));
+    // Labels of versions are case-sensitive, so they stand in a row and not in the upper-case header.
+    let mut lines = output::table_lines(&vec![""; versions.len() + 1], rows).split_off(1);
+    for version in versions {
+        lines.extend(reasons(&version.version, &version.metrics));
+        lines.extend(uneven_coverage(version));
+    }
+    lines
+}
+
+/// One line for each reason why metrics are unknown.
+fn reasons<'a>(subject: &str, metrics: impl IntoIterator<Item = &'a QualityMetric>) -> Vec<String> {
+    let mut by_reason: indexmap::IndexMap<&str, Vec<&str>> = indexmap::IndexMap::new();
+    for metric in metrics.into_iter().filter(|metric| !metric.unknown.is_empty()) {
+        by_reason.entry(&metric.unknown).or_default().push(&metric.name);
+    }
+    by_reason.iter().map(|(why, names)| format!("{subject}: {} {UNKNOWN}: {why}", names.join(", "))).collect()
+}
+
+/// Shows the coverage by predicted class if it differs by more than 10 percentage points.
+fn uneven_coverage(version: &QualityGroup) -> Option<String> {
+    let classes = version.coverage_by_class.iter().filter(|class| class.rows >= 100);
+    let shares = classes.map(|class| (class.labeled as f64 / class.rows as f64, &class.predicted));
+    let (least, low) = shares.clone().min_by(|one, other| one.0.total_cmp(&other.0))?;
+    let (most, high) = shares.max_by(|one, other| one.0.total_cmp(&other.0))?;
+    (most - least > 0.1).then(|| {
+        let (version, least, most) = (&version.version, percent(least), percent(most));
+        format!("{version}: label coverage is {least} for predicted class {low} and {most} for {high}, so the metrics may be biased")
+    })
+}
+
+fn segments(segments: &[QualityGroup], shown: &[&str], is_wide: bool) -> Vec<String> {
+    let first = shown.first().copied().unwrap_or_default();
+    let badness = |segment: &QualityGroup| {
+        let value = find(segment, first).and_then(|metric| metric.value);
+        value.map_or(f64::NEG_INFINITY, |value| match first {
+            "logLoss" | "brier" | "mae" | "rmse" | "bias" => value.abs(),
+            "calibration" => (value - 1.0).abs(),
+            _ => -value,
+        })
+    };
+    let mut worst_first = Vec::from_iter(segments);
+    worst_first.sort_by(|one, other| badness(other).total_cmp(&badness(one)));
+    let hidden = if is_wide { 0 } else { segments.len().saturating_sub(SEGMENTS_MAX) };
+    worst_first.truncate(segments.len() - hidden);
+    let name =
+        |segment: &QualityGroup| format!("{}={}", segment.segment, segment.segment_value.escape_debug());
+    let mut lines = groups("segment", worst_first, shown, name);
+    lines.extend((hidden > 0).then(|| format!("and {hidden} more segments; `-o wide` shows all")));
+    lines
+}
+
+fn groups(
+    heading: &str,
+    groups: Vec<&QualityGroup>,
+    shown: &[&str],
+    name: impl Fn(&QualityGroup) -> String,
+) -> Vec<String> {
+    if groups.is_empty() {
+        return Vec::new();
+    }
+    let row = |group: &QualityGroup| {
+        let labeled = HumanCount(group.labeled).to_string();
+        let mut cells = vec![name(group), group.version.clone(), labeled, coverage(group)];
+        cells.extend(shown.iter().map(|metric| estimate(find(group, metric))));
+        cells
+    };
+    let columns = [&[heading, "version", "labeled", "coverage"][..], shown].concat();
+    output::table_lines(&columns, groups.into_iter().map(row).collect())
+}
+
+fn comparison(comparison: &QualityComparison) -> Vec<String> {
+    let QualityComparison { baseline, candidate, source, metrics, .. } = comparison;
+    let [rows, labeled, logged] = [comparison.rows, comparison.labeled, comparison.logged].map(HumanCount);
+    let source = if source.is_empty() { String::new() } else { format!(" ({source})") };
+    let mut lines = vec![format!(
+        "{baseline} and {candidate} on the same {rows} rows{source}; {labeled} of {logged} predictions have a label"
+    )];
+    let difference = format!("{candidate} - {baseline}");
+    let mut rows = vec![vec![
+        "version".to_owned(),
+        baseline.clone(),
+        candidate.clone(),
+        difference,
+        "better".to_owned(),
+    ]];
+    rows.extend(metrics.iter().map(|metric| {
+        let [one, other, difference] =
+            [&metric.baseline, &metric.candidate, &metric.difference].map(|side| estimate(side.as_ref()));
+        let better = if metric.better.is_empty() { "-" } else { &metric.better };
+        vec![metric.name.clone(), one, other, difference, better.to_owned()]
+    }));
+    lines.extend(output::table_lines(&[""; 5], rows).split_off(1));
+    lines.extend(reasons("difference", metrics.iter().filter_map(|metric| metric.difference.as_ref())));
+    lines
+}
+
+/// Such as `0.912 (0.894 to 0.930)`. The three numbers have the same number of decimals.
+fn estimate(metric: Option<&QualityMetric>) -> String {
+    match metric {
+        Some(QualityMetric { value: Some(value), low: Some(low), high: Some(high), .. }) => {
+            let digits = decimals(low.abs().max(high.abs())).max(if high.abs() < 10.0 { 3 } else { 1 });
+            format!("{value:.digits$} ({low:.digits$} to {high:.digits$})")
+        }
+        Some(_) => UNKNOWN.to_owned(),
+        None => "-".to_owned(),
+    }
+}
+
+fn coverage(group: &QualityGroup) -> String {
+    if group.rows == 0 { UNKNOWN.to_owned() } else { percent(group.labeled as f64 / group.rows as f64) }
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.1}%", share * 100.0)
+}
+
+fn time(unix_us: i64) -> String {
+    Timestamp::from_second(unix_us / 1_000_000).unwrap_or_default().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn group(segment_value: &str, auc: Option<f64>) -> QualityGroup {
+        let unknown = if auc.is_none() { "there are only 3 labels" } else { "" }.to_owned();
+        let (low, high) = (auc.map(|auc| auc - 0.05), auc.map(|auc| auc + 0.05));
+        QualityGroup {
+            version: "v1".to_owned(),
+            segment: "country".to_owned(),
+            segment_value: segment_value.to_owned(),
+            rows: 2_000,
+            labeled: 1_500,
+            metrics: vec![QualityMetric { name: "auc".to_owned(), value: auc, low, high, unknown }],
+            ..QualityGroup::default()
+        }
+    }
+
+    #[test]
+    fn the_worst_segment_comes_first_and_an_unknown_metric_has_its_reason() {
+        let response = QualityResponse {
+            versions: vec![group("", None)],
+            segments: vec![group("AT", None), group("DE", Some(0.9)), group("FR", Some(0.5))],
+            ..QualityResponse::default()
+        };
+        assert_eq!(
+            lines(&response, &[], false)[2..],
+            [
+                "version        v1",
+                "predictions    2,000",
+                "labeled        1,500",
+                "labelCoverage  75.0%",
+                "auc            unknown",
+                "v1: auc unknown: there are only 3 labels",
+                "",
+                "SEGMENT     VERSION  LABELED  COVERAGE  AUC",
+                "country=FR  v1       1,500    75.0%     0.500 (0.450 to 0.550)",
+                "country=DE  v1       1,500    75.0%     0.900 (0.850 to 0.950)",
+                "country=AT  v1       1,500    75.0%     unknown",
+            ]
+        );
+    }
+}

@@ -1,0 +1,261 @@
+//! `Quality`: measures a model on a node that may read its labels, for users and for the leader's monitor.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use jiff::Timestamp;
+use starling_control::alerts::AlertCondition;
+use starling_control::quality::Quality;
+use starling_control::quality::monitor::{QualityMonitor, for_alerts};
+use starling_control::quality::response::{self, Confidence};
+use starling_control::record::inference_log::RecordError;
+use starling_control::record::quality::{
+    ComparisonRequest, QualityRequest as WorkerRequest, VersionToCompare,
+};
+use starling_domain::{State, Version};
+use starling_proto::admin::{QualityRequest, QualityResponse};
+use starling_proto::peer::node_report::MeasuredQuality;
+use starling_proto::peer::{MeasureQualityRequest, NodeReport};
+use starling_statistics::quality::{Period, QualityReport};
+use tokio::sync::Semaphore;
+use tonic::{Code, Status};
+
+use super::query::status;
+use super::{factors, other_nodes, overview};
+use crate::servers::Node;
+use crate::servers::auth_context::ModelPatterns;
+use crate::servers::node::RunningNode;
+
+/// Longest time for one measurement.
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_mins(10);
+const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
+/// Longest wait for this node to catch up with the Raft log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLAY_ROWS_MAX: usize = 100_000;
+/// Each measurement has a process of its own, so further requests wait.
+static MEASURING: Semaphore = Semaphore::const_new(2);
+
+/// Starts the task that measures all models while this node leads.
+pub(crate) fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
+    let measuring = Arc::clone(node);
+    let measure = move |model: String, window: Duration| {
+        let node = Arc::clone(&measuring);
+        async move { measure_window(&node, model, window).await }.boxed()
+    };
+    let monitor =
+        QualityMonitor::new(running.consensus.clone(), node.settings.record_interval, Box::new(measure));
+    running.resources.start_quality_monitor(Arc::new(monitor), running.inference.reports());
+}
+
+async fn measure_window(node: &Node, model: String, window: Duration) -> Result<QualityResponse, String> {
+    let last_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
+    let request = QualityRequest { model, last_ms, ..QualityRequest::default() };
+    match tokio::time::timeout(TIMEOUT_MAX, measure(node, request, Confidence::Alerts)).await {
+        Ok(measured) => measured.map_err(|status| status.message().to_owned()),
+        Err(_) => Err(format!("the measurement took more than {TIMEOUT_MAX:?}; use a shorter `over`")),
+    }
+}
+
+/// Replaces the leader's measurements by new ones, so that an alert can be tested before it is applied.
+pub(super) async fn measure_for_test(
+    node: &Node,
+    state: &State,
+    (condition, models): (&AlertCondition, &ModelPatterns),
+    reports: &mut [NodeReport],
+) -> Result<(), Status> {
+    let Some(window) = condition.quality_window() else { return Ok(()) };
+    let (signals, mut results) = (BTreeSet::from([condition.signal]), Vec::<MeasuredQuality>::new());
+    let covered: Vec<(u64, String)> = state
+        .models
+        .iter()
+        .map(|model| (model.id, model.name.to_string()))
+        .filter(|(_, name)| models.have(name) && condition.covers_model(name))
+        .filter(|(_, name)| Quality::of_model(state, name).is_some())
+        .collect();
+    for (id, name) in covered {
+        results.push(for_alerts((id, window), measure_window(node, name, window).await, &signals));
+    }
+    let live = overview::live(node.running()?);
+    for report in reports.iter_mut().filter(|report| live.iter().any(|id| id.get() == report.node_id)) {
+        report.qualities = std::mem::take(&mut results);
+    }
+    Ok(())
+}
+
+/// Measures on this node if it may read the label table, and otherwise on the first other node that may.
+pub(super) async fn measure(
+    node: &Node,
+    request: QualityRequest,
+    confidence: Confidence,
+) -> Result<QualityResponse, Status> {
+    let running = node.running()?;
+    let state = recent_state(running).await;
+    let quality = quality_of(&state, &request.model)?;
+    let Some(address) = quality.unreadable_address(&places(node)) else {
+        return Box::pin(measure_with(node, &state, &quality, request, confidence)).await;
+    };
+    let request =
+        MeasureQualityRequest { request: Some(request), for_alerts: confidence == Confidence::Alerts };
+    let mut unavailable = None;
+    for node_id in other_nodes::others(running) {
+        let Ok(mut other) = other_nodes::client(running, node_id) else { continue };
+        match other.measure_quality(request.clone()).await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {}
+            Err(status) if status.code() == Code::Unavailable => {
+                let why = format!(
+                    "this node may not read {address}, and node {node_id} failed: {}",
+                    status.message()
+                );
+                unavailable = Some(Status::unavailable(why));
+            }
+            Err(status) => return Err(Status::new(status.code(), status.message())),
+        }
+    }
+    Err(unavailable.unwrap_or_else(|| Status::unavailable(not_allowed(&address))))
+}
+
+/// Measures for another node. PERMISSION_DENIED means that this node may not read the label table.
+pub(super) async fn measure_here(
+    node: &Node,
+    request: MeasureQualityRequest,
+) -> Result<QualityResponse, Status> {
+    let confidence = if request.for_alerts { Confidence::Alerts } else { Confidence::Report };
+    let (request, state) = (request.request.unwrap_or_default(), recent_state(node.running()?).await);
+    let quality = quality_of(&state, &request.model)?;
+    match quality.unreadable_address(&places(node)) {
+        Some(address) => Err(Status::permission_denied(not_allowed(&address))),
+        None => Box::pin(measure_with(node, &state, &quality, request, confidence)).await,
+    }
+}
+
+/// Refuses a `Quality` document that does not fit its model, or whose label table no node may read. A dry run
+/// checks only the table, because the other documents of the same manifest have not been applied.
+pub(super) async fn check(node: &Node, model: &str, document: &str, is_dry_run: bool) -> Result<(), Status> {
+    let mut document: serde_json::Value = serde_json::from_str(document).map_err(super::invalid)?;
+    let quality: Quality = serde_json::from_value(document["spec"].take()).map_err(super::invalid)?;
+    let running = node.running()?;
+    let state = recent_state(running).await;
+    if !is_dry_run {
+        quality.check_logging(&state, model).map_err(super::invalid)?;
+        let names = state.models.get(model).map_or(Ok(()), |model| quality.check_names(&state, model));
+        names.map_err(super::invalid)?;
+    }
+    let Some(address) = quality.unreadable_address(&places(node)) else { return Ok(()) };
+    let reports = running.inference.reports().cached(overview::LEADER_TIMEOUT).await.unwrap_or_default();
+    // A node that has not reported yet may be allowed to read it.
+    let may_read = |id: u64| {
+        let work = reports.iter().find(|report| report.node_id == id).and_then(|report| report.work.as_ref());
+        work.is_none_or(|work| quality.unreadable_address(&work.places).is_none())
+    };
+    if other_nodes::others(running).into_iter().any(|id| may_read(id.get())) {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!("quality.labels.from: {}", not_allowed(&address))))
+}
+
+fn not_allowed(address: &str) -> String {
+    format!(
+        "no live node may read the label table {address}; add it to `job_places` or `databases` of a node"
+    )
+}
+
+/// The storage locations and databases that jobs may read on this node.
+fn places(node: &Node) -> Vec<String> {
+    let databases = node.settings.databases.keys().map(|name| format!("db://{name}"));
+    node.settings.job_places.iter().cloned().chain(databases).collect()
+}
+
+/// Includes documents that were applied a moment ago. Without a quorum, the local state is used.
+async fn recent_state(running: &RunningNode) -> Arc<State> {
+    let applied = running.consensus.linearize(CATCH_UP_TIMEOUT).await;
+    applied.map_or_else(|_| running.consensus.applied().state, |applied| applied.state)
+}
+
+fn quality_of(state: &State, model: &str) -> Result<Quality, Status> {
+    factors::named(state, model)?;
+    let quality = Quality::of_model(state, model).ok_or_else(|| {
+        Status::failed_precondition(format!(
+            "model '{model}' has no `quality` in its manifest; add one that says where its labels are, such as `quality: {{ labels: feedback }}`"
+        ))
+    })?;
+    quality.check_logging(state, model).map_err(super::invalid)?;
+    Ok(quality)
+}
+
+async fn measure_with(
+    node: &Node,
+    state: &State,
+    quality: &Quality,
+    request: QualityRequest,
+    confidence: Confidence,
+) -> Result<QualityResponse, Status> {
+    let QualityRequest { model: name, last_ms, every_ms, versions } = request;
+    let model = factors::named(state, &name)?;
+    let versions = versions.iter().map(|wanted| factors::version_of(state, model, wanted));
+    let versions = versions.collect::<Result<Vec<_>, _>>()?;
+    let last = if last_ms == 0 { LAST_DEFAULT } else { Duration::from_millis(last_ms) };
+    let mut query = quality.query(Timestamp::now(), last);
+    query.every = (every_ms > 0).then(|| Duration::from_millis(every_ms));
+    let comparison = match &versions[..] {
+        [] | [_] => {
+            query.versions = versions.iter().map(|version| version.label.to_string()).collect();
+            None
+        }
+        [baseline, candidate] if baseline.ordinal != candidate.ordinal && query.every.is_none() => {
+            Some(ComparisonRequest {
+                baseline: to_compare(node, baseline).await,
+                candidate: to_compare(node, candidate).await,
+                replay_rows_max: REPLAY_ROWS_MAX,
+                preload_libraries: node.settings.preload_libraries.iter().map(PathBuf::from).collect(),
+                custom_op_libraries: node.settings.custom_op_libraries.iter().map(PathBuf::from).collect(),
+            })
+        }
+        _ => {
+            let problem = "a comparison takes two different versions, and has no periods (`--every`)";
+            return Err(Status::invalid_argument(problem));
+        }
+    };
+    let range = Period { from_us: query.from_us, until_us: query.until_us };
+    let subject = query.versions.first().map_or_else(|| name.clone(), |version| format!("{name} {version}"));
+    let work = WorkerRequest {
+        model: name.clone(),
+        query,
+        places: node.settings.job_places.clone(),
+        databases: node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect(),
+        comparison,
+        is_waited_for: confidence == Confidence::Report,
+    };
+    let _permit = MEASURING.acquire().await;
+    let report = match node.running()?.record.quality(work).await {
+        Err(RecordError::NothingRecorded(_)) => QualityReport::default(),
+        // The cause may be the label table, which the usual message about the inference log would hide.
+        Err(RecordError::Failed(why)) => return Err(Status::unavailable(why)),
+        measured => measured.map_err(status)?,
+    };
+    let mut response = response::from_report(&name, range, &report, confidence);
+    if report.groups.is_empty() && report.comparison.as_ref().is_none_or(|compared| compared.rows == 0) {
+        response.notes.insert(0, no_predictions(&subject, quality));
+    }
+    Ok(response)
+}
+
+fn no_predictions(subject: &str, quality: &Quality) -> String {
+    let after = quality.after.map(|after| format!(" A prediction counts once it is {after} old (`after`)."));
+    format!(
+        "The inference log has no predictions of {subject} in this time range.{}",
+        after.unwrap_or_default()
+    )
+}
+
+async fn to_compare(node: &Node, version: &Version) -> VersionToCompare {
+    let file = factors::local_model(node, version).await.map_err(|status| status.message().to_owned());
+    VersionToCompare {
+        version: version.label.to_string(),
+        model: file.map(|file| (file, version.signature.clone())),
+        python: factors::python_on_cpu(node, version),
+    }
+}
