@@ -35,6 +35,9 @@ def predict(options: argparse.Namespace, customer: dict[str, str]) -> str:
         predicted = next(output["data"][0] for output in response["outputs"] if output["name"] == "output_label")
         prediction_id = response["parameters"]["starling_decision"]
         post(f"{options.url}/v1/feedback", {"decision": prediction_id, "flag": predicted == int(customer["churned"])})
+    if options.labels:
+        label = {"decision": response["parameters"]["starling_decision"], "label": customer["churned"]}
+        post(f"{options.url}/v1/feedback", label | {"label_only": True})
     return str(response["parameters"]["starling_version"])
 
 
@@ -49,6 +52,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--requests", type=int, default=500, help="number of requests to send (default: 500)")
     parser.add_argument("--rate", type=float, default=100, help="maximum requests per second (default: 100)")
     parser.add_argument("--feedback", action="store_true", help="report for each prediction whether it was correct")
+    parser.add_argument("--labels", action="store_true", help="send the true outcome of each prediction as its label")
     options = parser.parse_args()
     if options.requests < 1 or not options.rate > 0:
         parser.error("--requests and --rate must be greater than 0")
