@@ -71,6 +71,9 @@ impl Command {
         match self {
             Self::Cluster(ClusterCommand::Found { .. }) => FeatureLevel::new(0),
             Self::Member(MemberCommand::SetLabels { .. }) => FeatureLevel::new(2),
+            Self::Model(ModelCommand::RegisterVersion { signature, .. }) if signature.matrix.is_some() => {
+                models::NAMED_COLUMNS_SINCE
+            }
             Self::Model(ModelCommand::RegisterVersion { settings, .. }) => settings.feature_level(),
             Self::Route(RouteCommand::Configure { .. }) => FeatureLevel::new(3),
             Self::Route(RouteCommand::Fence(_)) => FeatureLevel::new(6),

@@ -17,6 +17,7 @@ pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<Stri
 
 /// Describes how `new` differs from `old`. Empty if they are equal.
 pub(crate) fn differences(old: &Signature, new: &Signature) -> String {
+    let (old, new) = old.in_common_form(new);
     let mut found = between("input", &old.inputs, &new.inputs);
     found.extend(between("output", &old.outputs, &new.outputs));
     let more = found.len().saturating_sub(SPELT_OUT_MAX);
@@ -65,7 +66,7 @@ mod tests {
     }
 
     fn signature(inputs: &[TensorSpec], outputs: &[TensorSpec]) -> Signature {
-        Signature { inputs: inputs.to_vec(), outputs: outputs.to_vec(), batchable: true }
+        Signature { inputs: inputs.to_vec(), outputs: outputs.to_vec(), batchable: true, matrix: None }
     }
 
     #[test]

@@ -126,7 +126,7 @@ fn start(log: &mut Log, number: usize) -> Result<()> {
 fn signature() -> Signature {
     let tensor =
         TensorSpec { name: "x".to_owned(), data_type: DataType::Fp32, shape: vec![-1, 4], optional: false };
-    Signature { inputs: vec![tensor.clone()], outputs: vec![tensor], batchable: true }
+    Signature { inputs: vec![tensor.clone()], outputs: vec![tensor], batchable: true, matrix: None }
 }
 
 fn spec(model: &str, number: usize) -> Result<RolloutSpec<VersionRef>> {

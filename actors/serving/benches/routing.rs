@@ -89,7 +89,7 @@ fn signature() -> Signature {
         shape: vec![-1, 4],
         optional: false,
     };
-    Signature { inputs: vec![tensor("x")], outputs: vec![tensor("y")], batchable: true }
+    Signature { inputs: vec![tensor("x")], outputs: vec![tensor("y")], batchable: true, matrix: None }
 }
 
 fn version(ordinal: u64) -> VersionRef {

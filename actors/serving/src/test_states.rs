@@ -296,5 +296,5 @@ fn signature() -> Signature {
         shape: vec![-1, columns],
         optional: false,
     };
-    Signature { inputs: vec![tensor("x", 4)], outputs: vec![tensor("y", 2)], batchable: true }
+    Signature { inputs: vec![tensor("x", 4)], outputs: vec![tensor("y", 2)], batchable: true, matrix: None }
 }

@@ -4,7 +4,7 @@
 
 use super::numbers::{Extended, numbered};
 use super::rewards::{restore_rewards, store_rewards};
-use super::settings::{restore_settings, store_settings};
+use super::settings::{restore_version, store_version};
 use super::stored;
 use crate::resources::ResourceCommand;
 use crate::rollouts::commands::StepHeader;
@@ -50,10 +50,10 @@ numbered! {
         0x0307 Recall { model, version },
         0x0308 SetOrigin { model, ordinal, origin },
     }
-    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0306, 1), (0x0306, 2)]
+    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0306, 1), (0x0306, 2)]
     store {
         Self::RegisterVersion { model, label, digest, size_bytes, signature, settings } => {
-            store_settings(0x0301, (model, label, digest, size_bytes, signature), settings)
+            store_version(0x0301, (model, label, digest, size_bytes), signature, settings)
         }
         Self::SetPlacement { model, replicas, idle_millis } => match idle_millis {
             None => stored(0x0306, 1, &(model, replicas)),
@@ -61,9 +61,9 @@ numbered! {
         },
     }
     restore(found) {
-        (0x0301, 1..=3) => {
-            let (model, label, digest, size_bytes, signature) = found.next()?;
-            let settings = restore_settings(found)?;
+        (0x0301, 1..=4) => {
+            let (model, label, digest, size_bytes) = found.next()?;
+            let (signature, settings) = restore_version(found)?;
             Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings })
         }
         (0x0306, 1..=2) => {

@@ -4,7 +4,7 @@
 
 use super::numbers::{Extended, numbered};
 use super::rewards::{restore_rewards, store_rewards};
-use super::settings::{restore_settings, store_settings};
+use super::settings::{restore_version, store_version};
 use super::stored;
 use crate::resources::ResourceEvent;
 use crate::rollouts::{Measure, RolloutEvent, RolloutSpec};
@@ -53,16 +53,16 @@ numbered! {
         0x8309 OriginSet { model, ordinal, origin },
         0x830a IdleTimeSet { model, idle_millis },
     }
-    others [(0x8301, 1), (0x8301, 2), (0x8301, 3)]
+    others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {
         Self::VersionRegistered { model, ordinal, label, digest, size_bytes, signature, settings } => {
-            store_settings(0x8301, (model, ordinal, label, digest, size_bytes, signature), settings)
+            store_version(0x8301, (model, ordinal, label, digest, size_bytes), signature, settings)
         }
     }
     restore(found) {
-        (0x8301, 1..=3) => {
-            let (model, ordinal, label, digest, size_bytes, signature) = found.next()?;
-            let settings = restore_settings(found)?;
+        (0x8301, 1..=4) => {
+            let (model, ordinal, label, digest, size_bytes) = found.next()?;
+            let (signature, settings) = restore_version(found)?;
             Some(Self::VersionRegistered { model, ordinal, label, digest, size_bytes, signature, settings })
         }
     }

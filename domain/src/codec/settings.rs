@@ -1,8 +1,10 @@
-//! The stored forms of a version's settings, which are the last field of what contains them.
+//! The stored forms of a version's signature and settings, which are the last fields of what contains them.
 
 use super::numbers::PartReader;
 use super::{CodecError, Decode, Encode, Stored, stored, stored_without};
-use crate::models::VersionSettings;
+use crate::models::{Signature, VersionSettings};
+
+stored_without!(Signature { inputs, outputs, batchable } matrix: None);
 
 stored_without!(
     VersionSettings {
@@ -54,7 +56,16 @@ impl From<SettingsV1> for VersionSettings {
     }
 }
 
-pub(super) fn store_settings(number: u16, before: impl Encode, settings: &VersionSettings) -> Stored {
+pub(super) fn store_version(
+    number: u16,
+    before: impl Encode,
+    signature: &Signature,
+    settings: &VersionSettings,
+) -> Stored {
+    let before = (before, signature);
+    if let Some(matrix) = &signature.matrix {
+        return stored(number, 4, &(before, settings, settings.max_memory_bytes, matrix));
+    }
     match settings.max_memory_bytes {
         Some(bytes) => stored(number, 3, &(before, settings, bytes)),
         None if settings.fit_feature_level_1() => stored(number, 1, &(before, SettingsV1::from(*settings))),
@@ -63,10 +74,15 @@ pub(super) fn store_settings(number: u16, before: impl Encode, settings: &Versio
 }
 
 /// Reads what follows the fields `before`.
-pub(super) fn restore_settings(found: &mut PartReader<'_>) -> Result<VersionSettings, CodecError> {
+pub(super) fn restore_version(
+    found: &mut PartReader<'_>,
+) -> Result<(Signature, VersionSettings), CodecError> {
+    let mut signature: Signature = found.next()?;
     if found.version == 1 {
-        return found.next::<SettingsV1>().map(Into::into);
+        return Ok((signature, found.next::<SettingsV1>()?.into()));
     }
-    let settings: VersionSettings = found.next()?;
-    Ok(VersionSettings { max_memory_bytes: found.part_since(3)?, ..settings })
+    let mut settings: VersionSettings = found.next()?;
+    settings.max_memory_bytes = if found.version >= 4 { found.next()? } else { found.part_since(3)? };
+    signature.matrix = found.part_since(4)?;
+    Ok((signature, settings))
 }

@@ -8,6 +8,7 @@ use super::settings::VersionSettings;
 use super::signature::Signature;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "models change rarely")]
 pub enum ModelCommand {
     /// Proposed once a majority of voters hold the artefact.
     RegisterVersion {
@@ -64,6 +65,7 @@ pub enum ModelCommand {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
+#[allow(clippy::large_enum_variant, reason = "models change rarely")]
 pub enum ModelEvent {
     /// A majority of voters hold the artefact.
     VersionRegistered {

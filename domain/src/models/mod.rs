@@ -3,6 +3,7 @@
 mod commands;
 mod deciding;
 mod evolving;
+mod named_matrix;
 mod origin;
 mod settings;
 mod signature;
@@ -15,6 +16,7 @@ use serde::Serialize;
 pub use commands::{ModelCommand, ModelEvent};
 pub(super) use deciding::decide;
 pub(super) use evolving::evolve;
+pub use named_matrix::{NAMED_COLUMNS_SINCE, NamedMatrix};
 pub use origin::{FINGERPRINTS_SINCE, ORIGINS_SINCE, Origin};
 pub use settings::{
     DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, Oversize, PRIORITY_LEVELS_MAX, QUEUE_TIMEOUT_MICROS_MAX,
@@ -140,6 +142,11 @@ impl Models {
         set: impl FnOnce(&mut VersionSettings),
     ) {
         self.update_version(name, ordinal, |version| set(&mut version.settings));
+    }
+
+    /// Restores the names of a version's columns, which snapshots store apart from its signature.
+    pub(crate) fn restore_matrix(&mut self, name: &ModelName, ordinal: Ordinal, matrix: NamedMatrix) {
+        self.update_version(name, ordinal, |version| version.signature.matrix = Some(matrix));
     }
 
     /// Notes where a version came from, for snapshots and folding.

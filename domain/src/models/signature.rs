@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::super::Rejection;
+use super::NamedMatrix;
 use crate::codec::{Decode, Encode};
 
 /// Most inputs, and most outputs, of one version.
@@ -80,7 +81,7 @@ pub struct TensorSpec {
     pub optional: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
     /// Inputs in the model's order.
     pub inputs: Vec<TensorSpec>,
@@ -88,13 +89,17 @@ pub struct Signature {
     pub outputs: Vec<TensorSpec>,
     /// True if axis 0 of every input and output is the same dynamic batch axis.
     pub batchable: bool,
+    /// Set if the version accepts its features both as a matrix and by name. `inputs` lists one of the two forms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub matrix: Option<NamedMatrix>,
 }
 
 pub(super) fn require_small_signature(signature: &Signature) -> Result<(), Rejection> {
     let limit = |what: &str, limit: usize| {
         Err(Rejection::LimitReached { what: what.to_owned(), limit: limit as u64 })
     };
-    for tensors in [&signature.inputs, &signature.outputs] {
+    let (by_column, by_matrix) = (signature.by_column(), signature.by_matrix());
+    for tensors in [&by_column.inputs, &by_matrix.inputs, &signature.outputs] {
         if tensors.len() > TENSORS_MAX {
             return limit("the number of inputs or outputs of a version", TENSORS_MAX);
         }

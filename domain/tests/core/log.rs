@@ -191,6 +191,7 @@ pub fn signature() -> Signature {
         inputs: vec![tensor("pixels", DataType::Fp32, &[-1, 64])],
         outputs: vec![tensor("label", DataType::Int64, &[-1]), tensor("p", DataType::Fp32, &[-1, 10])],
         batchable: true,
+        matrix: None,
     }
 }
 

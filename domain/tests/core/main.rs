@@ -18,6 +18,7 @@ mod log;
 mod members;
 mod memory_limits;
 mod models;
+mod named_columns;
 mod origins;
 mod ownership;
 mod placement;

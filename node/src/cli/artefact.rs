@@ -31,6 +31,8 @@ pub struct LocalArtefact {
     pub unused: Option<&'static str>,
     /// Where it came from, if that is to be kept with the version.
     pub origin: Option<Origin>,
+    /// Whether the options name its columns, which a node of an earlier release would ignore.
+    pub names_columns: bool,
     _options_file: Option<Arc<NamedTempFile>>,
 }
 
@@ -97,13 +99,15 @@ impl LocalArtefact {
                 .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
             None => Map::new(),
         };
-        let text = Value::Object(options.added_to(known)).to_string();
+        let merged = options.added_to(known);
+        let (names_columns, text) = (merged.contains_key("columns"), Value::Object(merged).to_string());
         let file = NamedTempFile::new()
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
             .map_err(|error| CliError::Local(format!("no temporary file can be written: {error}")))?;
         contents.add(OPTIONS_FILE, file.path());
         Ok(Self {
             unused: self.unused,
+            names_columns,
             _options_file: Some(Arc::new(file)),
             ..Self::of(Source::Bundle(contents))?
         })
@@ -113,7 +117,15 @@ impl LocalArtefact {
         let mut counted = Counted { hasher: Sha256::new(), size_bytes: 0 };
         source.write_to(&mut counted)?;
         let (sha256, size_bytes) = (hex::encode(counted.hasher.finalize()), counted.size_bytes);
-        Ok(Self { source, sha256, size_bytes, unused: None, origin: None, _options_file: None })
+        Ok(Self {
+            source,
+            sha256,
+            size_bytes,
+            unused: None,
+            origin: None,
+            names_columns: false,
+            _options_file: None,
+        })
     }
 
     /// Number of golden samples; `None` for a tar, which is sent without being looked into.

@@ -63,6 +63,7 @@ gets none until you route traffic to it.
 Examples:
   starling model push digits ./digits-v1.onnx --label v1
   starling model push churn ./churn/
+  starling model push churn churn.onnx --columns age,income,tenure
   starling model push search ./all-MiniLM-L6-v2/
   starling model push fraud model.ubj --sample rows.csv
   starling model push churn --from mlflow:churn@champion
@@ -251,6 +252,9 @@ pub async fn upload(
     settings: VersionSettings,
     artefact: &LocalArtefact,
 ) -> Result<PushVersionResponse, CliError> {
+    if artefact.names_columns {
+        require_named_columns(client).await?;
+    }
     let header = push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),
@@ -280,6 +284,20 @@ pub async fn upload(
         output::remark(&format!("warning: {model} {}: {}", answer.label, answer.notice));
     }
     Ok(answer)
+}
+
+async fn require_named_columns(client: &mut AdminClient<Channel>) -> Result<(), CliError> {
+    let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes;
+    match nodes
+        .iter()
+        .find(|node| node.max_feature_level < starling_domain::models::NAMED_COLUMNS_SINCE.get())
+    {
+        Some(node) => Err(CliError::No(format!(
+            "columns (--columns): node {} runs a release without named columns; upgrade all nodes first",
+            node.node_id
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Ends early and without an error if the node has closed the stream, because the node's answer has the

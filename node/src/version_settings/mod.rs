@@ -46,6 +46,9 @@ pub struct VersionSpec {
     /// For a tree model: run it in this engine, and not in Starling's tree engine
     #[arg(skip)]
     engine: Option<Word<options::Engine>>,
+    /// For a model that takes one matrix: names for its columns, in order
+    #[arg(skip)]
+    columns: Option<Vec<String>>,
     #[command(flatten)]
     #[serde(default)]
     #[schemars(with = "Option<Batching>")]
@@ -183,10 +186,11 @@ impl VersionSpec {
         Ok(settings)
     }
 
-    /// Returns the options together with `engine`, which a manifest has beside them.
+    /// Returns the options together with `engine` and `columns`, which a manifest has beside them.
     pub fn all_options(&self) -> ModelOptions {
         let mut options = self.options.clone();
         options.engine = options.engine.or(self.engine);
+        options.columns = options.columns.or_else(|| self.columns.clone());
         options
     }
 

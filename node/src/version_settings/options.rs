@@ -38,6 +38,10 @@ pub struct ModelOptions {
     #[arg(long, value_parser = word::<Engine>())]
     #[serde(skip)]
     pub(super) engine: Option<Word<Engine>>,
+    /// For a model that takes one matrix: names for its columns, in order, such as age,income,tenure
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = column)]
+    #[serde(skip)]
+    pub(super) columns: Option<Vec<String>>,
 }
 
 /// Declares an option whose value is one of some words.
@@ -63,13 +67,20 @@ fn prompt(text: &str) -> Result<(String, String), String> {
     }
 }
 
+fn column(text: &str) -> Result<String, String> {
+    match text.trim() {
+        "" => Err("a name is empty".to_owned()),
+        name => Ok(name.to_owned()),
+    }
+}
+
 impl ModelOptions {
     pub fn is_empty(&self) -> bool {
         self.added_to(Map::new()).is_empty()
     }
 
     pub fn has_text_options(&self) -> bool {
-        !Self { engine: None, ..self.clone() }.is_empty()
+        !Self { engine: None, columns: None, ..self.clone() }.is_empty()
     }
 
     /// Returns the contents of `starling.json`. These options replace those that the file has already.
@@ -78,6 +89,7 @@ impl ModelOptions {
             ("task", self.task.map(|word| Value::from(word.0.0))),
             ("pooling", self.pooling.map(|word| Value::from(word.0.0))),
             ("engine", self.engine.map(|word| Value::from(word.0.0))),
+            ("columns", self.columns.clone().map(Value::from)),
             ("max_tokens", self.max_tokens.map(Value::from)),
         ];
         file.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));

@@ -78,7 +78,7 @@ mod tests {
             label: format!("v{ordinal}").parse().expect("a label"),
             digest: DIGEST,
             size_bytes: 1,
-            signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: false },
+            signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: false, matrix: None },
             settings: VersionSettings::default(),
             phase: Phase::Registered,
             origin: None,

@@ -110,7 +110,7 @@ impl TestNode {
             label: None,
             digest: ArtefactDigest::new([1; 32]),
             size_bytes: 1,
-            signature: Signature { inputs: vec![], outputs: vec![], batchable: false },
+            signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
             settings: VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() },
         });
         let request_id = RequestId::new(Uuid::now_v7());
@@ -127,7 +127,7 @@ impl TestNode {
             label: None,
             digest,
             size_bytes,
-            signature: Signature { inputs: vec![], outputs: vec![], batchable: false },
+            signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
             settings: VersionSettings::default(),
         };
         propose(self.consensus(), Command::Model(register)).await;

@@ -78,5 +78,5 @@ pub(super) fn redacted_inputs<'a>(state: &State, model: &str, version: &'a Versi
     let inputs = version.signature.inputs.iter().map(|spec| spec.name.as_str());
     let Some((_, capture)) = captures(state).find(|(name, _)| name == model) else { return HashSet::new() };
     let declared = [capture.drop, capture.hash].concat();
-    names::matching(&declared, inputs)
+    names::matching(&names::with_columns(&declared, &version.signature.matrix), inputs)
 }

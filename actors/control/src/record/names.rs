@@ -2,7 +2,10 @@
 //! everywhere. If several names match equally well, all of them are meant, because recorded data cannot be
 //! taken back. Pure.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
+
+use starling_domain::models::NamedMatrix;
 
 /// SQL tables that are not those of a model. A model with one of these names is queried in double quotes.
 pub const BUILT_IN_TABLES: [&str; 4] = ["predictions", "feedback", "shadows", "events"];
@@ -27,6 +30,21 @@ pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str> + 
         }
     }
     meant
+}
+
+/// Adds the columns of each matrix that is declared, so that naming them does not bring their values into the log.
+pub fn with_columns<'a, 'm>(
+    declared: &'a [String],
+    matrices: impl IntoIterator<Item = &'m NamedMatrix>,
+) -> Cow<'a, [String]> {
+    let mut all = Cow::Borrowed(declared);
+    for NamedMatrix { input, columns, .. } in matrices {
+        let names = columns.iter().chain([&input.name]).map(String::as_str);
+        if matching(declared, names).contains(input.name.as_str()) {
+            all.to_mut().extend_from_slice(columns);
+        }
+    }
+    all
 }
 
 /// Whether a single name is meant, such as that of a parameter, which each caller may spell differently.

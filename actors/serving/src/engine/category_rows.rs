@@ -1,14 +1,15 @@
 //! Makes rows for the trial of an ONNX model whose one-hot encoders refuse made-up values, as those that
 //! scikit-learn exports do by default. The rows have categories that the encoders know. A wrong guess is
-//! harmless: the model refuses the rows, and the trial shows nothing. Pure.
+//! harmless: the model refuses the rows, and the trial shows nothing. One of them is the model's example request.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
-use super::onnx_messages::{AttributeProto, GraphProto, NodeProto, TensorProto};
+use super::onnx_messages::{AttributeProto, GraphProto, NodeProto, TensorProto, graph_of, has_operator};
 use super::tensor::check::{CheckedRequest, TableInput, check_rows};
 
 const ROWS: usize = 3;
@@ -17,6 +18,12 @@ const COLUMNS_MAX: usize = 4_096;
 
 /// The place of an input in the signature, and that of an element in its row.
 type Column = (usize, usize);
+
+/// Returns a row that the ONNX model at `path` accepts, if it has a one-hot encoder. Blocking.
+pub(crate) fn example(path: &Path, signature: &Signature) -> Option<Arc<CheckedRequest>> {
+    let graph = has_operator(path, "OneHotEncoder").then(|| graph_of(path))??;
+    rows(&graph, signature).into_iter().next()
+}
 
 /// Returns requests of one row each, or none if no input reaches an encoder.
 pub(super) fn rows(graph: &GraphProto, signature: &Signature) -> Vec<Arc<CheckedRequest>> {

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use starling_domain::Signature;
-use starling_domain::models::{TensorSpec, VersionSettings};
+use starling_domain::models::{DataType, TensorSpec, VersionSettings};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::bundle::ModelKind;
 use super::devices::Device;
+use super::named_columns::checked;
 use super::oversize::SplitRequest;
 use super::row_batching::RowBatching;
 use super::row_influence::Influence;
@@ -22,9 +24,10 @@ use super::session_options::SessionOptions;
 use super::session_pool::{Processes, SessionPool, processes_max};
 pub use super::tensor::check::TableInput;
 use super::tensor::check::{CheckedInput, CheckedRequest, InputData, check_rows};
-use super::tensor::columns_out::OutputColumn;
+pub use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
 use super::tensor::respond::{keep_lists, respond, shape_of};
+use super::trees::TreeSession;
 use super::{probe_request, signature, trial};
 use crate::factors::{Attribution, Explainer, ModelRunner};
 use crate::scheduling::batcher::row_ranges;
@@ -34,8 +37,10 @@ use crate::{InferError, Inspection, OnnxRuntime, machine};
 pub struct LocalModel {
     name: String,
     signature: Signature,
+    /// The same signature in the form that the model takes, which all checked requests have.
+    native: Signature,
     input_rules: InputRules,
-    /// The first row of a Python model's sample.
+    /// The first row of a Python model's sample, in the form of `signature`.
     sample: Option<CheckedRequest>,
     device: Device,
     /// Most rows in one run, as far as the user or the version has limited them.
@@ -47,6 +52,8 @@ pub struct LocalModel {
     /// Number of sessions that share a batch of a table. Texts take so long that a table of a single batch
     /// would leave the others without work.
     sessions_per_batch: usize,
+    /// Set if the tree engine runs the model.
+    trees: Option<TreeSession>,
     stop: RunStop,
     sessions: SessionPool,
 }
@@ -113,10 +120,12 @@ impl LocalModel {
         let sessions_per_batch =
             if first.is_fully_declared() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
         let input_rules = first.input_rules();
-        let sample = first.sample();
+        let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
+        let trees = first.trees().cloned();
         idle.push(first);
         Ok(Self {
             name: path.display().to_string(),
+            native: signature.native().into_owned(),
             signature,
             input_rules,
             sample,
@@ -125,6 +134,7 @@ impl LocalModel {
             undeclared,
             rows_together: may_run_together.then(RowBatching::untried),
             sessions_per_batch,
+            trees,
             stop: RunStop::new().map_err(|error| NotAModel(error.to_string()))?,
             sessions: SessionPool::new(idle, processes),
         })
@@ -188,26 +198,45 @@ impl LocalModel {
     /// Answers rows of a table with all outputs, in the order of the signature. An `InvalidArgument` may also
     /// ask for fewer rows at once; a single row is always run. Blocking, also while all sessions are busy.
     pub fn infer_rows(&self, inputs: Vec<TableInput>) -> Result<Vec<OutputColumn>, InferError> {
-        self.infer_checked_rows(check_rows(&self.name, &self.signature, inputs)?)
+        self.infer_checked_rows(self.check_table(inputs)?)
+    }
+
+    /// Like [`Self::infer_rows`], for the raw columns of the model's only input. Returns `None` if the model needs
+    /// them as a matrix.
+    pub fn infer_columns(
+        &self,
+        data_type: DataType,
+        columns: &[Bytes],
+    ) -> Option<Result<Vec<OutputColumn>, InferError>> {
+        let outputs = self.trees.as_ref()?.run_columns(data_type, columns, &self.stop)?;
+        Some(outputs.map(|outputs| self.with_declared_shapes(outputs)).map_err(as_answer))
     }
 
     /// Like [`Self::infer_rows`], for rows whose types differ from those of the signature.
     pub fn infer_converted_rows(&self, rows: ModelInferRequest) -> Result<Vec<OutputColumn>, InferError> {
-        self.infer_checked_rows(self.input_rules.check(&self.name, &self.signature, rows)?)
+        self.infer_checked_rows(self.input_rules.check(&self.name, &self.native, rows)?)
+    }
+
+    fn check_table(&self, inputs: Vec<TableInput>) -> Result<CheckedRequest, InferError> {
+        checked::to_native(&self.signature, check_rows(&self.name, &self.signature, inputs)?)
     }
 
     fn infer_checked_rows(&self, request: CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
         let request = Arc::new(request);
         let run = |request: &Arc<CheckedRequest>| self.run_alone(request);
-        let mut columns = match &self.rows_together {
-            Some(rows_together) => rows_together.answer(&self.signature.inputs, &request, run)?,
+        let columns = match &self.rows_together {
+            Some(rows_together) => rows_together.answer(&self.native.inputs, &request, run)?,
             None if self.sessions_per_batch > 1 && request.concatenable => self.run_in_parts(&request)?,
             None => run(&request)?,
         };
+        Ok(self.with_declared_shapes(columns))
+    }
+
+    fn with_declared_shapes(&self, mut columns: Vec<OutputColumn>) -> Vec<OutputColumn> {
         for (column, declared) in columns.iter_mut().zip(&self.signature.outputs) {
             column.shape = shape_of(column, declared);
         }
-        Ok(columns)
+        columns
     }
 
     /// Explains the answer to each row of a table. Further rows count the `seed` up. Blocking.
@@ -217,7 +246,7 @@ impl LocalModel {
         inputs: Vec<TableInput>,
         seed: u64,
     ) -> Result<Vec<Attribution>, InferError> {
-        self.explain_checked(explainer, check_rows(&self.name, &self.signature, inputs)?, seed)
+        self.explain_checked(explainer, self.check_table(inputs)?, seed)
     }
 
     /// Like [`Self::explain`], for rows whose types may differ from those of the signature.
@@ -227,7 +256,7 @@ impl LocalModel {
         rows: ModelInferRequest,
         seed: u64,
     ) -> Result<Vec<Attribution>, InferError> {
-        self.explain_checked(explainer, self.input_rules.check(&self.name, &self.signature, rows)?, seed)
+        self.explain_checked(explainer, self.input_rules.check(&self.name, &self.native, rows)?, seed)
     }
 
     fn explain_checked(
@@ -250,7 +279,7 @@ impl LocalModel {
     fn run_in_parts(&self, whole: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
         let rounds = whole.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
         let max_rows = whole.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
-        let parts: Vec<_> = SplitRequest::new(whole, &self.signature).parts(max_rows).map(Arc::new).collect();
+        let parts: Vec<_> = SplitRequest::new(whole, &self.native).parts(max_rows).map(Arc::new).collect();
         let answers = thread::scope(|scope| {
             let running: Vec<_> =
                 parts.iter().map(|part| scope.spawn(move || self.run_alone(part))).collect();
@@ -268,7 +297,7 @@ impl LocalModel {
 
     /// Answers each request as if it were alone. Adjacent requests that fit together share a run. Blocking.
     pub fn infer_all(&self, requests: Vec<ModelInferRequest>) -> Vec<Result<ModelInferResponse, InferError>> {
-        let check = |request| self.input_rules.check(&self.name, &self.signature, request).map(Arc::new);
+        let check = |request| self.input_rules.check(&self.name, &self.native, request).map(Arc::new);
         let checked: Vec<Result<Arc<CheckedRequest>, InferError>> = requests.into_iter().map(check).collect();
         let fitting: Vec<Arc<CheckedRequest>> = checked.iter().flatten().cloned().collect();
         let together = fitting.chunk_by(|one, next| one.fits_with(next));

@@ -1,7 +1,7 @@
 //! Finds and loads ONNX Runtime, opens models in their engines, and converts their tensors.
 
 pub mod bundle;
-mod category_rows;
+pub(super) mod category_rows;
 mod cuda_libraries;
 pub mod declared_batching;
 pub mod devices;
@@ -11,6 +11,7 @@ pub(super) mod input_lengths;
 pub(super) mod library_search;
 pub mod local_model;
 pub(super) mod named_axes;
+pub mod named_columns;
 pub(super) mod onnx_messages;
 mod onnx_session;
 pub(super) mod output_kind;

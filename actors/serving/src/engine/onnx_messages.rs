@@ -1,6 +1,8 @@
 //! The messages of `onnx.proto`, with the fields that are read or written here.
 
-use std::path::Path;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,10 +11,24 @@ use super::bundle::ModelFiles;
 
 /// The graph of a larger file is not read.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+/// A file lists its operators before its weights, so a large neural network need not be read to its end.
+const SEARCHED_BYTES: u64 = 256 << 10;
+
+fn file_of(path: &Path) -> Option<PathBuf> {
+    Some(if path.is_dir() { ModelFiles::at(path).ok()?.model } else { path.to_owned() })
+}
+
+/// Whether the beginning of a model's file names the operator. Blocking.
+pub(crate) fn has_operator(path: &Path, operator: &str) -> bool {
+    let mut head = Vec::new();
+    let read = file_of(path)
+        .and_then(|file| File::open(file).ok()?.take(SEARCHED_BYTES).read_to_end(&mut head).ok());
+    read.is_some() && String::from_utf8_lossy(&head).contains(operator)
+}
 
 /// Reads the graph of a model from its file or folder. Blocking.
 pub(crate) fn graph_of(path: &Path) -> Option<GraphProto> {
-    let file = if path.is_dir() { ModelFiles::at(path).ok()?.model } else { path.to_owned() };
+    let file = file_of(path)?;
     if file.metadata().ok()?.len() > FILE_BYTES_MAX {
         return None;
     }

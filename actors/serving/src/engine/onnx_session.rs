@@ -12,6 +12,7 @@ use starling_domain::models::TensorSpec;
 
 use super::bundle::ModelFiles;
 use super::named_axes::{self, InputAxes};
+use super::named_columns::naming::{METADATA_KEYS, parse_metadata};
 use super::output_kind::OutputKind;
 use super::run_error::RunError;
 use super::run_stop::RunStop;
@@ -89,6 +90,13 @@ impl OnnxSession {
 
     pub(super) fn declared(&self) -> &Signature {
         &self.declared
+    }
+
+    /// The names that the file's metadata gives the columns of the only required input; empty if there are none.
+    pub(super) fn feature_names(&self) -> Vec<String> {
+        let metadata = self.session.metadata().ok().filter(|_| self.session.inputs().len() == 1);
+        let text = metadata.and_then(|metadata| METADATA_KEYS.iter().find_map(|key| metadata.custom(key)));
+        text.filter(|text| !text.is_empty()).map(|text| parse_metadata(&text)).unwrap_or_default()
     }
 
     /// Whether the first axis of all inputs is the rows, and their number is open.

@@ -182,7 +182,7 @@ mod tests {
 
     fn signature(data_type: DataType) -> Signature {
         let spec = TensorSpec { name: "x".into(), data_type, shape: vec![-1, 2], optional: false };
-        Signature { inputs: vec![spec.clone()], outputs: vec![spec], batchable: true }
+        Signature { inputs: vec![spec.clone()], outputs: vec![spec], batchable: true, matrix: None }
     }
 
     fn request(rows: usize, data: InputData) -> CheckedRequest {

@@ -67,7 +67,7 @@ mod tests {
 
     fn signature(data_type: DataType, shape: &[i64]) -> Signature {
         let spec = TensorSpec { name: "x".into(), data_type, shape: shape.to_vec(), optional: false };
-        Signature { inputs: vec![spec], outputs: vec![], batchable: true }
+        Signature { inputs: vec![spec], outputs: vec![], batchable: true, matrix: None }
     }
 
     #[test]

@@ -92,6 +92,10 @@ impl ModelSession {
         self.engine_note.as_deref()
     }
 
+    pub(super) fn trees(&self) -> Option<&TreeSession> {
+        if let Engine::Trees(session) = &self.engine { Some(session) } else { None }
+    }
+
     /// Returns the same session with its own buffers, which may run at the same time. Returns `None` if the
     /// session cannot be shared.
     pub(crate) fn another(&self) -> Option<Self> {
@@ -123,6 +127,16 @@ impl ModelSession {
         }
     }
 
+    /// The names that the model's file gives its features, in the order of its training data; empty if it has none.
+    pub(crate) fn feature_names(&self) -> Vec<String> {
+        match &self.engine {
+            Engine::Onnx(session) => session.feature_names(),
+            Engine::Python(session) => session.feature_names().to_vec(),
+            Engine::Trees(session) => session.feature_names().to_vec(),
+            Engine::Text(_) => Vec::new(),
+        }
+    }
+
     /// Whether the declaration says everything, so that no trial has to show what it leaves open.
     pub(crate) fn is_fully_declared(&self) -> bool {
         match &self.engine {
@@ -150,6 +164,14 @@ impl ModelSession {
     /// Whether the model is known or declared to treat rows independently, so that a trial can only refute it.
     pub(crate) fn has_independent_rows(&self) -> bool {
         matches!(self.engine, Engine::Python(_) | Engine::Trees(_)) && self.may_mix_rows().is_none()
+    }
+
+    /// See [`super::tensor::respond::MLFLOW_FORM_PARAMETER`].
+    pub(crate) fn mlflow_form(&self) -> Option<&str> {
+        match &self.engine {
+            Engine::Python(session) => session.mlflow_form(),
+            _ => None,
+        }
     }
 
     /// Explains why the model may now answer differently than in a release that had a fault; `None` if it does not.

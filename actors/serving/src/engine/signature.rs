@@ -9,6 +9,7 @@ use starling_domain::models::{TensorSpec, VersionSettings};
 
 use super::bundle::{self, ModelKind};
 use super::devices::{self, Device};
+use super::named_columns::naming::{self, Naming};
 use super::onnx_messages::graph_of;
 use super::output_kind::OutputKind;
 use super::row_influence::Influence;
@@ -47,7 +48,14 @@ pub(crate) fn read(
         let notice = unused_settings::notice(settings, signature.batchable);
         return Ok((Inspection { notice, signature }, session));
     }
-    let samples = golden::rows(path, session.declared());
+    let Naming { matrix, notice: unused_names } = match runtime.registered() {
+        Some(registered) => Naming { matrix: registered.matrix.clone(), notice: None },
+        None => naming::option(path)
+            .and_then(|option| naming::find(session.declared(), option, &session.feature_names()))
+            .map_err(NotAModel)?,
+    };
+    let declared = Signature { matrix, ..session.declared().clone() };
+    let samples = golden::rows(path, &declared);
     // Large numbers may crash custom operators, and the process with them. A sample has the model's own
     // numbers.
     let large_numbers_allowed = runtime.custom_op_libraries().is_empty() && session.sample().is_none();
@@ -62,9 +70,9 @@ pub(crate) fn read(
         // The trial took too long, and has ended the process.
         session = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
     }
-    let mut signature = complete(session.declared().clone(), session.output_kinds(), &finding);
+    let mut signature = complete(declared, session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
-    let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code];
+    let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
     if settings.max_memory_bytes.is_some() && session.process_bytes().is_none() {
         notices.push(Some("maxMemory has no effect, because the tree engine starts no process".to_owned()));
     }
@@ -80,7 +88,7 @@ pub(crate) fn read(
     golden::try_on(runtime, &mut session, &signature, path).map_err(|error| NotAModel(error.to_string()))?;
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
-    Ok((Inspection { signature, notice }, session))
+    Ok((Inspection { signature: signature.listed().into_owned(), notice }, session))
 }
 
 /// A Python model gets the device and the memory that it will have, because its code may need them.
@@ -124,6 +132,7 @@ pub(crate) fn declared(session: &Session, kinds: &[OutputKind]) -> Result<Signat
         inputs: inputs_specs,
         outputs: outputs_specs,
         batchable: dynamic_inputs && dynamic_outputs && !sequences,
+        matrix: None,
     })
 }
 

@@ -70,7 +70,7 @@ mod tests {
             optional: false,
         };
         let outputs = vec![output("probabilities", &[-1, 2]), output("score", &[-1, 1])];
-        let signature = Signature { inputs: Vec::new(), outputs, batchable: true };
+        let signature = Signature { inputs: Vec::new(), outputs, batchable: true, matrix: None };
         let of = |output: &str, element| {
             let values = [("age", 0.0), ("income", 0.25), ("late_payments", 0.75), ("debt_ratio", -0.5)];
             let values = values.map(|(input, value)| Factor { input: input.to_owned(), value }).to_vec();

@@ -188,7 +188,7 @@ fn signature() -> Signature {
         spec("zip", DataType::Int64, &[-1, 1]),
         TensorSpec { optional: true, ..spec("limit", DataType::Fp32, &[1]) },
     ];
-    Signature { inputs, outputs: vec![spec("y", DataType::Fp32, &[-1])], batchable: true }
+    Signature { inputs, outputs: vec![spec("y", DataType::Fp32, &[-1])], batchable: true, matrix: None }
 }
 
 fn input(name: &str, shape: &[i64], raw: Vec<u8>) -> TableInput {

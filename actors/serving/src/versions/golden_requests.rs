@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::served_version::ServedVersion;
 use crate::engine::bundle;
 use crate::engine::golden::{GoldenError, read_all};
-use crate::engine::tensor::check;
+use crate::engine::tensor::input_rules::InputRules;
 
 /// Sends the samples of a version through its queue. `correction` is that of its session.
 pub(crate) async fn reproduce(
@@ -29,7 +29,8 @@ pub(crate) async fn reproduce(
             error.unless_corrected(correction)?;
             continue;
         }
-        if let Ok(checked) = check::check(version.model(), &version.effective, sample.request) {
+        if let Ok(checked) = InputRules::default().check(version.model(), &version.effective, sample.request)
+        {
             version.example_input.offer(&version.effective, &checked);
             if checked.rows <= version.max_batch {
                 version.liveness.probe_with(Arc::new(checked));

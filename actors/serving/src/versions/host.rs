@@ -98,7 +98,7 @@ impl LoadedVersion {
 
     /// Restores a request for which this node had no room, so that another node can run it.
     pub(crate) fn restore(&self, overflow: &OverflowRequest) -> ModelInferRequest {
-        overflow.restore(self.key.model.as_str(), &self.signature)
+        overflow.restore(self.key.model.as_str(), &self.version.effective)
     }
 
     /// Answers a copy of a request for a shadow. Errors are those of [`LoadedVersion::infer`]; `Overloaded`

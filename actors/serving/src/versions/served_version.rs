@@ -21,7 +21,7 @@ use crate::engine::devices;
 use crate::engine::devices::Device;
 use crate::engine::session_options::SessionOptions;
 use crate::engine::tensor::input_rules::InputRules;
-use crate::engine::tensor::respond::keep_lists;
+use crate::engine::tensor::respond::{keep_lists, note_mlflow_form};
 use crate::engine::tensor::restore::OverflowRequest;
 use crate::queue_policy::QueuePolicy;
 use crate::scheduling::local::{Lanes, UsualSize};
@@ -62,6 +62,8 @@ pub(crate) struct VersionPlan {
     pub unbatched: Option<Unbatched>,
     /// Set by the actor of the version, for a tree model.
     pub engine_note: Option<String>,
+    /// Set by the actor of the version, for an MLflow model.
+    pub mlflow_form: Option<String>,
     /// Set by the actor of the version, like `unbatched`.
     pub input_rules: InputRules,
     /// Bounds of this node for versions that do not set their own.
@@ -183,7 +185,7 @@ impl From<ServeError> for InferError {
 pub(crate) struct ServedVersion {
     pub plan: VersionPlan,
     pub ordinal_text: String,
-    /// Signature that applies to requests. It is not batchable if batching is off.
+    /// Signature that applies to requests, in the form that the model takes. It is not batchable if batching is off.
     pub effective: Signature,
     pub usual_size: UsualSize,
     /// Queue of the dedicated instances. Local instances have queues of their own.
@@ -218,7 +220,7 @@ impl ServedVersion {
         metrics: VersionMetrics,
         lanes: Option<Lanes>,
     ) -> Self {
-        let effective = Signature { batchable: plan.batching(), ..(*plan.signature).clone() };
+        let effective = Signature { batchable: plan.batching(), ..plan.signature.native().into_owned() };
         let liveness = VersionLiveness::new(&effective, plan.max_run_time());
         let queue = RequestQueue::new(plan.queue_rules(plan.instances_in_all(), max_batch));
         let measured_rows = plan.unbatched.as_ref().map_or(1, |unbatched| unbatched.measured_rows);
@@ -332,6 +334,9 @@ impl ServedVersion {
         };
         if let (Ok(answer), ModelKind::Python | ModelKind::Trees) = (&mut answer, self.plan.kind) {
             keep_lists(&mut answer.response);
+            if let Some(form) = &self.plan.mlflow_form {
+                note_mlflow_form(form, &mut answer.response);
+            }
         }
         answer
     }

@@ -18,13 +18,13 @@ use super::instance_failures::InstanceFailures;
 use super::served_version::{ServedVersion, Unbatched, VersionPlan};
 use super::supervisor::SupervisorMessage;
 use crate::engine::bundle::{ModelFiles, ModelKind};
-use crate::engine::declared_batching;
 use crate::engine::devices::Device;
 use crate::engine::runtime::panic_text;
 use crate::engine::session::ModelSession;
 use crate::engine::session_options::SessionOptions;
 use crate::engine::tensor::check::CheckedRequest;
 use crate::engine::thread_priority::in_background;
+use crate::engine::{category_rows, declared_batching};
 use crate::scheduling::local::{LOOK_EVERY, Lanes, Mode, ModeInput, choose};
 use crate::traffic::metrics::InferenceMetrics;
 use crate::versions::warm_up::{warm_up, warm_up_another};
@@ -169,7 +169,7 @@ impl VersionState {
             true => in_background(open).await,
             false => tokio::task::spawn_blocking(open).await,
         };
-        let Opened { plan, session, max_batch, lanes, one_row } = opened??;
+        let Opened { plan, session, max_batch, lanes, one_row, example } = opened??;
         let instances = plan.instances_in_all();
         let sample = session.sample();
         let correction = session.correction().map(str::to_owned);
@@ -191,6 +191,9 @@ impl VersionState {
             version.example_input.offer(&version.effective, sample);
         }
         golden_requests::reproduce(&version, correction.as_deref()).await?;
+        if let Some(example) = example {
+            version.example_input.offer(&version.effective, &example);
+        }
         if let Some(sample) = sample {
             let concatenable = version.effective.batchable;
             version.liveness.probe_with(Arc::new(CheckedRequest { concatenable, ..sample }));
@@ -356,6 +359,8 @@ struct Opened {
     max_batch: usize,
     lanes: Option<Lanes>,
     one_row: Option<Duration>,
+    /// A row with categories that the model knows, for a version without a sample.
+    example: Option<Arc<CheckedRequest>>,
 }
 
 /// If the file cannot be read, opening it says why.
@@ -379,6 +384,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     }));
     let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
     plan.input_rules = session.input_rules();
+    plan.mlflow_form = session.mlflow_form().map(str::to_owned);
     plan.engine_note = session.engine_note().map(str::to_owned);
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());
@@ -402,7 +408,9 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         Mode::Local => (local_rows, Some(open_lanes(&plan, on_a_core, local_rows)?)),
         Mode::Dedicated => (max_batch(&plan, best.rows), None),
     };
-    Ok(Opened { plan, session, max_batch, lanes, one_row: times.one_row() })
+    let is_onnx = plan.kind == ModelKind::Onnx;
+    let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
+    Ok(Opened { plan, session, max_batch, lanes, one_row: times.one_row(), example })
 }
 
 /// Most rows that run together. The settings decide or, if they say nothing, the measurement.
@@ -445,12 +453,9 @@ fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, S
 
 /// Checks that the file is the one from which the signature was read.
 fn check_names(plan: &VersionPlan, session: &ModelSession) -> Result<(), String> {
-    let declared = session.declared();
-    let same_inputs = declared.inputs.iter().map(|spec| (&spec.name, spec.data_type)).eq(plan
-        .signature
-        .inputs
-        .iter()
-        .map(|spec| (&spec.name, spec.data_type)));
+    let (declared, registered) = (session.declared(), plan.signature.native());
+    let inputs = declared.inputs.iter().map(|spec| (&spec.name, spec.data_type));
+    let same_inputs = inputs.eq(registered.inputs.iter().map(|spec| (&spec.name, spec.data_type)));
     let same_outputs = declared.outputs.iter().map(|spec| &spec.name).eq(plan
         .signature
         .outputs

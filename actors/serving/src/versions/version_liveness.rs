@@ -166,7 +166,7 @@ mod tests {
     async fn a_model_that_refuses_made_up_rows_is_probed_with_what_it_has_answered() {
         let spec =
             TensorSpec { name: "x".into(), data_type: DataType::Int64, shape: vec![-1], optional: false };
-        let signature = Signature { inputs: vec![spec], outputs: vec![], batchable: true };
+        let signature = Signature { inputs: vec![spec], outputs: vec![], batchable: true, matrix: None };
         let liveness = VersionLiveness::new(&signature, Duration::from_secs(20));
         let queue = refusing();
         assert_eq!(liveness.probe(&queue).await, Ok(()), "what was made up may be wrong");

@@ -3,14 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use starling_domain::models::TensorSpec as DeclaredTensor;
+use bytes::Bytes;
+use starling_domain::models::{DataType, NamedMatrix, TensorSpec as DeclaredTensor};
+use starling_domain::rollouts::first_difference;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::admin::pull_version_response::Header;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_rows::model::{ColumnSpec, Element, MISSING_TEXT, RowModel, RunFailure, Tensor};
 use starling_serving::engine::bundle::{self, ModelKind};
 use starling_serving::engine::devices::Device;
-use starling_serving::engine::local_model::{LocalModel, TableInput};
+use starling_serving::engine::local_model::{LocalModel, OutputColumn, TableInput};
+use starling_serving::engine::named_columns;
 use starling_serving::explaining::to_wire;
 use starling_serving::factors::{Background, Explainer, FactorOptions};
 use starling_serving::{InferError, OnnxRuntime, OrtOptions};
@@ -43,6 +46,8 @@ pub struct ScoredBy {
     path: PathBuf,
     model: LocalModel,
     inputs: Vec<ColumnSpec>,
+    /// Set if `inputs` has another form of this matrix than the model's signature has.
+    other_form: Option<NamedMatrix>,
     outputs: Vec<ColumnSpec>,
     /// Classes of the newest probabilities: the JSON text of the model, and its names.
     classes: Mutex<(Arc<str>, Arc<[String]>)>,
@@ -95,6 +100,21 @@ impl ScoredBy {
         opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
     }
 
+    /// Lets the model take the rows of `other`, if one takes a matrix and the other its named columns.
+    pub(super) fn in_form_of(mut self, other: &Self) -> Self {
+        let (ours, theirs) = (self.signature(), other.signature());
+        let Some(matrix) = ours.matrix.as_ref().or(theirs.matrix.as_ref()) else { return self };
+        let has_matrix = |model: &Self| model.inputs.iter().any(|input| matrix.is(&input.name, &input.shape));
+        let has_columns = |model: &Self| model.inputs.iter().any(|input| matrix.has_column(&input.name));
+        let is_other_form =
+            (has_matrix(&self) && has_columns(other)) || (has_columns(&self) && has_matrix(other));
+        if is_other_form && first_difference(ours, theirs).is_none() {
+            self.other_form = Some(matrix.clone());
+            self.inputs.clone_from(&other.inputs);
+        }
+        self
+    }
+
     /// Tells the user if rows are not batched, and how to change that.
     pub(super) fn remark_on_batching(&self) {
         match self.model.undeclared() {
@@ -123,6 +143,18 @@ impl ScoredBy {
         self.model.infer_all(requests).into_iter().map(|answer| answer.map_err(failure)).collect()
     }
 
+    fn tensors(&self, answers: Result<Vec<OutputColumn>, InferError>) -> Result<Vec<Tensor>, RunFailure> {
+        let answers = answers.map_err(failure)?;
+        let answers = self.outputs.iter().zip(answers).map(|(output, answer)| Tensor {
+            name: output.name.clone(),
+            element: Element::named(answer.data_type.name()).unwrap_or(output.element),
+            shape: answer.shape,
+            raw: answer.raw,
+            classes: answer.classes.map(|classes| self.class_names(&classes)),
+        });
+        Ok(answers.collect())
+    }
+
     /// Nearly all answers of a model have the same classes, so the text is read only when it differs.
     fn class_names(&self, classes: &Arc<str>) -> Arc<[String]> {
         let mut known = self.classes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -142,7 +174,7 @@ impl ScoredBy {
     ) -> Result<Explainer, CliError> {
         let (signature, mut given) = (self.model.signature(), self.model.signature().clone());
         for input in given.inputs.iter_mut().filter(|input| floats.contains(&input.name)) {
-            input.data_type = starling_domain::models::DataType::Fp64;
+            input.data_type = DataType::Fp64;
         }
         let background = Background::new(&given, background);
         let opened = background.and_then(|background| {
@@ -250,7 +282,7 @@ fn open(
     let inputs = signature.inputs.iter().map(input).collect::<Result<_, CliError>>()?;
     let outputs = signature.outputs.iter().map(spec).collect::<Result<_, _>>()?;
     let classes = Mutex::new((Arc::from(""), Arc::from([])));
-    Ok(ScoredBy { runtime, path, inputs, outputs, classes, model, _unpacked: unpacked })
+    Ok(ScoredBy { runtime, path, inputs, other_form: None, outputs, classes, model, _unpacked: unpacked })
 }
 
 impl RowModel for ScoredBy {
@@ -279,18 +311,21 @@ impl RowModel for ScoredBy {
     }
 
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        let answers = match inputs.iter().all(|tensor| self.takes_as_it_is(tensor)) {
-            true => self.model.infer_rows(inputs.into_iter().map(table_input).collect()),
-            false => self.model.infer_converted_rows(table_request::request(inputs)),
-        };
-        let answers = answers.map_err(failure)?;
-        let answers = self.outputs.iter().zip(answers).map(|(output, answer)| Tensor {
-            name: output.name.clone(),
-            element: Element::named(answer.data_type.name()).unwrap_or(output.element),
-            shape: answer.shape,
-            raw: answer.raw,
-            classes: answer.classes.map(|classes| self.class_names(&classes)),
-        });
-        Ok(answers.collect())
+        let answers =
+            match self.other_form.is_none() && inputs.iter().all(|tensor| self.takes_as_it_is(tensor)) {
+                true => self.model.infer_rows(inputs.into_iter().map(table_input).collect()),
+                false => {
+                    let mut request = table_request::request(inputs);
+                    named_columns::adapt(&mut request, self.signature(), self.other_form.iter())
+                        .and_then(|()| self.model.infer_converted_rows(request))
+                }
+            };
+        self.tensors(answers)
+    }
+
+    fn run_columns(&self, element: Element, columns: &[Bytes]) -> Option<Result<Vec<Tensor>, RunFailure>> {
+        let data_type = if element == Element::Fp32 { DataType::Fp32 } else { DataType::Fp64 };
+        let answers = self.other_form.is_none().then(|| self.model.infer_columns(data_type, columns))??;
+        Some(self.tensors(answers))
     }
 }

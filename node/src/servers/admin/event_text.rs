@@ -389,7 +389,7 @@ mod tests {
             label: "autumn".parse().unwrap(),
             digest: ArtefactDigest::new([7; 32]),
             size_bytes: 3,
-            signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true },
+            signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true, matrix: None },
             settings: VersionSettings::default(),
         };
         let reason = "no room".to_owned();

@@ -9,10 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
-use starling_domain::models::{FINGERPRINTS_SINCE, Origin, VersionSettings};
+use starling_domain::models::{FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, VersionSettings};
 use starling_domain::{
-    ArtefactDigest, Command, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature, State,
-    VersionLabel, VersionRef,
+    ArtefactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
+    Signature, State, VersionLabel, VersionRef,
 };
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::{PushVersionRequest, PushVersionResponse};
@@ -203,13 +203,23 @@ async fn inspect(
         tokio::task::spawn_blocking(move || inspect_unpacked(&onnx, &artefacts, &file, &settings, check))
             .await;
     match inspected {
-        Ok(Ok(inspection)) => Ok(inspection),
+        Ok(Ok(inspection)) => readable_at(readable, inspection),
         Ok(Err(refused)) => Err(refused),
         Err(failed) => {
             tracing::error!(%failed, "reading a model file has panicked");
             Err(Status::internal("the model file could not be read; see the log of this node"))
         }
     }
+}
+
+/// While some nodes cannot store the names of columns, those of the model's file are left out, and `--columns` is refused.
+fn readable_at(current: FeatureLevel, mut inspection: Inspection) -> Result<Inspection, Status> {
+    let needed = NAMED_COLUMNS_SINCE;
+    if current < needed && inspection.signature.matrix.take().is_some_and(|matrix| matrix.is_renamed) {
+        let refusal = propose_status(&Rejection::FeatureNotEnabled { needed, current }.into());
+        return Err(Status::new(refusal.code(), format!("columns (--columns): {}", refusal.message())));
+    }
+    Ok(inspection)
 }
 
 fn inspect_unpacked(

@@ -13,6 +13,7 @@ use super::{
     golden_samples, python_files,
 };
 use crate::SAMPLE_TABLES;
+use crate::engine::named_columns::naming;
 use crate::engine::{text, trees};
 
 /// Files that are sent as one artefact.
@@ -46,7 +47,8 @@ impl Contents {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
                 let mut members = members_of_graph(&files)?;
-                let options = trees::requested_engine(path).map(|_| path.join(super::OPTIONS_FILE));
+                let has_options = trees::requested_engine(path).is_some() || naming::option(path) != Ok(None);
+                let options = has_options.then(|| path.join(super::OPTIONS_FILE));
                 members.extend(options.map(|file| (super::OPTIONS_FILE.to_owned(), file)));
                 (files.model, members, files.golden)
             }

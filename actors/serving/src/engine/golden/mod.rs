@@ -25,7 +25,8 @@ use starling_proto::inference::ModelInferResponse;
 
 use super::bundle;
 use super::session::ModelSession;
-use super::tensor::check::{self, CheckedInput, CheckedRequest, InputData};
+use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use super::tensor::input_rules::InputRules;
 use super::tensor::respond::respond;
 use crate::OnnxRuntime;
 use crate::engine::oversize::SplitRequest;
@@ -58,7 +59,7 @@ pub(crate) fn read_all(path: &Path) -> Result<Vec<GoldenSample>, GoldenError> {
 pub(crate) fn rows(path: &Path, declared: &Signature) -> Vec<Arc<CheckedRequest>> {
     let mut rows: Vec<CheckedRequest> = Vec::new();
     for sample in read_all(path).unwrap_or_default() {
-        let Ok(checked) = check::check("pushed", declared, sample.request) else { continue };
+        let Ok(checked) = InputRules::default().check("pushed", declared, sample.request) else { continue };
         if !checked.concatenable {
             continue;
         }

@@ -49,6 +49,8 @@ pub(in crate::engine) struct PythonSession {
     input_rules: InputRules,
     may_mix_rows: Option<String>,
     correction: Option<String>,
+    feature_names: Vec<String>,
+    mlflow_form: Option<String>,
     /// For each output, the JSON list of the classes that its columns stand for.
     classes: Vec<Option<Arc<str>>>,
     /// Data of the next run that is not a tensor of the signature, such as its parameters.
@@ -72,6 +74,8 @@ struct Description {
     input_rules: InputRules,
     may_mix_rows: Option<String>,
     correction: Option<String>,
+    feature_names: Vec<String>,
+    mlflow_form: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -98,7 +102,8 @@ impl PythonSession {
         let form = PythonForm::of(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_data_beside())?;
-        folder.describe_version(runtime.registered(), runtime.has_older_nodes())?;
+        let registered = runtime.registered().map(Signature::native);
+        folder.describe_version(registered.as_deref(), runtime.has_older_nodes())?;
         if form != PythonForm::Code {
             sample_file::convert(&folder)?;
         }
@@ -113,12 +118,14 @@ impl PythonSession {
             socket: BufReader::new(socket),
             memory,
             inputs: Vec::new(),
-            declared: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true },
+            declared: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true, matrix: None },
             output_kinds: Vec::new(),
             sample: Vec::new(),
             input_rules: InputRules::default(),
             may_mix_rows: None,
             correction: None,
+            feature_names: Vec::new(),
+            mlflow_form: None,
             classes: Vec::new(),
             extras: RunExtras::default(),
             wrong_input: None,
@@ -133,10 +140,18 @@ impl PythonSession {
         };
         set_limit(self.socket.get_ref(), Some(LOAD_TIME_MAX))?;
         let description = self.hear_while_loading()?;
-        let Description { inputs, outputs, input_rules, may_mix_rows, correction } =
-            serde_json::from_slice(&description)
-                .map_err(|error| format!("its description is damaged: {error}"))?;
+        let Description {
+            inputs,
+            outputs,
+            input_rules,
+            may_mix_rows,
+            correction,
+            feature_names,
+            mlflow_form,
+        } = serde_json::from_slice(&description)
+            .map_err(|error| format!("its description is damaged: {error}"))?;
         (self.input_rules, self.may_mix_rows, self.correction) = (input_rules, may_mix_rows, correction);
+        (self.feature_names, self.mlflow_form) = (feature_names, mlflow_form);
         self.classes =
             outputs.iter().map(|output| Some(output.classes.as_ref()?.to_string().into())).collect();
         let specs =
@@ -182,6 +197,14 @@ impl PythonSession {
 
     pub(in crate::engine) fn correction(&self) -> Option<&str> {
         self.correction.as_deref()
+    }
+
+    pub(in crate::engine) fn feature_names(&self) -> &[String] {
+        &self.feature_names
+    }
+
+    pub(in crate::engine) fn mlflow_form(&self) -> Option<&str> {
+        self.mlflow_form.as_deref()
     }
 
     pub(in crate::engine) fn input_rules(&self) -> &InputRules {

@@ -15,6 +15,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use super::bytes_elements;
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::data_type::{element_bytes, from_name};
+use crate::engine::named_columns;
 use crate::{InferError, message_tensors};
 
 /// The element that stands for a missing string on its way to the model. It is not UTF-8, so no string equals it.
@@ -22,8 +23,12 @@ pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
 /// Parameter of a BYTES input with the positions of its missing elements, such as `0,7`. A model without missing
 /// values ignores it, and gets the elements as they are.
 pub const MISSING_PARAMETER: &str = "starling_missing";
-/// Parameter of an input whose JSON had a null. A model without missing values refuses it.
+/// Parameter of an input whose JSON had a null. A model without missing values refuses it. Its value is true or, for
+/// rows of plain JSON, the number of the first row with a null.
 pub const NULL_PARAMETER: &str = "starling_null";
+/// Parameter of an integer input that is sent as FP64 because a row of plain JSON had a fraction, with the number of
+/// that row. Only a model that takes a table accepts the input.
+pub const FRACTION_PARAMETER: &str = "starling_fraction";
 pub const NULL_REFUSED: &str =
     "data has a null; a value that is missing is NaN in floats, and other types have no word for it";
 
@@ -45,6 +50,7 @@ impl InputRules {
         signature: &Signature,
         mut request: ModelInferRequest,
     ) -> Result<CheckedRequest, InferError> {
+        named_columns::to_form_of(&mut request, signature)?;
         if !self.accepts_null {
             return check(model, signature, request);
         }
@@ -210,7 +216,7 @@ fn push_text(raw: &mut BytesMut, element: &[u8]) {
 }
 
 /// Gives every input raw contents. Returns false, and changes nothing, if the request is malformed.
-fn make_raw(request: &mut ModelInferRequest) -> bool {
+pub(in crate::engine) fn make_raw(request: &mut ModelInferRequest) -> bool {
     if request.raw_input_contents.is_empty() {
         let raw = message_tensors::inputs(request).into_iter().map(|(_, tensor)| tensor.raw);
         let Some(raw) = raw.collect::<Option<Vec<Bytes>>>() else { return false };
@@ -246,7 +252,7 @@ fn convert_numbers(spec: &TensorSpec, input: &mut InferInputTensor, raw: &mut By
 /// Below this magnitude, every integer has an exact FP64.
 const EXACT_BELOW: f64 = 9_007_199_254_740_992.0;
 
-fn read_number(data_type: DataType, element: &[u8]) -> Option<f64> {
+pub(in crate::engine) fn read_number(data_type: DataType, element: &[u8]) -> Option<f64> {
     let exact = |number: f64| (number.abs() < EXACT_BELOW).then_some(number);
     Some(match data_type {
         DataType::Bool => f64::from(*element.first()? != 0),
@@ -265,7 +271,7 @@ fn read_number(data_type: DataType, element: &[u8]) -> Option<f64> {
 }
 
 /// Appends a number, or returns `None` if the type cannot hold it. FP32 may round, as it does in JSON.
-fn write_number(data_type: DataType, number: f64, raw: &mut BytesMut) -> Option<()> {
+pub(in crate::engine) fn write_number(data_type: DataType, number: f64, raw: &mut BytesMut) -> Option<()> {
     let whole = (number.fract() == 0.0 && number.abs() < EXACT_BELOW).then_some(number as i64);
     match data_type {
         DataType::Bool => raw.put_u8(whole.filter(|whole| matches!(whole, 0 | 1))? as u8),
@@ -301,7 +307,7 @@ mod tests {
 
     fn signature(data_type: DataType) -> Signature {
         let column = TensorSpec { name: "x".to_owned(), data_type, shape: vec![-1], optional: false };
-        Signature { inputs: vec![column], outputs: Vec::new(), batchable: true }
+        Signature { inputs: vec![column], outputs: Vec::new(), batchable: true, matrix: None }
     }
 
     fn doubles(numbers: &[f64]) -> ModelInferRequest {

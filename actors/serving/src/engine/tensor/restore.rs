@@ -92,6 +92,7 @@ mod tests {
             inputs: vec![spec("x", false), spec("bias", true), spec("z", false)],
             outputs: vec![spec("y", false), spec("w", false)],
             batchable: true,
+            matrix: None,
         }
     }
 

@@ -117,7 +117,7 @@ impl Head {
                 [list("score")].into_iter().chain(with_relevance.then(|| list("relevance"))).collect()
             }
         };
-        Signature { inputs: inputs.into_iter().flatten().collect(), outputs, batchable: true }
+        Signature { inputs: inputs.into_iter().flatten().collect(), outputs, batchable: true, matrix: None }
     }
 
     /// Makes the outputs from the embedding or the logits of each text.

@@ -93,8 +93,10 @@ impl BoosterFile {
             let shape = [-1].into_iter().chain(output.row_shape.iter().copied()).collect();
             tensor(name, output.data_type, shape)
         };
-        let declared = Signature { inputs, outputs: outputs.iter().map(spec).collect(), batchable: true };
+        let declared =
+            Signature { inputs, outputs: outputs.iter().map(spec).collect(), batchable: true, matrix: None };
         if registered
+            .map(Signature::native)
             .is_some_and(|known| (&known.inputs, &known.outputs) != (&declared.inputs, &declared.outputs))
         {
             return Err(unsupported("it was registered with another signature; push it again"));
@@ -132,6 +134,7 @@ impl BoosterFile {
                 ..InputRules::default()
             },
             sample: Arc::new(request(sample.collect())),
+            feature_names: booster.feature_names.clone().unwrap_or_default(),
             correction: booster.stops_early.then_some(BEST_ITERATION),
             declared,
         })

@@ -35,6 +35,8 @@ pub(in crate::engine) struct TreeModel {
     /// XGBoost refuses a category that it was not trained on. LightGBM treats it as missing.
     pub(super) refuses_unknown_categories: bool,
     pub(super) input_rules: InputRules,
+    /// The names that the model's file gives its features; empty if it has none.
+    pub(super) feature_names: Vec<String>,
     /// One row that the model accepts.
     pub(super) sample: Arc<CheckedRequest>,
     pub(super) correction: Option<&'static str>,
@@ -82,12 +84,19 @@ impl TreeModel {
         let mut columns = Vec::new();
         for (place, (data_type, raw)) in floats.iter().enumerate().filter(|_| rows > 0) {
             let stride = self.width(place);
-            columns.extend((0..stride).map(|first| match data_type {
-                DataType::Fp32 => Column::Single { values: &raw.as_chunks().0[first..], stride },
-                _ => Column::Double { values: &raw.as_chunks().0[first..], stride },
-            }));
+            columns.extend((0..stride).map(|first| float_column(*data_type, raw, first, stride)));
         }
-        let scores = self.scores(&columns, rows, threads, stop);
+        self.predict_columns(&columns, rows, threads, stop)
+    }
+
+    pub(super) fn predict_columns(
+        &self,
+        columns: &[Column<'_>],
+        rows: usize,
+        threads: usize,
+        stop: &RunStop,
+    ) -> Result<Vec<OutputColumn>, RunError> {
+        let scores = self.scores(columns, rows, threads, stop);
         let scores = scores.ok_or_else(|| RunError::Failed("the run was stopped".to_owned()))?;
         Ok(self.outputs.iter().map(|output| self.column(output, &scores, rows)).collect())
     }
@@ -174,6 +183,14 @@ impl TreeModel {
         let shape = [rows as i64].into_iter().chain(output.row_shape.iter().copied()).collect();
         let starts = (data_type == DataType::Bytes).then(|| bytes_elements::starts(&raw));
         OutputColumn { data_type, shape, raw, starts, classes: output.classes.clone() }
+    }
+}
+
+/// Reads every `stride`-th element of raw FP32 or FP64 contents, from the element `first` on.
+pub(super) fn float_column(data_type: DataType, raw: &[u8], first: usize, stride: usize) -> Column<'_> {
+    match data_type {
+        DataType::Fp32 => Column::Single { values: &raw.as_chunks().0[first..], stride },
+        _ => Column::Double { values: &raw.as_chunks().0[first..], stride },
     }
 }
 

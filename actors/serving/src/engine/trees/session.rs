@@ -7,13 +7,14 @@ use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 
-use super::model::{Input, TreeModel};
+use super::model::{Input, TreeModel, float_column};
 use crate::engine::input_lengths::uneven_columns;
 use crate::engine::output_kind::OutputKind;
 use crate::engine::run_error::RunError;
 use crate::engine::run_stop::RunStop;
 use crate::engine::session::RunOutput;
 use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::engine::tensor::columns_out::OutputColumn;
 use crate::engine::tensor::input_rules::InputRules;
 use crate::message_tensors;
 
@@ -51,6 +52,10 @@ impl TreeSession {
         &self.model.input_rules
     }
 
+    pub(in crate::engine) fn feature_names(&self) -> &[String] {
+        &self.model.feature_names
+    }
+
     pub(in crate::engine) fn correction(&self) -> Option<&str> {
         self.model.correction
     }
@@ -76,6 +81,31 @@ impl TreeSession {
         let output = self.run_filled(stop);
         self.requests.clear();
         output
+    }
+
+    /// Scores a matrix that is given as the raw contents of each column, so that nobody has to transpose it.
+    /// Returns `None` unless the model takes one matrix of exactly these floats.
+    pub(in crate::engine) fn run_columns(
+        &self,
+        data_type: DataType,
+        columns: &[Bytes],
+        stop: &RunStop,
+    ) -> Option<Result<Vec<OutputColumn>, RunError>> {
+        let [matrix] = &self.model.declared.inputs[..] else { return None };
+        let bytes = columns.first()?.len();
+        let rows = match data_type {
+            DataType::Fp32 => bytes / 4,
+            DataType::Fp64 => bytes / 8,
+            _ => return None,
+        };
+        let fits = matrix.data_type == data_type
+            && columns.len() == self.model.width(0)
+            && columns.iter().all(|column| column.len() == bytes)
+            && self.model.categories.iter().all(Option::is_none);
+        fits.then(|| {
+            let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, 0, 1)).collect();
+            self.model.predict_columns(&columns, rows, self.threads, stop)
+        })
     }
 
     fn run_filled(&self, stop: &RunStop) -> Result<RunOutput, RunError> {

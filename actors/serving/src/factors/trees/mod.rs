@@ -20,6 +20,7 @@ use super::columns::Columns;
 use super::shares::Shares;
 use super::table::Table;
 use crate::OnnxRuntime;
+use crate::engine::named_columns::checked;
 use crate::engine::onnx_messages::graph_of;
 use crate::engine::run_stop::RunStop;
 use crate::engine::session::ModelSession;
@@ -146,7 +147,7 @@ impl TreesOfModel {
                 (0..background.columns()).map(|_| random.below(background.rows)).collect();
             let expected = self.answer(&self.numbers(background, |column| picked[column]));
             let request = background.request(signature, &like, 0..1, |_, column| picked[column]);
-            session.fill(&[Arc::new(request)]);
+            session.fill(&[Arc::new(checked::to_native(signature, request).ok()?)]);
             let ran = session.run(stop).ok()?;
             let column = ran.columns.get(output)?;
             let elements = Elements::of(column.data_type, &column.raw);
@@ -159,7 +160,14 @@ impl TreesOfModel {
 
 fn of_graph(path: &Path, signature: &Signature, background: &Table) -> Option<Ensemble> {
     let graph = graph_of(path)?;
-    let (node, features) = source::find(&graph, signature, &columns_of_inputs(background))?;
+    let mut inputs = columns_of_inputs(background);
+    if let Some(matrix) = signature.matrix.as_ref().filter(|matrix| matrix.is_renamed) {
+        // The graph knows only the matrix.
+        let parts = inputs.drain(..matrix.columns.len()).collect::<Option<Vec<Features>>>()?;
+        let columns = parts.into_iter().flat_map(|part| part.columns).collect();
+        inputs.insert(0, Some(Features { columns, data_type: matrix.input.data_type }));
+    }
+    let (node, features) = source::find(&graph, &signature.native(), &inputs)?;
     let mut trees = operator::read(node, &features.columns)?;
     trees.precision =
         if features.data_type == DataType::Fp32 { Precision::Single } else { Precision::Double };

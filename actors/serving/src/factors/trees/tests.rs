@@ -48,7 +48,7 @@ fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> En
 fn signature() -> Signature {
     let spec =
         TensorSpec { name: "x".to_owned(), data_type: DataType::Fp32, shape: vec![-1, -1], optional: false };
-    Signature { inputs: vec![spec], outputs: vec![], batchable: true }
+    Signature { inputs: vec![spec], outputs: vec![], batchable: true, matrix: None }
 }
 
 /// Rows of a single input, in which one of 10 numbers is missing.

@@ -52,7 +52,8 @@ mod tests {
             shape: shape.to_vec(),
             optional: false,
         };
-        let signature = Signature { inputs: vec![spec("x")], outputs: vec![spec("y")], batchable };
+        let signature =
+            Signature { inputs: vec![spec("x")], outputs: vec![spec("y")], batchable, matrix: None };
         let input = InferInputTensor {
             name: "x".into(),
             datatype: "FP32".into(),

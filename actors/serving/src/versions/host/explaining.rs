@@ -38,7 +38,7 @@ impl LoadedVersion {
         let version = Arc::clone(&self.version);
         let open = move || {
             let plan = &version.plan;
-            Explainer::open(&plan.runtime, &plan.file, &version.effective, background, &options)
+            Explainer::open(&plan.runtime, &plan.file, &version.effective.listed(), background, &options)
         };
         in_background(open).await.unwrap_or_else(|panic| Err(ExplainerError::Model(panic.to_string())))
     }

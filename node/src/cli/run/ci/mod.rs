@@ -217,7 +217,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         }
     };
     let recorded = match &args.requests {
-        None if live.is_some() => recorded_requests(server, name, args, &candidate).await?,
+        None if live.is_some() => recorded_requests(server, name, args, &candidate, live.as_deref()).await?,
         _ => None,
     };
     let rows = Rows::of(args, recorded.as_ref());
@@ -280,7 +280,7 @@ fn live_version(
             format!("a rollout from the live version would be refused: {differences}"),
         ),
     });
-    Ok(Some(Arc::new(live)))
+    Ok(Some(Arc::new(live.in_form_of(candidate))))
 }
 
 /// Returns `None` if the model has no inference log.
@@ -289,9 +289,11 @@ async fn recorded_requests(
     model: &str,
     args: &CiArgs,
     candidate: &ScoredBy,
+    live: Option<&ScoredBy>,
 ) -> Result<Option<NamedTempFile>, CliError> {
     let is_captured = compare::require_no_hashes(server, model, candidate.inputs()).await?;
-    match compare::requests(server, model, args.last, None, REQUESTS_MAX).await {
+    let versions: Vec<_> = live.into_iter().chain([candidate]).map(ScoredBy::signature).collect();
+    match compare::requests(server, model, &versions, args.last, None, REQUESTS_MAX).await {
         Err(CliError::Refused(_)) if !is_captured => Ok(None),
         recorded => recorded.map(Some),
     }

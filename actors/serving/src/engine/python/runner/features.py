@@ -141,7 +141,8 @@ def for_rows(base: Loaded, estimator: Estimator, sample: Any) -> Loaded:
     if sample is None:
         return without_sample(base, estimator)
     if not hasattr(sample, "columns"):
-        return replace(base, samples=[sample], form=Alone(arrays, is_table=sample.dtype.kind in "biuf"))
+        form = Alone(arrays, is_table=sample.dtype.kind in "biuf")
+        return replace(base, samples=[sample], form=form, feature_names=[name for name in estimator.names if name])
     from .columns import Table
 
     sample = two_rows_at_least(sample)
@@ -174,6 +175,7 @@ def for_rows(base: Loaded, estimator: Estimator, sample: Any) -> Loaded:
         samples=[sample],
         predict=lambda rows: base.predict(prepare(rows)),
         form=Table(columns),
+        feature_names=[str(label) for label in order],
         correction=base.correction or ("its features now have the order of the model" if is_reordered else None),
     )
 

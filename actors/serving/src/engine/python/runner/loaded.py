@@ -52,6 +52,10 @@ class Loaded:
     correction: str | None = None
     # Goes before the error if the model fails on a sample that was made up.
     advice: str | None = None
+    # Names the form of the latest answer of an MLflow model; see MLFLOW_FORM_PARAMETER in respond.rs.
+    mlflow_form: Callable[[], str] | None = None
+    # Names of the features, in the order of the training data; empty if they are unknown.
+    feature_names: Sequence[str] = ()
 
 
 def class_names(model: Any) -> list[Any]:

@@ -77,6 +77,8 @@ class Runs:
         """Sends names, types and shapes, and then the rows of the sample."""
         rules = {"accepts_null": True, "is_table": self.form.is_table, "parameters": list(self.loaded.parameters)}
         facts = {"input_rules": rules, "may_mix_rows": self.loaded.doubt, "correction": self.correction}
+        facts["mlflow_form"] = self.loaded.mlflow_form and self.loaded.mlflow_form()
+        facts["feature_names"] = list(self.loaded.feature_names)
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))
 

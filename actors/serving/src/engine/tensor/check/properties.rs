@@ -16,7 +16,7 @@ fn signature(inputs: &[(DataType, Vec<i64>)]) -> Signature {
         optional: false,
     });
     let inputs: Vec<TensorSpec> = specs.collect();
-    Signature { outputs: inputs.clone(), inputs, batchable: true }
+    Signature { outputs: inputs.clone(), inputs, batchable: true, matrix: None }
 }
 
 /// A signature with an input of fixed size and an input of texts.

@@ -14,6 +14,7 @@ fn signature() -> Signature {
         inputs: vec![spec("x", DataType::Fp32, &[-1, 2]), spec("n", DataType::Int64, &[-1, 1])],
         outputs: vec![spec("y", DataType::Fp32, &[-1, 2]), spec("z", DataType::Int64, &[-1])],
         batchable: true,
+        matrix: None,
     }
 }
 
@@ -22,6 +23,7 @@ fn one(data_type: DataType, shape: &[i64]) -> Signature {
         inputs: vec![spec("x", data_type, shape)],
         outputs: vec![spec("y", data_type, shape)],
         batchable: true,
+        matrix: None,
     }
 }
 

@@ -4,8 +4,6 @@
 pub(crate) mod operator;
 pub(crate) mod source;
 
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,8 +18,7 @@ use starling_trees::{Ensemble, Precision, Scorer, Test, TreeError, unsupported};
 use super::model::{Output, OutputContents, TreeModel, encode};
 use super::session::request;
 use super::{TreeSession, check_is_wanted};
-use crate::engine::bundle::ModelFiles;
-use crate::engine::onnx_messages::{NodeProto, graph_of};
+use crate::engine::onnx_messages::{NodeProto, graph_of, has_operator};
 use crate::engine::onnx_session::OnnxSession;
 use crate::engine::run_stop::RunStop;
 use crate::engine::tensor::bytes_elements;
@@ -33,8 +30,6 @@ use crate::engine::tensor::input_rules::InputRules;
 const ENSEMBLE: &str = "TreeEnsemble";
 /// Operators that exporters put around an ensemble. The comparison shows whether they change a value.
 const WRAPPERS: [&str; 8] = ["Cast", "Concat", "Constant", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
-/// A file lists its operators before its weights, so a large neural network need not be read to its end.
-const SEARCHED_BYTES: u64 = 256 << 10;
 /// Enough for a block and for a few rows that are walked.
 const COMPARED_ROWS: usize = 132;
 const COLUMNS_MAX: usize = 1 << 16;
@@ -48,10 +43,7 @@ pub(in crate::engine) fn take_over(
     threads: usize,
     is_enabled: bool,
 ) -> Option<Result<TreeSession, TreeError>> {
-    let file = if path.is_dir() { ModelFiles::at(path).ok()?.model } else { path.to_owned() };
-    let mut head = Vec::new();
-    File::open(file).ok()?.take(SEARCHED_BYTES).read_to_end(&mut head).ok()?;
-    let has_trees = String::from_utf8_lossy(&head).contains(ENSEMBLE);
+    let has_trees = has_operator(path, ENSEMBLE);
     has_trees.then(|| check_is_wanted(path, is_enabled).and_then(|()| compile(onnx, path, threads)))
 }
 
@@ -91,6 +83,7 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
         categories: Vec::new(),
         refuses_unknown_categories: false,
         input_rules: InputRules::default(),
+        feature_names: onnx.feature_names(),
         sample: Arc::new(rows_at_thresholds(&declared, &ensemble, 1)),
         correction: None,
         declared,

@@ -1,0 +1,117 @@
+//! Names for the columns of a matrix. A version that has them accepts its features in two forms: as one matrix, or as
+//! one input for each column.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Signature, TensorSpec};
+use crate::FeatureLevel;
+use crate::codec::{Decode, Encode};
+
+/// Feature level from which a signature can have a [`NamedMatrix`].
+pub const NAMED_COLUMNS_SINCE: FeatureLevel = FeatureLevel::new(14);
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+pub struct NamedMatrix {
+    /// The matrix as an input, with the shape `[rows, columns]`.
+    pub input: TensorSpec,
+    /// In the order of the matrix. None has the name of the matrix.
+    pub columns: Vec<String>,
+    /// True if the model takes the matrix, but the signature lists its columns, because the version was pushed with
+    /// `--columns`. Otherwise the signature lists the form that the model takes.
+    pub is_renamed: bool,
+}
+
+impl NamedMatrix {
+    /// One input for each column, with the type of the matrix.
+    pub fn column_inputs(&self) -> impl Iterator<Item = TensorSpec> {
+        self.columns.iter().map(|name| TensorSpec {
+            name: name.clone(),
+            data_type: self.input.data_type,
+            shape: self.input.shape.iter().take(1).copied().collect(),
+            optional: false,
+        })
+    }
+
+    pub fn has_column(&self, name: &str) -> bool {
+        self.columns.iter().any(|column| column == name)
+    }
+
+    /// Whether a tensor with this name and shape is the matrix.
+    pub fn is(&self, name: &str, shape: &[i64]) -> bool {
+        name == self.input.name && matches!(shape, [_, width] if *width == self.columns.len() as i64)
+    }
+}
+
+impl Signature {
+    /// Whether a request may have an input of this name, in either form.
+    pub fn knows_input(&self, name: &str) -> bool {
+        self.lists(name)
+            || self.matrix.as_ref().is_some_and(|matrix| matrix.input.name == name || matrix.has_column(name))
+    }
+
+    /// The signature with one input for each named column. Unchanged if it has no named matrix.
+    pub fn by_column(&self) -> Cow<'_, Self> {
+        match &self.matrix {
+            Some(matrix) if self.lists(&matrix.input.name) => {
+                let others = self.inputs.iter().filter(|input| input.name != matrix.input.name);
+                let inputs = matrix.column_inputs().chain(others.cloned()).collect();
+                Cow::Owned(Self { inputs, ..self.clone() })
+            }
+            _ => Cow::Borrowed(self),
+        }
+    }
+
+    /// The signature with the matrix in place of its columns. Unchanged if it has no named matrix.
+    pub fn by_matrix(&self) -> Cow<'_, Self> {
+        match &self.matrix {
+            Some(matrix) if !self.lists(&matrix.input.name) => {
+                let others = self.inputs.iter().filter(|input| !matrix.has_column(&input.name));
+                let inputs = std::iter::once(&matrix.input).chain(others).cloned().collect();
+                Cow::Owned(Self { inputs, ..self.clone() })
+            }
+            _ => Cow::Borrowed(self),
+        }
+    }
+
+    /// The signature in the form that the model itself takes.
+    pub fn native(&self) -> Cow<'_, Self> {
+        if self.is_renamed() { self.by_matrix() } else { Cow::Borrowed(self) }
+    }
+
+    /// The signature in the form that is stored and shown. This is the inverse of [`Self::native`].
+    pub fn listed(&self) -> Cow<'_, Self> {
+        if self.is_renamed() { self.by_column() } else { Cow::Borrowed(self) }
+    }
+
+    /// See [`NamedMatrix::is_renamed`].
+    pub fn is_renamed(&self) -> bool {
+        self.matrix.as_ref().is_some_and(|matrix| matrix.is_renamed)
+    }
+
+    /// Returns both signatures in the form in which their inputs can be compared: by matrix if one has names for a
+    /// matrix that the other takes without names, and else by column.
+    pub fn in_common_form<'a>(&'a self, other: &'a Self) -> (Cow<'a, Self>, Cow<'a, Self>) {
+        match (&self.matrix, &other.matrix) {
+            (Some(matrix), None) if other.lists(&matrix.input.name) => {
+                (self.by_matrix(), Cow::Borrowed(other))
+            }
+            (None, Some(matrix)) if self.lists(&matrix.input.name) => {
+                (Cow::Borrowed(self), other.by_matrix())
+            }
+            _ => (self.by_column(), other.by_column()),
+        }
+    }
+
+    /// Returns the name of a matrix that both versions accept, but with different meanings of its columns.
+    pub fn reordered_matrix(&self, other: &Self) -> Option<&str> {
+        let (ours, theirs) = (self.matrix.as_ref()?, other.matrix.as_ref()?);
+        let is_reordered = ours.is(&theirs.input.name, &theirs.input.shape) && ours.columns != theirs.columns;
+        is_reordered.then_some(&ours.input.name)
+    }
+
+    fn lists(&self, name: &str) -> bool {
+        self.inputs.iter().any(|input| input.name == name)
+    }
+}

@@ -1,0 +1,197 @@
+"""Named columns of a matrix, and the examples that `describe` and OpenAPI make of a model's fields."""
+
+import html
+import json
+import re
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import xgboost
+from onnx_file import identity, message, text
+from skl2onnx import to_onnx
+from sklearn import ensemble, linear_model, pipeline, preprocessing
+
+from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually
+
+NAMES = ["age", "income", "tenure"]
+COLUMNS = ["--columns", ",".join(NAMES)]
+ECHO = identity([("x", "y", "FP32", [-1, 3])])
+BY_NAME = {"tenure": 3, "age": 1, "income": 2}
+MATRIX = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 3], "data": [1, 2, 3]}]}
+TABLE = pd.DataFrame(np.random.default_rng(60).normal(size=(60, 3)), columns=NAMES)
+
+
+def setUpModule():
+    global node, folder
+    temporary = tempfile.TemporaryDirectory(prefix="starling-interop-")
+    unittest.addModuleCleanup(temporary.cleanup)
+    folder = Path(temporary.name)
+    node = Node("--record-interval", "1h")
+    unittest.addModuleCleanup(node.stop)
+
+
+def saved(name, contents):
+    (folder / name).write_bytes(contents)
+    return folder / name
+
+
+def with_metadata(model, names):
+    return model + message(14, text(1, "feature_names") + text(2, json.dumps(names)))
+
+
+def command(*arguments):
+    line = [BINARY, "--server", node.server, *map(str, arguments)]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, check=False)
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+def apply(kind, name, **spec):
+    document = {"apiVersion": "starling/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+    return node.run("apply", "-f", saved(f"{name}.yaml", json.dumps(document).encode()), "--wait")
+
+
+def predict(path, body, query=""):
+    status, _, answer = node.ask("POST", f"/v1/models/{path}:predict{query}", json.dumps(body).encode())
+    assert status == 200, answer
+    return json.loads(answer)
+
+
+def version_for(model, request):
+    return node.infer(model, request)[1]["parameters"]["starling_version"]
+
+
+def get(path):
+    status, _, answer = node.ask("GET", path)
+    assert status == 200, answer
+    return json.loads(answer)
+
+
+def input_names(path):
+    return [tensor["name"] for tensor in get(f"/v2/models/{path}")["inputs"]]
+
+
+def logged(model):
+    return json.loads(node.run("query", f"SELECT version, inputs FROM {model} ORDER BY time", "-o", "json"))
+
+
+def without_nulls(row):
+    return {name: value for name, value in (row.get("inputs") or {}).items() if value is not None}
+
+
+class NamedColumns(unittest.TestCase):
+    def test_versions_with_and_without_names_take_both_forms_and_replace_each_other(self):
+        file = saved("echo.onnx", ECHO).name
+        versions = {"plain": {"artifact": file}, "named": {"artifact": file, "columns": NAMES}}
+        apply("Model", "both", versions=versions, route={"plain": 100}, capture={})
+        self.assertEqual((input_names("both/versions/plain"), input_names("both/versions/named")), (["x"], NAMES))
+        for label in ("named", "plain"):
+            steps = [{"weight": "100%", "pause": "0s"}]
+            apply("Rollout", f"to-{label}", model="both", to=label, strategy={"canary": {"steps": steps}}, gates=[])
+            eventually(label, lambda label=label: version_for("both", MATRIX) == label)
+            self.assertEqual(predict("both", BY_NAME), {"y": [1, 2, 3]})
+            self.assertEqual(predict("both", {"instances": [[1, 2, 3]]}), {"predictions": [[1, 2, 3]]})
+            wide = [{"name": name, "datatype": "INT64", "shape": [1], "data": [BY_NAME[name]]} for name in BY_NAME]
+            self.assertEqual(node.infer("both", {"inputs": wide})[1]["outputs"][0]["data"], [1, 2, 3])
+            node.run("rollout", "watch", f"to-{label}")
+        rows = logged("both")
+        for row in rows:
+            self.assertEqual(without_nulls(row), {"named": BY_NAME, "plain": {"x": [1, 2, 3]}}[row["version"]])
+        for labels in (["plain", "named"], ["named", "plain"]):
+            self.assertRegex(node.run("compare", "both", *labels), rf"the same {len(rows)} rows\n.*\ny +0 ")
+        node.run("ci", folder / file, *COLUMNS, "--against", "both")
+
+    def test_a_rule_for_the_matrix_hides_its_columns(self):
+        versions = {"v1": {"artifact": saved("echo.onnx", ECHO).name, "columns": NAMES}}
+        apply("Model", "hidden", versions=versions, route={"v1": 100}, capture={"drop": ["x"]})
+        predict("hidden", BY_NAME)
+        self.assertNotIn("income", node.run("query", "SELECT * FROM hidden", "-o", "json"))
+
+    def test_names_in_an_onnx_file_are_accepted_but_do_not_change_the_log(self):
+        file = saved("described.onnx", with_metadata(ECHO, NAMES)).name
+        apply("Model", "described", versions={"v1": {"artifact": file}}, route={"v1": 100}, capture={})
+        self.assertEqual(predict("described", BY_NAME), {"y": [1, 2, 3]})
+        self.assertEqual(input_names("described"), ["x"])
+        self.assertEqual([without_nulls(row) for row in logged("described")], [{"x": [1, 2, 3]}])
+
+    def test_a_booster_with_names_takes_the_matrix_of_one_without(self):
+        for label, features in [("named", TABLE), ("plain", TABLE.to_numpy())]:
+            booster = xgboost.train({"nthread": 1}, xgboost.DMatrix(features, TABLE.income), 3)
+            node.serve("booster", label, saved(f"{label}.ubj", booster.save_raw()))
+        node.run("route", "set", "booster", "named=50", "plain=50")
+        expected = float(booster.inplace_predict(np.array([[1, 2, 3]]))[0])
+        for label in ("named", "plain"):
+            for row in (BY_NAME, {"input": [1, 2, 3]}):
+                self.assertAlmostEqual(predict(f"booster/versions/{label}", row)["output"], expected, places=5)
+
+    def test_wrong_names_are_refused_by_name(self):
+        plain, described = saved("echo.onnx", ECHO), saved("described.onnx", with_metadata(ECHO, NAMES))
+        for file, names, expected in [
+            (plain, "age,income", "there are 2 names, but input 'x' has 3 columns"),
+            (plain, "age,age,tenure", "'age' is named twice"),
+            (described, "age,tenure,income", "column 2 is 'tenure', but the model calls it 'income'"),
+            (saved("flat.onnx", identity([("x", "y", "FP32", [-1])])), "age", "this model takes 'x' [-1]"),
+        ]:
+            code, said = command("model", "push", "refused", file, "--columns", names)
+            self.assertNotEqual(code, 0, said)
+            self.assertIn(expected, said)
+
+    def test_tables_and_explanations_use_the_names(self):
+        TABLE[NAMES[::-1]].to_csv(folder / "reversed.csv", index=False)
+        rows = TABLE.to_numpy(np.float32)
+        for estimator in (ensemble.RandomForestRegressor(3, random_state=0), linear_model.LinearRegression()):
+            file = saved("fitted.onnx", to_onnx(estimator.fit(rows, TABLE.income), rows[:1]).SerializeToString())
+            scores = folder / f"{type(estimator).__name__}.csv"
+            table = folder / "reversed.csv"
+            node.run("run", file, *COLUMNS, "--from", table, "--to", scores, "--factors", 1, "--background", table)
+            scores = pd.read_csv(scores)
+            np.testing.assert_allclose(scores["variable"], estimator.predict(rows), atol=1e-5)
+            self.assertEqual(scores["factor_1"].mode()[0], "income")
+
+
+class Examples(unittest.TestCase):
+    def run_pasted(self, shell, python):
+        """Returns the answers that both snippets print."""
+        options = {"cwd": folder, "capture_output": True, "text": True, "timeout": COMMAND_LIMIT_SECONDS}
+        lines = (["sh", "-c", shell], [sys.executable, "-c", python])
+        return [subprocess.run(line, check=True, **options).stdout for line in lines]
+
+    def test_snippets_work_when_pasted_whatever_the_names_are(self):
+        names = ["it's $(touch made)", 'a"\\`touch made`\n</pre>', "größe 🙂\x1b[2J"]
+        versions = {"v1": {"artifact": saved("odd.onnx", with_metadata(ECHO, names)).name}}
+        apply("Model", "odd", versions=versions, route={"v1": 100})
+        described = node.run("describe", "model", "odd")
+        of_command = re.search(
+            r"^ask it\n(.*?)\n\n(# or from Python.*?)\n\n", described, re.MULTILINE | re.DOTALL
+        ).groups()
+        page = node.ask("GET", "/ui/models/odd")[2].decode()
+        of_page = [
+            html.unescape(code) for code in re.findall(r'class="snippet"><pre[^>]*>(.*?)</pre>', page, re.DOTALL)
+        ]
+        for shell, python in (of_command, of_page):
+            self.assertIn("/v1/models/odd:predict", shell)
+            self.assertNotIn("\x1b", shell + python)
+            self.assertEqual(self.run_pasted(shell, python), ['{"y":[1.0,1.0,1.0]}', "{'y': [1.0, 1.0, 1.0]}\n"])
+        self.assertFalse((folder / "made").exists())
+
+    def test_the_examples_of_openapi_succeed_for_a_model_that_refuses_unknown_categories(self):
+        plans = np.array([["month"], ["year"]])
+        model = pipeline.make_pipeline(preprocessing.OneHotEncoder(), linear_model.LinearRegression()).fit(
+            plans, [1, 2]
+        )
+        node.serve("plans", "v1", to_onnx(model, plans[:1]).SerializeToString(), "--columns", "plan")
+        document = get("/v1/models/plans/openapi.json")
+        self.assertEqual(document["components"]["schemas"]["Row"]["required"], ["plan"])
+        self.assertEqual(len(document["paths"]), 3)
+        for path, methods in document["paths"].items():
+            example = methods["post"]["requestBody"]["content"]["application/json"]["example"]
+            status, _, answer = node.ask("POST", path, json.dumps(example).encode())
+            self.assertEqual(status, 200, (path, example, answer))
+
+
+if __name__ == "__main__":
+    unittest.main()
