@@ -37,7 +37,7 @@ mod unsupported;
 
 pub use admin::route_out;
 pub(crate) use admin::{
-    AdminService, CONTROLLER_NOTES, Deployer, PeerAdminService, PeerRolloutService, route_in,
+    AdminService, CONTROLLER_NOTES, Deployer, PeerAdminService, PeerRolloutService, route_in, start_quality_monitor,
 };
 pub(crate) use answer_backpressure::{ResponseBudget, SentBody, UnsentResponses};
 pub(crate) use answer_body::ResponseBody;
@@ -60,6 +60,8 @@ use entry::PortProtocol;
 
 /// Parameter with the status code of a request that failed inside a stream.
 pub const STREAM_STATUS_CODE: &str = "starling_status_code";
+/// Header in which `starling ui` tells the web UI the node's address, since the browser only knows that of the proxy.
+pub const NODE_ADDRESS: &str = "x-starling-node-address";
 /// Most requests in one call of `InferAll`.
 pub const CALL_REQUESTS_MAX: usize = 1_000;
 /// Largest call of `InferAll`. It is read on a core, between the predictions of others.

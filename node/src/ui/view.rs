@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use starling_control::tokens::Role;
 
 use crate::servers::session::{self, cookie};
-use crate::servers::{AuthContext, least_role};
+use crate::servers::{AuthContext, NODE_ADDRESS, Peer, least_role};
 
 /// Cookie with the time zone that a person chose.
 pub(super) const TIMES: &str = "starling-times";
@@ -24,6 +24,8 @@ pub(crate) struct PageContext {
     pub(crate) role: Role,
     /// Whether a cookie says who it is, so that they can sign out.
     pub(crate) has_session: bool,
+    /// Scheme, host and port at which the browser reaches this node.
+    pub(crate) origin: String,
     /// Path below `/ui/`, as it stands in the address.
     path: String,
     /// This page with its parameters, below `/ui/`, for what leads back to it.
@@ -50,6 +52,7 @@ impl PageContext {
             who: who.unwrap_or_default(),
             role,
             has_session: role > Role::Anyone && session::is_there(headers),
+            origin: origin(request),
             path: below(uri.path()),
             here: uri.path_and_query().map(|here| below(here.as_str())).unwrap_or_default(),
             query: Query::try_from_uri(uri).map(|Query(query)| query).unwrap_or_default(),
@@ -145,6 +148,18 @@ pub(super) fn encoded(text: &str) -> String {
         }
     }
     encoded
+}
+
+/// The headers decide only which address the same browser is shown, so they need no trust.
+fn origin<B>(request: &Request<B>) -> String {
+    let header = |name: &str| request.headers().get(name)?.to_str().ok()?.split(',').next();
+    let host = [NODE_ADDRESS, "x-forwarded-host", "host"].into_iter().find_map(header);
+    let host = host.or_else(|| Some(request.uri().authority()?.as_str())).unwrap_or("HOST:8000");
+    let has_tls = match header("x-forwarded-proto") {
+        Some(scheme) => scheme == "https",
+        None => request.extensions().get::<Peer>().is_some_and(Peer::is_private),
+    };
+    format!("{}://{host}", if has_tls { "https" } else { "http" })
 }
 
 #[cfg(test)]

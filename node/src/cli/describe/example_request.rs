@@ -1,76 +1,50 @@
-//! Makes an example request for a model: one row for each input, as JSON of the protocol.
+//! Fetches the fields of a model's requests and the sample of a version, from which an example request is made.
 
-use serde_json::{Value, json};
-use starling_node::input_tensors;
 use starling_proto::admin::model_sample_response::Input;
-use starling_proto::admin::{ModelSampleRequest, Tensor, Version};
+use starling_proto::admin::request_schema_response::{Field, TensorType};
+use starling_proto::admin::{
+    ModelSampleRequest, RequestSchemaRequest, RequestSchemaResponse, Tensor, Version,
+};
+use starling_serving::request_schema::RequestSchema;
+use tonic::Code;
 
 use super::super::connection::admin;
 use super::super::{CliError, output};
 
-/// Longest request that is shown within a command, in bytes.
-pub const SHORT_BYTES_MAX: usize = 600;
+pub struct ExampleSource {
+    pub schema: RequestSchema,
+    pub sample: Vec<Input>,
+    /// False for a node of a release without plain JSON.
+    pub takes_rows: bool,
+}
 
-/// Returns the sample that was pushed with the version. Values are made up if there is none.
-pub async fn of_version(server: &str, version: &Version) -> Result<Value, CliError> {
+/// Without `is_pinned`, the fields are those of all versions that the traffic split may choose.
+pub async fn fetch(server: &str, version: &Version, is_pinned: bool) -> Result<ExampleSource, CliError> {
+    let mut client = admin(server).await?;
+    let pinned = if is_pinned { version.ordinal.to_string() } else { String::new() };
+    let request = RequestSchemaRequest { model: version.model.clone(), version: pinned };
+    let (schema, takes_rows) = match client.request_schema(request).await {
+        Ok(schema) => (schema.into_inner(), true),
+        // A version that has failed or is still loading is described by its signature.
+        Err(status) => (of_signature(version), status.code() != Code::Unimplemented),
+    };
     let request = ModelSampleRequest { model: version.model.clone(), ordinal: version.ordinal };
-    let sample = match admin(server).await?.model_sample(request).await {
-        Ok(sample) => from_sample(&sample.get_ref().inputs),
-        Err(status) => Err(status.message().to_owned()),
-    };
-    let sample = sample.unwrap_or_else(|reason| {
+    let sample = client.model_sample(request).await.map(|sample| sample.into_inner().inputs);
+    let sample = sample.unwrap_or_else(|status| {
+        let reason = status.message();
         output::remark(&format!("the example has made-up values, because no sample could be read: {reason}"));
-        None
+        Vec::new()
     });
-    Ok(sample.unwrap_or_else(|| example_request(&version.inputs)))
+    Ok(ExampleSource { schema: RequestSchema::from_wire(schema), sample, takes_rows })
 }
 
-fn from_sample(inputs: &[Input]) -> Result<Option<Value>, String> {
-    let input = |Input { name, datatype, shape, contents }: &Input| {
-        let data = input_tensors::to_json_with_names(contents, datatype, &[shape.iter().product()])?;
-        Ok(json!({ "name": name, "datatype": datatype, "shape": shape, "data": data }))
+fn of_signature(version: &Version) -> RequestSchemaResponse {
+    let field = |Tensor { name, datatype, shape }: Tensor| Field {
+        tensor: Some(TensorType { name, datatype, shape }),
+        presence: "required".to_owned(),
+        used: true,
+        ..Field::default()
     };
-    let inputs = inputs.iter().map(input).collect::<Result<Vec<Value>, String>>()?;
-    Ok((!inputs.is_empty()).then(|| json!({ "inputs": inputs })))
-}
-
-/// Numbers are 1, which also works as a length, a speed or a mask. Axes of any length get length 1.
-pub fn example_request(inputs: &[Tensor]) -> Value {
-    json!({ "inputs": inputs.iter().map(example_input).collect::<Vec<_>>() })
-}
-
-fn example_input(input: &Tensor) -> Value {
-    let shape: Vec<i64> = input.shape.iter().map(|length| (*length).max(1)).collect();
-    let count = shape.iter().map(|length| usize::try_from(*length).unwrap_or(1)).product();
-    let value = match input.datatype.as_str() {
-        "BYTES" => json!("text"),
-        "BOOL" => json!(false),
-        "FP16" | "BF16" | "FP32" | "FP64" => json!(1.0),
-        _ => json!(1),
-    };
-    json!({ "name": input.name, "datatype": input.datatype, "shape": shape, "data": vec![value; count] })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_row_of_each_input_with_values_of_its_type() {
-        let tensor = |name: &str, datatype: &str, shape: &[i64]| Tensor {
-            name: name.into(),
-            datatype: datatype.into(),
-            shape: shape.to_vec(),
-        };
-        let inputs =
-            [tensor("age", "INT64", &[-1, 2]), tensor("plan", "BYTES", &[-1]), tensor("x", "FP32", &[])];
-        assert_eq!(
-            example_request(&inputs),
-            json!({ "inputs": [
-                { "name": "age", "datatype": "INT64", "shape": [1, 2], "data": [1, 1] },
-                { "name": "plan", "datatype": "BYTES", "shape": [1], "data": ["text"] },
-                { "name": "x", "datatype": "FP32", "shape": [], "data": [1.0] },
-            ]})
-        );
-    }
+    let fields = version.inputs.iter().cloned().map(field).collect();
+    RequestSchemaResponse { fields, ..RequestSchemaResponse::default() }
 }

@@ -4,18 +4,21 @@
 use serde::Serialize;
 use starling_control::record::Capture;
 use starling_control::resources::Kind;
+use starling_node::example_request::{Example, Snippets, Target, offered_fields, tensor};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
     GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, RequestError, SeriesResponse,
     Tensor, Version,
 };
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use super::super::connection::admin;
+use super::super::credentials::UserAuth;
 use super::super::get::{percent, placement};
 use super::super::output::OutputFormat;
 use super::super::resource::resources;
 use super::super::{CliError, captured_names, output, route_text, version_settings};
-use super::example_request::{self, SHORT_BYTES_MAX};
+use super::example_request::{self, ExampleSource};
 use super::{plots, signals};
 
 /// The answer for programs, with `-o json`.
@@ -61,7 +64,9 @@ pub async fn describe(
         ));
     };
     if only_example {
-        return output::print_line(&example_request::of_version(server, version).await?.to_string());
+        let ExampleSource { schema, sample, .. } =
+            example_request::fetch(server, version, wanted.is_some()).await?;
+        return output::print_line(&Example::new(&schema, sample).tensors().to_string());
     }
     let series = plots::fetch(server, About::Model(name.to_owned())).await;
     if let Some(format @ (OutputFormat::Json | OutputFormat::Yaml)) = format {
@@ -71,16 +76,23 @@ pub async fn describe(
     let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes;
     let by = if wanted.is_some() { "version" } else { "as answered by version" };
     let mut lines = vec![format!("model {name}, {by} {}", version.label)];
-    lines.extend(section("takes", version.inputs.iter().map(tensor_line)));
+    let ExampleSource { schema, sample, takes_rows } =
+        example_request::fetch(server, version, wanted.is_some()).await?;
+    lines.extend(section("takes", input_lines(&schema).into_iter()));
+    lines.extend(section("looks up", looked_up_lines(&schema)));
     lines.extend(section("gives", version.outputs.iter().map(tensor_line)));
-    let example = example_request::of_version(server, version).await?.to_string();
-    let asked = how_to_ask(&model, version, &example, &nodes, wanted).into_iter().map(|line| match server {
-        _ if server.starts_with("https://") => {
-            line.replace("curl http://", "curl --cacert cluster.pem --oauth2-bearer TOKEN https://")
-        }
-        _ => line,
-    });
-    lines.extend(section("ask it", asked));
+    let target = Target {
+        origin: &origin(server, version, &nodes),
+        model: name,
+        version: wanted.map(|_| version.label.as_str()),
+        needs_token: server.starts_with("https://")
+            || UserAuth::of(server).is_ok_and(|auth| auth.token.is_some() && !auth.is_for_any_server),
+        takes_rows,
+    };
+    let Snippets { commands, python, notes } = Snippets::new(&Example::new(&schema, sample), &target);
+    lines.extend(section("ask it", notes.into_iter().chain(commands)));
+    // Python refuses pasted lines that are indented.
+    lines.extend(python.map(|code| format!("\n# or from Python\n{code}")));
     match wanted {
         None => {
             lines.extend(section("versions", version_table(&model).into_iter()));
@@ -119,7 +131,11 @@ async fn unknown_names(server: &str, model: &Model) -> Vec<String> {
         GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.name.clone(), stale: false };
     let Ok(mut client) = resources(server).await else { return Vec::new() };
     match client.get_resource(request).await {
-        Ok(capture) => captured_names::unknown(&capture.into_inner().document, model),
+        Ok(capture) => {
+            let Ok(mut client) = admin(server).await else { return Vec::new() };
+            let fields = captured_names::request_fields(&mut client, &model.name).await;
+            captured_names::unknown(&capture.into_inner().document, model, &fields)
+        }
         Err(_) => Vec::new(),
     }
 }
@@ -143,33 +159,49 @@ fn tensor_line(tensor: &Tensor) -> String {
     format!("{}  {} [{}]", tensor.name, tensor.datatype, shape.join(", "))
 }
 
-fn how_to_ask(
-    model: &Model,
-    version: &Version,
-    request: &str,
-    nodes: &[Node],
-    wanted: Option<&str>,
-) -> Vec<String> {
-    let name = &model.name;
-    let has_it = |node: &&Node| node.alive && (version.idle || version.loaded_on.contains(&node.node_id));
-    let address = nodes.iter().find(has_it).map_or("HOST:8000", |node| &node.rest_address);
-    let of_version = wanted.map(|_| format!("/versions/{}", version.ordinal)).unwrap_or_default();
-    let url = format!("http://{address}/v2/models/{name}{of_version}/infer");
-    let what = match wanted {
-        None => format!("model {name}"),
-        Some(version) => format!("version {name} {version}"),
+fn input_lines(schema: &RequestSchema) -> Vec<String> {
+    let line = |field: &RequestField| {
+        let remarks = [
+            (field.is_lookup_key, "lookup key"),
+            (field.is_kept, "returned with the prediction"),
+            (field.presence == Presence::Optional, "optional"),
+            (field.presence == Presence::Expected, "only some versions need it"),
+        ];
+        let remarks: Vec<&str> =
+            remarks.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
+        let typed = if field.is_input() { tensor_line(&tensor(field)) } else { field.name.clone() };
+        if remarks.is_empty() { typed } else { format!("{typed}  ({})", remarks.join(", ")) }
     };
-    // JSON cannot hold these types. `predict` sends them as bytes.
-    if version.inputs.iter().any(|input| ["FP16", "BF16"].contains(&input.datatype.as_str())) {
-        let of_version = wanted.map(|version| format!(" --version {version}")).unwrap_or_default();
-        return vec![format!(
-            "starling describe {what} --example | starling predict {name} --input -{of_version}"
-        )];
+    let only_kept = schema.fields.iter().filter(|field| {
+        field.is_kept
+            && field.is_asked_for()
+            && !offered_fields(schema).any(|offered| offered.name == field.name)
+    });
+    let mut lines: Vec<String> = offered_fields(schema).chain(only_kept).map(line).collect();
+    if let Some(matrix) = schema.matrices.first().filter(|_| !schema.has_lookups()) {
+        let (name, datatype) = (matrix.input.name.clone(), matrix.input.data_type.name().to_owned());
+        let tensor = tensor_line(&Tensor { name, datatype, shape: matrix.input.shape.clone() });
+        let is_in_order = offered_fields(schema).map(|field| &field.name).eq(&matrix.columns);
+        let columns = if is_in_order { "these".to_owned() } else { matrix.columns.join(", ") };
+        lines.push(format!("or one matrix of {columns}: {tensor}"));
     }
-    if request.len() <= SHORT_BYTES_MAX && !request.contains('\'') {
-        return vec![format!("curl {url} -d '{request}'")];
-    }
-    vec![format!("starling describe {what} --example > request.json"), format!("curl {url} -d @request.json")]
+    lines
+}
+
+fn looked_up_lines(schema: &RequestSchema) -> impl Iterator<Item = String> {
+    schema.fields.iter().filter_map(|field| {
+        let source = field.looked_up.as_ref()?;
+        let unless = if source.is_overridable { ", unless the request has it" } else { "" };
+        Some(format!("{}  from {}{unless}", tensor_line(&tensor(field)), source.lookup))
+    })
+}
+
+/// Returns the REST address of a live node, preferably one that has the version.
+fn origin(server: &str, version: &Version, nodes: &[Node]) -> String {
+    let live = nodes.iter().filter(|node| node.alive);
+    let node = live.min_by_key(|node| !version.loaded_on.contains(&node.node_id));
+    let scheme = if server.starts_with("https://") { "https" } else { "http" };
+    format!("{scheme}://{}", node.map_or("HOST:8000", |node| &node.rest_address))
 }
 
 fn version_table(model: &Model) -> Vec<String> {
@@ -292,21 +324,7 @@ mod tests {
         let version = favoured(&model).unwrap();
         assert_eq!(version.label, "v1");
         assert_eq!(tensor_line(&version.inputs[0]), "x  FP32 [any, 2]");
-        let example = example_request::example_request(&version.inputs).to_string();
-        assert_eq!(
-            how_to_ask(&model, version, &example, &nodes, None),
-            [
-                r#"curl http://10.0.0.1:8000/v2/models/digits/infer -d '{"inputs":[{"data":[1.0,1.0],"datatype":"FP32","name":"x","shape":[1,2]}]}'"#
-            ]
-        );
-        let mut half = version.clone();
-        half.inputs[0].datatype = "FP16".into();
-        assert_eq!(
-            how_to_ask(&model, &half, &example, &nodes, Some("v1")),
-            [
-                "starling describe version digits v1 --example | starling predict digits --input - --version v1"
-            ]
-        );
+        assert_eq!(origin("localhost:8001", version, &nodes), "http://10.0.0.1:8000");
         assert_eq!(missing_lines(&model, Some(version)), ["v1 on node 1003: no room"]);
         assert_eq!(
             version_table(&model),

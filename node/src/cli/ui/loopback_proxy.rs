@@ -146,6 +146,9 @@ async fn answer(keeper: &AccessGuard, way: &Upstream, request: Request<Incoming>
 impl Upstream {
     async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Response, String> {
         request.headers_mut().insert(AUTHORIZATION, self.authorization.clone());
+        if let Ok(address) = self.address.parse() {
+            request.headers_mut().insert(starling_node::servers::NODE_ADDRESS, address);
+        }
         let stream = dial(&self.connector, self.name.clone(), &self.address).await;
         let stream = TokioIo::new(stream.map_err(|error| innermost(&error))?);
         let refused = |error: hyper::Error| innermost(&error);

@@ -1,13 +1,17 @@
-//! Fills the fields of "Try it" with the sample that was pushed with a version.
+//! Finds the fields of "Try it", and fills them with the sample that was pushed with a version.
 
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_domain::Principal;
 use starling_proto::admin::model_sample_response::Input;
-use starling_proto::admin::{Model, ModelSampleRequest, Tensor};
+use starling_proto::admin::{Model, ModelSampleRequest, RequestSchemaRequest, Tensor};
+use starling_serving::request_schema::{RequestField, RequestSchema};
 
 use super::super::admin_client::AdminApi;
-use super::try_it::{INPUT, elements, favoured, shape};
+use super::super::view::PageContext;
+use super::try_it::{INPUT, elements, shape};
+use crate::example_request::{Example, Snippets, Target, is_needed, offered_fields, tensor};
 use crate::input_tensors::to_json_with_names;
 
 /// The page does not wait longer for another node.
@@ -15,13 +19,35 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The form is part of every update of a model's page, so the field of a larger input stays empty.
 const INPUT_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the fields as a browser would send them. Empty if there is no sample, or if it cannot be read.
-pub(super) async fn gather(api: &AdminApi, model: &Model) -> Vec<(String, String)> {
-    let Some(version) = favoured(model) else { return Vec::new() };
-    let request = ModelSampleRequest { model: model.name.clone(), ordinal: version.ordinal };
-    match tokio::time::timeout(TIMEOUT, api.model_sample(request)).await {
-        Ok(Ok(sample)) if !sample.inputs.is_empty() => fields(&version.inputs, &sample.inputs),
-        _ => Vec::new(),
+/// The contents of "Try it".
+#[derive(Default)]
+pub(super) struct Trial {
+    pub inputs: Vec<Tensor>,
+    /// The sample as a browser would send it. Empty if there is none, or if it cannot be read.
+    pub fields: Vec<(String, String)>,
+    pub snippets: Snippets,
+}
+
+pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) -> Trial {
+    let request = RequestSchemaRequest { model: model.name.clone(), version: String::new() };
+    let Ok(schema) = api.request_schema(request).await.map(RequestSchema::from_wire) else {
+        return Trial::default();
+    };
+    let request = ModelSampleRequest { model: model.name.clone(), ordinal: schema.ordinal.get() };
+    let sample = tokio::time::timeout(TIMEOUT, api.model_sample(request)).await;
+    let example = Example::new(&schema, sample.ok().and_then(Result::ok).unwrap_or_default().inputs);
+    let sample = example.sample();
+    // A required field that the sample lacks keeps its placeholder.
+    let is_filled =
+        |field: &&RequestField| !is_needed(field) || sample.iter().any(|input| input.name == field.name);
+    let filled: Vec<Tensor> = offered_fields(&schema).filter(is_filled).map(tensor).collect();
+    let needs_token = ![Principal::local(), Principal::anonymous()].contains(&api.auth.principal);
+    let target =
+        Target { origin: &view.origin, model: &model.name, version: None, needs_token, takes_rows: true };
+    Trial {
+        inputs: offered_fields(&schema).map(tensor).collect(),
+        fields: if sample.is_empty() { Vec::new() } else { fields(&filled, sample) },
+        snippets: Snippets::new(&example, &target),
     }
 }
 

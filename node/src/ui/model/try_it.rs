@@ -1,4 +1,4 @@
-//! "Try it": a form made from the signature of a model, and what its versions answer.
+//! "Try it": a form with the fields of a model's requests, the answers of its versions, and code that calls it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,8 +21,9 @@ use super::super::formatting::latency;
 use super::super::frame::{Page, PageRequest};
 use super::super::layout;
 use super::super::parts::{self, Tone, command, state};
-use super::super::view::PageContext;
+use super::super::view::{PageContext, encoded};
 use super::{find, sample};
+use crate::example_request::Snippets;
 use crate::input_tensors::{self, RawTensor};
 use crate::servers::{self, Node};
 
@@ -103,7 +104,7 @@ fn sent<'a>(fields: &'a Fields, tensor: &Tensor) -> Option<&'a str> {
 }
 
 /// The form with what was typed before, or with the model's sample. Without fields, values are made up.
-pub(super) fn form(model: &Model, fields: &Fields, view: &PageContext) -> Markup {
+pub(super) fn form(model: &Model, inputs: &[Tensor], fields: &Fields, view: &PageContext) -> Markup {
     let name = &model.name;
     let Some(version) = favoured(model) else { return html! { p.soft { "This model has no versions." } } };
     if view.role < Role::Predictor {
@@ -112,9 +113,9 @@ pub(super) fn form(model: &Model, fields: &Fields, view: &PageContext) -> Markup
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or(EACH, |(_, value)| value.as_str());
     html! {
         // The page never changes a form that is there, so other inputs need another id.
-        form method="post" action=(view.link(&["models", name, "try"])) id=(format!("try-{}", version.ordinal)) {
+        form method="post" action=(view.link(&["models", name, "try"])) id=(format!("try-{}-{}", version.ordinal, inputs.len())) {
             div.fields {
-                @for tensor in &version.inputs { (input(tensor, fields)) }
+                @for tensor in inputs { (input(tensor, fields)) }
                 label {
                     "version"
                     select name="version" {
@@ -130,6 +131,21 @@ pub(super) fn form(model: &Model, fields: &Fields, view: &PageContext) -> Markup
                 p.more.soft { "These values are placeholders, because no sample of this version is available." }
             }
             p.actions.after { button { "Send request" } }
+        }
+    }
+}
+
+/// A command and Python code that send the example request.
+pub(super) fn code(snippets: &Snippets, model: &str, view: &PageContext) -> Markup {
+    let block = |title: &str, code: &str| {
+        html! { h3 { (title) } div.snippet { pre tabindex="0" { (code) } button.copy type="button" { "copy" } } }
+    };
+    html! {
+        @if !snippets.commands.is_empty() {
+            (block("Shell", &snippets.commands.join("\n")))
+            @if let Some(python) = &snippets.python { (block("Python", python)) }
+            @for note in &snippets.notes { p.more.soft { (note) } }
+            p.more { a href=(format!("{}../v1/models/{}/openapi.json", view.link(&[]), encoded(model))) { "OpenAPI document" } }
         }
     }
 }
@@ -308,7 +324,7 @@ fn row(answer: &TrialResponse, names: &[&str], view: &PageContext) -> Markup {
 }
 
 /// The page with the answers beside the form.
-fn show(model: &Model, fields: &Fields, answers: &Markup, view: &PageContext) -> Markup {
+fn show(model: &Model, inputs: &[Tensor], fields: &Fields, answers: &Markup, view: &PageContext) -> Markup {
     html! {
         div.lead { div {
             p.way {
@@ -317,13 +333,14 @@ fn show(model: &Model, fields: &Fields, answers: &Markup, view: &PageContext) ->
             }
             h1 { "Try it" }
         } }
-        div.halves { (form(model, fields, view)) div role="status" { (answers) } }
+        div.halves { (form(model, inputs, fields, view)) div role="status" { (answers) } }
     }
 }
 
 pub(crate) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
     let model = find(&visit.api, &name).await?;
-    let content = show(&model, &sample::gather(&visit.api, &model).await, &Markup::default(), &visit.view);
+    let trial = sample::gather(&visit.api, &model, &visit.view).await;
+    let content = show(&model, &trial.inputs, &trial.fields, &Markup::default(), &visit.view);
     Ok(layout::page(&visit.view, &name, false, &content))
 }
 
@@ -335,8 +352,8 @@ pub(crate) async fn submit(
     Form(fields): Form<Vec<(String, String)>>,
 ) -> Page {
     let model = find(&visit.api, &name).await?;
-    let inputs = favoured(&model).map_or(&[][..], |version| version.inputs.as_slice());
-    let answers = match request(inputs, &fields) {
+    let inputs = sample::gather(&visit.api, &model, &visit.view).await.inputs;
+    let answers = match request(&inputs, &fields) {
         Ok((request, body)) => {
             let mut answers = Vec::new();
             for version in asked(&model, &fields) {
@@ -353,7 +370,7 @@ pub(crate) async fn submit(
         }
         Err(wrong) => html! { p.wrong.long { (wrong) } },
     };
-    Ok(layout::page(&visit.view, &name, false, &show(&model, &fields, &answers, &visit.view)))
+    Ok(layout::page(&visit.view, &name, false, &show(&model, &inputs, &fields, &answers, &visit.view)))
 }
 
 /// The versions that the form means. An empty one is left to the route.
@@ -380,13 +397,9 @@ mod tests {
         Tensor { name: name.to_owned(), datatype: datatype.to_owned(), shape: shape.to_vec() }
     }
 
-    fn model(inputs: Vec<Tensor>) -> Model {
-        let version = |label: &str, loaded_on| Version {
-            label: label.to_owned(),
-            inputs: inputs.clone(),
-            loaded_on,
-            ..Version::default()
-        };
+    fn model() -> Model {
+        let version =
+            |label: &str, loaded_on| Version { label: label.to_owned(), loaded_on, ..Version::default() };
         let versions = vec![version("v3", Vec::new()), version("v4", vec![1001]), version("v5", vec![1001])];
         Model { name: "eta".to_owned(), versions, ..Model::default() }
     }
@@ -397,16 +410,16 @@ mod tests {
 
     #[test]
     fn the_form_has_an_input_for_each_tensor_with_an_example() {
-        let inputs = vec![
+        let inputs = [
             tensor("<b>&\"", "FP32", &[-1]),
             tensor("rain", "BOOL", &[-1, 1]),
             tensor("row", "INT64", &[-1, 3]),
             tensor("words", "BYTES", &[2]),
         ];
         let view = PageContext::of_test("/ui/models/eta", Role::Predictor);
-        let shown = form(&model(inputs.clone()), &[], &view).into_string();
+        let shown = form(&model(), &inputs, &[], &view).into_string();
         for part in [
-            "<form method=\"post\" action=\"../models/eta/try\" id=\"try-0\">",
+            "<form method=\"post\" action=\"../models/eta/try\" id=\"try-0-4\">",
             "<input name=\"input.&lt;b&gt;&amp;&quot;\" inputmode=\"decimal\" value=\"1.0\">",
             "<input type=\"checkbox\" name=\"input.rain\">",
             "<input name=\"input.row\" value=\"1, 1, 1\">",
@@ -417,21 +430,21 @@ mod tests {
         }
         assert!(!shown.contains("v3"), "no node has it: {shown}");
         let typed = fields(&[("input.rain", "on"), ("version", "v4")]);
-        let shown = form(&model(inputs.clone()), &typed, &view).into_string();
+        let shown = form(&model(), &inputs, &typed, &view).into_string();
         assert!(
             shown.contains("name=\"input.rain\" checked>") && shown.contains("value=\"v4\" selected>"),
             "{shown}"
         );
         let shown =
-            form(&model(inputs), &[], &PageContext::of_test("/ui/models/eta", Role::Viewer)).into_string();
+            form(&model(), &inputs, &[], &PageContext::of_test("/ui/models/eta", Role::Viewer)).into_string();
         assert!(shown.contains("requires the role predictor") && !shown.contains("<form"), "{shown}");
     }
 
     #[test]
     fn halves_have_numbers_and_large_inputs_a_field_for_json() {
-        let inputs = vec![tensor("half", "FP16", &[1]), tensor("image", "FP32", &[-1, 3, 224, 224])];
+        let inputs = [tensor("half", "FP16", &[1]), tensor("image", "FP32", &[-1, 3, 224, 224])];
         let view = PageContext::of_test("/ui/models/eta", Role::Predictor);
-        let shown = form(&model(inputs), &fields(&[("input.image", "[[<b>")]), &view).into_string();
+        let shown = form(&model(), &inputs, &fields(&[("input.image", "[[<b>")]), &view).into_string();
         for part in [
             "<input name=\"input.half\" inputmode=\"decimal\" value=\"1.0\">",
             "<textarea name=\"input.image\" rows=\"4\"",
@@ -547,7 +560,7 @@ mod tests {
 
     #[test]
     fn each_loaded_version_is_asked_or_the_one_that_was_chosen() {
-        let model = model(Vec::new());
+        let model = model();
         for (chosen, expected) in [(EACH, &["v5", "v4"][..]), ("v4", &["v4"]), ("", &[""])] {
             assert_eq!(asked(&model, &fields(&[("version", chosen)])), expected);
         }

@@ -1,0 +1,172 @@
+//! Makes an example request for a model, for `starling describe`, the web UI and OpenAPI. It has the fields that a
+//! caller must send, with the values of the version's sample or else with placeholders.
+
+mod snippets;
+#[cfg(test)]
+mod tests;
+
+use serde_json::{Value, json};
+use starling_domain::models::DataType;
+use starling_proto::admin::Tensor;
+use starling_proto::admin::model_sample_response::Input;
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_serving::engine::named_columns;
+use starling_serving::engine::text::PROMPT_NAME;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+
+use crate::input_tensors::{to_json, to_json_with_names};
+use crate::json_rows::{self, Dialect};
+pub use snippets::{Snippets, Target};
+
+/// Stands for the key of a lookup. A real key could be personal data.
+const KEY_PLACEHOLDER: &str = "example-id";
+
+pub struct Example<'a> {
+    schema: &'a RequestSchema,
+    /// The version's sample, with an input for each field instead of a named matrix.
+    sample: Vec<Input>,
+}
+
+/// One row as plain JSON, in the order of the model's inputs.
+pub type Row = Vec<(String, Value)>;
+
+/// Converts raw contents of a type and shape to JSON. A missing number is null in a row, and "NaN" in a tensor.
+type Writer = fn(&[u8], &str, &[i64]) -> Result<Value, String>;
+
+impl<'a> Example<'a> {
+    /// `sample` is empty if the version has none, or if the caller may not read it.
+    pub fn new(schema: &'a RequestSchema, sample: Vec<Input>) -> Self {
+        let by_field =
+            sample.into_iter().flat_map(|input| columns_of(schema, &input).unwrap_or_else(|| vec![input]));
+        let is_asked_for = |input: &Input| schema.field(&input.name).is_some_and(RequestField::is_asked_for);
+        Self { schema, sample: by_field.filter(is_asked_for).collect() }
+    }
+
+    pub fn sample(&self) -> &[Input] {
+        &self.sample
+    }
+
+    /// The request in the Open Inference Protocol's JSON.
+    pub fn tensors(&self) -> Value {
+        let input = |field: &RequestField| {
+            let Tensor { name, datatype, .. } = tensor(field);
+            let shape = self.shape(field);
+            let data = self.values(field, &[element_count(&shape)], to_json_with_names);
+            json!({ "name": name, "datatype": datatype, "shape": shape, "data": data })
+        };
+        json!({ "inputs": self.fields().map(input).collect::<Vec<_>>() })
+    }
+
+    /// The request as one row of plain JSON. `None` if the model's inputs cannot be written as a row.
+    pub fn row(&self) -> Option<Row> {
+        let entry = |field: &RequestField| {
+            let shape = self.shape(field);
+            let of_row = match (field.shape.first(), &shape[..]) {
+                (Some(-1 | 1), [1, 1]) => &[],
+                (Some(-1 | 1) | None, [1, of_row @ ..]) => of_row,
+                (_, whole) => whole,
+            };
+            (field.name.clone(), self.values(field, of_row, to_json))
+        };
+        let row: Row = self.fields().map(entry).collect();
+        let body = Value::Object(row.iter().cloned().collect()).to_string();
+        let read = json_rows::read(body.as_bytes(), self.schema, Dialect::Predict).ok()?;
+        let keeps_its_shape = |input: &InferInputTensor| {
+            // The reader may have joined named columns to their matrix, which is no field.
+            self.schema.field(&input.name).is_none_or(|field| self.shape(field) == input.shape)
+        };
+        read.request.inputs.iter().all(keeps_its_shape).then_some(row)
+    }
+
+    /// Number of values in the request. Check it before asking for the request of an image model.
+    pub fn size(&self) -> i64 {
+        self.fields().fold(0, |sum: i64, field| sum.saturating_add(element_count(&self.shape(field))))
+    }
+
+    /// Whether the protocol's JSON can hold the request, which it cannot for FP16 and BF16.
+    pub fn fits_protocol_json(&self) -> bool {
+        !self.fields().any(|field| matches!(field.data_type, Some(DataType::Fp16 | DataType::Bf16)))
+    }
+
+    /// Asks the reader to replace the placeholders for lookup keys; `None` if there are none.
+    pub fn key_note(&self) -> Option<String> {
+        let has_placeholder = self.fields().any(|field| field.is_lookup_key && self.sampled(field).is_none());
+        has_placeholder.then(|| "Replace the example id with one that your feature store has.".to_owned())
+    }
+
+    fn fields(&self) -> impl Iterator<Item = &'a RequestField> {
+        let schema = self.schema;
+        schema.fields.iter().filter(|field| is_needed(field) || self.sampled(field).is_some())
+    }
+
+    fn sampled(&self, field: &RequestField) -> Option<&Input> {
+        self.sample.iter().find(|input| input.name == field.name)
+    }
+
+    /// Dynamic axes of a placeholder have the length 1.
+    fn shape(&self, field: &RequestField) -> Vec<i64> {
+        let placeholder = || field.shape.iter().map(|length| (*length).max(1)).collect();
+        self.sampled(field).map_or_else(placeholder, |input| input.shape.clone())
+    }
+
+    fn values(&self, field: &RequestField, shape: &[i64], write: Writer) -> Value {
+        let sampled = self.sampled(field);
+        let sampled = sampled.and_then(|input| write(&input.contents, &input.datatype, shape).ok());
+        sampled.unwrap_or_else(|| {
+            let repeat = |inner: Value, length: &i64| Value::Array(vec![inner; *length as usize]);
+            shape.iter().rev().fold(placeholder(field), repeat)
+        })
+    }
+}
+
+/// The fields that a form offers: those that a caller must send, and the optional inputs.
+pub fn offered_fields(schema: &RequestSchema) -> impl Iterator<Item = &RequestField> {
+    let is_optional_input =
+        |field: &RequestField| field.is_asked_for() && field.is_used && field.name != PROMPT_NAME;
+    schema.fields.iter().filter(move |field| is_needed(field) || is_optional_input(field))
+}
+
+pub fn is_needed(field: &RequestField) -> bool {
+    field.is_asked_for() && (field.presence > Presence::Optional || field.is_lookup_key)
+}
+
+/// A field that is no input is sent as a string.
+pub fn tensor(field: &RequestField) -> Tensor {
+    let datatype = field.data_type.unwrap_or(DataType::Bytes).name().to_owned();
+    Tensor { name: field.name.clone(), datatype, shape: field.shape.clone() }
+}
+
+/// Numbers are 1, which also works as a length, a speed or a mask.
+fn placeholder(field: &RequestField) -> Value {
+    match field.data_type.unwrap_or(DataType::Bytes) {
+        DataType::Bytes if field.is_lookup_key => json!(KEY_PLACEHOLDER),
+        DataType::Bytes => json!("text"),
+        DataType::Bool => json!(false),
+        DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64 => json!(1.0),
+        _ => json!(1),
+    }
+}
+
+fn element_count(shape: &[i64]) -> i64 {
+    shape.iter().fold(1, |count: i64, length| count.saturating_mul(*length))
+}
+
+/// Splits a sampled matrix. `None` if the input is no matrix with named columns.
+fn columns_of(schema: &RequestSchema, input: &Input) -> Option<Vec<Input>> {
+    let matrix = schema.matrices.iter().find(|matrix| matrix.is(&input.name, &input.shape))?;
+    let Input { name, datatype, shape, contents } = input.clone();
+    let mut request = ModelInferRequest {
+        inputs: vec![InferInputTensor { name, datatype, shape, ..InferInputTensor::default() }],
+        raw_input_contents: vec![contents],
+        ..ModelInferRequest::default()
+    };
+    named_columns::split(&mut request, matrix).ok()?;
+    let column = |(InferInputTensor { name, datatype, shape, .. }, contents)| Input {
+        name,
+        datatype,
+        shape,
+        contents,
+    };
+    Some(request.inputs.into_iter().zip(request.raw_input_contents).map(column).collect())
+}

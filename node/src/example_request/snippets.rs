@@ -1,0 +1,179 @@
+//! Writes an example as a shell command and as Python code. Names and values come from users, so they appear only
+//! inside string literals, with every character escaped that a shell, Python or a terminal would act on.
+
+use std::fmt::Write as _;
+
+use serde_json::Value;
+
+use super::Example;
+
+/// Longest request that is written into a command. A longer one is read from a file.
+const INLINE_BYTES_MAX: usize = 3_000;
+
+/// The model that the snippets call.
+pub struct Target<'a> {
+    /// Scheme, host and port of a node's REST API, such as `http://localhost:8000`.
+    pub origin: &'a str,
+    pub model: &'a str,
+    /// A label; `None` leaves the choice to the traffic split.
+    pub version: Option<&'a str>,
+    pub needs_token: bool,
+    /// False for a node of a release without `:predict`.
+    pub takes_rows: bool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Snippets {
+    pub commands: Vec<String>,
+    /// Uses only the standard library. `None` if the request cannot be sent as JSON.
+    pub python: Option<String>,
+    /// Sentences about the things to set or replace first.
+    pub notes: Vec<String>,
+}
+
+#[derive(Clone, Copy)]
+enum Language {
+    Json,
+    Python,
+}
+
+impl Snippets {
+    pub fn new(example: &Example<'_>, target: &Target<'_>) -> Self {
+        let notes = example.key_note().into_iter().chain(target.notes()).collect();
+        let is_small = example.size() <= INLINE_BYTES_MAX as i64 / 2;
+        let row = (is_small && target.takes_rows).then(|| example.row()).flatten();
+        let (url, body) = match row {
+            Some(row) => (target.url("v1", ":predict"), row),
+            None if is_small && example.fits_protocol_json() => {
+                (target.url("v2", "/infer"), vec![("inputs".to_owned(), example.tensors()["inputs"].take())])
+            }
+            None => return Self { notes, ..Self::with_file(example, target) },
+        };
+        let written = |language| object(body.iter().map(|(name, value)| (name, value)), language);
+        let json = written(Language::Json);
+        if json.len() > INLINE_BYTES_MAX {
+            return Self { notes, ..Self::with_file(example, target) };
+        }
+        let python = target.python(&url, &written(Language::Python));
+        Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), notes }
+    }
+
+    fn with_file(example: &Example<'_>, target: &Target<'_>) -> Self {
+        let model = word(target.model);
+        let (described, of_version) = match target.version.map(word) {
+            Some(version) => (format!("version {model} {version}"), format!(" --version {version}")),
+            None => (format!("model {model}"), String::new()),
+        };
+        let describe = format!("starling describe {described} --example");
+        if !example.fits_protocol_json() {
+            let command = format!("{describe} | starling predict {model} --input -{of_version}");
+            return Self { commands: vec![command], ..Self::default() };
+        }
+        let url = target.url("v2", "/infer");
+        Self {
+            commands: vec![format!("{describe} > request.json"), target.curl(&url, "@request.json")],
+            python: Some(target.python(&url, "json.load(open(\"request.json\"))")),
+            notes: Vec::new(),
+        }
+    }
+}
+
+impl Target<'_> {
+    fn has_tls(&self) -> bool {
+        self.origin.starts_with("https://")
+    }
+
+    fn url(&self, api: &str, action: &str) -> String {
+        let version = self.version.map(|version| format!("/versions/{version}")).unwrap_or_default();
+        format!("{}/{api}/models/{}{version}{action}", self.origin, self.model)
+    }
+
+    fn notes(&self) -> impl Iterator<Item = String> {
+        let token = "Export STARLING_TOKEN with a token that has the role predictor.";
+        let authority = "If the cluster signs its own certificates, save the output of `starling secret certificate` \
+                         and export STARLING_CA with that file's path.";
+        [(self.needs_token, token), (self.has_tls(), authority)]
+            .into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, note)| note.to_owned())
+    }
+
+    fn curl(&self, url: &str, data: &str) -> String {
+        // curl ignores the variable if it is empty, and then trusts the authorities of the system.
+        let authority = if self.has_tls() { "CURL_CA_BUNDLE=\"$STARLING_CA\" " } else { "" };
+        let token = if self.needs_token { " -H \"Authorization: Bearer $STARLING_TOKEN\"" } else { "" };
+        format!("{authority}curl {}{token} -d {data}", word(url))
+    }
+
+    fn python(&self, url: &str, body: &str) -> String {
+        let modules = [("json", true), ("os", self.needs_token || self.has_tls()), ("ssl", self.has_tls())];
+        let modules: Vec<&str> =
+            modules.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect();
+        let mut lines = vec![
+            format!("import {}, urllib.request", modules.join(", ")),
+            format!("body = {body}"),
+            format!("request = urllib.request.Request({}, json.dumps(body).encode())", string(url)),
+        ];
+        if self.needs_token {
+            lines.push(
+                r#"request.add_header("Authorization", "Bearer " + os.environ["STARLING_TOKEN"])"#.to_owned(),
+            );
+        }
+        if self.has_tls() {
+            lines
+                .push(r#"tls = ssl.create_default_context(cafile=os.environ.get("STARLING_CA"))"#.to_owned());
+        }
+        let context = if self.has_tls() { ", context=tls" } else { "" };
+        lines.push(format!("print(json.load(urllib.request.urlopen(request{context})))"));
+        lines.join("\n")
+    }
+}
+
+fn literal(value: &Value, language: Language) -> String {
+    match (value, language) {
+        (Value::String(text), _) => string(text),
+        (Value::Array(items), _) => {
+            format!("[{}]", items.iter().map(|item| literal(item, language)).collect::<Vec<_>>().join(", "))
+        }
+        (Value::Object(entries), _) => object(entries.iter(), language),
+        (Value::Null, Language::Python) => "None".to_owned(),
+        (Value::Bool(true), Language::Python) => "True".to_owned(),
+        (Value::Bool(false), Language::Python) => "False".to_owned(),
+        (other, _) => other.to_string(),
+    }
+}
+
+fn object<'a>(entries: impl Iterator<Item = (&'a String, &'a Value)>, language: Language) -> String {
+    let entries = entries.map(|(name, value)| format!("{}: {}", string(name), literal(value, language)));
+    format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
+}
+
+/// A string literal of both JSON and Python that can stand between a shell's single quotes.
+fn string(text: &str) -> String {
+    let mut written = String::from('"');
+    for letter in text.chars() {
+        match letter {
+            '"' => written.push_str("\\\""),
+            // The shell fish reads two backslashes as one, even between single quotes.
+            _ if !matches!(letter, '\'' | '\\')
+                && (letter.is_alphanumeric() || matches!(letter, ' '..='~')) =>
+            {
+                written.push(letter);
+            }
+            _ => {
+                for unit in letter.encode_utf16(&mut [0; 2]) {
+                    let _ = write!(written, "\\u{unit:04x}");
+                }
+            }
+        }
+    }
+    written + "\""
+}
+
+/// Quotes a word for the shell, if that is needed.
+fn word(text: &str) -> String {
+    match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.:/+".contains(letter)) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,56 @@
+//! Serves OpenAPI 3.1 documents: `/openapi.json` for all REST routes, and one for each model with its own fields.
+//! `api.yaml` describes the routes, and their roles come from the table of endpoints.
+
+mod model;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::State;
+use axum::response::Response;
+use http::StatusCode;
+use starling_proto::admin::ModelSampleRequest;
+use starling_proto::admin::admin_server::Admin;
+use starling_proto::admin::model_sample_response::Input;
+
+use super::error::RestError;
+use super::json_response;
+use super::target::ModelPath;
+use crate::servers::{AdminService, AuthContext, Node, least_role};
+
+/// The document does not wait longer for the node that has the sample.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn of_server() -> Result<Response, RestError> {
+    Ok(json_response(StatusCode::OK, server::document()?))
+}
+
+pub(super) async fn of_model(
+    State(node): State<Arc<Node>>,
+    Extension(auth): Extension<AuthContext>,
+    target: ModelPath,
+) -> Result<Response, RestError> {
+    let schema = node.running()?.inference.request_schema(&target.model, &target.version)?;
+    let request = ModelSampleRequest { model: target.model.clone(), ordinal: schema.ordinal.get() };
+    let sample = sample(node, auth, request).await.unwrap_or_default();
+    let server = server::document()?;
+    // The example of an image model is too much work for a thread that serves predictions.
+    let document = tokio::task::spawn_blocking(move || {
+        json_response(StatusCode::OK, &model::document(server, &target, &schema, sample))
+    });
+    document.await.map_err(|error| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+/// A sample may be real data, so a viewer gets placeholders.
+async fn sample(node: Arc<Node>, auth: AuthContext, request: ModelSampleRequest) -> Option<Vec<Input>> {
+    least_role("ModelSample").filter(|least| auth.role >= *least)?;
+    let mut request = tonic::Request::new(request);
+    request.extensions_mut().insert(auth);
+    let service = AdminService::new(node);
+    let sample = tokio::time::timeout(SAMPLE_TIMEOUT, service.model_sample(request)).await;
+    Some(sample.ok()?.ok()?.into_inner().inputs)
+}

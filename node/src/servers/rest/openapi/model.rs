@@ -1,0 +1,202 @@
+//! Builds the document of one model: the prediction routes of the server's document, with the model's own fields and
+//! an example.
+
+use serde_json::{Map, Value, json};
+use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::admin::model_sample_response::Input;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+
+use super::super::target::ModelPath;
+use super::server::reference;
+use crate::example_request::Example;
+
+/// Most values in an example. An image of 224 by 224 pixels fits.
+const EXAMPLE_VALUES_MAX: i64 = 160_000;
+/// Most values in an example that is repeated for every route.
+const REPEATED_VALUES_MAX: i64 = 4_096;
+
+pub(super) fn document(
+    server: &Value,
+    target: &ModelPath,
+    schema: &RequestSchema,
+    sample: Vec<Input>,
+) -> Value {
+    let example = Example::new(schema, sample);
+    let row = (example.size() <= EXAMPLE_VALUES_MAX).then(|| example.row()).flatten();
+    let row = row.map(|row| Value::Object(row.into_iter().collect()));
+    let is_small = example.size() <= REPEATED_VALUES_MAX;
+    let records = row.as_ref().filter(|_| is_small).map(|row| json!({ "dataframe_records": [row] }));
+    let tensors = (is_small && example.fits_protocol_json()).then(|| example.tensors());
+
+    let version =
+        if target.version.is_empty() { String::new() } else { format!("/versions/{}", target.version) };
+    let mut paths = Map::new();
+    for (api, action, example) in
+        [("v1", ":predict", row), ("v1", "/invocations", records), ("v2", "/infer", tensors)]
+    {
+        let mut operation = server["paths"][format!("/{api}/models/{{model}}{action}")]["post"].clone();
+        if let Some(parameters) = operation["parameters"].as_array_mut() {
+            parameters.retain(|parameter| *parameter != reference("parameters", "model"));
+        }
+        if let Some(example) = example {
+            operation["requestBody"]["content"]["application/json"]["example"] = example;
+        }
+        paths
+            .insert(format!("/{api}/models/{}{version}{action}", target.model), json!({ "post": operation }));
+    }
+
+    let mut components = server["components"].clone();
+    components["schemas"]["Row"] = row_schema(schema);
+    components["schemas"]["Prediction"] = prediction_schema(schema);
+    components["schemas"]["RowValues"] = row_values_schema(schema);
+    let paths = Value::Object(paths);
+    let notes =
+        ["Predictions of a model that Starling serves.".to_owned()].into_iter().chain(example.key_note());
+    json!({
+        "openapi": server["openapi"],
+        "info": {
+            "title": target.model,
+            "version": schema.ordinal.to_string(),
+            "description": notes.collect::<Vec<_>>().join(" "),
+        },
+        "components": used_components(&components, &paths),
+        "paths": paths,
+    })
+}
+
+fn row_schema(schema: &RequestSchema) -> Value {
+    let fields = || schema.fields.iter().filter(|field| field.is_asked_for() || may_override(field));
+    let property = |field: &RequestField| {
+        let mut described = field_schema(field);
+        if let Some(description) = description(field) {
+            described["description"] = json!(description);
+        }
+        (field.name.clone(), described)
+    };
+    let required = fields().filter(|field| field.presence > Presence::Optional).map(|field| &field.name);
+    json!({
+        "type": "object",
+        "properties": fields().map(property).collect::<Map<_, _>>(),
+        "required": required.collect::<Vec<_>>(),
+        "additionalProperties": false,
+    })
+}
+
+fn may_override(field: &RequestField) -> bool {
+    field.looked_up.as_ref().is_some_and(|source| source.is_overridable)
+}
+
+fn description(field: &RequestField) -> Option<String> {
+    let looked_up = field.looked_up.as_ref();
+    let sentences = [
+        looked_up.map(|source| format!("If it is left out, it comes from the lookup `{}`.", source.lookup)),
+        field.is_lookup_key.then(|| "The key with which inputs are looked up.".to_owned()),
+        field.is_kept.then(|| "It is returned with the prediction.".to_owned()),
+        (field.presence == Presence::Expected)
+            .then(|| "Only some of the model's versions need it.".to_owned()),
+    ];
+    sentences.into_iter().flatten().reduce(|text, sentence| format!("{text} {sentence}"))
+}
+
+fn field_schema(field: &RequestField) -> Value {
+    match (field.data_type, &field.shape[..]) {
+        (None, _) if field.is_lookup_key => json!({ "type": ["string", "integer"] }),
+        (None, _) => json!({ "type": ["string", "number", "boolean", "null"] }),
+        (Some(data_type), [-1 | 1, 1]) => element_schema(data_type),
+        (Some(data_type), shape) => value_schema(data_type, shape),
+    }
+}
+
+/// A row without names goes to the model's matrix, or to its only input. Other models have no such rows.
+fn row_values_schema(schema: &RequestSchema) -> Value {
+    let needed: Vec<&RequestField> =
+        schema.fields.iter().filter(|field| field.presence > Presence::Optional).collect();
+    match (schema.matrices.first().filter(|_| !schema.has_lookups()), &needed[..]) {
+        (Some(matrix), _) => {
+            let mut described = value_schema(matrix.input.data_type, &matrix.input.shape);
+            described["description"] =
+                json!(format!("The values of {}, in this order.", matrix.columns.join(", ")));
+            described
+        }
+        (None, [only]) => field_schema(only),
+        (None, _) => reference("schemas", "Row"),
+    }
+}
+
+fn prediction_schema(schema: &RequestSchema) -> Value {
+    let output = |spec: &TensorSpec| {
+        let has_rows = matches!(spec.shape.first(), Some(-1 | 1));
+        // Without an axis for rows, the form of the value depends on the lengths in the response.
+        let described = if has_rows { value_schema(spec.data_type, &spec.shape) } else { json!({}) };
+        (spec.name.clone(), described)
+    };
+    let kept = schema
+        .fields
+        .iter()
+        .filter(|field| field.is_kept)
+        .map(|field| (field.name.clone(), field_schema(field)));
+    json!({
+        "type": "object",
+        "properties": schema.outputs.iter().map(output).chain(kept).collect::<Map<_, _>>(),
+        "required": schema.outputs.iter().map(|spec| &spec.name).collect::<Vec<_>>(),
+    })
+}
+
+/// Describes one row's value of a tensor.
+fn value_schema(data_type: DataType, shape: &[i64]) -> Value {
+    let of_row = match shape {
+        [-1 | 1, of_row @ ..] => of_row,
+        whole => whole,
+    };
+    of_row.iter().rev().fold(element_schema(data_type), |items, length| match length {
+        0.. => json!({ "type": "array", "items": items, "minItems": length, "maxItems": length }),
+        _ => json!({ "type": "array", "items": items }),
+    })
+}
+
+fn element_schema(data_type: DataType) -> Value {
+    let range =
+        |minimum: i64, maximum: i64| json!({ "type": "integer", "minimum": minimum, "maximum": maximum });
+    match data_type {
+        DataType::Bool => json!({ "type": "boolean" }),
+        DataType::Uint8 => range(0, u8::MAX.into()),
+        DataType::Uint16 => range(0, u16::MAX.into()),
+        DataType::Uint32 => range(0, u32::MAX.into()),
+        DataType::Uint64 => json!({ "type": "integer", "minimum": 0 }),
+        DataType::Int8 => range(i8::MIN.into(), i8::MAX.into()),
+        DataType::Int16 => range(i16::MIN.into(), i16::MAX.into()),
+        DataType::Int32 => json!({ "type": "integer", "format": "int32" }),
+        DataType::Int64 => json!({ "type": "integer", "format": "int64" }),
+        DataType::Fp16 | DataType::Bf16 | DataType::Fp32 => {
+            json!({ "type": ["number", "null"], "format": "float" })
+        }
+        DataType::Fp64 => json!({ "type": ["number", "null"], "format": "double" }),
+        DataType::Bytes => json!({ "anyOf": [{ "type": "string" }, reference("schemas", "Bytes")] }),
+    }
+}
+
+/// Returns the components that the paths refer to, so that a generated client has no others.
+fn used_components(components: &Value, paths: &Value) -> Value {
+    let mut used = json!({ "securitySchemes": components["securitySchemes"] });
+    let mut unread = vec![paths];
+    while let Some(value) = unread.pop() {
+        let target =
+            value["$ref"].as_str().and_then(|target| target.strip_prefix("#/components/")?.split_once('/'));
+        match (target, value) {
+            (Some((kind, name)), _) if used[kind][name].is_null() => {
+                used[kind][name] = components[kind][name].clone();
+                unread.push(&components[kind][name]);
+            }
+            (_, Value::Array(items)) => unread.extend(items),
+            (_, Value::Object(entries)) => {
+                // A media type has a schema and perhaps an example, which is data and refers to nothing.
+                match entries.get("application/json") {
+                    Some(media) if media["schema"].is_object() => unread.push(&media["schema"]),
+                    _ => unread.extend(entries.values()),
+                }
+            }
+            _ => {}
+        }
+    }
+    used
+}

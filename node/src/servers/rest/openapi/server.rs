@@ -1,0 +1,118 @@
+//! Builds the document of all REST routes from `api.yaml`.
+
+use std::sync::LazyLock;
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use starling_control::tokens::Role;
+
+use super::super::error::RestError;
+use crate::servers::endpoints::Endpoints;
+
+static DOCUMENT: LazyLock<Result<Value, String>> = LazyLock::new(build);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Api {
+    operations: Vec<Operation>,
+    components: Value,
+}
+
+/// One handler, which may have several paths.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Operation {
+    method: String,
+    /// Paths by their `operationId`.
+    paths: Map<String, Value>,
+    tag: String,
+    summary: String,
+    /// Names among the `components`: of parameters beside those of the path, and of the two bodies' schemas.
+    #[serde(default)]
+    parameters: Vec<String>,
+    request: Option<String>,
+    response: Option<String>,
+    /// Adds to the responses, or replaces them.
+    #[serde(default)]
+    responses: Map<String, Value>,
+    /// Whether a successful response has the headers about the decision.
+    #[serde(default)]
+    predicts: bool,
+}
+
+pub(super) fn document() -> Result<&'static Value, RestError> {
+    DOCUMENT.as_ref().map_err(|reason| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, reason.as_str()))
+}
+
+pub(super) fn reference(kind: &str, name: &str) -> Value {
+    json!({ "$ref": format!("#/components/{kind}/{name}") })
+}
+
+/// Returns a path that the pattern matches.
+pub(super) fn example_path(pattern: &str) -> String {
+    pattern.replace(['{', '}'], "")
+}
+
+fn build() -> Result<Value, String> {
+    let api: Api = serde_saphyr::from_str(include_str!("api.yaml")).map_err(|error| error.to_string())?;
+    let endpoints = Endpoints::rest();
+    let mut paths = json!({});
+    for operation in &api.operations {
+        for (id, path) in &operation.paths {
+            let path = path.as_str().unwrap_or_default();
+            let endpoint =
+                endpoints.at(&example_path(path)).ok_or_else(|| format!("{path} is not served"))?;
+            paths[path][&operation.method] = operation.at(id, path, endpoint.least, &api.components);
+        }
+    }
+    Ok(json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Starling",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "The REST API of a Starling node. Each model also has a document with its own fields, at \
+                            `/v1/models/{model}/openapi.json`. Administration uses gRPC.",
+        },
+        "paths": paths,
+        "components": api.components,
+    }))
+}
+
+impl Operation {
+    fn at(&self, id: &str, path: &str, least: Role, components: &Value) -> Value {
+        let content =
+            |schema: &str| json!({ "application/json": { "schema": reference("schemas", schema) } });
+        let in_path = path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
+        let names = in_path.chain(self.parameters.iter().map(String::as_str));
+        let mut described = json!({
+            "operationId": id,
+            "tags": [self.tag],
+            "summary": self.summary,
+            "parameters": names.map(|name| reference("parameters", name)).collect::<Vec<_>>(),
+            "responses": { "200": { "description": "Success" }, "default": reference("responses", "Error") },
+        });
+        if least > Role::Anyone {
+            let role = format!("{least:?}").to_lowercase();
+            described["description"] =
+                json!(format!("Requires the role `{role}`, unless the node needs no token."));
+            described["security"] = json!([{ "token": [] }, {}]);
+        }
+        if let Some(schema) = &self.request {
+            described["requestBody"] = json!({ "required": true, "content": content(schema) });
+        }
+        let responses = &mut described["responses"];
+        if let Some(schema) = &self.response {
+            responses["200"]["content"] = content(schema);
+        }
+        if self.predicts {
+            let names = components["headers"].as_object().into_iter().flat_map(Map::keys);
+            let headers = names.map(|name| (name.clone(), reference("headers", name)));
+            responses["200"]["headers"] = Value::Object(headers.collect());
+        }
+        for (status, response) in &self.responses {
+            responses[status] = response.clone();
+        }
+        described
+    }
+}
