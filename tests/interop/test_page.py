@@ -155,7 +155,8 @@ class Pages(unittest.TestCase):
             links |= set(page.eval_on_selector_all("a[href], link[href]", "all => all.map((one) => one.href)"))
         page.close()
         links = {link.split("#")[0] for link in links}
-        self.assertEqual([link for link in links if not link.startswith(url)], [])
+        described = {f"http://{nodes[0].rest}/v1/models/{model}/openapi.json" for model in ("eta", LONG)}
+        self.assertEqual({link for link in links if not link.startswith(url)}, described)
         with ThreadPoolExecutor(4) as pool:
             statuses = pool.map(lambda link: nodes[0].ask("GET", link.removeprefix(f"http://{nodes[0].rest}"))[0], links)
             self.assertEqual([(link, status) for link, status in zip(links, statuses) if status >= 400], [])

@@ -271,6 +271,12 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
                         th scope="row" { "Labeled rows" }
                         @for group in versions { td { (count(group.labeled)) " " span.interval { "of " (count(group.rows)) } } }
                     }
+                    @if versions.iter().any(|group| group.measured > 0 && group.measured != group.labeled) {
+                        tr {
+                            th scope="row" { "Measured rows" }
+                            @for group in versions { td { (count(group.measured)) } }
+                        }
+                    }
                     @for class in classes.iter().filter(|_| classes.len() <= COVERED_CLASSES_MAX) {
                         tr {
                             th.long scope="row" { "Label coverage where " (class) " is predicted" }

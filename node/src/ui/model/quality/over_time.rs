@@ -1,5 +1,6 @@
 //! Plots a quality metric and the label coverage over time, with a line for each version.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -63,14 +64,16 @@ pub(super) fn show(found: &QualityReport, metric: &str, every: Duration, view: &
     // The marks of a rollout's steps would cover each other. The newest change within a period is the one that holds.
     changes.dedup_by(|older, newer| newer.0.as_microsecond() - older.0.as_microsecond() < grid.every_us / 2);
     changes.truncate(CHANGES_MAX);
-    let is_any_known = measured.periods.iter().any(|group| estimate(group, metric).is_some());
+    let known = measured.periods.iter().filter(|group| estimate(group, metric).is_some());
+    let known: BTreeSet<i64> = known.map(|group| group.from_unix_us).collect();
     html! {
         div.plots.large.trends {
             (plot(measured, versions, metric, &grid, &changes, view))
             @if metric != COVERAGE { (plot(measured, versions, COVERAGE, &grid, &changes, view)) }
         }
         p.more.soft {
-            @if !is_any_known { "No period has enough labels for this metric; choose a longer one under “One point per”. " }
+            @if known.is_empty() { "No period has enough labels for this metric; choose a longer one under “One point per”. " }
+            @else if known.len() == 1 { "Only one period has enough labels. For a new model, choose a shorter time range. " }
             @else { "The legend shows the last period. A period with too few labels leaves a gap. " }
             @if !changes.is_empty() { "Dotted lines mark changes of the traffic split. " }
             @if hidden > 0 { "Only the " (versions.len()) " versions that served most recently are drawn." }
