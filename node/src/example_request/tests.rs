@@ -56,7 +56,11 @@ fn one_row_of_each_input_with_values_of_its_type() {
 
 #[test]
 fn a_sampled_matrix_is_shown_by_name_without_its_looked_up_columns() {
-    let looked_up = Field { lookup: "customers".to_owned(), ..required("income", "UINT8", &[-1]) };
+    let looked_up = Field {
+        lookup: "customers".to_owned(),
+        presence: "optional".to_owned(),
+        ..required("income", "UINT8", &[-1])
+    };
     let key = Field { lookup_key: true, used: false, ..required("id", "", &[-1]) };
     let columns = vec!["income".to_owned(), "age".to_owned()];
     let matrix = Matrix { tensor: typed("x", "UINT8", &[-1, 2]), columns, renamed: true };
