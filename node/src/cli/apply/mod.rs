@@ -6,9 +6,11 @@ mod diff;
 mod documents;
 mod execute;
 mod lines;
+mod lookups;
 mod manifest;
 mod model;
 mod plan;
+mod quality;
 mod raw_values;
 mod rollouts;
 mod rules_and_shadows;
@@ -152,13 +154,15 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
         plans.push((manifest, current, plan));
     }
     let beside: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
+    quality::check(server, &declared).await?;
     unknown_models::warn(&mut client, &declared, &beside).await?;
+    let later = lookups::apply_first(server, &declared, args.dry_run).await?;
     if args.dry_run {
         for (manifest, current, plan) in &plans {
             output::print_line(&diff::render(manifest, current.as_ref(), plan))?;
             warn_of_embedding_mix(manifest, current.as_ref(), plan);
         }
-        documents::apply(server, &declared, true).await?;
+        documents::apply(server, &later, true).await?;
         captured_names::warn(&mut client, &declared).await?;
         rollouts::dry_run(server, &rollouts, false).await?;
         return unknown_contacts::warn(server, &declared, &rollouts).await;
@@ -166,7 +170,10 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     for (manifest, _, plan) in &plans {
         execute::execute(&mut client, manifest, plan, &args).await?;
     }
-    documents::apply(server, &declared, false).await?;
+    let (others, qualities) = quality::split(&later);
+    documents::apply(server, &others, false).await?;
+    documents::apply(server, &qualities, false).await?;
+    lookups::warn(&mut client, &declared).await;
     captured_names::warn(&mut client, &declared).await?;
     unknown_contacts::warn(server, &declared, &rollouts).await?;
     super::alert::warn_about(server, &declared).await?;
