@@ -2,6 +2,7 @@
 //! are loaded into this process, so a driver that crashes ends this process, but no other.
 
 mod open;
+mod pgvector;
 mod postgresql;
 mod sql;
 mod sqlite;
@@ -17,6 +18,7 @@ use datafusion::arrow::array::{ArrayRef, AsArray as _};
 use datafusion::arrow::datatypes::{Int64Type, Schema};
 
 use self::open::{DbSession, Vendor};
+use self::pgvector::VectorType;
 use crate::RowsError;
 use crate::sink::IfExists;
 
@@ -35,6 +37,8 @@ pub fn configure(databases: BTreeMap<String, PathBuf>) {
 pub(crate) struct DatabaseAddress {
     name: String,
     table: String,
+    /// Columns that a new table gets with a type of pgvector, from `?vector=COLUMN` or `?halfvec=COLUMN`.
+    vectors: Vec<(String, VectorType)>,
 }
 
 impl DatabaseAddress {
@@ -42,13 +46,23 @@ impl DatabaseAddress {
     pub(crate) fn parse(address: &str) -> Option<Result<Self, RowsError>> {
         let (name, table) =
             address.strip_prefix(SCHEME)?.split_once('/').unwrap_or_else(|| (&address[SCHEME.len()..], ""));
+        let (table, vectors) = match table.split_once('?') {
+            None => (table, Some(Vec::new())),
+            Some((table, options)) => (table, pgvector::parse_options(options)),
+        };
+        let Some(vectors) = vectors else {
+            return Some(Err(RowsError::file(
+                address,
+                "a table's options are ?vector=COLUMN and ?halfvec=COLUMN",
+            )));
+        };
         // The name may stand in statements without quotes.
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_' || letter == '.';
         if !table.chars().all(is_plain) || table.starts_with(|letter: char| letter.is_ascii_digit()) {
             let reason = "a table is called by letters, digits and _, with its schema before a dot";
             return Some(Err(RowsError::file(address, reason)));
         }
-        Some(Ok(Self { name: name.to_owned(), table: table.to_owned() }))
+        Some(Ok(Self { name: name.to_owned(), table: table.to_owned(), vectors }))
     }
 
     pub(crate) fn is_table(&self) -> bool {
@@ -60,6 +74,12 @@ impl DatabaseAddress {
         if query.is_none() && !self.is_table() {
             let reason = "name a table after it, as in db://NAME/TABLE, or give a query";
             return Err(RowsError::file(self, reason));
+        }
+        if !self.vectors.is_empty() {
+            return Err(RowsError::file(
+                self,
+                "?vector= and ?halfvec= are for a table that is written, not read",
+            ));
         }
         let mut session = self.connect()?;
         let query = match query {
@@ -165,6 +185,19 @@ impl DatabaseAddress {
         Ok(row.columns().iter().map(number).collect())
     }
 
+    /// All rows of a query whose columns are texts.
+    fn texts(&self, session: &mut DbSession, query: &str) -> Result<Vec<Vec<String>>, RowsError> {
+        let mut statement = self.statement(session, query)?;
+        let mut texts = Vec::new();
+        for rows in statement.execute().map_err(|error| self.wrong(&error))? {
+            let rows = rows.map_err(|error| RowsError::storage(self, error))?;
+            let columns = || rows.columns().iter().filter_map(|column| column.as_string_opt::<i32>());
+            let row = |row: usize| columns().map(|column| column.value(row).to_owned()).collect::<Vec<_>>();
+            texts.extend((0..rows.num_rows()).map(row));
+        }
+        Ok(texts)
+    }
+
     fn has_table(&self, session: &DbSession, table: &str) -> bool {
         self.schema(session, table).is_ok()
     }
@@ -174,12 +207,13 @@ impl DatabaseAddress {
         session.connection.get_table_schema(None, schema, table).map_err(|error| self.wrong(&error))
     }
 
-    /// Fails if the table exists, unless the user chose to append or replace.
+    /// Fails if the table exists, unless the user chose to append or replace, or if it cannot have the vector
+    /// columns that the address names.
     pub(crate) fn require_free(&self, existing: Option<IfExists>) -> Result<(), RowsError> {
-        let session = self.connect()?;
+        let mut session = self.connect()?;
         let is_free = existing.is_some_and(|existing| existing != IfExists::Refuse);
         match is_free || !self.has_table(&session, &self.table) {
-            true => Ok(()),
+            true => self.vector_columns(&mut session).map(drop),
             false => {
                 let reason =
                     "the table is there already; --write append adds to it, --write replace empties it";

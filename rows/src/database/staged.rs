@@ -1,7 +1,7 @@
 //! Writes rows to a database. Each piece waits in a table of its own until one transaction adds all of them
 //! to the target.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use adbc_core::options::{IngestMode, ObjectDepth, OptionConnection, OptionStatement, OptionValue};
 use adbc_core::{Connection as _, Optionable as _, Statement as _};
@@ -28,6 +28,15 @@ impl DatabaseAddress {
         rows: impl Iterator<Item = RecordBatch> + Send + 'static,
     ) -> Result<(), RowsError> {
         let mut session = self.connect()?;
+        let vectors = self.vector_columns(&mut session)?;
+        self.check_vector_types(&vectors, &schema)?;
+        // The driver would report an error in the rows as its own, so the rows end early and the reason is kept here.
+        let bad_vector = Arc::new(OnceLock::new());
+        let found = Arc::clone(&bad_vector);
+        let rows = rows.take_while(move |rows| {
+            let checked = vectors.iter().try_for_each(|column| column.check(rows));
+            checked.map_err(|reason| found.set(reason)).is_ok()
+        });
         let is_nested = |field: &FieldRef| field.data_type().is_nested();
         let is_postgresql = session.vendor == Vendor::PostgreSql;
         let flat = |field: &FieldRef| match is_nested(field) {
@@ -50,7 +59,11 @@ impl DatabaseAddress {
             rows.map_err(|error| ArrowError::ExternalError(Box::new(error)))
         });
         let table = self.beside(&session, &staged(run, piece));
-        self.ingest(&mut session, &table, flat, rows)
+        self.ingest(&mut session, &table, flat, rows)?;
+        let Some(reason) = bad_vector.get() else { return Ok(()) };
+        let statement = format!("DROP TABLE {}", session.name(&table));
+        let _ = self.execute(&mut session, &statement);
+        Err(RowsError::file(self, reason))
     }
 
     /// Name of a table for the run. In PostgreSQL it is in the schema of the target, where the role may
@@ -180,6 +193,12 @@ impl DatabaseAddress {
         let table = session.name(&self.table);
         // The schema is looked up before the transaction, because a statement that fails would end it.
         let known = self.schema(session, &self.table).ok();
+        let pieces: Vec<String> =
+            pieces.iter().map(|piece| self.beside(session, &staged(run, piece))).collect();
+        let mut vectors = self.vector_columns(session)?;
+        if known.is_none() {
+            self.set_dimensions(session, &mut vectors, &pieces)?;
+        }
         let bad_rows = format!("{}_bad_rows", self.table);
         let mut has_bad_rows = self.has_table(session, &bad_rows);
         let (bad_rows, runs) = (session.name(&bad_rows), session.name(&self.beside(session, RUNS)));
@@ -188,19 +207,23 @@ impl DatabaseAddress {
             statements.push(format!("DELETE FROM {table}"));
         }
         for (place, piece) in pieces.iter().enumerate() {
-            let piece = self.beside(session, &staged(run, piece));
-            let (columns, from) = (self.schema(session, &piece)?, session.name(&piece));
-            if place == 0 && known.is_none() {
-                statements.push(format!("CREATE TABLE {table} AS SELECT * FROM {from} WHERE 1 = 0"));
-            }
+            let (columns, from) = (self.schema(session, piece)?, session.name(piece));
             let of_table = |name: &str| known.as_ref().and_then(|known| known.field_with_name(name).ok());
-            let fields = columns.fields().iter();
-            let (names, values): (Vec<String>, Vec<String>) = fields
-                .map(|field| (sql::quoted(field.name()), postgresql::value(field, of_table(field.name()))))
-                .unzip();
+            let value = |field: &FieldRef| match vectors.iter().find(|column| column.name == *field.name()) {
+                Some(column) => column.value(),
+                None => postgresql::value(field, of_table(field.name())),
+            };
+            let (names, values): (Vec<String>, Vec<String>) =
+                columns.fields().iter().map(|field| (sql::quoted(field.name()), value(field))).unzip();
+            if place == 0 && known.is_none() {
+                let named = values.iter().zip(&names).map(|(value, name)| format!("{value} AS {name}"));
+                let selected =
+                    if vectors.is_empty() { "*".to_owned() } else { named.collect::<Vec<_>>().join(", ") };
+                statements.push(format!("CREATE TABLE {table} AS SELECT {selected} FROM {from} WHERE 1 = 0"));
+            }
             let (names, values) = (names.join(", "), values.join(", "));
             statements.push(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {from}"));
-            let bad = bad_rows_of(&piece);
+            let bad = bad_rows_of(piece);
             if self.has_table(session, &bad) {
                 let bad = session.name(&bad);
                 if !has_bad_rows {

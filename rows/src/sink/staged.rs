@@ -115,10 +115,14 @@ impl StagedSink {
 
     pub async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         match &mut self.kind {
-            // If the thread has stopped, `finish` returns its error.
-            Kind::Table(sender, _) => {
-                let _ = block_in_place(|| sender.send(rows));
-                Ok(())
+            Kind::Table(sender, taken) => {
+                if block_in_place(|| sender.send(rows)).is_ok() {
+                    return Ok(());
+                }
+                // The thread has failed. Its error ends the run now, and not after all rows are scored.
+                let ended = spawn_blocking(|| Err(RowsError::Refused("the database takes no more rows".to_owned())));
+                let taken = std::mem::replace(taken, ended);
+                taken.await.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string())))
             }
             Kind::File(file) => block_in_place(|| file.write(&rows)),
             Kind::Delta(sink) => sink.write(rows).await,
