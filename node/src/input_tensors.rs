@@ -2,7 +2,6 @@
 //! the shape. Axes that are clear from the signature may be left out.
 
 use half::{bf16, f16};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::tensor_json::{TensorJson, write_json};
@@ -35,26 +34,6 @@ pub fn from_json(value: Value, datatype: &str, expected: &[i64]) -> Result<RawTe
     Ok(RawTensor { shape, bytes })
 }
 
-/// Reads a list with one value for each row, of any length, as a tensor of `datatype`. If the signature wants
-/// rows of one element, each value becomes such a row.
-pub fn from_rows(rows: &Value, datatype: &str, expected: &[i64]) -> Result<RawTensor, String> {
-    let read = |rows: &Value| {
-        let data = TensorJson::deserialize(rows).map_err(|error| error.to_string())?;
-        let written = data.nesting();
-        Ok::<_, String>((raw(data, datatype, &written)?, written))
-    };
-    let (bytes, written) = read(rows).map_err(|reason| {
-        let alone = rows.as_array().into_iter().flatten().map(|row| read(&json!([row])));
-        let wrong = alone.enumerate().find_map(|(index, read)| Some((index + 1, read.err()?)));
-        wrong.map_or(reason, |(row, reason)| format!("row {row}: {reason}"))
-    })?;
-    let row = written.get(1..).unwrap_or_default();
-    let wanted = expected.get(1..).unwrap_or_default();
-    let is_single = row.is_empty() && wanted.iter().all(|length| matches!(length, -1 | 1));
-    let shape = if is_single { [&written[..], &vec![1; wanted.len()]].concat() } else { written };
-    Ok(RawTensor { shape, bytes })
-}
-
 fn raw(data: TensorJson, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, String> {
     match datatype {
         "FP16" => Ok(halves(data.into_raw("FP32", shape)?, |value| f16::from_f32(value).to_le_bytes())),
@@ -68,7 +47,8 @@ fn halves(singles: Vec<u8>, narrow: impl Fn(f32) -> [u8; 2]) -> Vec<u8> {
     singles.iter().flat_map(|single| narrow(f32::from_le_bytes(*single))).collect()
 }
 
-fn fold_shape(written: Vec<i64>, count: i64, expected: &[i64]) -> Vec<i64> {
+/// Adds the axes that are clear from the signature to the shape in which `count` elements were written.
+pub(crate) fn fold_shape(written: Vec<i64>, count: i64, expected: &[i64]) -> Vec<i64> {
     if written.len() == expected.len() {
         return written;
     }
@@ -144,7 +124,7 @@ fn written(datatype: &str, bytes: &[u8]) -> Result<Vec<Value>, String> {
     serde_json::from_str(&json).map_err(|error| error.to_string())
 }
 
-fn singles(halves: &[u8], widen: impl Fn([u8; 2]) -> f32) -> Vec<u8> {
+pub(crate) fn singles(halves: &[u8], widen: impl Fn([u8; 2]) -> f32) -> Vec<u8> {
     let (halves, _) = halves.as_chunks::<2>();
     halves.iter().flat_map(|half| widen(*half).to_le_bytes()).collect()
 }

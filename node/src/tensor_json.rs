@@ -16,7 +16,7 @@ use starling_serving::engine::tensor::input_rules::{NULL_PARAMETER, NULL_REFUSED
 use starling_serving::python_json;
 
 /// Below this number, every integer has an exact double.
-const EXACT_BELOW: f64 = 9_007_199_254_740_992.0;
+pub(crate) const EXACT_BELOW: f64 = 9_007_199_254_740_992.0;
 
 /// Elements in row-major order, in the type that the JSON used.
 #[derive(Debug, Clone, PartialEq)]

@@ -330,7 +330,7 @@ class RestForms(unittest.TestCase):
 
     def test_paths_and_methods_that_are_not_there_are_refused_as_json(self):
         for method, path, expected in (
-            ("GET", "/", 404),
+            ("POST", "/", 405),
             ("GET", "/v1/models/plain/metadata", 404),
             ("GET", "/v1/models/nope", 404),
             ("GET", "/v2/nope", 404),

@@ -108,5 +108,35 @@ class Rest(unittest.IsolatedAsyncioTestCase):
         self.assertIn("nope", raised.exception.response.json()["error"])
 
 
+class RestV1(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self):
+        self.client = InferenceRESTClient(RESTConfig(protocol="v1"))
+        self.addAsyncCleanup(self.client.close)
+        self.url = f"http://{node.rest}"
+
+    async def test_the_server_is_live_and_the_model_is_ready(self):
+        self.assertTrue(await self.client.is_server_live(self.url))
+        self.assertIs(await self.client.is_model_ready(self.url, "plain"), True)
+        with self.assertRaisesRegex(httpx.HTTPStatusError, "404"):
+            await self.client.is_model_ready(self.url, "nope")
+
+    async def test_instances_are_lists_or_objects(self):
+        for instances in (PIXELS.tolist(), [{"pixels": row} for row in PIXELS.tolist()]):
+            headers = {}
+            answer = await self.client.infer(self.url, {"instances": instances}, "plain", response_headers=headers)
+            self.assertEqual([row["output_label"] for row in answer["predictions"]], LABELS)
+            self.assertEqual(headers["x-starling-version"], "v2")
+            self.assertIn("x-starling-decision", headers)
+
+    async def test_explain_predicts_and_says_why_there_are_no_factors(self):
+        answer = await self.client.explain(self.url, "plain", {"instances": PIXELS.tolist()})
+        self.assertEqual([row["output_label"] for row in answer["predictions"]], LABELS)
+        self.assertIn("declares no factors", answer["starling_factors_missing"])
+
+    async def test_an_error_reaches_the_caller(self):
+        with self.assertRaisesRegex(httpx.HTTPStatusError, "row 1, field 'pixels': expected a list of 64 numbers"):
+            await self.client.infer(self.url, {"instances": [[1, 2, 3]]}, "plain")
+
+
 if __name__ == "__main__":
     unittest.main()

@@ -23,6 +23,11 @@ class QuickstartTest(PageTest):
         self.assertGreater((scores["output_label"] == customers["churned"]).mean(), 0.8)
 
 
+class PlainJsonGuideTest(PageTest):
+    def test_the_requests_get_the_answers_that_it_shows(self):
+        self.follow("docs/guides/deploy/plain-json.md")
+
+
 class TutorialTest(PageTest):
     def test_it_ends_with_the_good_version_serving_every_request(self):
         self.follow("docs/getting-started/tutorial.md")

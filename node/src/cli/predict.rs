@@ -8,12 +8,14 @@ use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
 use starling_bench::payload::parameter_json;
 use starling_node::{image_request, input_tensors};
+use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
 };
+use starling_serving::request_schema::RequestSchema;
 use tonic::metadata::MetadataValue;
 
-use super::connection::inference;
+use super::connection::{admin, inference};
 use super::output::{self, OutputFormat};
 use super::request_file::RequestFile;
 use super::{CliError, table_request};
@@ -80,7 +82,10 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
             ModelInferRequest { model_name: args.model, model_version: args.version, ..request }
         }
         (file, _) => match file? {
-            Some(file) => file.request(&args.model, &args.version, &metadata.inputs)?,
+            Some(file) => {
+                let schema = request_schema(server, &args.model, &args.version).await;
+                file.with_schema(schema).request(&args.model, &args.version, &metadata.inputs)?
+            }
             None => ModelInferRequest {
                 model_name: args.model,
                 model_version: args.version,
@@ -107,6 +112,13 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
             output::print_table(&names.iter().map(String::as_str).collect::<Vec<_>>(), rows)
         }
     }
+}
+
+/// `None` if the server does not describe the model's fields, as an older node or another server of the protocol.
+async fn request_schema(server: &str, model: &str, version: &str) -> Option<RequestSchema> {
+    let request = RequestSchemaRequest { model: model.to_owned(), version: version.to_owned() };
+    let response = admin(server).await.ok()?.request_schema(request).await.ok()?;
+    Some(RequestSchema::from_wire(response.into_inner()))
 }
 
 /// Returns a column for each output, or for each of its classes, and a line for each row.

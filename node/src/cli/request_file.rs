@@ -6,17 +6,22 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 use starling_node::input_tensors::{self, RawTensor};
+use starling_node::json_rows::{self, Dialect};
 use starling_node::tensor_json::null_parameters;
+use starling_proto::admin::RequestSchemaResponse;
+use starling_proto::admin::request_schema_response::{Field, TensorType};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::engine::text::PROMPT_NAME;
 use starling_serving::python_json;
+use starling_serving::request_schema::RequestSchema;
 
-use super::{CliError, records, text_input};
+use super::{CliError, text_input};
 
 /// These parameters choose the form of a REST answer, which the file cannot do.
 const FORM_OF_THE_ANSWER: [&str; 2] = ["binary_data_output", "binary_data"];
@@ -44,9 +49,6 @@ struct InputDocument {
     parameters: Option<Map<String, Value>>,
     #[serde(default)]
     data: Option<Value>,
-    /// The data has one value for each row.
-    #[serde(skip)]
-    is_by_row: bool,
 }
 
 #[derive(Deserialize)]
@@ -59,21 +61,28 @@ struct OutputDocument {
 /// The user's document, before the model's inputs are known.
 pub(super) struct RequestFile {
     path: PathBuf,
-    document: Value,
+    /// Well-formed JSON, except that it may have words such as `NaN`.
+    text: String,
+    /// The fields that the model takes, if the server describes them.
+    schema: Option<RequestSchema>,
 }
 
 impl RequestFile {
     /// Reads a JSON file; `-` is standard input.
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
-        let text = text_input::read(path)?;
-        let document = parse(&text)
+        let text = one_document(text_input::read(path)?)
             .map_err(|error| CliError::Local(format!("{} is not JSON: {error}", path.display())))?;
-        Ok(Self { path: path.to_owned(), document })
+        Ok(Self { path: path.to_owned(), text, schema: None })
     }
 
     /// Takes texts from the command line, for the only input of a model.
     pub(super) fn of_texts(texts: Vec<String>) -> Self {
-        Self { path: PathBuf::from("--text"), document: Value::from(texts) }
+        Self { path: PathBuf::from("--text"), text: Value::from(texts).to_string(), schema: None }
+    }
+
+    /// Lets rows have fields that a signature lacks: pass-through fields, and the inputs of other versions.
+    pub(super) fn with_schema(self, schema: Option<RequestSchema>) -> Self {
+        Self { schema, ..self }
     }
 
     /// Converts the document to a request for a model with these inputs.
@@ -83,8 +92,7 @@ impl RequestFile {
         version: &str,
         signature: &[TensorMetadata],
     ) -> Result<ModelInferRequest, CliError> {
-        let signature = with_prompt_name(signature, &self.document);
-        let request = build_request(self.document, &signature)
+        let request = build_request(&self.text, signature, self.schema)
             .map_err(|reason| CliError::Local(format!("{}: {reason}", self.path.display())))?;
         Ok(ModelInferRequest { model_name: model.to_owned(), model_version: version.to_owned(), ..request })
     }
@@ -102,18 +110,47 @@ fn with_prompt_name(signature: &[TensorMetadata], document: &Value) -> Vec<Tenso
     inputs
 }
 
-/// Parses one document, or a row on each line.
-fn parse(text: &str) -> serde_json::Result<Value> {
-    python_json::from_slice(text.as_bytes()).or_else(|error| {
-        let lines = text.lines().filter(|line| !line.trim().is_empty());
-        let rows = lines.map(|line| python_json::from_slice(line.as_bytes()).ok().filter(records::is_record));
-        rows.collect::<Option<Vec<Value>>>().filter(|rows| rows.len() > 1).map(Value::Array).ok_or(error)
-    })
+/// Describes the fields by the metadata, which every server of the protocol has.
+fn schema_of(signature: &[TensorMetadata]) -> RequestSchema {
+    let field = |input: &TensorMetadata| {
+        let TensorMetadata { name, datatype, shape } = input.clone();
+        // The query of some text models is optional.
+        let is_optional = name == "query" && matches!(signature, [_, text] if text.name == "text");
+        let presence = if is_optional { "optional" } else { "required" }.to_owned();
+        Field { tensor: Some(TensorType { name, datatype, shape }), presence, used: true, ..Field::default() }
+    };
+    let fields = signature.iter().map(field).collect();
+    RequestSchema::from_wire(RequestSchemaResponse { fields, ..RequestSchemaResponse::default() })
 }
 
-/// Leaves model and version empty. The errors are worded for the user.
-fn build_request(document: Value, signature: &[TensorMetadata]) -> Result<ModelInferRequest, String> {
-    let document = request_document(document, signature)?;
+/// Checks the syntax of one document, or makes a list of a text that has a row on each line.
+fn one_document(text: String) -> serde_json::Result<String> {
+    let check = |text: &str| python_json::from_slice::<IgnoredAny>(text.as_bytes());
+    let Err(error) = check(&text) else { return Ok(text) };
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    match lines.len() > 1 && lines.iter().all(|line| line.starts_with('{') && check(line).is_ok()) {
+        true => Ok(format!("[{}]", lines.join(","))),
+        false => Err(error),
+    }
+}
+
+/// Accepts `{"inputs": [...]}` as the protocol has it, `{"name": [...]}`, rows with names, and a bare list
+/// for the only input. Leaves model and version empty. The errors are worded for the user.
+fn build_request(
+    text: &str,
+    signature: &[TensorMetadata],
+    schema: Option<RequestSchema>,
+) -> Result<ModelInferRequest, String> {
+    let document: Value = python_json::from_slice(text.as_bytes()).map_err(|error| error.to_string())?;
+    if !document.as_object().is_some_and(|object| is_request(object, signature)) {
+        if signature.is_empty() {
+            return Err(nothing_known());
+        }
+        let schema = schema.unwrap_or_else(|| schema_of(&with_prompt_name(signature, &document)));
+        return Ok(json_rows::read(text.as_bytes(), &schema, Dialect::CommandLine)?.request);
+    }
+    let document: RequestDocument = serde_json::from_value(document)
+        .map_err(|error| format!("this is no request of the protocol: {error}"))?;
     let mut request = ModelInferRequest {
         id: document.id.unwrap_or_default(),
         parameters: parameters(document.parameters)?,
@@ -131,46 +168,6 @@ fn build_request(document: Value, signature: &[TensorMetadata]) -> Result<ModelI
     Ok(request)
 }
 
-/// Accepts `{"inputs": [...]}` as the protocol has it, `{"name": [...]}`, rows with names, and a bare list
-/// for the only input. Converts all of them to the first form.
-fn request_document(document: Value, signature: &[TensorMetadata]) -> Result<RequestDocument, String> {
-    let document = match document {
-        Value::Object(object) if is_request(&object, signature) => {
-            return serde_json::from_value(Value::Object(object))
-                .map_err(|error| format!("this is no request of the protocol: {error}"));
-        }
-        other => other,
-    };
-    if signature.is_empty() {
-        return Err(nothing_known());
-    }
-    let (values, is_by_row): (Vec<(String, Value)>, bool) = match (records::of_list(document), signature) {
-        (Ok(rows), _) => {
-            let columns = records::columns(rows)?.into_iter();
-            (columns.map(|(name, values)| (name, Value::Array(values))).collect(), true)
-        }
-        (Err(Value::Object(object)), _) => (object.into_iter().collect(), false),
-        (Err(list), [only]) => (vec![(only.name.clone(), list)], false),
-        // The query of some text models is optional.
-        (Err(list), [query, text]) if query.name == "query" && text.name == "text" => {
-            (vec![(text.name.clone(), list)], false)
-        }
-        (Err(_), several) => {
-            return Err(format!(
-                "the model has {} inputs ({}); --input takes an object with a value or a list for each",
-                several.len(),
-                names(several)
-            ));
-        }
-    };
-    let input = |(name, data): (String, Value)| {
-        let name = records::input_named(&name, signature)?.name.clone();
-        Ok(InputDocument { name, datatype: None, shape: None, parameters: None, data: Some(data), is_by_row })
-    };
-    let inputs = values.into_iter().map(input).collect::<Result<_, String>>()?;
-    Ok(RequestDocument { id: None, parameters: None, inputs, outputs: None })
-}
-
 /// Whether the object is a request of the protocol, and not values for an input with the name `inputs`.
 fn is_request(object: &Map<String, Value>, signature: &[TensorMetadata]) -> bool {
     let holds_tensors = |list: &Value| list.as_array().is_some_and(|list| list.iter().all(Value::is_object));
@@ -179,7 +176,7 @@ fn is_request(object: &Map<String, Value>, signature: &[TensorMetadata]) -> bool
 }
 
 fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferInputTensor, Bytes), String> {
-    let InputDocument { name, datatype, shape, parameters: given, data, is_by_row } = input;
+    let InputDocument { name, datatype, shape, parameters: given, data } = input;
     let spec = signature.iter().find(|spec| spec.name == name);
     let mut datatype = datatype.or_else(|| spec.map(|spec| spec.datatype.clone())).ok_or_else(|| {
         match signature.is_empty() {
@@ -195,7 +192,6 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
     let expected = spec.map_or(&[][..], |spec| &spec.shape);
     let RawTensor { shape, bytes } = match shape {
         Some(shape) => input_tensors::as_written(data, &datatype, shape),
-        None if is_by_row => input_tensors::from_rows(&data, &datatype, expected),
         None => input_tensors::from_json(data, &datatype, expected),
     }
     .map_err(|reason| format!("input '{name}': {reason}"))?;
@@ -294,6 +290,10 @@ mod tests {
         metadata.collect()
     }
 
+    fn build(document: Value, signature: &[TensorMetadata]) -> Result<ModelInferRequest, String> {
+        build_request(&document.to_string(), signature, None)
+    }
+
     fn singles(values: &[f32]) -> Vec<u8> {
         values.iter().flat_map(|value| value.to_le_bytes()).collect()
     }
@@ -302,13 +302,13 @@ mod tests {
     fn three_ways_of_naming_inputs_are_understood() {
         let one = signature(&[("x", "FP32", &[-1])]);
         for document in [json!([1]), json!({"x": [1]}), json!({"inputs": [{"name": "x", "data": [1]}]})] {
-            let request = build_request(document.clone(), &one).unwrap();
+            let request = build(document.clone(), &one).unwrap();
             let input = &request.inputs[0];
             assert_eq!((&input.name[..], &input.datatype[..]), ("x", "FP32"), "{document}");
             assert_eq!((&input.shape, &request.raw_input_contents[0][..]), (&vec![1], &singles(&[1.0])[..]));
         }
         let two = signature(&[("x", "FP32", &[-1]), ("y", "FP32", &[-1])]);
-        assert!(build_request(json!([1]), &two).unwrap_err().contains("2 inputs (x, y)"));
+        assert!(build(json!([1]), &two).unwrap_err().contains("an object with the model's fields (x, y)"));
     }
 
     #[test]
@@ -320,14 +320,14 @@ mod tests {
         assert_eq!(&request.raw_input_contents[0][..], b"\x04\0\0\0late\0\0\0\0");
         let numbers = signature(&[("x", "FP32", &[-1])]);
         let refused = RequestFile::of_texts(vec!["late".to_owned()]).request("m", "", &numbers).unwrap_err();
-        assert_eq!(refused.to_string(), "--text: input 'x': datatype is FP32, data has strings");
+        assert_eq!(refused.to_string(), "--text: row 1, field 'x': expected a number, got a string");
     }
 
     #[test]
     fn a_null_is_marked_for_the_version_to_take_or_refuse() {
         let model = signature(&[("plan", "BYTES", &[-1]), ("paid", "BOOL", &[-1])]);
         let rows = json!([{"plan": "pro", "paid": null}, {"plan": null, "paid": true}]);
-        let request = build_request(rows, &model).unwrap();
+        let request = build(rows, &model).unwrap();
         for input in &request.inputs {
             assert_eq!(input.datatype, if input.name == "plan" { "BYTES" } else { "FP64" });
             assert!(input.parameters.contains_key("starling_null"), "{input:?}");
@@ -339,7 +339,7 @@ mod tests {
         let model = signature(&[("text", "BYTES", &[-1])]);
         let row = json!({"text": "late", "prompt_name": "query"});
         for document in [row.clone(), json!([row])] {
-            let file = RequestFile { path: PathBuf::from("-"), document };
+            let file = RequestFile { path: PathBuf::from("-"), text: document.to_string(), schema: None };
             let request = file.request("search", "", &model).unwrap();
             let place = request.inputs.iter().position(|input| input.name == "prompt_name").unwrap();
             assert_eq!(&request.raw_input_contents[place][..], b"\x05\0\0\0query");
@@ -357,7 +357,7 @@ mod tests {
                         "parameters": {"unit": "cm"}}],
             "outputs": [{"name": "y", "parameters": {"classification": 3, "binary_data": false}}],
         });
-        let request = build_request(document, &signature(&[("x", "FP64", &[-1, -1])])).unwrap();
+        let request = build(document, &signature(&[("x", "FP64", &[-1, -1])])).unwrap();
         let choices = |parameters: &HashMap<String, InferParameter>| {
             let mut choices: Vec<(String, ParameterChoice)> = parameters
                 .iter()
@@ -393,8 +393,8 @@ mod tests {
 
     /// Returns name, shape and contents of each input, sorted by name.
     fn asked(text: &str, signature: &[TensorMetadata]) -> Result<Vec<(String, Vec<i64>, Bytes)>, String> {
-        let document = parse(text).map_err(|error| error.to_string())?;
-        let request = build_request(document, signature)?;
+        let text = one_document(text.to_owned()).map_err(|error| error.to_string())?;
+        let request = build_request(&text, signature, None)?;
         let inputs = request.inputs.into_iter().zip(request.raw_input_contents);
         let mut asked: Vec<_> = inputs.map(|(input, raw)| (input.name, input.shape, raw)).collect();
         asked.sort();
@@ -446,22 +446,22 @@ mod tests {
             (
                 r#"{"tenur": 12}"#,
                 churn(),
-                "the model has no input 'tenur'; it has Contract, Tenure, paid; did you mean 'Tenure'?",
+                "field 'tenur': the model has no such field; it has Contract, Tenure, paid; did you mean 'Tenure'?",
             ),
             (
                 r#"[{"paid": true}, {"paid": 1}]"#,
                 churn(),
-                "input 'paid': row 2: datatype is BOOL, data has numbers",
+                "row 2, field 'paid': expected true or false, got a number",
             ),
             (
                 r#"[{"paid": true}, {"tenure": 1}]"#,
                 churn(),
-                "row 2 and those before it differ in their columns: look at 'paid'",
+                "row 2, field 'Tenure': is not in row 1; all rows must have the same fields",
             ),
             (
                 r#"{"sepal": 5.1}"#,
                 iris,
-                "the model has no input 'sepal'; it has x, which takes whole rows (FP32 [-1, 4]), and names",
+                "field 'sepal': the model has no such field; it has x; 'x' takes each row as a list of 4 values",
             ),
         ] {
             let refused = asked(text, &known).unwrap_err();
@@ -493,10 +493,10 @@ mod tests {
     #[test]
     fn a_whole_request_needs_no_signature() {
         let whole = json!({"inputs": [{"name": "x", "datatype": "INT64", "shape": [1, 2], "data": [7, 8]}]});
-        let request = build_request(whole, &[]).unwrap();
+        let request = build(whole, &[]).unwrap();
         assert_eq!((&request.inputs[0].name[..], &request.inputs[0].shape[..]), ("x", &[1, 2][..]));
         for document in [json!([1]), json!({"x": [1]}), json!({"inputs": [{"name": "x", "data": [1]}]})] {
-            let refused = build_request(document, &[]).unwrap_err();
+            let refused = build(document, &[]).unwrap_err();
             assert!(refused.starts_with("the server does not say what the model takes"), "{refused}");
         }
     }
@@ -505,7 +505,7 @@ mod tests {
     fn what_is_wrong_is_named() {
         let known = signature(&[("x", "FP32", &[-1, 2])]);
         for (document, reason) in [
-            (json!({"y": [1]}), "the model has no input 'y'; it has x"),
+            (json!({"y": [1]}), "field 'y': the model has no such field; it has x"),
             (json!({"inputs": 1}), "this is no request of the protocol: "),
             (json!({"inputs": [{"data": [1]}]}), "missing field `name`"),
             (json!({"inputs": [{"name": "x"}]}), "input 'x' has no data"),
@@ -518,7 +518,7 @@ mod tests {
                 "parameter 'k' is [1]; it must be a string, a number or a boolean",
             ),
         ] {
-            let refused = build_request(document.clone(), &known).unwrap_err();
+            let refused = build(document.clone(), &known).unwrap_err();
             assert!(refused.contains(reason), "{document}: {refused}");
         }
     }

@@ -255,11 +255,13 @@ impl PortEntry {
                 let text = "there is no such service or method here; reflection lists those that are";
                 return Status::unimplemented(text).into_http();
             }
-            // Below /v1/models, clients of KServe's first protocol ask.
             PortProtocol::Rest if path.starts_with("/v1/") && !path.starts_with("/v1/models/") => {
                 let text =
                     format!("no such path: {path}; of OpenAI's there are /v1/embeddings and /v1/models");
                 return in_json(RestError::new(StatusCode::NOT_FOUND, text).in_object());
+            }
+            PortProtocol::Rest if path.starts_with("/v1/") => {
+                "predictions are at POST /v1/models/MODEL:predict and /v1/models/MODEL/invocations"
             }
             PortProtocol::Rest => "the protocol of this port is v2, see GET /v2",
             PortProtocol::Metrics => "this port has /metrics, /livez and /readyz",

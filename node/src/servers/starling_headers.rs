@@ -19,7 +19,7 @@ const QUIET: HeaderName = HeaderName::from_static("x-starling-quiet");
 const METADATA: HeaderName = HeaderName::from_static("x-starling-metadata");
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Parameters with this prefix are repeated as headers.
-const PARAMETER_PREFIX: &str = "starling_";
+pub(super) const PARAMETER_PREFIX: &str = "starling_";
 const HEADER_PREFIX: &str = "x-starling-";
 /// Longest allowed routing key. Only its hash is used.
 const ROUTING_KEY_BYTES_MAX: usize = 1024;
@@ -77,7 +77,7 @@ pub(super) fn grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Infe
     Ok(Some(timeout))
 }
 
-fn min_epoch(headers: &HeaderMap) -> Result<Option<u64>, InferError> {
+pub(super) fn min_epoch(headers: &HeaderMap) -> Result<Option<u64>, InferError> {
     let Some(value) = text(headers, &MIN_EPOCH)? else { return Ok(None) };
     match value.parse() {
         Ok(epoch) => Ok(Some(epoch)),

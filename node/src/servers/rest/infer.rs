@@ -1,4 +1,4 @@
-//! `POST …/infer` answers a prediction.
+//! `POST …/infer` answers a prediction, and shares its steps with the endpoints for rows and texts.
 //!
 //! A plain request is answered before the router, which would take longer than a small model. If the body has
 //! to be decompressed or the path decoded, the router calls the same function.
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use hyper::body::Body as HttpBody;
 use starling_proto::inference::ModelInferRequest;
+use starling_serving::explaining::{FACTORS, MISSING};
 use starling_serving::spans::OpenSpan;
 use starling_serving::{InferError, Prediction, RequestContext, RequestTimer};
 
@@ -22,6 +23,7 @@ use super::decode::{DecodedBody, decode, decode_image, decode_raw};
 use super::encode::ResponseFormat;
 use super::error::RestError;
 use super::orca::LoadFormat;
+use super::rows::{self, RowsPath};
 use super::target::ModelPath;
 use crate::servers::answer_body::ResponseBody;
 use crate::servers::auth_context::AuthContext;
@@ -53,11 +55,17 @@ where
         request.extensions_mut().insert(node.large_messages.clone());
         return Err(Box::new(request));
     }
-    let Some(target) = plain_prediction(&request) else {
+    if let Some(target) = plain_prediction(&request) {
+        let (head, body) = request.into_parts();
+        let answer = predict(node, target, caller, &head.headers, body).await;
+        return Ok(finish(answer, caller, &head.headers).await);
+    }
+    let Some(path) = RowsPath::parse(request.uri().path()).filter(|_| needs_no_router(&request)) else {
         return Err(Box::new(request.map(Body::new)));
     };
     let (head, body) = request.into_parts();
-    Ok(answer_to(node, target, caller, &head.headers, body).await)
+    let answer = rows::predict(node, path, caller, &head, body).await;
+    Ok(finish(answer, caller, &head.headers).await)
 }
 
 /// Answers a prediction that came through the router.
@@ -72,21 +80,16 @@ pub(super) async fn answer_routed(
     let (head, body) = request.into_parts();
     let traced = head.extensions.get::<Arc<OpenSpan>>();
     let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
-    answer_to(&node, target, &caller, &head.headers, body).await.map(Body::new)
+    let answer = predict(&node, target, &caller, &head.headers, body).await;
+    finish(answer, &caller, &head.headers).await.map(Body::new)
 }
 
-async fn answer_to<B>(
-    node: &Node,
-    target: ModelPath,
+/// Writes an error as a response, and compresses the response if the client accepts that.
+pub(super) async fn finish(
+    answer: Result<Response<Bytes>, RestError>,
     caller: &Caller<'_>,
     headers: &HeaderMap,
-    body: B,
-) -> Response<ResponseBody>
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-    B::Error: Display,
-{
-    let answer = predict(node, target, caller, headers, body).await;
+) -> Response<ResponseBody> {
     let answer = answer.unwrap_or_else(|error| {
         let request_id = caller.request_id.as_str();
         tracing::error_span!("request", request_id).in_scope(|| error.into_answer())
@@ -161,6 +164,11 @@ pub(super) async fn run_inference(
         inference.predict(request, &context).await?;
     RequestTimer::stop_clock(&mut account);
     let decided = decided.map(|decided| decided.list()).unwrap_or_default();
+    // An explanation is too long for a header.
+    let notes =
+        starling_headers::choices(&answer.parameters).filter(|(name, _)| ![FACTORS, MISSING].contains(name));
+    let mut answer_headers = HeaderMap::with_capacity(ANSWER_HEADERS);
+    starling_headers::response_headers(notes, &mut answer_headers);
     let encoded = match form.json_contents(&answer) > JSON_BYTES_MAX {
         false => form.encode(&answer, &decided),
         true => {
@@ -177,8 +185,8 @@ pub(super) async fn run_inference(
     });
     let encoded = RequestTimer::close(account, encoded)?;
     let mut response = Response::new(Bytes::from(encoded.body));
+    *response.headers_mut() = answer_headers;
     let answer_headers = response.headers_mut();
-    answer_headers.reserve(ANSWER_HEADERS);
     let content_type = match encoded.json_bytes {
         Some(json_bytes) => {
             answer_headers.insert(JSON_BYTES, HeaderValue::from(json_bytes));
@@ -216,6 +224,8 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
     let headers = request.headers();
     let json_bytes = headers.get(JSON_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
     let json_bytes = json_bytes.or_else(|| is_image(headers).then_some(0));
+    // Below /v1, the whole body is JSON whatever the headers say.
+    let json_bytes = json_bytes.filter(|_| !request.uri().path().starts_with("/v1/"));
     let body_bytes = request.body().size_hint().exact();
     let is_read = body_bytes.is_none_or(|bytes| bytes <= limit_bytes);
     let is_large = json_bytes.or(body_bytes).is_none_or(|bytes| bytes > JSON_BYTES_MAX as u64);
@@ -225,11 +235,11 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
 
 /// Returns the model and version if this is a prediction that needs no router.
 fn plain_prediction<B>(request: &Request<B>) -> Option<ModelPath> {
-    let plain = request.method() == Method::POST && !request.headers().contains_key(header::CONTENT_ENCODING);
-    if !plain {
-        return None;
-    }
-    ModelPath::of_prediction(request.uri().path())
+    ModelPath::of_prediction(request.uri().path()).filter(|_| needs_no_router(request))
+}
+
+fn needs_no_router<B>(request: &Request<B>) -> bool {
+    request.method() == Method::POST && !request.headers().contains_key(header::CONTENT_ENCODING)
 }
 
 #[cfg(test)]

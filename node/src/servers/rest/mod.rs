@@ -9,10 +9,12 @@ mod error;
 mod feedback;
 pub(super) mod infer;
 mod models;
+mod openapi;
 mod orca;
 mod parameters_json;
 mod query;
 mod repository;
+pub(super) mod rows;
 mod scale;
 mod target;
 mod texts;
@@ -28,7 +30,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde_json::json;
 use tower_http::decompression::RequestDecompressionLayer;
 
-use super::endpoints::{REST_INFER, REST_INFER_VERSION, SIGNED};
+use super::endpoints::{INVOCATIONS, INVOCATIONS_VERSION, REST_INFER, REST_INFER_VERSION, SIGNED};
 use super::unsupported::Unsupported;
 use super::{Node, grpc, health};
 
@@ -38,15 +40,24 @@ pub(super) use error::RestError;
 pub(super) fn router(node: &Arc<Node>) -> Router {
     let decompression = RequestDecompressionLayer::new().pass_through_unaccepted(true);
     Router::new()
-        .route("/", any(root))
+        .route("/", get(root))
         .route("/livez", get(health::livez))
+        .route("/openapi.json", get(openapi::of_server))
         .route("/readyz", get(health::readyz))
         .route(SIGNED, post(automations::start))
         .route("/v1/cluster/scale", get(scale::answer))
         .route("/v1/embeddings", post(texts::embeddings::answer))
         .route("/v1/feedback", post(feedback::record))
-        .route("/v1/models", get(models::list_as_openai))
-        .route("/v1/models/{model}", get(models::retrieve_as_openai))
+        .route("/v1/models", get(models::list_v1))
+        // These two also match the paths with a verb, such as `:predict`.
+        .route("/v1/models/{model}", any(rows::answer_routed))
+        .route("/v1/models/{model}/versions/{version}", any(rows::answer_routed))
+        .route(INVOCATIONS, post(rows::answer_routed))
+        .route(INVOCATIONS_VERSION, post(rows::answer_routed))
+        .route("/v1/models/{model}/health", get(models::ready))
+        .route("/v1/models/{model}/ping", get(models::ready))
+        .route("/v1/models/{model}/openapi.json", get(openapi::of_model))
+        .route("/v1/models/{model}/versions/{version}/openapi.json", get(openapi::of_model))
         .route("/v1/query", post(query::answer))
         .route("/v1/rerank", post(texts::rerank::answer))
         .route("/v2", get(server_metadata))
@@ -88,14 +99,13 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .with_state(node.clone())
 }
 
-/// Leads browsers to the pages. Everybody else is told about the protocol.
+/// Leads browsers to the pages. For everybody else, this is the liveness check of KServe's V1 protocol.
 async fn root(headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
     if accepted.is_some_and(|accepted| accepted.contains("text/html")) {
         return Redirect::to("ui/").into_response();
     }
-    let text = "no such path: /; the protocol of this port is v2, see GET /v2";
-    RestError::new(StatusCode::NOT_FOUND, text).into_response()
+    json_response(StatusCode::OK, &json!({ "status": "alive" }))
 }
 
 /// Writes the name of the encoding in the form that the decompression layer expects. HTTP allows any case,
@@ -165,7 +175,7 @@ mod tests {
     async fn only_browsers_are_led_to_the_pages() {
         for (accepted, status) in [
             ("text/html,application/xhtml+xml,*/*;q=0.8", StatusCode::SEE_OTHER),
-            ("*/*", StatusCode::NOT_FOUND),
+            ("*/*", StatusCode::OK),
         ] {
             let accepted = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accepted))]);
             assert_eq!(root(accepted).await.status(), status);

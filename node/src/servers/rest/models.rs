@@ -30,28 +30,36 @@ pub(super) async fn list(
     Ok(json_response(StatusCode::OK, &json!({ "models": names(&node, &auth)? })))
 }
 
-/// Lists the models as the clients of OpenAI read them.
-pub(super) async fn list_as_openai(
+/// Lists the models for the clients of OpenAI, which read `data`, and those of KServe V1, which read `models`.
+pub(super) async fn list_v1(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,
 ) -> Result<Response, RestError> {
     let names = names(&node, &auth).map_err(RestError::in_object)?;
     let models: Vec<Value> = names.iter().map(|name| openai_model(name)).collect();
-    Ok(json_response(StatusCode::OK, &json!({ "object": "list", "data": models })))
+    Ok(json_response(StatusCode::OK, &json!({ "object": "list", "data": models, "models": names })))
 }
 
-/// Returns one entry of that list.
-pub(super) async fn retrieve_as_openai(
+/// Returns one entry of that list, with the fields of KServe V1. The status is 200 even if the model is not ready,
+/// because OpenAI's clients would fail otherwise.
+pub(super) async fn retrieve(
     State(node): State<Arc<Node>>,
     target: Result<ModelPath, RestError>,
 ) -> Result<Response, RestError> {
-    let model = target.map_err(RestError::in_object)?.model;
+    let ModelPath { model, version } = target.map_err(RestError::in_object)?;
     let running = node.running().map_err(|error| RestError::from(error).in_object())?;
     if running.consensus.applied().state.models.get(model.as_str()).is_none() {
         let text = format!("there is no model '{model}'; GET /v1/models lists the models");
         return Err(RestError::new(StatusCode::NOT_FOUND, text).in_object());
     }
-    Ok(json_response(StatusCode::OK, &openai_model(&model)))
+    let ready = match running.inference.model_ready(&model, &version) {
+        Err(error) if !version.is_empty() => return Err(RestError::from(error).in_object()),
+        // The routing table may not have a new model yet.
+        ready => ready.unwrap_or(false),
+    };
+    let mut entry = openai_model(&model);
+    (entry["name"], entry["ready"]) = (json!(model), json!(ready));
+    Ok(json_response(StatusCode::OK, &entry))
 }
 
 fn openai_model(name: &str) -> Value {

@@ -5,13 +5,14 @@ use bytes::Bytes;
 use prost::Message;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{
     InferTensorContents, ModelInferRequest, model_infer_request::InferInputTensor,
 };
 
 use super::bytes_elements;
 use super::data_type::element_bytes;
-use super::input_rules::{NULL_PARAMETER, NULL_REFUSED};
+use super::input_rules::{FRACTION_PARAMETER, NULL_PARAMETER, NULL_REFUSED};
 use crate::InferError;
 
 /// One input for rows of a table, which come without a message.
@@ -278,11 +279,23 @@ impl InputChecker<'_> {
                 input.name
             )));
         }
-        if input.parameters.contains_key(NULL_PARAMETER) {
-            return Err(self.refuse(format!("input '{}': {NULL_REFUSED}", input.name)));
+        if let Some(null) = input.parameters.get(NULL_PARAMETER) {
+            return Err(self.refuse(match null.parameter_choice {
+                Some(ParameterChoice::Uint64Param(row)) => {
+                    format!("row {row}, field '{}': is null, but this input cannot be missing", input.name)
+                }
+                _ => format!("input '{}': {NULL_REFUSED}", input.name),
+            }));
         }
         let expected = self.spec.data_type.name();
         if input.datatype != expected {
+            let fraction =
+                input.parameters.get(FRACTION_PARAMETER).and_then(|row| row.parameter_choice.as_ref());
+            if let Some(ParameterChoice::Uint64Param(row)) = fraction {
+                let name = &input.name;
+                return Err(self
+                    .refuse(format!("row {row}, field '{name}': expected a whole number, got a fraction")));
+            }
             return Err(self.refuse(format!(
                 "inference input '{}' data-type is '{}', but model '{}' expects '{expected}'",
                 input.name, input.datatype, self.model

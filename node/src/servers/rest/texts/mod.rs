@@ -27,7 +27,7 @@ use crate::servers::entry::{Caller, RequestId};
 use crate::servers::limits::BodyLimit;
 use crate::servers::{Node, Peer};
 
-type Sender = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
+pub(super) type Sender = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
 /// Returns the request for a model, and the form of its answer, from a body.
 type Read<F> = fn(&Node, &ModelPatterns, &[u8]) -> Result<(ModelInferRequest, F), RestError>;
 

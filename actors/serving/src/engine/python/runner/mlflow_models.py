@@ -16,6 +16,7 @@ from .errors import NotServable, WrongInput
 from .estimators import best_of_search, feature_names, named_features, probability_outputs
 from .features import feature_order, same_name
 from .loaded import SAMPLE_NEEDED, Loaded, Version, class_names
+from .runs import is_record
 from .wire import is_missing
 
 # Kinds of columns by MLflow's names. The others are numbers.
@@ -89,20 +90,36 @@ def plain_call(model: Any) -> Loaded:
     schema = model.metadata.get_params_schema()
     specs = {spec.name: spec for spec in (schema.params if schema else ())}
 
+    form = "values"
+
     def predict(rows: Any, parameters: dict[str, Any] | None = None) -> Any:
+        nonlocal form
         params = {name: checked_param(specs[name], value) for name, value in (parameters or {}).items()}
         try:
-            return model.predict(rows, params=params) if params else model.predict(rows)
+            answer = model.predict(rows, params=params) if params else model.predict(rows)
         except MlflowException as error:
             if error.error_code not in INPUT_ERRORS:
                 raise
             # The message begins with all rows.
             raise ValueError(str(error).rpartition("'. Error: ")[2]) from error
+        form = answer_form(answer)
+        return answer
 
     outputs = model.metadata.get_output_schema()
     floats = [spec.name or "output" for spec in (outputs.inputs if outputs else ()) if is_float(spec.type)]
     doubt = independence.doubt_about_mlflow(model)
-    return Loaded((), predict, doubt, parameters=list(specs), float_outputs=floats)
+    return Loaded((), predict, doubt, parameters=list(specs), float_outputs=floats, mlflow_form=lambda: form)
+
+
+def answer_form(answer: Any) -> str:
+    """The form decides how `/invocations` writes the predictions, as it does in MLflow's own server."""
+    if isinstance(answer, pandas.Series):
+        return f"series:{0 if answer.name is None else answer.name}"
+    if isinstance(answer, pandas.DataFrame) or isinstance(answer, list) and answer and is_record(answer[0]):
+        return "records"
+    if is_record(answer):
+        return "columns"
+    return "value" if numpy.isscalar(answer) else "values"
 
 
 def is_float(declared: Any) -> bool:
@@ -221,7 +238,11 @@ def row_by_row(base: Loaded, split: Callable[[Any], Any]) -> Loaded:
     def predict(rows: Any, *parameters: Any) -> Any:
         return [only_row(base.predict(row, *parameters)) for row in split(rows)]
 
-    return replace(base, predict=predict, doubt=None)
+    def form() -> str:
+        of_row = base.mlflow_form() if base.mlflow_form else "values"
+        return "record" if of_row == "columns" else of_row
+
+    return replace(base, predict=predict, doubt=None, mlflow_form=form)
 
 
 def as_table(base: Loaded, declared: list[Column], rows: Any) -> Loaded:

@@ -1,0 +1,248 @@
+//! Reads rows that are written as plain JSON, such as `{"age": 41, "plan": "pro"}`, and makes a request of the Open
+//! Inference Protocol of them. REST and the command line use it. This file recognises the envelopes of KServe V1,
+//! TensorFlow Serving and MLflow.
+//!
+//! ```text
+//! body → json_text → envelope → table → column (inputs) or untyped (other fields) → tensors
+//! ```
+
+mod column;
+mod json_text;
+mod table;
+#[cfg(test)]
+mod tests;
+mod untyped;
+
+use std::borrow::Cow;
+
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_serving::request_schema::RequestSchema;
+
+use self::json_text::{Json, Kind};
+use self::table::Table;
+
+/// Keys under which an envelope has its rows.
+const ENVELOPES: [&str; 4] = ["instances", "inputs", "dataframe_records", "dataframe_split"];
+/// Most other keys that an envelope can have.
+const ENVELOPE_KEYS_MAX: usize = 8;
+/// Most parameters of a request.
+pub(crate) const PARAMETERS_MAX: usize = 1_024;
+/// Most bytes of a caller's own name that an error repeats.
+const NAME_BYTES_MAX: usize = 100;
+
+/// The conventions of the caller, where they differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// `:predict`. A field of the model that is named like the key of an envelope is taken for the field.
+    Predict,
+    /// `/invocations`. MLflow's clients always send an envelope, so its keys are never taken for fields.
+    Mlflow,
+    /// `--input`. There are no envelopes, an object has a value or a whole column for each field, and a name may
+    /// differ in upper and lower case.
+    CommandLine,
+}
+
+/// The form in which the caller expects the predictions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AnswerForm {
+    /// One object.
+    Row,
+    /// A list of objects.
+    Rows,
+    /// `{"predictions": [...]}`, with one entry for each row.
+    Predictions,
+    /// `{"outputs": ...}`, with whole tensors.
+    Outputs,
+}
+
+#[derive(Debug)]
+pub struct RowsRequest {
+    /// The model and the version are left empty.
+    pub request: ModelInferRequest,
+    pub form: AnswerForm,
+    pub rows: usize,
+    pub kept: Vec<KeptField>,
+}
+
+/// A pass-through field with the JSON text of each row's value, so that the answer repeats it exactly.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeptField {
+    pub name: String,
+    pub values: Vec<String>,
+}
+
+impl KeptField {
+    /// `None` for an input that has lists or bytes. The answer repeats its tensor instead.
+    fn new(name: &str, values: &[Json<'_>]) -> Option<Self> {
+        let text = |value: &Json<'_>| match (value.kind(), value.text()) {
+            (Kind::List | Kind::Object, _) => None,
+            // Most clients cannot read these words.
+            (_, "NaN" | "Infinity" | "-Infinity") => Some("null".to_owned()),
+            (_, text) => Some(text.to_owned()),
+        };
+        Some(Self { name: name.to_owned(), values: values.iter().map(text).collect::<Option<_>>()? })
+    }
+}
+
+type Entry<'j> = (Cow<'j, str>, Json<'j>);
+
+/// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
+pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, String> {
+    let body = Json::parse(body)?;
+    let mut table = Table::new(schema, dialect);
+    let mut request = ModelInferRequest::default();
+    let form = match (body.kind(), dialect) {
+        (_, Dialect::CommandLine) => {
+            add_rows_or_columns(&mut table, body)?;
+            AnswerForm::Outputs
+        }
+        (Kind::List, _) => {
+            table.add_rows(body)?;
+            AnswerForm::Rows
+        }
+        (Kind::Object, _) => {
+            // An object with more entries has a key that is unknown or repeated, and these include it.
+            let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS_MAX + 1;
+            let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
+            let has = |key: &str| {
+                entries.iter().any(|(name, _)| name == key)
+                    && (dialect == Dialect::Mlflow || !schema.knows(key))
+            };
+            let is_split = || has("columns") && has("data");
+            match ENVELOPES.into_iter().find(|key| has(key)).or_else(|| is_split().then_some("data")) {
+                Some(key) => read_envelope(key, &entries, dialect, &mut table, &mut request)?,
+                None => {
+                    table.add_only_row(entries)?;
+                    AnswerForm::Row
+                }
+            }
+        }
+        (other, _) => {
+            return Err(format!("the body must be an object or a list, and is {}", other.in_words()));
+        }
+    };
+    let (rows, kept) = table.finish(&mut request)?;
+    Ok(RowsRequest { request, form, rows, kept })
+}
+
+/// Reads the rows under `rows_key`, and the options beside them.
+fn read_envelope<'j>(
+    rows_key: &str,
+    entries: &[Entry<'j>],
+    dialect: Dialect,
+    table: &mut Table<'_, 'j>,
+    request: &mut ModelInferRequest,
+) -> Result<AnswerForm, String> {
+    let mut form = AnswerForm::Predictions;
+    for (index, (key, value)) in entries.iter().enumerate() {
+        let (key, value) = (&**key, *value);
+        if entries[..index].iter().any(|(earlier, _)| earlier == key) {
+            return Err(format!("'{key}' is in the body twice"));
+        }
+        match key {
+            "instances" | "dataframe_records" if key == rows_key => {
+                table.add_rows(of_kind(key, value, Kind::List)?)?
+            }
+            "inputs" if key == rows_key => {
+                add_rows_or_columns(table, value)?;
+                if dialect == Dialect::Predict {
+                    form = AnswerForm::Outputs;
+                }
+            }
+            "dataframe_split" if key == rows_key => {
+                let (mut columns, mut data) = (None, None);
+                for (key, value) in of_kind(key, value, Kind::Object)?.entries() {
+                    match &*key {
+                        "columns" => columns = Some(value),
+                        "data" => data = Some(value),
+                        "index" => {}
+                        other => return Err(unknown_key(other, "columns, data and index")),
+                    }
+                }
+                add_split(table, columns, data.ok_or("'dataframe_split' has no 'data'")?)?;
+            }
+            "data" if key == rows_key => {
+                let columns = entries.iter().find(|(key, _)| key == "columns").map(|(_, columns)| *columns);
+                add_split(table, columns, value)?;
+                form = AnswerForm::Rows;
+            }
+            "columns" | "index" if rows_key == "data" => {}
+            "parameters" | "params" | "id" | "client_request_id" if value.kind() == Kind::Null => {}
+            "parameters" | "params" => add_parameters(of_kind(key, value, Kind::Object)?, request)?,
+            "id" | "client_request_id" => {
+                request.id = column::string(of_kind(key, value, Kind::String)?)?.into_owned();
+            }
+            // TensorFlow Serving's clients name the signature, and a version has only one.
+            "signature_name"
+                if value.as_str().is_some_and(|name| matches!(&*name, "" | "serving_default")) => {}
+            "signature_name" => return Err("'signature_name' can only be serving_default".to_owned()),
+            other => return Err(unknown_key(other, &format!("{rows_key}, parameters and id"))),
+        }
+    }
+    Ok(form)
+}
+
+fn add_rows_or_columns<'j>(table: &mut Table<'_, 'j>, value: Json<'j>) -> Result<(), String> {
+    match value.elements().next() {
+        Some(first) if table.is_record(first) => table.add_rows(value),
+        _ => table.add_columns(value),
+    }
+}
+
+fn add_split<'j>(table: &mut Table<'_, 'j>, columns: Option<Json<'j>>, data: Json<'j>) -> Result<(), String> {
+    let data = of_kind("data", data, Kind::List)?;
+    // pandas numbers the columns of a table that has no names.
+    let has_names = |columns: &Json<'_>| {
+        let is_numbered =
+            || columns.elements().enumerate().all(|(place, name)| name.text().parse::<usize>() == Ok(place));
+        columns.kind() != Kind::Null && !(columns.kind() == Kind::List && is_numbered())
+    };
+    match columns.filter(has_names) {
+        Some(columns) => table.add_split_rows(of_kind("columns", columns, Kind::List)?, data),
+        None => table.add_rows(data),
+    }
+}
+
+/// A parameter is a single value, so a list or an object is passed on as JSON text, which MLflow models expect.
+fn add_parameters(parameters: Json<'_>, request: &mut ModelInferRequest) -> Result<(), String> {
+    for (name, value) in parameters.entries() {
+        let choice = match value.kind() {
+            Kind::Null => continue,
+            Kind::String => ParameterChoice::StringParam(column::string(value)?.into_owned()),
+            _ => parameter(value.text()),
+        };
+        request.parameters.insert(name.into_owned(), InferParameter { parameter_choice: Some(choice) });
+        if request.parameters.len() > PARAMETERS_MAX {
+            return Err(format!("there are more than {PARAMETERS_MAX} parameters"));
+        }
+    }
+    Ok(())
+}
+
+/// Reads a text as a boolean or a number if JSON would, and otherwise as a string. `007` is thus a string.
+pub(crate) fn parameter(text: &str) -> ParameterChoice {
+    let number = || {
+        let number: serde_json::Number = text.parse().ok()?;
+        let whole = number.as_i64().map(ParameterChoice::Int64Param);
+        let whole = whole.or_else(|| number.as_u64().map(ParameterChoice::Uint64Param));
+        whole.or_else(|| number.as_f64().map(ParameterChoice::DoubleParam))
+    };
+    let boolean = text.parse().ok().map(ParameterChoice::BoolParam);
+    boolean.or_else(number).unwrap_or_else(|| ParameterChoice::StringParam(text.to_owned()))
+}
+
+fn of_kind<'j>(key: &str, value: Json<'j>, kind: Kind) -> Result<Json<'j>, String> {
+    match value.kind() == kind {
+        true => Ok(value),
+        false => Err(format!("'{key}' must be {}, and is {}", kind.in_words(), value.kind().in_words())),
+    }
+}
+
+fn unknown_key(key: &str, known: &str) -> String {
+    format!("the key '{}' is not expected here; the keys are {known}", shortened(key))
+}
+
+fn shortened(name: &str) -> &str {
+    &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
+}

@@ -1,0 +1,394 @@
+//! Sorts the values of a request into its fields, by rows or by columns, and makes a tensor of each field. Errors name
+//! the row, counted from 1, and the field.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+
+use starling_control::suggestions::did_you_mean;
+use starling_domain::models::DataType;
+use starling_proto::inference::ModelInferRequest;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+
+use super::column::Column;
+use super::json_text::{Json, Kind};
+use super::{Dialect, KeptField, shortened, untyped};
+
+/// Most names of fields that an error lists.
+const LISTED_MAX: usize = 20;
+
+pub(super) struct Table<'s, 'j> {
+    schema: &'s RequestSchema,
+    dialect: Dialect,
+    /// One place for each field of the schema, and then for each of its matrices.
+    fields: Vec<Option<SentField<'s, 'j>>>,
+    /// Number of fields that the request has.
+    width: usize,
+    /// Number of complete rows, and of the values that the next one has so far.
+    rows: usize,
+    values_in_row: usize,
+}
+
+struct SentField<'s, 'j> {
+    name: &'s str,
+    /// `None` for a matrix.
+    described: Option<&'s RequestField>,
+    /// `None` if no version takes the field.
+    column: Option<Column<'s>>,
+    /// The value of each row, if the field is kept or has no column.
+    values: Vec<Json<'j>>,
+    rows: usize,
+    /// Set if the field came as a whole tensor.
+    shape: Option<Vec<i64>>,
+}
+
+impl<'s, 'j> Table<'s, 'j> {
+    pub(super) fn new(schema: &'s RequestSchema, dialect: Dialect) -> Self {
+        let fields = (0..schema.fields.len() + schema.matrices.len()).map(|_| None).collect();
+        Self { schema, dialect, fields, width: 0, rows: 0, values_in_row: 0 }
+    }
+
+    /// Adds a list of rows. Either all are objects with fields, or all are values for the only input.
+    pub(super) fn add_rows(&mut self, rows: Json<'j>) -> Result<(), String> {
+        let Some(first) = rows.elements().next() else { return Err("the list has no rows".to_owned()) };
+        if !self.is_record(first) {
+            let place = self.only_field(first)?;
+            return rows
+                .elements()
+                .try_for_each(|row| self.add_value(place, row).and_then(|()| self.end_row()));
+        }
+        if self.add_as_matrix(rows.elements().map(Json::entries)).is_some() {
+            return Ok(());
+        }
+        rows.elements().try_for_each(|row| match row.kind() {
+            Kind::Object => self.add_record(row.entries()),
+            other => {
+                Err(format!("row {}: expected an object like row 1, got {}", self.rows + 1, other.in_words()))
+            }
+        })
+    }
+
+    /// Adds the only row of a request.
+    pub(super) fn add_only_row(&mut self, entries: Vec<(Cow<'j, str>, Json<'j>)>) -> Result<(), String> {
+        match self.add_as_matrix(std::iter::once(entries.iter().cloned())) {
+            Some(()) => Ok(()),
+            None => self.add_record(entries.into_iter()),
+        }
+    }
+
+    /// A shortcut for a model whose fields are the named columns of one matrix of floats: one tensor costs much less
+    /// than one for each column. Returns `None` and changes nothing if the rows need the general path, which also
+    /// describes their errors.
+    fn add_as_matrix(
+        &mut self,
+        rows: impl Iterator<Item = impl Iterator<Item = (Cow<'j, str>, Json<'j>)>>,
+    ) -> Option<()> {
+        let schema = self.schema;
+        let [matrix] = &schema.matrices[..] else { return None };
+        let (data_type, width) = (matrix.input.data_type, matrix.columns.len());
+        let is_column = |(field, column): (&RequestField, &String)| {
+            field.name == *column && field.data_type == Some(data_type)
+        };
+        let applies = self.dialect != Dialect::CommandLine
+            && schema.is_plain()
+            && matches!(data_type, DataType::Fp32 | DataType::Fp64)
+            && schema.fields.len() == width
+            && schema.fields.iter().zip(&matrix.columns).all(is_column);
+        if !applies {
+            return None;
+        }
+        let mut column = Column::new(data_type, &matrix.input.shape, false);
+        let (mut values, mut count) = (vec![None; width], 0);
+        for row in rows {
+            for (next, (name, value)) in row.enumerate() {
+                let is_next = matrix.columns.get(next).is_some_and(|column| *column == name);
+                let place = if is_next { next } else { schema.position(&name)? };
+                if value.kind() == Kind::List || values[place].replace(value).is_some() {
+                    return None;
+                }
+            }
+            values.iter_mut().try_for_each(|value| column.push_slice(value.take()?).ok())?;
+            count += 1;
+        }
+        let field = self.field_at(width);
+        (field.column, field.shape) = (Some(column), Some(vec![count as i64, width as i64]));
+        self.rows = count;
+        Some(())
+    }
+
+    fn add_record(&mut self, entries: impl Iterator<Item = (Cow<'j, str>, Json<'j>)>) -> Result<(), String> {
+        let mut next = 0;
+        for (name, value) in entries {
+            // Callers usually send the fields in the order of the signature.
+            let place = match self.schema.fields.get(next) {
+                Some(field) if field.name == name => next,
+                _ => self.place_of(&name, Some(self.rows + 1))?,
+            };
+            self.add_value(place, value)?;
+            next = place + 1;
+        }
+        self.end_row()
+    }
+
+    /// Adds rows that are lists with one value for each of `names`.
+    pub(super) fn add_split_rows(&mut self, names: Json<'j>, rows: Json<'j>) -> Result<(), String> {
+        let mut places = Vec::new();
+        for name in names.elements() {
+            let name = name.as_str().ok_or("'columns' must be a list of strings")?;
+            let place = self.place_of(&name, None)?;
+            if places.contains(&place) {
+                return Err(located(None, &name, "is in 'columns' twice"));
+            }
+            places.push(place);
+        }
+        for row in rows.elements() {
+            let (number, wanted) = (self.rows + 1, places.len());
+            let mut values = row.elements();
+            for place in &places {
+                let missing = || {
+                    let problem =
+                        format!("is missing; the row must be a list of {wanted} values, as 'columns' is");
+                    located(Some(number), self.name_at(*place), problem)
+                };
+                let value = values.next().ok_or_else(missing)?;
+                self.add_value(*place, value)?;
+            }
+            if values.next().is_some() {
+                return Err(format!("row {number}: has more values than the {wanted} of 'columns'"));
+            }
+            self.end_row()?;
+        }
+        if self.rows == 0 { Err("'data' has no rows".to_owned()) } else { Ok(()) }
+    }
+
+    /// Adds an object with a whole tensor for each field, or the tensor of the only input.
+    pub(super) fn add_columns(&mut self, columns: Json<'j>) -> Result<(), String> {
+        if self.is_record(columns) {
+            for (name, tensor) in columns.entries() {
+                self.add_tensor(self.place_of(&name, None)?, tensor)?;
+            }
+        } else {
+            self.add_tensor(self.only_field(columns)?, columns)?;
+        }
+        let lengths =
+            || self.sent().filter_map(|field| Some((*field.shape.as_ref()?.first()? as usize, field.name)));
+        let (rows, longest) = lengths().max().unwrap_or((1, ""));
+        if self.dialect != Dialect::CommandLine {
+            // A single value may belong to all rows, such as the query of a reranker.
+            let short =
+                lengths().find(|(length, _)| self.schema.batchable && *length != rows && *length != 1);
+            if let Some((length, name)) = short {
+                return Err(located(
+                    Some(length + 1),
+                    name,
+                    format!("is missing; '{longest}' has {rows} rows"),
+                ));
+            }
+        }
+        self.rows = rows;
+        self.check_required(None)
+    }
+
+    /// Whether the value is an object with fields, and not one with bytes.
+    pub(super) fn is_record(&self, value: Json<'_>) -> bool {
+        let is_bytes =
+            || value.entries().next().is_some_and(|(key, _)| key == "b64" && !self.schema.knows(&key));
+        value.kind() == Kind::Object && !is_bytes()
+    }
+
+    /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.
+    pub(super) fn finish(self, request: &mut ModelInferRequest) -> Result<(usize, Vec<KeptField>), String> {
+        request.inputs.reserve_exact(self.width);
+        request.raw_input_contents.reserve_exact(self.width);
+        let mut kept = Vec::new();
+        for SentField { name, described, column, values, shape, .. } in self.fields.into_iter().flatten() {
+            let tensor = match column {
+                None => untyped::tensor(name, &values),
+                Some(column) => match shape.or_else(|| column.shape_of_rows()) {
+                    Some(shape) => column.into_tensor(name, shape).map(Some),
+                    None => Err("has no axis for rows, so a request can have only one row".to_owned()),
+                },
+            };
+            if let Some((tensor, raw)) = tensor.map_err(|problem| located(None, name, problem))? {
+                request.inputs.push(tensor);
+                request.raw_input_contents.push(raw.into());
+            }
+            if described.is_some_and(|field| field.is_kept) {
+                kept.extend(KeptField::new(name, &values));
+            }
+        }
+        Ok((self.rows, kept))
+    }
+
+    fn sent(&self) -> impl Iterator<Item = &SentField<'s, 'j>> {
+        self.fields.iter().flatten()
+    }
+
+    fn add_value(&mut self, place: usize, value: Json<'j>) -> Result<(), String> {
+        let (row, name) = (self.rows + 1, self.name_at(place));
+        let field = self.field_at(place);
+        let added = match field.rows + 1 {
+            next if next > row => Err("is in the row twice".to_owned()),
+            next if next < row => Err("is not in row 1; all rows must have the same fields".to_owned()),
+            _ => field.push(value, Column::push_row),
+        };
+        self.values_in_row += 1;
+        added.map_err(|problem| located(Some(row), name, problem))
+    }
+
+    fn end_row(&mut self) -> Result<(), String> {
+        self.rows += 1;
+        if std::mem::take(&mut self.values_in_row) != self.width
+            && let Some(field) = self.sent().find(|field| field.rows < self.rows)
+        {
+            return Err(located(
+                Some(self.rows),
+                field.name,
+                "is missing; all rows must have the same fields",
+            ));
+        }
+        if self.rows == 1 { self.check_required(Some(1)) } else { Ok(()) }
+    }
+
+    fn add_tensor(&mut self, place: usize, tensor: Json<'j>) -> Result<(), String> {
+        let name = self.name_at(place);
+        let field = self.field_at(place);
+        if field.shape.is_some() {
+            return Err(located(None, name, "is in the object twice"));
+        }
+        let is_list = tensor.kind() == Kind::List;
+        for element in tensor.elements().chain((!is_list).then_some(tensor)) {
+            let row =
+                field.column.as_ref().is_none_or(|column| column.is_row(element)).then_some(field.rows + 1);
+            field.push(element, Column::push_slice).map_err(|problem| located(row, name, problem))?;
+        }
+        let shape = match &field.column {
+            Some(column) => {
+                column.shape_of_tensor(is_list).map_err(|problem| located(None, name, problem))?
+            }
+            None => vec![field.rows as i64],
+        };
+        field.shape = Some(shape);
+        Ok(())
+    }
+
+    fn check_required(&self, row: Option<usize>) -> Result<(), String> {
+        // The command line may add images to the request.
+        if self.dialect == Dialect::CommandLine {
+            return Ok(());
+        }
+        let is_in_matrix = |name: &str| {
+            let is_sent = |matrix: &str| self.sent().any(|field| field.name == matrix);
+            self.schema.matrices.iter().any(|matrix| is_sent(&matrix.input.name) && matrix.has_column(name))
+        };
+        let missing = self.schema.fields.iter().zip(&self.fields).find(|(field, sent)| {
+            sent.is_none() && field.presence == Presence::Required && !is_in_matrix(&field.name)
+        });
+        missing.map_or(Ok(()), |(field, _)| Err(located(row, &field.name, "is missing")))
+    }
+
+    fn name_at(&self, place: usize) -> &'s str {
+        match self.schema.fields.get(place) {
+            Some(field) => &field.name,
+            None => &self.schema.matrices[place - self.schema.fields.len()].input.name,
+        }
+    }
+
+    fn field_at(&mut self, place: usize) -> &mut SentField<'s, 'j> {
+        let is_lenient = self.dialect == Dialect::CommandLine;
+        let (schema, name, width) = (self.schema, self.name_at(place), &mut self.width);
+        self.fields[place].get_or_insert_with(|| {
+            *width += 1;
+            let described = schema.fields.get(place);
+            let column = match described {
+                Some(field) => {
+                    field.data_type.map(|data_type| Column::new(data_type, &field.shape, is_lenient))
+                }
+                None => {
+                    let matrix = &schema.matrices[place - schema.fields.len()].input;
+                    // If versions differ in their columns, the one that answers checks the width.
+                    let is_alone = schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
+                    let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
+                    Some(Column::new(matrix.data_type, shape, is_lenient))
+                }
+            };
+            SentField { name, described, column, values: Vec::new(), rows: 0, shape: None }
+        })
+    }
+
+    fn place_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
+        let RequestSchema { fields, matrices, .. } = self.schema;
+        let of_matrix = || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
+        let in_other_case = || {
+            let lower = Some(name).filter(|_| self.dialect == Dialect::CommandLine)?.to_lowercase();
+            only((0..fields.len()).filter(|place| fields[*place].name.to_lowercase() == lower))
+        };
+        let place = self.schema.position(name).or_else(of_matrix).or_else(in_other_case);
+        place.ok_or_else(|| located(row, name, self.no_such_field(name)))
+    }
+
+    /// Finds the field for values that come without a name. The order of several inputs is never guessed.
+    fn only_field(&self, value: Json<'_>) -> Result<usize, String> {
+        let fields = &self.schema.fields;
+        if value.kind() == Kind::List && !self.schema.matrices.is_empty() {
+            return Ok(fields.len());
+        }
+        let needed = only((0..fields.len()).filter(|place| fields[*place].presence != Presence::Optional));
+        needed.or_else(|| only((0..fields.len()).filter(|place| fields[*place].is_input()))).ok_or_else(
+            || {
+                format!(
+                    "row 1: expected an object with the model's fields ({}), got {}",
+                    self.names(),
+                    value.kind().in_words()
+                )
+            },
+        )
+    }
+
+    fn no_such_field(&self, name: &str) -> String {
+        let mut inputs = self.schema.fields.iter().filter(|field| field.is_input());
+        let hint = match (inputs.next(), inputs.next()) {
+            (Some(matrix), None) if matches!(matrix.shape[..], [_, width] if width > 1) => format!(
+                "; '{}' takes each row as a list of {} values, and a push with --columns gives them names",
+                matrix.name, matrix.shape[1]
+            ),
+            _ => did_you_mean(shortened(name), self.schema.fields.iter().map(|field| field.name.as_str())),
+        };
+        format!("the model has no such field; it has {}{hint}", self.names())
+    }
+
+    fn names(&self) -> String {
+        let asked_for = self.schema.fields.iter().filter(|field| field.is_asked_for());
+        let mut names: Vec<&str> = asked_for.map(|field| field.name.as_str()).take(LISTED_MAX + 1).collect();
+        if let Some(beyond) = names.get_mut(LISTED_MAX) {
+            *beyond = "…";
+        }
+        if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+    }
+}
+
+impl<'s, 'j> SentField<'s, 'j> {
+    fn push(
+        &mut self,
+        value: Json<'j>,
+        push: impl FnOnce(&mut Column<'s>, Json<'j>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.rows += 1;
+        match &mut self.column {
+            Some(column) => push(column, value)?,
+            None => untyped::check(value, self.described.is_some_and(|field| field.is_lookup_key))?,
+        }
+        if self.described.is_some_and(|field| field.is_kept || !field.is_input()) {
+            self.values.push(value);
+        }
+        Ok(())
+    }
+}
+
+fn only(mut places: impl Iterator<Item = usize>) -> Option<usize> {
+    places.next().filter(|_| places.next().is_none())
+}
+
+fn located(row: Option<usize>, field: &str, problem: impl Display) -> String {
+    let row = row.map(|row| format!("row {row}, ")).unwrap_or_default();
+    format!("{row}field '{}': {problem}", shortened(field))
+}

@@ -1,0 +1,364 @@
+//! Writes the outputs of a prediction as plain JSON, in the form that goes with the request's envelope.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use half::{bf16, f16};
+use serde_json::{Map, Value};
+use starling_domain::models::DataType;
+use starling_proto::inference::ModelInferResponse;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_serving::engine::tensor::data_type::{element_bytes, from_name};
+use starling_serving::engine::tensor::respond::MLFLOW_FORM_PARAMETER;
+use starling_serving::explaining::{FACTORS, MISSING};
+
+use crate::input_tensors::singles;
+use crate::json_rows::{AnswerForm, Dialect, KeptField};
+use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat, push_quoted};
+use crate::servers::starling_headers::{PARAMETER_PREFIX, choices};
+use crate::tensor_json::write_json;
+
+/// Initial size of the buffer, enough for one row of a classifier.
+const JSON_BYTES_USUAL: usize = 128;
+/// Name of the output of a Python model whose `predict` returns values without names.
+const UNNAMED_OUTPUT: &str = "output";
+
+pub(super) struct RowsAnswer {
+    pub(super) form: AnswerForm,
+    pub(super) dialect: Dialect,
+    pub(super) rows: usize,
+    pub(super) kept: Vec<KeptField>,
+}
+
+/// The arrangement of the predictions in an envelope.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    /// The tensor of the first field.
+    Values,
+    /// The only row of the first field.
+    Value,
+    /// A list with an object for each row.
+    Records,
+    /// The object of the only row.
+    Record,
+    /// An object with the tensor of each field.
+    Columns,
+}
+
+impl ResponseFormat for RowsAnswer {
+    fn json_contents(&self, answer: &ModelInferResponse) -> usize {
+        let names: usize = answer.outputs.iter().map(|output| output.name.len()).sum();
+        answer.raw_output_contents.iter().map(Bytes::len).sum::<usize>() + names * self.rows
+    }
+
+    fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
+        let mut fields = self.fields(answer)?;
+        let mut notes = Notes::of(answer);
+        let mut json = String::with_capacity(JSON_BYTES_USUAL);
+        match self.form {
+            AnswerForm::Row => self.write_record(&mut fields, 0, &notes, &mut json)?,
+            AnswerForm::Rows => {
+                // Defaults may apply to only some of the rows, so a list leaves them to the headers.
+                notes.texts.retain(|(name, _)| self.rows == 1 || *name == MISSING);
+                self.write_records(&mut fields, &notes, &mut json)?;
+            }
+            AnswerForm::Predictions | AnswerForm::Outputs => {
+                json.push_str(if self.form == AnswerForm::Outputs {
+                    "{\"outputs\":"
+                } else {
+                    "{\"predictions\":"
+                });
+                let layout = self.layout(answer, &mut fields);
+                self.write_layout(layout, &mut fields, &mut json)?;
+                notes.write(None, &mut json);
+                json.push('}');
+            }
+        }
+        Ok(Encoded { body: json.into_bytes(), json_bytes: None })
+    }
+}
+
+impl RowsAnswer {
+    /// The outputs and then the pass-through fields. Those are taken from the request's text where possible,
+    /// because a tensor does not keep how a number was written.
+    fn fields<'a>(&'a self, answer: &'a ModelInferResponse) -> Result<Vec<Field<'a>>, String> {
+        let mut fields = Vec::with_capacity(answer.outputs.len());
+        for (output, raw) in answer.outputs.iter().zip(&answer.raw_output_contents) {
+            if self.kept.iter().all(|field| field.name != output.name) {
+                fields.push(Field { name: &output.name, values: Values::Tensor(Tensor::new(output, raw)?) });
+            }
+        }
+        for KeptField { name, values } in &self.kept {
+            fields.push(Field { name, values: Values::Texts(values) });
+        }
+        Ok(fields)
+    }
+
+    /// Chooses the layout. For an MLflow model at `/invocations`, it is that of MLflow's own server, which follows
+    /// what `predict` returned. That server does not have the probabilities that Starling adds to a classifier.
+    fn layout<'a>(&self, answer: &'a ModelInferResponse, fields: &mut Vec<Field<'a>>) -> Layout {
+        let of_mlflow = choices(&answer.parameters).find_map(|(name, choice)| match choice {
+            ParameterChoice::StringParam(form) if name == MLFLOW_FORM_PARAMETER => Some(form.as_str()),
+            _ => None,
+        });
+        let of_mlflow = of_mlflow.filter(|_| self.dialect == Dialect::Mlflow && self.kept.is_empty());
+        let is_unnamed = fields.first().is_some_and(|field| field.name == UNNAMED_OUTPUT);
+        let is_by_row =
+            self.form == AnswerForm::Predictions && fields.iter().all(|field| field.has_rows(self.rows));
+        if let Some(name) = of_mlflow.and_then(|form| form.strip_prefix("series:")).filter(|_| is_unnamed) {
+            fields.truncate(1);
+            fields[0].name = name;
+            return Layout::Records;
+        }
+        match of_mlflow {
+            Some("value") if is_unnamed && self.rows == 1 => Layout::Value,
+            Some("value" | "values") if is_unnamed => Layout::Values,
+            Some("record") if self.rows == 1 => Layout::Record,
+            Some("record" | "records") if is_by_row => Layout::Records,
+            Some("columns") => Layout::Columns,
+            _ if fields.len() == 1 => Layout::Values,
+            _ if is_by_row => Layout::Records,
+            _ => Layout::Columns,
+        }
+    }
+
+    fn write_layout(
+        &self,
+        layout: Layout,
+        fields: &mut [Field<'_>],
+        json: &mut String,
+    ) -> Result<(), String> {
+        match (layout, fields) {
+            (Layout::Values, [first, ..]) => first.write_whole(json),
+            (Layout::Value, [first, ..]) => first.write_row(0, self.rows, json),
+            (Layout::Records, fields) => self.write_records(fields, &Notes::default(), json),
+            (Layout::Record, fields) => self.write_record(fields, 0, &Notes::default(), json),
+            (_, fields) => {
+                json.push('{');
+                for field in fields {
+                    push_key(field.name, json);
+                    field.write_whole(json)?;
+                }
+                json.push('}');
+                Ok(())
+            }
+        }
+    }
+
+    fn write_records(
+        &self,
+        fields: &mut [Field<'_>],
+        notes: &Notes<'_>,
+        json: &mut String,
+    ) -> Result<(), String> {
+        write_list(self.rows, json, |row, json| self.write_record(fields, row, notes, json))
+    }
+
+    /// Rows must be written in their order.
+    fn write_record(
+        &self,
+        fields: &mut [Field<'_>],
+        row: usize,
+        notes: &Notes<'_>,
+        json: &mut String,
+    ) -> Result<(), String> {
+        json.push('{');
+        for field in fields {
+            push_key(field.name, json);
+            field.write_row(row, self.rows, json)?;
+        }
+        notes.write(Some(row), json);
+        json.push('}');
+        Ok(())
+    }
+}
+
+struct Field<'a> {
+    name: &'a str,
+    values: Values<'a>,
+}
+
+enum Values<'a> {
+    Tensor(Tensor<'a>),
+    /// JSON text for each row. The envelope `inputs` may also have one text for all rows.
+    Texts(&'a [String]),
+}
+
+impl Field<'_> {
+    fn has_rows(&self, rows: usize) -> bool {
+        match &self.values {
+            Values::Tensor(tensor) => tensor.shape.first() == Some(&(rows as i64)),
+            Values::Texts(texts) => texts.len() == rows,
+        }
+    }
+
+    fn write_row(&mut self, row: usize, rows: usize, json: &mut String) -> Result<(), String> {
+        let has_rows = self.has_rows(rows);
+        match &mut self.values {
+            Values::Tensor(tensor) if has_rows => tensor.write(1, json),
+            // The output of a model that takes one row may have no axis for rows.
+            Values::Tensor(tensor) if rows == 1 => tensor.write(0, json),
+            Values::Tensor(tensor) => Err(format!(
+                "output '{}' has the shape {:?}, which cannot be divided among {rows} rows; send one row, or use the envelope 'inputs'",
+                self.name, tensor.shape
+            )),
+            Values::Texts(texts) => {
+                json.push_str(texts.get(row).map_or("null", String::as_str));
+                Ok(())
+            }
+        }
+    }
+
+    fn write_whole(&mut self, json: &mut String) -> Result<(), String> {
+        match &mut self.values {
+            Values::Tensor(tensor) => tensor.write(0, json),
+            Values::Texts(texts) => write_list(texts.len(), json, |row, json| {
+                json.push_str(&texts[row]);
+                Ok(())
+            }),
+        }
+    }
+}
+
+/// An output, whose elements are written from first to last.
+struct Tensor<'a> {
+    data_type: DataType,
+    shape: &'a [i64],
+    raw: Cow<'a, [u8]>,
+    /// Number of raw bytes that are written.
+    written: usize,
+}
+
+impl<'a> Tensor<'a> {
+    fn new(output: &'a InferOutputTensor, raw: &'a [u8]) -> Result<Self, String> {
+        let unknown = || format!("output '{}' has the unknown type {}", output.name, output.datatype);
+        let (data_type, raw) = match from_name(&output.datatype).ok_or_else(unknown)? {
+            DataType::Fp16 => (DataType::Fp32, singles(raw, |half| f16::from_le_bytes(half).to_f32()).into()),
+            DataType::Bf16 => {
+                (DataType::Fp32, singles(raw, |half| bf16::from_le_bytes(half).to_f32()).into())
+            }
+            data_type => (data_type, Cow::Borrowed(raw)),
+        };
+        Ok(Self { data_type, shape: &output.shape, raw, written: 0 })
+    }
+
+    /// Writes the next elements as nested lists, with the axes from `axis` on.
+    fn write(&mut self, axis: usize, json: &mut String) -> Result<(), String> {
+        let name = self.data_type.name();
+        match (self.shape.get(axis..).unwrap_or_default(), element_bytes(self.data_type)) {
+            ([], None) => self.write_bytes(json),
+            ([], Some(size)) => {
+                let bracket = json.len();
+                write_json(name, self.take(size)?, json)?;
+                json.pop();
+                json.remove(bracket);
+                Ok(())
+            }
+            ([length], Some(size)) => {
+                write_json(name, self.take(size.saturating_mul(*length as usize))?, json)
+            }
+            ([length, ..], _) => write_list(*length as usize, json, |_, json| self.write(axis + 1, json)),
+        }
+    }
+
+    fn write_bytes(&mut self, json: &mut String) -> Result<(), String> {
+        let length =
+            self.take(size_of::<u32>())?.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
+        let bytes = self.take(length as usize)?;
+        match std::str::from_utf8(bytes) {
+            Ok(text) => push_quoted(text, json),
+            Err(_) => {
+                json.push_str("{\"b64\":\"");
+                STANDARD.encode_string(bytes, json);
+                json.push_str("\"}");
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, bytes: usize) -> Result<&[u8], String> {
+        let start = self.written;
+        self.written = start.saturating_add(bytes);
+        self.raw
+            .get(start..self.written)
+            .ok_or_else(|| "an output has fewer elements than its shape".to_owned())
+    }
+}
+
+/// The parameters of the answer that go into its body: explanations, and the defaults that lookups used.
+#[derive(Default)]
+struct Notes<'a> {
+    texts: Vec<(&'a str, &'a str)>,
+    /// The explanation of each row.
+    factors: Vec<Value>,
+}
+
+impl<'a> Notes<'a> {
+    fn of(answer: &'a ModelInferResponse) -> Self {
+        let mut notes = Self::default();
+        for (name, choice) in
+            choices(&answer.parameters).filter(|(name, _)| name.starts_with(PARAMETER_PREFIX))
+        {
+            match choice {
+                ParameterChoice::StringParam(factors) if name == FACTORS => notes.factors = by_row(factors),
+                ParameterChoice::StringParam(text) => notes.texts.push((name, text)),
+                _ => {}
+            }
+        }
+        notes.texts.sort_unstable();
+        notes
+    }
+
+    /// Adds the notes to the object of one row or, without a row, to the envelope.
+    fn write(&self, row: Option<usize>, json: &mut String) {
+        for (name, text) in &self.texts {
+            push_key(name, json);
+            push_quoted(text, json);
+        }
+        let factors = match row {
+            Some(row) => self.factors.get(row).map(Value::to_string),
+            None if self.factors.is_empty() => None,
+            None => serde_json::to_string(&self.factors).ok(),
+        };
+        if let Some(factors) = factors {
+            push_key(FACTORS, json);
+            json.push_str(&factors);
+        }
+    }
+}
+
+/// Splits the explanation of a request. Each row gets the facts that all rows share.
+fn by_row(factors: &str) -> Vec<Value> {
+    let mut shared: Map<String, Value> = serde_json::from_str(factors).unwrap_or_default();
+    let Some(Value::Array(mut rows)) = shared.remove("rows") else { return Vec::new() };
+    rows.iter_mut().filter_map(Value::as_object_mut).for_each(|row| row.extend(shared.clone()));
+    rows
+}
+
+/// Begins an entry of the object that is being written.
+fn push_key(name: &str, json: &mut String) {
+    if !json.ends_with('{') {
+        json.push(',');
+    }
+    push_quoted(name, json);
+    json.push(':');
+}
+
+fn write_list(
+    length: usize,
+    json: &mut String,
+    mut write: impl FnMut(usize, &mut String) -> Result<(), String>,
+) -> Result<(), String> {
+    json.push('[');
+    for index in 0..length {
+        if index > 0 {
+            json.push(',');
+        }
+        write(index, json)?;
+    }
+    json.push(']');
+    Ok(())
+}

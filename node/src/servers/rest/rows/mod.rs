@@ -1,0 +1,129 @@
+//! Answers rows of plain JSON at `/v1/models/M:predict`, `:explain` and `/v1/models/M/invocations`. Each request
+//! becomes one of the Open Inference Protocol, so that it is routed, logged and counted like any other.
+
+mod answer;
+mod path;
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::handler::Handler as _;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, RequestExt as _};
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
+use hyper::body::Body as HttpBody;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_serving::InferError;
+use starling_serving::explaining::WANTED;
+use starling_serving::spans::OpenSpan;
+
+use self::answer::RowsAnswer;
+pub(super) use self::path::RowsPath;
+pub(in crate::servers) use self::path::{Verb, split_verb};
+use super::error::RestError;
+use super::infer::{finish, read_body, run_inference};
+use super::texts::Sender;
+use super::{models, wrong_method};
+use crate::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
+use crate::servers::entry::Caller;
+use crate::servers::{Node, starling_headers};
+
+/// Answers a request that came through the router. Without a verb, the path names a model to describe.
+pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Request<Body>) -> Response {
+    let method = request.method().clone();
+    match RowsPath::parse(request.uri().path()) {
+        Some(path) if method == Method::POST => {
+            let (Extension(auth), Extension(peer), Extension(request_id)) =
+                match request.extract_parts::<Sender>().await {
+                    Ok(sender) => sender,
+                    Err(rejection) => return rejection,
+                };
+            let (head, body) = request.into_parts();
+            let traced = head.extensions.get::<Arc<OpenSpan>>();
+            let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
+            let answer = predict(&node, path, &caller, &head, body).await;
+            finish(answer, &caller, &head.headers).await.map(Body::new)
+        }
+        None if method == Method::GET || method == Method::HEAD => models::retrieve.call(request, node).await,
+        path => {
+            let allowed = HeaderValue::from_static(if path.is_some() { "POST" } else { "GET,HEAD" });
+            ([(header::ALLOW, allowed)], wrong_method(method, request.uri().clone()).await).into_response()
+        }
+    }
+}
+
+/// Answers a prediction, with a body that is not compressed any more.
+pub(super) async fn predict<B>(
+    node: &Node,
+    RowsPath { target, verb }: RowsPath,
+    caller: &Caller<'_>,
+    head: &Parts,
+    body: B,
+) -> Result<Response<Bytes>, RestError>
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+    B::Error: Display,
+{
+    // Errors about fields describe the model, so the permission is checked first.
+    caller.auth.models.check(&target.model).map_err(InferError::from)?;
+    let body = read_body(node, &head.headers, body).await?;
+    let inference = &node.running()?.inference;
+    let min_epoch = starling_headers::min_epoch(&head.headers)?;
+    let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
+    let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
+    let RowsRequest { request, form, rows, mut kept } =
+        json_rows::read(&body, &schema, dialect).map_err(|problem| refusal(problem, &head.headers))?;
+    // An output of the model wins over a pass-through field of the same name.
+    kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
+    // The model may take long.
+    drop((body, schema));
+    let mut request =
+        Box::new(ModelInferRequest { model_name: target.model, model_version: target.version, ..request });
+    add_query(&head.uri, &mut request)?;
+    if verb == Verb::Explain {
+        let all = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
+        request.parameters.entry(WANTED.to_owned()).or_insert(all);
+    }
+    run_inference(node, request, caller, &head.headers, RowsAnswer { form, dialect, rows, kept }).await
+}
+
+/// The content type is not required to be JSON, because `curl -d` sends that of a form. MLflow's server also takes
+/// tables in other formats, and their senders get a clearer error than one about syntax.
+fn refusal(problem: String, headers: &HeaderMap) -> RestError {
+    let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    let tables = ["text/csv", "application/vnd.apache.parquet"];
+    match tables.into_iter().find(|table| content_type.starts_with(table.as_bytes())) {
+        Some(table) => {
+            let text = format!("{table} is not supported; send the rows as JSON, such as dataframe_split");
+            RestError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text)
+        }
+        None => RestError::bad_request(problem),
+    }
+}
+
+/// Adds the query string to the parameters, because a bare row has no place for them. It overrides the body.
+fn add_query(uri: &Uri, request: &mut ModelInferRequest) -> Result<(), RestError> {
+    if uri.query().is_none() {
+        return Ok(());
+    }
+    let pairs =
+        Query::<Vec<(String, String)>>::try_from_uri(uri).ok().filter(|pairs| pairs.len() <= PARAMETERS_MAX);
+    let malformed = || format!("the query string must have at most {PARAMETERS_MAX} pairs NAME=VALUE");
+    for (name, value) in pairs.ok_or_else(|| RestError::bad_request(malformed()))?.0 {
+        let choice = match name.as_str() {
+            "id" => {
+                request.id = value;
+                continue;
+            }
+            "routing_key" => ParameterChoice::StringParam(value),
+            _ => json_rows::parameter(&value),
+        };
+        request.parameters.insert(name, InferParameter { parameter_choice: Some(choice) });
+    }
+    Ok(())
+}
