@@ -42,8 +42,9 @@ pub(super) struct FeedbackService {
     node: Arc<Node>,
 }
 
-/// Records feedback on the control runtime, and answers once its labels are on disk too. If the caller disconnects,
-/// this call ends, but feedback that was already accepted stays recorded.
+/// Records feedback on the control runtime, and answers once its labels are on disk too. A failure of the inference log
+/// fails only requests with labels that nothing else stores, so that experiments do not depend on it. If the caller
+/// disconnects, this call ends, but feedback that was already accepted stays recorded.
 pub(super) async fn record(
     node: &Arc<Node>,
     models: &ModelPatterns,
@@ -54,6 +55,7 @@ pub(super) async fn record(
     let running = node.running().map_err(|starting| FeedbackError::Unavailable(starting.to_string()))?;
     let feedback = running.feedback.clone();
     let deadline = Instant::now() + timeout;
+    let needs_log = items.iter().any(|item| matches!(item, Ok(Submission::Label(_))));
     let (entries, items) = {
         let is_allowed = |model: &str| models.have(model);
         let is_allowed = (!models.are_all()).then_some(&is_allowed as &dyn Fn(&str) -> bool);
@@ -69,6 +71,7 @@ pub(super) async fn record(
         let answers = feedback.record(items, wait_counted, deadline).await?;
         match tokio::time::timeout(timeout, log.store(entries.finish(&answers))).await {
             Ok(Ok(())) => Ok(answers),
+            _ if !needs_log => Ok(answers),
             Ok(Err(error)) => Err(FeedbackError::Unavailable(format!("{error}; send the feedback again"))),
             Err(_) => Err(FeedbackError::Unavailable(format!(
                 "the disk has not stored the labels within {timeout:?}; send the feedback again"

@@ -35,6 +35,14 @@ pub(super) enum Value {
 }
 
 impl Value {
+    /// A text is kept twice: as a value, and in the index of texts.
+    fn text_bytes(&self) -> usize {
+        match self {
+            Self::Number(_) => 0,
+            Self::Text(text) => 2 * text.len(),
+        }
+    }
+
     pub(super) fn name(&self) -> String {
         match self {
             Self::Number(number) => number.to_string(),
@@ -106,7 +114,11 @@ impl Labels {
         rules: JoinRules,
         budget: &Budget,
     ) -> Result<Self, RowsError> {
-        let unreadable = |error: RowsError| RowsError::Refused(format!("the labels cannot be read: {error}"));
+        let unreadable = |error: RowsError| {
+            // The messages of a source name the flag of `starling run`.
+            let reason = error.to_string().replace("--query", "labels.query");
+            RowsError::Refused(format!("the labels cannot be read: {reason}"))
+        };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
         let selection = Selection {
             from: table.from.clone(),
@@ -137,7 +149,9 @@ impl Labels {
         let mut batches = source.read(&wanted, &[]).await.map_err(unreadable)?;
         while let Some(batch) = batches.next().await {
             let batch = batch.map_err(unreadable)?.fed()?;
+            let known = labels.values.len();
             let (keys, values) = (batch.column(0), labels.intern_all(batch.column(1))?);
+            budget.take(labels.values[known..].iter().map(Value::text_bytes).sum())?;
             labels.rules.is_numeric |= keys.data_type().is_numeric();
             labels.key_type = Some(keys.data_type().clone());
             let times = labels.has_times.then(|| times(batch.column(2))).transpose()?;

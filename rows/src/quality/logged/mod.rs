@@ -119,6 +119,7 @@ impl Measurement<'_> {
             notes: join_notes(query, &labels, &joined, is_log_numeric),
             ..QualityReport::default()
         };
+        report.notes.extend(outputs.guesses(query, self.names));
         if let Some(pair) = pair {
             Box::pin(comparison::add_to(&mut report, self, pair, (&labels, &outputs, &groups), joined))
                 .await?;

@@ -87,6 +87,28 @@ impl ChosenOutputs {
         Ok(chosen)
     }
 
+    /// Names the outputs that were chosen although neither the query nor their names say what they are.
+    pub(super) fn guesses(&self, query: &QualityQuery, names: OutputNames) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let [first, second, ..] = &self.scores[..]
+            && (names.is_probability)(first) == (names.is_probability)(second)
+        {
+            notes.push(format!(
+                "The score is taken from the first of these outputs that a version has: {}; `score` sets this.",
+                listed(self.scores.iter().map(String::as_str))
+            ));
+        }
+        let is_guessed = |first: &&String| {
+            query.prediction.is_none() && !(names.is_label)(first) && self.names().count() > 1
+        };
+        if let Some(first) = self.classes.first().filter(is_guessed) {
+            notes.push(format!(
+                "The output '{first}' is taken to be the predicted class; `prediction` sets this."
+            ));
+        }
+        notes
+    }
+
     /// The outputs in the order in which [`Self::batch`] takes them.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.scores.iter().chain(&self.classes).map(String::as_str)
