@@ -323,7 +323,7 @@ class Outages(LookupTest):
             apply(slow, model("patient", inputs, {"v1": ["age"], "v2": ["age", "tenure"]}, shadows=[{"version": "v2"}]))
         )
         store.process.send_signal(signal.SIGSTOP)
-        self.assertEqual(predict("patient", "c-17"), (40, "age,tenure"))
+        self.assertEqual(predict("patient", "c-17"), (40, "age"), "only the shadow takes the tenure")
         self.assertEqual(first.metric('starling_lookup_ids_total{lookup="slow",outcome="failed"}'), 1)
         copies = 'starling_shadow_copies_total{model="patient",version="v2"}'
         self.assertFalse(first.metric(copies))

@@ -105,6 +105,15 @@ class NamedColumns(unittest.TestCase):
             self.assertRegex(node.run("compare", "both", *labels), rf"the same {len(rows)} rows\n.*\ny +0 ")
         node.run("ci", folder / file, *COLUMNS, "--against", "both")
 
+    def test_a_push_with_other_names_does_not_reorder_the_columns_of_the_live_version(self):
+        file = saved("echo.onnx", ECHO)
+        versions = {"v1": {"artifact": file.name}, "v2": {"artifact": file.name, "columns": NAMES}}
+        apply("Model", "rivals", versions=versions, route={"v1": 100}, keep=["x"])
+        node.run("model", "push", "rivals", file, "--label", "v3", "--columns", ",".join(NAMES[::-1]))
+        self.assertEqual(predict("rivals", BY_NAME), {"y": [1, 2, 3], **BY_NAME})
+        self.assertEqual(predict("rivals/versions/v3", BY_NAME)["y"], [3, 2, 1])
+        self.assertEqual(predict("rivals", {"x": [1, 2, 3]}), {"y": [1, 2, 3]})
+
     def test_a_rule_for_the_matrix_hides_its_columns(self):
         versions = {"v1": {"artifact": saved("echo.onnx", ECHO).name, "columns": NAMES}}
         apply("Model", "hidden", versions=versions, route={"v1": 100}, capture={"drop": ["x"]})

@@ -104,6 +104,9 @@ class Feast(unittest.TestCase):
 
         self.assertEqual(self.predict("visit", {**known, "shop_id": 7}), ([[41, 2]], None))
         self.fails(self.predict("visit", {**known, "shop_id": "seven"}), 400, "is not a number")
+        for unfit in ("seven", "9" * 30):
+            rows = [{**known, "shop_id": shop_id} for shop_id in ("7", unfit)]
+            self.fails(self.predict("visit", *rows), 400, "row 2: the id is not a number")
 
         self.assertRegex(self.node.run("lookup", "customers", "c-1"), r"customers:tier +gold +20")
         with self.assertRaisesRegex(AssertionError, "404 Not Found: Feature service custmers does not exist"):

@@ -1,8 +1,10 @@
 //! Reads features from a Feast feature server. Each data-plane core has its own pool of connections.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use starling_serving::lookups::values::text_of;
@@ -20,8 +22,9 @@ use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry}
 const CALLS_MAX: usize = 64;
 /// The check keeps a connection open, because the server closes idle ones after five seconds.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
-/// Feast converts ids to the type of the entity, and fails with this text if one is not a number.
-const NOT_A_NUMBER: &str = "invalid literal for int()";
+/// Feast converts ids to the type of the entity, and fails the whole call with one of these texts if it cannot.
+const UNFIT_ID: [&str; 2] = ["invalid literal for int()", "Value out of range"];
+const NOT_A_NUMBER: &str = "the id is not a number of the type that Feast needs";
 
 pub(super) struct FeastClient {
     spec: Arc<FeastSpec>,
@@ -90,13 +93,32 @@ impl FeastClient {
         ids: &[&EntityId],
         fields: &[String],
     ) -> Result<Vec<StoredRow>, String> {
-        match self.features(core, ids).await? {
-            Some(features) => features.rows(ids.len(), fields),
-            None => Ok(vec![
-                StoredRow::Missing("an id of the request is not a number, which Feast needs");
-                ids.len()
-            ]),
+        if let Some(features) = self.features(core, ids).await? {
+            return features.rows(ids.len(), fields);
         }
+        // One unfit id must not give the other rows their defaults, so ids that fit the same types are asked for apart.
+        let fits = |part: &String| (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok());
+        let mut groups: BTreeMap<Vec<(bool, bool)>, Vec<usize>> = BTreeMap::new();
+        for (place, id) in ids.iter().enumerate() {
+            groups.entry(id.iter().map(fits).collect()).or_default().push(place);
+        }
+        let mut rows = vec![StoredRow::Missing(NOT_A_NUMBER); ids.len()];
+        if groups.len() == 1 {
+            return Ok(rows);
+        }
+        let mut calls = Vec::with_capacity(groups.len());
+        for places in groups.values() {
+            let group: Vec<&EntityId> = places.iter().map(|place| ids[*place]).collect();
+            calls.push(async move { self.features(core, &group).await });
+        }
+        let answers = try_join_all(calls).await?;
+        for (places, features) in groups.values().zip(answers) {
+            let Some(features) = features else { continue };
+            for (place, row) in places.iter().zip(features.rows(places.len(), fields)?) {
+                rows[*place] = row;
+            }
+        }
+        Ok(rows)
     }
 
     pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
@@ -130,9 +152,10 @@ impl FeastClient {
         if sent.as_ref().is_err_and(|error| matches!(error.kind, ErrorKind::Interrupted(_))) {
             sent = endpoint.client.send(&request).await;
         }
+        let is_unfit_id = |message: &str| UNFIT_ID.iter().any(|text| message.contains(text));
         match sent.and_then(|response| response.json()) {
             Ok(features) => Ok(Some(features)),
-            Err(error) if error.rejection().is_some_and(|it| it.message.contains(NOT_A_NUMBER)) => Ok(None),
+            Err(error) if error.rejection().is_some_and(|it| is_unfit_id(&it.message)) => Ok(None),
             // The address may be a secret.
             Err(error) => Err(describe(&error.kind)),
         }

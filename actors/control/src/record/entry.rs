@@ -84,7 +84,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let signature = &version.version.signature;
     let rules = &*with_columns(rules, &version.schema);
     let (schema, kept) = (&*version.schema, Redactor { rules, hasher, signature });
-    let listed = to_listed_form(request, signature, schema.matrices.iter());
+    let listed = to_listed_form(request, signature, schema.matrices_for(&version.version));
     let is_own = |name: &str| signature.inputs.iter().any(|spec| spec.name == name) || !schema.knows(name);
     let (mut tensors, of_others): (Vec<_>, Vec<_>) =
         inputs(&listed).into_iter().partition(|(name, _)| is_own(name));

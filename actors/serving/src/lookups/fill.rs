@@ -32,11 +32,14 @@ pub(crate) struct Filled<'a> {
     /// the shadow.
     pub(crate) suits_shadows: bool,
     defaults: UsedDefaults,
+    own_defaults: UsedDefaults,
 }
 
 impl Filled<'_> {
-    pub(crate) fn name_defaults(&self, response: &mut ModelInferResponse) {
-        self.defaults.write(&mut response.parameters);
+    /// Names the defaults of the chosen version. After a retry on another version, names those of all versions.
+    pub(crate) fn name_defaults(&self, response: &mut ModelInferResponse, is_retried: bool) {
+        let defaults = if is_retried { &self.defaults } else { &self.own_defaults };
+        defaults.write(&mut response.parameters);
     }
 }
 
@@ -70,6 +73,8 @@ enum Gap<'a> {
 struct Filling<'a> {
     routed: &'a Routed,
     defaults: UsedDefaults,
+    /// Only for the inputs that the chosen version takes.
+    own_defaults: UsedDefaults,
     added_bytes: usize,
     suits_shadows: bool,
 }
@@ -84,8 +89,8 @@ impl FeatureStores {
         context: &RequestContext<'a>,
     ) -> Result<Box<Filled<'a>>, InferError> {
         let began = Instant::now();
-        let mut filling =
-            Filling { routed, defaults: UsedDefaults::default(), added_bytes: 0, suits_shadows: true };
+        let (defaults, own_defaults) = Default::default();
+        let mut filling = Filling { routed, defaults, own_defaults, added_bytes: 0, suits_shadows: true };
         let tasks = filling.plan(self, request)?;
         let fetched = join_all(tasks.iter().map(|task| task.fetch(context.deadline))).await;
         for (task, rows) in tasks.iter().zip(&fetched) {
@@ -99,10 +104,10 @@ impl FeatureStores {
             }
             added?;
         }
-        let Filling { defaults, suits_shadows, .. } = filling;
+        let Filling { defaults, own_defaults, suits_shadows, .. } = filling;
         defaults.write(&mut request.parameters);
         let context = RequestContext { arrived: context.arrived + began.elapsed(), ..context.clone() };
-        Ok(Box::new(Filled { context, suits_shadows, defaults }))
+        Ok(Box::new(Filled { context, suits_shadows, defaults, own_defaults }))
     }
 }
 
@@ -188,6 +193,9 @@ impl<'a> Filling<'a> {
         }
         counts.defaults += defaulted.len() as u64;
         self.defaults.add(name, &defaulted, rows.len());
+        if !defaulted.is_empty() && takes(&self.routed.model.schema, &self.routed.version.version, name) {
+            self.own_defaults.add(name, &defaulted, rows.len());
+        }
         self.added_bytes += column.bytes();
         let (shape, raw) = column.finish();
         push_input(request, name, wanted.data_type, shape, raw);

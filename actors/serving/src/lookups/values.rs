@@ -157,6 +157,6 @@ fn float(text: &str, max: f64) -> Option<f64> {
 /// Also reads `41.0`, which pandas writes for an integer column that has gaps.
 fn integer<T: TryFrom<i128>>(text: &str) -> Option<T> {
     let whole =
-        || float(text, EXACT_BELOW).filter(|number| number.fract() == 0.0).map(|number| number as i128);
+        || float(text, EXACT_BELOW - 1.0).filter(|number| number.fract() == 0.0).map(|number| number as i128);
     text.trim().parse::<i128>().ok().or_else(whole)?.try_into().ok()
 }

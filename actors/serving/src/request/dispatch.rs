@@ -171,7 +171,7 @@ impl InferenceInner {
         patience: Duration,
     ) -> Result<NodeResponse, InferError> {
         // A peer gets only these inputs too, so it needs to know nothing about the other fields.
-        version.schema.fit(&mut request, &version.version.signature)?;
+        version.schema.fit(&mut request, &version.version)?;
         self.usage.record(version);
         if !self.routing.is_draining(self.this_node)
             && let Some(loaded) = self.local.get(version.id)

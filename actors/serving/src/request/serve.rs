@@ -325,7 +325,7 @@ impl Inference {
         if let Some(mut to_explain) = to_explain {
             match by == inner.this_node {
                 true => {
-                    schema.fit(&mut to_explain.request, &version.version.signature)?;
+                    schema.fit(&mut to_explain.request, &version.version)?;
                     let version = (version.id, inner.local.get(version.id));
                     let (decision, deadline) = (&routed.decision, context.deadline);
                     let explained =
@@ -337,7 +337,7 @@ impl Inference {
             }
         }
         if let Some(filled) = &filled {
-            filled.name_defaults(&mut response);
+            filled.name_defaults(&mut response, retried_on.is_some());
         }
         response.model_version.clone_from(&version.ordinal_text);
         let decided = (!quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });

@@ -1,6 +1,6 @@
 //! Gives each version the inputs that it knows.
 
-use starling_domain::Signature;
+use starling_domain::{Signature, Version};
 use starling_proto::inference::ModelInferRequest;
 
 use super::RequestSchema;
@@ -9,17 +9,14 @@ use crate::engine::named_columns;
 use crate::message_tensors::retain_inputs;
 
 impl RequestSchema {
-    /// Removes the fields that the model knows and the version with this signature does not. A name that the model
+    /// Removes the fields that the model knows and this version does not. A name that the model
     /// does not know stays, so that the version refuses it.
-    pub(crate) fn fit(
-        &self,
-        request: &mut ModelInferRequest,
-        signature: &Signature,
-    ) -> Result<(), InferError> {
+    pub(crate) fn fit(&self, request: &mut ModelInferRequest, version: &Version) -> Result<(), InferError> {
         if self.is_plain() {
             return Ok(());
         }
-        named_columns::adapt(request, signature, self.matrices.iter())?;
+        let signature = &version.signature;
+        named_columns::adapt(request, signature, self.matrices_for(version))?;
         match self.versions_differ {
             true => retain_inputs(request, |name| signature.knows_input(name) || !self.knows(name)),
             // The schema finds a name by its hash, while a signature compares it with every input.
@@ -28,14 +25,17 @@ impl RequestSchema {
         Ok(())
     }
 
-    /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs.
-    pub(crate) fn fitted(
-        &self,
-        request: &ModelInferRequest,
-        signature: &Signature,
-    ) -> Option<ModelInferRequest> {
-        let mut request = request.clone();
-        self.fit(&mut request, signature).ok()?;
+    /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs, or has a
+    /// matrix whose columns the version would read in another order than the live one.
+    pub(crate) fn fitted(&self, request: &ModelInferRequest, version: &Version) -> Option<ModelInferRequest> {
+        if let Some((live, own)) = self.matrices.first().zip(version.signature.matrix.as_ref())
+            && live.columns != own.columns
+            && request.inputs.iter().any(|sent| [live, own].iter().all(|it| it.is(&sent.name, &sent.shape)))
+        {
+            return None;
+        }
+        let (mut request, signature) = (request.clone(), &version.signature);
+        self.fit(&mut request, version).ok()?;
         let is_sent = |name: &str| request.inputs.iter().any(|input| input.name == name);
         let has_all = |form: &Signature| form.inputs.iter().all(|spec| spec.optional || is_sent(&spec.name));
         let is_complete =

@@ -7,7 +7,7 @@ mod fitting;
 mod tests;
 mod wire;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_domain::{Model, Ordinal, Phase, State, Version};
@@ -83,6 +83,8 @@ pub struct RequestSchema {
     /// Whether the main version takes any number of rows.
     pub batchable: bool,
     by_name: HashMap<String, usize>,
+    /// Pairs of a version without names and the index of a matrix whose names it must not use.
+    rejected_names: HashSet<(Ordinal, usize)>,
     has_lookups: bool,
     has_extra_fields: bool,
     versions_differ: bool,
@@ -134,6 +136,7 @@ impl RequestSchema {
                 schema.matrices.push(matrix.clone());
             }
         }
+        schema.rejected_names = rejected_names(versions, &schema.matrices);
         // For each input, the number of versions that may answer and need it.
         let mut needed_by: HashMap<String, usize> = HashMap::new();
         for (role, version) in versions {
@@ -163,11 +166,17 @@ impl RequestSchema {
         schema
     }
 
+    /// The matrices whose names apply to the requests for a version.
+    pub fn matrices_for(&self, version: &Version) -> impl Iterator<Item = &NamedMatrix> {
+        let applies = |(place, _): &(usize, _)| !self.rejected_names.contains(&(version.ordinal, *place));
+        self.matrices.iter().enumerate().filter(applies).map(|(_, matrix)| matrix)
+    }
+
     /// The inputs of a version. Its matrix is listed as columns if this version or another one names them.
     pub fn inputs_by_column(&self, version: &Version) -> Vec<TensorSpec> {
         let expanded = |input: &TensorSpec| {
             let is_it = |matrix: &&NamedMatrix| matrix.is(&input.name, &input.shape);
-            match self.matrices.iter().find(is_it) {
+            match self.matrices_for(version).find(is_it) {
                 Some(matrix) => matrix.column_inputs().collect(),
                 None => vec![input.clone()],
             }
@@ -178,7 +187,12 @@ impl RequestSchema {
     fn declare(&mut self, declared: DeclaredFields) {
         declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
         for name in declared.kept {
-            self.field_or_new(&name).is_kept = true;
+            // A matrix is listed as its columns, so they are kept in its place.
+            let matrices = self.matrices.iter().filter(|matrix| matrix.input.name == name);
+            let columns: Vec<String> = matrices.flat_map(|matrix| matrix.columns.clone()).collect();
+            for name in if columns.is_empty() { vec![name] } else { columns } {
+                self.field_or_new(&name).is_kept = true;
+            }
         }
     }
 
@@ -259,6 +273,32 @@ impl RequestSchema {
     pub fn is_plain(&self) -> bool {
         !(self.versions_differ || self.has_extra_fields || self.has_lookups)
     }
+}
+
+/// If versions name the same matrix differently, a version without names uses those of the nearest earlier version,
+/// or else of the nearest later one. So neither a push nor a change of the route reorders its columns.
+fn rejected_names(versions: &[(Role, &Version)], matrices: &[NamedMatrix]) -> HashSet<(Ordinal, usize)> {
+    let mut rejected = HashSet::new();
+    if matrices.len() < 2 {
+        return rejected;
+    }
+    let named = versions.iter().filter_map(|(_, it)| Some((it.ordinal, it.signature.matrix.as_ref()?)));
+    let named: Vec<(Ordinal, &NamedMatrix)> = named.collect();
+    for (_, version) in versions.iter().filter(|(_, version)| version.signature.matrix.is_none()) {
+        let own = version.ordinal;
+        for (place, matrix) in matrices.iter().enumerate() {
+            let TensorSpec { name, shape, .. } = &matrix.input;
+            if !version.signature.knows_input(name) {
+                continue;
+            }
+            let rivals = named.iter().filter(|(_, other)| other.is(name, shape));
+            let nearest = rivals.min_by_key(|(other, _)| (*other > own, other.get().abs_diff(own.get())));
+            if nearest.is_some_and(|(_, nearest)| nearest.columns != matrix.columns) {
+                rejected.insert((own, place));
+            }
+        }
+    }
+    rejected
 }
 
 fn takes_the_same(one: &Version, other: &Version) -> bool {

@@ -73,9 +73,28 @@ fn a_version_gets_its_own_inputs_and_the_names_that_nobody_knows() {
     let (old, new) = (version(&["age"]), version(&["age", "tenure"]));
     let schema = RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], keeping_id());
     let sent = request(&["id", "tenure", "typo", "age"]);
-    assert_eq!(schema.fitted(&sent, &old.signature), Some(request(&["typo", "age"])));
-    assert_eq!(schema.fitted(&sent, &new.signature), Some(request(&["tenure", "typo", "age"])));
-    assert_eq!(schema.fitted(&request(&["age"]), &new.signature), None);
+    assert_eq!(schema.fitted(&sent, &old), Some(request(&["typo", "age"])));
+    assert_eq!(schema.fitted(&sent, &new), Some(request(&["tenure", "typo", "age"])));
+    assert_eq!(schema.fitted(&request(&["age"]), &new), None);
+}
+
+#[test]
+fn a_shadow_with_reordered_columns_gets_no_matrix() {
+    let named = |columns: [&str; 2]| {
+        let mut version = version(&columns);
+        let input =
+            TensorSpec { name: "x".into(), shape: vec![-1, 2], ..version.signature.inputs[0].clone() };
+        let columns = columns.map(str::to_owned).into();
+        version.signature.matrix = Some(NamedMatrix { input, columns, is_renamed: true });
+        version
+    };
+    let (live, shadow) = (named(["age", "zip"]), named(["zip", "age"]));
+    let schema = RequestSchema::new(&[(Role::Main, &live), (Role::Shadow, &shadow)], keeping_id());
+    let mut matrix = ModelInferRequest::default();
+    push_input(&mut matrix, "x", DataType::Fp32, vec![1, 2], Bytes::from_static(&[0; 8]));
+    assert!(schema.fitted(&matrix, &live).is_some());
+    assert!(schema.fitted(&matrix, &shadow).is_none());
+    assert!(schema.fitted(&request(&["age", "zip"]), &shadow).is_some());
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl Copier {
     /// by `start_by`. A run that has begun is awaited; the version's `max_run_time` limits it.
     async fn ask(&self, copy: &PendingCopy, start_by: Instant) -> CopyOutcome {
         let shadow = &copy.shadow.version;
-        let Some(request) = shadow.schema.fitted(&copy.original.request, &shadow.version.signature) else {
+        let Some(request) = shadow.schema.fitted(&copy.original.request, &shadow.version) else {
             return CopyOutcome::Dropped(DropReason::InputMissing);
         };
         if copy.shadow.version.loads_on_demand {
