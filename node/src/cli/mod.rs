@@ -37,6 +37,7 @@ mod known_nodes;
 mod listing;
 mod login;
 mod logs;
+mod lookup;
 mod model;
 mod node;
 mod other_tools;
@@ -45,8 +46,8 @@ mod predict;
 mod private_file;
 mod pull;
 mod push_from;
+mod quality;
 mod query;
-mod records;
 #[cfg(all(test, feature = "tables"))]
 mod reference_page;
 mod request_file;
@@ -145,6 +146,8 @@ enum CliCommand {
     Compare(run::compare::CompareArgs),
     /// Test a model in CI before you push it
     Ci(Box<run::ci::CiArgs>),
+    /// Measure how well a model predicts, from its labels
+    Quality(quality::QualityArgs),
     /// Detect drift in the inputs and outputs of a model
     Drift(run::drift::DriftArgs),
     /// Erase rows from the inference log, as for a GDPR request
@@ -195,6 +198,8 @@ enum CliCommand {
     Explain(Box<explain::ExplainArgs>),
     /// Show the feature importance of a model (mean SHAP values)
     Factors(factors::FactorsArgs),
+    /// Show what a feature store has for an id
+    Lookup(lookup::LookupArgs),
     /// Create or update resources from YAML manifests
     Apply(apply::ApplyArgs),
     /// Save a cluster's address, token and certificate
@@ -242,6 +247,7 @@ impl Cli {
             CliCommand::Compare(args) => run::compare::run(&server, args),
             CliCommand::Ci(args) => run::ci::run(&server, *args),
             CliCommand::Drift(args) => run::drift::run(&server, args),
+            CliCommand::Quality(args) => on_runtime(quality::run(&server, args)),
             CliCommand::Forget(args) => on_runtime(query::forget(&server, args)),
             CliCommand::Bench(args) => on_runtime(bench::run(&server, *args)),
             CliCommand::Get(args) => on_runtime(get::run(&server, args)),
@@ -265,6 +271,7 @@ impl Cli {
             CliCommand::Cluster(command) => on_runtime(cluster::run(&server, command)),
             CliCommand::Events(args) => on_runtime(events::run(&server, args)),
             CliCommand::Explain(args) => on_runtime(explain::run(&server, *args)),
+            CliCommand::Lookup(args) => on_runtime(lookup::run(&server, args)),
             CliCommand::Factors(args) => on_runtime(factors::run(&server, args)),
             CliCommand::Apply(args) => on_runtime(apply::run(&server, args)),
         };

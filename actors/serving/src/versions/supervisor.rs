@@ -182,6 +182,7 @@ impl SupervisorState {
             settings,
             unbatched: None,
             engine_note: None,
+            mlflow_form: None,
             input_rules: InputRules::default(),
             queue_defaults: self.queue_defaults,
             cores: self.cores,

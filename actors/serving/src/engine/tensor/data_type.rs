@@ -16,7 +16,7 @@ pub fn element_bytes(data_type: DataType) -> Option<usize> {
 }
 
 /// Finds a type by its name in the protocol. Returns `None` if the protocol has no such name.
-pub(crate) fn from_name(name: &str) -> Option<DataType> {
+pub fn from_name(name: &str) -> Option<DataType> {
     DataType::ALL.into_iter().find(|data_type| data_type.name() == name)
 }
 
