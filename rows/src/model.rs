@@ -142,6 +142,11 @@ pub trait RowModel: Send + Sync + 'static {
     /// Scores the rows on the first axis of the tensors. Blocks the thread. Several threads may call this at
     /// the same time.
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure>;
+
+    /// Like [`Self::run`], for the raw columns of a matrix of floats. Returns `None` if the model needs tensors.
+    fn run_columns(&self, _: Element, _: &[Bytes]) -> Option<Result<Vec<Tensor>, RunFailure>> {
+        None
+    }
 }
 
 /// A shared model is a model too.
@@ -172,5 +177,9 @@ impl<M: RowModel + ?Sized> RowModel for Arc<M> {
 
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
         M::run(self, inputs)
+    }
+
+    fn run_columns(&self, element: Element, columns: &[Bytes]) -> Option<Result<Vec<Tensor>, RunFailure>> {
+        M::run_columns(self, element, columns)
     }
 }

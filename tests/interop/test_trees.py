@@ -99,6 +99,15 @@ class XgboostFiles(TreeEngineTest):
         pd.testing.assert_frame_equal(*scores, rtol=0, atol=1e-6)
         np.testing.assert_array_equal(scores[0].label, model.predict(CATEGORIES))
 
+    def test_the_columns_of_a_table_feed_a_matrix(self):
+        booster = train({}, NUMBERS.to_numpy(), "number")
+        table = pd.concat([xgboost_rows(booster, NUMBERS)] * 10, ignore_index=True).astype(np.float32)
+        table.to_parquet(self.folder / "rows.parquet")
+        command = [BINARY, "run", self.saved(booster), "--from", "rows.parquet", "--to", "scores.parquet"]
+        subprocess.run(command, cwd=self.folder, check=True, capture_output=True)
+        found = pd.read_parquet(self.folder / "scores.parquet").output
+        np.testing.assert_allclose(found, booster.inplace_predict(table.to_numpy()), rtol=1e-6, atol=1e-6)
+
     def test_a_damaged_file_is_refused_with_the_cause(self):
         file = self.saved(train({}, NUMBERS, "number"))
         file.write_bytes(file.read_bytes()[:-999])

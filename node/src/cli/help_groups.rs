@@ -5,10 +5,10 @@ use clap::Command;
 /// Headings with their commands, in the order of the help and of the reference page.
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Deploy models", &["model", "apply", "get", "describe", "delete"]),
-    ("Get predictions", &["predict", "run", "job", "bench"]),
+    ("Get predictions", &["predict", "lookup", "run", "job", "bench"]),
     ("Release new versions", &["route", "rollout", "compare", "ci", "automation"]),
     ("Monitor", &["status", "ui", "alert", "contact", "events", "logs"]),
-    ("Analyze predictions", &["query", "feedback", "drift", "explain", "factors", "forget"]),
+    ("Analyze predictions", &["query", "feedback", "quality", "drift", "explain", "factors", "forget"]),
     ("Operate the cluster", &["serve", "node", "cluster", "login", "token", "secret"]),
     ("Set up your tools", &["schema", "completions"]),
 ];

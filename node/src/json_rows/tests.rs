@@ -1,6 +1,5 @@
 //! Tests the reader with seeded random tables in every envelope, with damaged bodies, and with examples of errors.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use half::{bf16, f16};

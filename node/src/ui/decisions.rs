@@ -186,7 +186,12 @@ fn variable(value: Option<&Variable>) -> String {
 /// Inputs, outputs and parameters of a row, each with its value.
 fn recorded_row(row: &Row) -> Markup {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let groups = [("inputs", "Inputs"), ("outputs", "Outputs"), ("parameters", "Parameters")];
+    let groups = [
+        ("inputs", "Inputs"),
+        ("outputs", "Outputs"),
+        ("kept", "Pass-through fields"),
+        ("parameters", "Parameters"),
+    ];
     let groups = groups.map(|(column, title)| {
         let values = row.get(column).and_then(Value::as_object).into_iter().flatten();
         // The record has a column for each parameter that any request had.

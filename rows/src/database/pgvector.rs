@@ -245,7 +245,6 @@ fn row_in_words(rows: &RecordBatch, row: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::sync::Arc;
 
     use datafusion::arrow::array::{Int64Array, ListArray};

@@ -176,6 +176,17 @@ impl InputValues<'_> {
     }
 }
 
+/// Returns the raw contents of each column for these rows without copying them, if all columns have one float of
+/// the same type in each row.
+pub fn float_columns(inputs: &[InputValues<'_>], rows: Range<usize>) -> Option<(Element, Vec<Bytes>)> {
+    let element = inputs.first().map(|first| first.element)?;
+    let columns = || inputs.iter().flat_map(|input| &input.columns);
+    let fits = matches!(element, Element::Fp32 | Element::Fp64)
+        && inputs.iter().all(|input| input.element == element)
+        && columns().all(|values| values.levels.is_empty());
+    fits.then(|| (element, columns().map(|values| raw(&values.elements, element, rows.clone())).collect()))
+}
+
 impl ColumnValues {
     /// Range of the elements that belong to these rows.
     fn range(&self, rows: Range<usize>) -> Range<usize> {

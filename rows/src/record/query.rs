@@ -443,7 +443,6 @@ fn as_array(path: &Path) -> Result<(), RowsError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::model::Element;
     use crate::record::RecordedValue;

@@ -120,7 +120,8 @@ impl StagedSink {
                     return Ok(());
                 }
                 // The thread has failed. Its error ends the run now, and not after all rows are scored.
-                let ended = spawn_blocking(|| Err(RowsError::Refused("the database takes no more rows".to_owned())));
+                let ended =
+                    spawn_blocking(|| Err(RowsError::Refused("the database takes no more rows".to_owned())));
                 let taken = std::mem::replace(taken, ended);
                 taken.await.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string())))
             }

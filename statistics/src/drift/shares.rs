@@ -94,7 +94,6 @@ fn share_up_to(bins: &[Bin], limit: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -282,7 +282,6 @@ fn categories_p_value(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::drift;
     use super::*;
 

@@ -78,7 +78,10 @@ mod tests {
     fn every_signal_about_a_resource_is_measured_by_the_kind_of_that_resource() {
         for signal in Signal::ALL {
             let per = signal.per()[0];
-            if !matches!(per, Per::Cluster | Per::Node | Per::Model | Per::Version | Per::Segment | Per::Rollout) {
+            if !matches!(
+                per,
+                Per::Cluster | Per::Node | Per::Model | Per::Version | Per::Segment | Per::Rollout
+            ) {
                 let kind = find_kind(per.name()).unwrap();
                 assert_eq!(format!("{per:?}"), kind.name);
                 assert!(kind.signals.iter().any(|(measured, _)| *measured == signal), "{signal:?}");

@@ -203,7 +203,6 @@ impl Kind for DriftReference {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use starling_domain::ResourceName;
 
     use super::*;

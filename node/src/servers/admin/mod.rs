@@ -477,7 +477,8 @@ impl AdminService {
     async fn drift(&self, request: Request<DriftRequest>) -> Result<Response<DriftResponse>, Status> {
         let Caller { timeout, models, .. } = self.caller(&request)?;
         models.check(&request.get_ref().model)?;
-        self.on_control(drift::TIMEOUT, drift::compare(self.node.clone(), request.into_inner(), timeout)).await
+        self.on_control(drift::TIMEOUT, drift::compare(self.node.clone(), request.into_inner(), timeout))
+            .await
     }
 
     async fn quality(&self, request: Request<QualityRequest>) -> Result<Response<QualityResponse>, Status> {
@@ -486,7 +487,8 @@ impl AdminService {
             .map_err(|error| infer_status(&error))?;
         let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
         let (node, request) = (self.node.clone(), request.into_inner());
-        self.on_control(timeout, async move { quality::measure(&node, request, Confidence::Report).await }).await
+        self.on_control(timeout, async move { quality::measure(&node, request, Confidence::Report).await })
+            .await
     }
 
     async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetResponse>, Status> {

@@ -173,10 +173,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_browsers_are_led_to_the_pages() {
-        for (accepted, status) in [
-            ("text/html,application/xhtml+xml,*/*;q=0.8", StatusCode::SEE_OTHER),
-            ("*/*", StatusCode::OK),
-        ] {
+        for (accepted, status) in
+            [("text/html,application/xhtml+xml,*/*;q=0.8", StatusCode::SEE_OTHER), ("*/*", StatusCode::OK)]
+        {
             let accepted = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accepted))]);
             assert_eq!(root(accepted).await.status(), status);
         }
