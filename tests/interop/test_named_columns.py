@@ -84,6 +84,14 @@ def without_nulls(row):
 
 
 class NamedColumns(unittest.TestCase):
+    def test_numbers_of_another_type_are_logged(self):
+        xgboost.XGBRegressor(n_estimators=2, n_jobs=1).fit(TABLE, TABLE.age).save_model(folder / "typed.ubj")
+        apply("Model", "typed", versions={"v1": {"artifact": "typed.ubj"}}, route={"v1": 100}, capture={})
+        inputs = [{"name": name, "datatype": "INT64", "shape": [1], "data": [BY_NAME[name]]} for name in NAMES]
+        self.assertEqual(node.infer("typed", {"inputs": inputs})[0], 200)
+        logged = json.loads(node.run("query", "SELECT inputs FROM typed", "-o", "json"))
+        self.assertEqual(logged, [{"inputs": BY_NAME}])
+
     def test_versions_with_and_without_names_take_both_forms_and_replace_each_other(self):
         file = saved("echo.onnx", ECHO).name
         versions = {"plain": {"artifact": file}, "named": {"artifact": file, "columns": NAMES}}

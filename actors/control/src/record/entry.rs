@@ -100,7 +100,11 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
     let rows = rows.filter(is_there).unwrap_or(1);
     tensors.retain(|(name, tensor)| !kept.hides_a_column(schema, name, tensor));
-    let mut logged_inputs = kept.all(tensors, &signature.inputs);
+    let mut specs = Cow::Borrowed(&signature.inputs[..]);
+    if response.is_some() {
+        take_types_as_sent(&mut specs, &tensors);
+    }
+    let mut logged_inputs = kept.all(tensors, &specs);
     logged_inputs
         .extend(of_others.into_iter().filter_map(|(name, tensor)| kept.other_input(schema, name, tensor)));
     let is_extra = |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
@@ -134,6 +138,16 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
         inputs: logged_inputs,
         outputs: kept.all(answered, &signature.outputs),
         kept: extra.filter_map(|(name, tensor)| kept.pass_through(name, tensor)).collect(),
+    }
+}
+
+/// Some models accept other types than they declare, such as floats for integers with missing values.
+fn take_types_as_sent(specs: &mut Cow<'_, [TensorSpec]>, tensors: &[(&str, MessageTensor<'_>)]) {
+    for (name, tensor) in tensors {
+        let Some(sent) = tensor.data_type() else { continue };
+        if let Some(place) = specs.iter().position(|spec| spec.name == *name && spec.data_type != sent) {
+            specs.to_mut()[place].data_type = sent;
+        }
     }
 }
 
