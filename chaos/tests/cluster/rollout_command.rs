@@ -34,7 +34,9 @@ impl Scene {
     }
 
     fn manifest(&self, name: &str, spec: &str) -> Result<PathBuf> {
-        manifest(&self.cluster, name, spec)
+        let path = self.folder.path().join(format!("{name}.yaml"));
+        std::fs::copy(manifest(&self.cluster, name, spec)?, &path)?;
+        Ok(path)
     }
 
     /// Moderate traffic, until it is stopped.

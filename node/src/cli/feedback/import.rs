@@ -35,7 +35,8 @@ fn column_and_field(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each item has a \"decision\" or a \"request_id\", and one of \"value\", \"label\" and \"flag\":
+Each item has a \"decision\" or a \"request_id\", and one of \"value\", \"label\"
+and \"flag\":
   {\"decision\": \"AQEB…\", \"value\": 1.5}
 It may also have \"row\", \"model\", \"metric\", \"unit\", \"retract\": true and
 \"observed_at\": \"2026-11-25T12:00:00Z\". In a table, these are the names of the
@@ -43,7 +44,8 @@ columns. Repeated feedback counts only once.
 
 Examples:
   starling feedback import labels.ndjson
-  starling feedback import outcomes.parquet --model churn --map order=request_id --map churned=value
+  starling feedback import outcomes.parquet --model churn \\
+    --map order=request_id --map churned=value
 
 Exit codes:
   0  all items were accepted
