@@ -165,7 +165,7 @@ def main(starling, is_quick):
         print(f"{'rows per second':<22}{'starling':>11}  {'beside':<22}{'':>11}{'ratio':>7}{'asked':>7}")
         trees = Contest(starling, "trees, Parquet", MODEL, f"{folder}/rows.parquet", target, rows)
         trees.compare(rounds, {
-            "a session loop": (lambda: trees.loop(COLUMNS, rows), True, 0.9),
+            "a session loop": (lambda: trees.loop(COLUMNS, rows), True, 2.0),
             "pyarrow, onnxruntime": (lambda: trees.script("score.py"), False, 1.4),
         })
 
