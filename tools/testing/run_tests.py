@@ -115,7 +115,9 @@ def test_everything(run: Run, record: bool) -> None:
 
 
 def test_part(run: Run, part: str, wanted: str) -> None:
-    files = [path for folder in (INTEROP, HERE) for path in folder.glob(f"{part.removesuffix('.py')}.py")]
+    # Other Python files are no suites, and node.py has the name of a crate.
+    folders = (INTEROP, HERE) if part.startswith("test_") else ()
+    files = [path for folder in folders for path in folder.glob(f"{part.removesuffix('.py')}.py")]
     crate = "starling-" + part.removeprefix("starling-")
     if part.startswith("test_") and not files:
         sys.exit(f"there is no suite {part} in tests/interop")
