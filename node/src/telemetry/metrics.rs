@@ -55,21 +55,40 @@ impl Metrics {
         build_info(&registry)?;
         registry.register(Box::new(LINES_DROPPED.clone()))?;
         registry.register(Box::new(DROPPED.clone()))?;
-        Ok(Self {requests: registry.counters("starling_requests_total", &["protocol", "operation", "code"], "Answers by protocol, operation (gRPC method or REST route) and code (gRPC or HTTP).")?,
-connections: registry.gauges("starling_connections", &["port"], "Open client connections by port.")?,
-connections_refused: registry.counters("starling_connections_refused_total", &["port"], "Client connections closed at once because max_connections was reached, by port.")?,
-connections_closed: registry.counters("starling_connections_given_up_total", &["port", "reason"], "Client connections closed by port and reason: nothing_taken of its answers, slow_head of a request.")?,
-unsent_answer_bytes: registry.gauge(
-            "starling_unsent_answer_bytes",
-            "Bytes of answers that clients have not taken yet.",
-        )?,
-unsent_answers_refused: registry.counter("starling_unsent_answers_refused_total", "Predictions refused because clients had not taken earlier answers and left no room.")?,
-ready: registry.gauge(
-            "starling_ready",
-            "1 while this node can answer predictions for every version that a route names.",
-        )?,
-raft: RaftMetrics::new(&registry)?,
-registry,})
+        Ok(Self {
+            requests: registry.counters(
+                "starling_requests_total",
+                &["protocol", "operation", "code"],
+                "Responses by protocol, operation (gRPC method or REST route) and status code.",
+            )?,
+            connections: registry.gauges(
+                "starling_connections",
+                &["port"],
+                "Open client connections by port.",
+            )?,
+            connections_refused: registry.counters(
+                "starling_connections_refused_total",
+                &["port"],
+                "Client connections rejected because of max_connections, by port.",
+            )?,
+            connections_closed: registry.counters(
+                "starling_connections_given_up_total",
+                &["port", "reason"],
+                "Stalled client connections that were closed, by port and reason (nothing_taken, slow_head).",
+            )?,
+            unsent_answer_bytes: registry
+                .gauge("starling_unsent_answer_bytes", "Bytes of answers that clients have not taken yet.")?,
+            unsent_answers_refused: registry.counter(
+                "starling_unsent_answers_refused_total",
+                "Requests rejected because unread responses had reached their memory limit.",
+            )?,
+            ready: registry.gauge(
+                "starling_ready",
+                "1 while this node can answer predictions for every version that a route names.",
+            )?,
+            raft: RaftMetrics::new(&registry)?,
+            registry,
+        })
     }
 
     /// Sets the metrics of Raft and gossip. Called before each rendering.

@@ -96,7 +96,7 @@ impl FeastClient {
         if let Some(features) = self.features(core, ids).await? {
             return features.rows(ids.len(), fields);
         }
-        // One unfit id must not give the other rows their defaults, so ids that fit the same types are asked for apart.
+        // Ids are grouped by the types they can have, so that an invalid one does not fail the other rows.
         let fits = |part: &String| (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok());
         let mut groups: BTreeMap<Vec<(bool, bool)>, Vec<usize>> = BTreeMap::new();
         for (place, id) in ids.iter().enumerate() {

@@ -16,7 +16,7 @@ use crate::signals::Signal;
 /// Stands for the value of a segment in rows that have none.
 const NO_VALUE: &str = "(none)";
 
-/// What the confidence intervals are used for.
+/// The purpose of the confidence intervals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Confidence {
     /// 95% intervals, for people to read.

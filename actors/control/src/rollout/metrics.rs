@@ -83,12 +83,12 @@ impl RolloutMetrics {
             errors: registry.counters(
                 "starling_rollout_errors_total",
                 &OF_ARM,
-                "Those of them that failed by no fault of the caller",
+                "Requests to an arm that failed, without client errors",
             )?,
             turned_away: registry.counters(
                 "starling_rollout_turned_away_total",
                 &OF_ARM,
-                "Those of them that found no room or whose time was over, which are no errors",
+                "Requests to an arm that were shed or timed out; they do not count as errors",
             )?,
             durations: registry.histograms(
                 "starling_rollout_request_duration_seconds",
@@ -297,8 +297,11 @@ fn gate_verdicts(model: &Model, plan: &RolloutPlan) -> BTreeMap<(String, String)
 
 /// Registers the counter of notifications by outcome.
 pub(crate) fn webhook_outcomes(registry: &Registry) -> Result<IntCounterVec, prometheus::Error> {
-    let outcomes = registry.counters("starling_rollout_webhooks_total", &["outcome", "reason"], "Notifications of rollouts and alerts by outcome (delivered, retried, given_up, obsolete) and why they \
-         failed: refused, too_many, timeout, unreachable, certificate, address")?;
+    let outcomes = registry.counters(
+        "starling_rollout_webhooks_total",
+        &["outcome", "reason"],
+        "Notifications of rollouts and alerts, by outcome and reason for failure",
+    )?;
     outcomes.with_label_values(&["delivered", ""]);
     Ok(outcomes)
 }

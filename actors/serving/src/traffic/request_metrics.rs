@@ -77,15 +77,46 @@ pub fn code_of(error: &InferError) -> &'static str {
 impl RequestMetrics {
     /// Registers the series. Fails if they are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        Ok(Self {requests: registry.counters("starling_inference_requests_total", &["model", "version", "code"], "Predictions that clients asked this node for, by the gRPC code of the answer")?,
-durations: registry.histograms("starling_inference_request_duration_seconds", &["model", "version"], &DURATION_BUCKETS, "From a prediction's arrival at this node to its answer, forwarding included; answered ones only")?,
-retried: registry.counters("starling_retried_on_stable_total", &["model", "version"], "Predictions that this version failed in a rollout and the stable one was asked for again")?,
-cut_off: registry.counters("starling_cut_off_requests_total", &["when_cut_off"], "Predictions of fenced models that came while this node heard nothing from the cluster, by what the fence says")?,
-in_flight: registry.gauge("starling_inference_requests_in_flight", "Predictions queued, running or forwarded, those for peers included")?,
-forwarded: registry.counters("starling_forwarded_requests_total", &["outcome"], "Predictions that a peer was asked for, by outcome")?,
-forwards_by_transport: registry.counters("starling_forwarded_requests_by_way_total", &["way"], "Predictions that a peer was asked for: short from core to core, ordinary by a call")?,
-routed_index: registry.gauge("starling_routing_applied_index", "Log index that this node routes by")?,
-by_version: ArcSwap::default(),})
+        Ok(Self {
+            requests: registry.counters(
+                "starling_inference_requests_total",
+                &["model", "version", "code"],
+                "Prediction requests that clients sent to this node, by gRPC status code",
+            )?,
+            durations: registry.histograms(
+                "starling_inference_request_duration_seconds",
+                &["model", "version"],
+                &DURATION_BUCKETS,
+                "Latency of successful prediction requests, including forwarding",
+            )?,
+            retried: registry.counters(
+                "starling_retried_on_stable_total",
+                &["model", "version"],
+                "Requests that failed on this version in a rollout and were retried on the stable version",
+            )?,
+            cut_off: registry.counters(
+                "starling_cut_off_requests_total",
+                &["when_cut_off"],
+                "Requests to fenced models while this node was cut off from the cluster, by fence policy",
+            )?,
+            in_flight: registry.gauge(
+                "starling_inference_requests_in_flight",
+                "Requests that are queued, running or forwarded, including those from peers",
+            )?,
+            forwarded: registry.counters(
+                "starling_forwarded_requests_total",
+                &["outcome"],
+                "Requests forwarded to a peer, by outcome",
+            )?,
+            forwards_by_transport: registry.counters(
+                "starling_forwarded_requests_by_way_total",
+                &["way"],
+                "Requests forwarded to a peer, by transport: short (direct) or ordinary (gRPC)",
+            )?,
+            routed_index: registry
+                .gauge("starling_routing_applied_index", "Log index that this node routes by")?,
+            by_version: ArcSwap::default(),
+        })
     }
 
     /// Counts a routed request. `code` is that of its answer.

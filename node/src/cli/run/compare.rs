@@ -99,7 +99,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns what a model was asked, the newest first, in a temporary file. Each row has the id of its decision,
+/// Returns a model's logged requests, newest first, in a temporary file. Each row has the id of its decision,
 /// and the inputs in the forms that these versions take.
 pub(super) async fn requests(
     server: &str,

@@ -218,6 +218,6 @@ fn add_columns(reference: &mut DriftReference, read: &TableInputs) {
         (first, removed) = (name, removed + 1);
     }
     let reason =
-        format!("the summary has no room for this column and the {} after it in order of name", removed - 1);
+        format!("this column and the {} after it by name exceed the summary's size limit", removed - 1);
     reference.left_out.insert(first, reason);
 }
