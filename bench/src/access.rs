@@ -5,24 +5,24 @@ use http::uri::{Authority, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, Version};
 
 use crate::BenchError;
-use crate::tls::Tls;
+use crate::tls::ClientTls;
 
 /// Applies to every request to a server, measured or not.
 #[derive(Debug, Clone, Default)]
 pub struct ServerAccess {
     headers: HeaderMap,
-    tls: Option<Tls>,
+    tls: Option<ClientTls>,
 }
 
 impl ServerAccess {
     /// `headers` are NAME=VALUE. gRPC sends them as metadata. The header `host` replaces the address, which
     /// ingresses may require. Without `tls`, nothing is encrypted. Fails if a header has another form.
-    pub fn new(headers: &[String], tls: Option<Tls>) -> Result<Self, BenchError> {
+    pub fn new(headers: &[String], tls: Option<ClientTls>) -> Result<Self, BenchError> {
         let headers = headers.iter().map(|header| parse_header(header)).collect::<Result<_, _>>()?;
         Ok(Self { headers, tls })
     }
 
-    pub(crate) fn tls(&self) -> Option<&Tls> {
+    pub(crate) fn tls(&self) -> Option<&ClientTls> {
         self.tls.as_ref()
     }
 

@@ -97,12 +97,12 @@ pub struct LoadSeries {
     pub scenario: String,
     /// Name of the contestant, with its load.
     pub contestant: String,
-    pub rounds: Vec<Sample>,
+    pub rounds: Vec<RoundFigures>,
 }
 
 /// Result of one contestant in one round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Sample {
+pub struct RoundFigures {
     /// Successful answers per second, or rows per second for a measurement without a server.
     pub rate: f64,
     /// Median latency in microseconds; 0 without a server.
@@ -116,7 +116,7 @@ pub struct Sample {
     pub server_cpu_us: f64,
 }
 
-impl Sample {
+impl RoundFigures {
     /// Summary of a server's outcome. The server's processor time stays 0.
     pub fn of(outcome: &BenchResult) -> Self {
         Self {

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::BenchError;
@@ -115,7 +116,7 @@ fn thread_main(
         let before = processor_time();
         worker::run(task, connections, clock).await?;
         let spent = processor_time().saturating_sub(before);
-        recorder.lock().unwrap_or_else(PoisonError::into_inner).processor_time = spent;
+        recorder.lock().processor_time = spent;
         Ok(())
     })
 }
@@ -142,7 +143,7 @@ impl RunningBench {
         };
         let mut slice = TimeSlice::empty();
         for recorder in &self.recorders {
-            let recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
+            let recorder = recorder.lock();
             progress.answered += recorder.answered_in_all;
             progress.failed += recorder.failed;
             if let Some(part) = last_whole.and_then(|index| recorder.slices.get(index)) {
@@ -198,7 +199,7 @@ impl RunningBench {
     fn sum(&self) -> BenchResult {
         let mut sum = Recorder::new(self.load.slice);
         for recorder in &self.recorders {
-            sum.merge(&recorder.lock().unwrap_or_else(PoisonError::into_inner));
+            sum.merge(&recorder.lock());
         }
         let measured = self.clock.end().saturating_sub(self.clock.begin);
         BenchResult::new(sum, measured, self.load.slice)

@@ -16,9 +16,9 @@ use crate::load::LoadProtocol;
 
 /// The configuration, which all connections share.
 #[derive(Debug, Clone)]
-pub struct Tls(Arc<ClientConfig>);
+pub struct ClientTls(Arc<ClientConfig>);
 
-impl Tls {
+impl ClientTls {
     /// Trusts the certificates of a PEM file, which is given by its path and content. Without a file, trusts
     /// the authorities of this machine. Fails if the file is invalid, or if the machine trusts no authority.
     pub fn new(protocol: LoadProtocol, authorities: Option<(&Path, &[u8])>) -> Result<Self, BenchError> {

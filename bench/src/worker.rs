@@ -3,10 +3,11 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -41,7 +42,7 @@ impl ThreadTask {
     }
 
     fn record(&self, work: impl FnOnce(&mut Recorder)) {
-        work(&mut self.recorder.lock().unwrap_or_else(PoisonError::into_inner));
+        work(&mut self.recorder.lock());
     }
 
     async fn one_request(
@@ -244,7 +245,7 @@ impl Pool {
         match self {
             Self::Grpc(shared) => Some(Connection::Grpc(shared[turn % shared.len()].clone())),
             Self::Rest(idle) => {
-                let idle = idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+                let idle = idle.lock().pop();
                 if let Some(connection) = idle {
                     return Some(Connection::Rest(connection));
                 }
@@ -262,7 +263,7 @@ impl Pool {
 
     fn put_back(&self, connection: Connection) {
         if let (Self::Rest(idle), Connection::Rest(connection)) = (self, connection) {
-            idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
+            idle.lock().push(connection);
         }
     }
 }

@@ -12,14 +12,14 @@ use std::time::Duration;
 use servers::{Behaviour, Reaction, StubServer};
 use starling_bench::load::{Arrivals, EndCondition, LoadProtocol, LoadSpec, Spacing};
 use starling_bench::outcome::BenchResult;
-use starling_bench::payload::{Inputs, Payload, random_request};
+use starling_bench::payload::{AxisLengths, Payload, random_request};
 use starling_bench::server::{InputSpec, ModelInputs};
 use starling_bench::{BenchError, generator};
 
 fn payload(protocol: LoadProtocol, server: &str) -> Arc<Payload> {
     let input = InputSpec { name: "x".into(), datatype: "FP32".into(), shape: vec![-1, 4] };
     let signature = ModelInputs { model: "m".into(), version: String::new(), inputs: vec![input] };
-    let request = random_request(&signature, &Inputs::default(), 0).unwrap();
+    let request = random_request(&signature, &AxisLengths::default(), 0).unwrap();
     Arc::new(Payload::new(protocol, server, &[request], None).unwrap())
 }
 

@@ -3,12 +3,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -121,7 +122,7 @@ impl Broker {
                 producer.poll(WRITE_EVERY);
             }
             producer.flush(TAKEN_WITHIN)?;
-            let mut taken = producer.context().0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let mut taken = producer.context().0.lock().clone();
             taken.sort_unstable();
             Ok(taken)
         });
@@ -191,7 +192,7 @@ impl ProducerContext for Taken {
 
     fn delivery(&self, result: &DeliveryResult<'_>, number: Box<u64>) {
         if result.is_ok() {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).push(*number);
+            self.0.lock().push(*number);
         }
     }
 }

@@ -2,12 +2,13 @@
 //! answered. The outcomes are counted by phase and node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -173,7 +174,7 @@ impl Inner {
     }
 
     fn phase(&self) -> String {
-        self.phase.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.phase.lock().0.clone()
     }
 }
 
@@ -222,9 +223,9 @@ impl Load {
     }
 
     pub fn phase(&self, name: &str) {
-        let mut phase = self.inner.phase.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut phase = self.inner.phase.lock();
         let (ended, since) = std::mem::replace(&mut *phase, (name.to_owned(), Instant::now()));
-        let mut lasted = self.inner.lasted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lasted = self.inner.lasted.lock();
         lasted.push((ended, since.elapsed()));
     }
 
@@ -237,9 +238,9 @@ impl Load {
     pub fn ledger(&self) -> Result<LoadStats> {
         let mut sum = LoadStats::default();
         for ledger in &self.ledgers {
-            sum.add(&ledger.lock().unwrap_or_else(PoisonError::into_inner))?;
+            sum.add(&ledger.lock())?;
         }
-        sum.lasted = self.inner.lasted.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        sum.lasted = self.inner.lasted.lock().clone();
         Ok(sum)
     }
 
@@ -272,17 +273,16 @@ async fn work(
     mut caller: RetryingClient,
     home: usize,
 ) -> Result<()> {
-    let locked = || ledger.lock().unwrap_or_else(PoisonError::into_inner);
     while !inner.stop.load(Ordering::Relaxed) {
         let image = inner.draw();
         let begun_in = inner.phase();
         let begun = Instant::now();
-        locked().sent += 1;
+        ledger.lock().sent += 1;
         let answer = caller
             .infer(&image.request(), |miss| {
                 // The miss counts for the current phase, which may be later than the one in which the request
                 // began.
-                count_miss(&mut locked().retried, &inner.phase(), miss);
+                count_miss(&mut ledger.lock().retried, &inner.phase(), miss);
             })
             .await;
         let latency_us = micros(begun.elapsed()).clamp(1, LATENCY_MAX_US);
@@ -290,13 +290,13 @@ async fn work(
             Ok(response) => {
                 let prediction = DigitPrediction::read(&response)?;
                 let correct = prediction.label == i64::from(image.label);
-                count_answer(&mut locked(), begun_in, home, &prediction, correct, latency_us)?;
+                count_answer(&mut ledger.lock(), begun_in, home, &prediction, correct, latency_us)?;
                 if let Some(rewards) = inner.rewards.as_ref().filter(|_| !prediction.rollout.is_empty()) {
                     // If the receiver is gone, the rollouts are over.
                     let _ = rewards.send(SentReward { decision: prediction.decision, correct }).await;
                 }
             }
-            Err(miss) => count_miss(&mut locked().failed, &inner.phase(), miss),
+            Err(miss) => count_miss(&mut ledger.lock().failed, &inner.phase(), miss),
         }
         let pause_us = inner.pause_us.load(Ordering::Relaxed);
         if pause_us > 0 {

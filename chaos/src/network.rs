@@ -5,11 +5,12 @@ mod dialler;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -62,12 +63,12 @@ impl Default for Network {
 impl Network {
     /// Sets the process id of a node.
     pub fn set_pid(&self, node: usize, pid: u32) {
-        lock(&self.directory).pids.insert(node, pid);
+        self.directory.lock().pids.insert(node, pid);
     }
 
     /// Connections from this address are the node's. That is much cheaper than finding their process.
     pub fn set_address(&self, node: usize, address: IpAddr) {
-        lock(&self.directory).addresses.insert(address, node);
+        self.directory.lock().addresses.insert(address, node);
     }
 
     /// Starts a proxy at `advertised` for a node that listens at `real`.
@@ -84,7 +85,7 @@ impl Network {
                 }
             }
         });
-        lock(&self.proxies).push(accepting.abort_handle());
+        self.proxies.lock().push(accepting.abort_handle());
         Ok(())
     }
 
@@ -122,7 +123,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        lock(&self.proxies).iter().for_each(AbortHandle::abort);
+        self.proxies.lock().iter().for_each(AbortHandle::abort);
     }
 }
 
@@ -137,10 +138,6 @@ pub fn links_between(groups: &[&[usize]]) -> Vec<NodePair> {
     links
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[derive(Clone)]
 struct Proxy {
     node: usize,
@@ -153,7 +150,7 @@ struct Proxy {
 
 impl Proxy {
     async fn dialler(&self, source: SocketAddr) -> Dialler {
-        let directory = lock(&self.directory).clone();
+        let directory = self.directory.lock().clone();
         if let Some(node) = directory.addresses.get(&source.ip()) {
             return Dialler::Node(*node);
         }

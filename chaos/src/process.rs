@@ -169,13 +169,13 @@ impl NodeProcess {
     }
 
     /// Sends SIGTERM.
-    pub fn ask_to_stop(&self) -> Result<()> {
+    pub fn send_sigterm(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
     /// Sends SIGTERM, and waits until the process has ended.
     pub async fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
-        self.ask_to_stop()?;
+        self.send_sigterm()?;
         self.ended(limit).await
     }
 

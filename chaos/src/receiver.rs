@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -66,7 +67,7 @@ impl WebhookReceiver {
     }
 
     fn take(&self, body: &[u8]) -> StatusCode {
-        let mut inbox = self.inbox();
+        let mut inbox = self.inbox.lock();
         let Ok(said) = serde_json::from_slice(body) else { return StatusCode::BAD_REQUEST };
         if inbox.is_unwell {
             inbox.refused += 1;
@@ -77,23 +78,19 @@ impl WebhookReceiver {
     }
 
     pub fn set_refusing(&self, is_unwell: bool) {
-        self.inbox().is_unwell = is_unwell;
+        self.inbox.lock().is_unwell = is_unwell;
     }
 
     /// Waits until a notification was refused.
     pub async fn has_refused(&self) -> Result<()> {
         wait::until("a notification to be refused", SETTLE_LIMIT, || async {
-            ensure!(self.inbox().refused > 0, "none was");
+            ensure!(self.inbox.lock().refused > 0, "none was");
             Ok(())
         })
         .await
     }
 
     pub fn received(&self) -> Vec<Value> {
-        self.inbox().told.clone()
-    }
-
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inbox.lock().told.clone()
     }
 }

@@ -147,7 +147,19 @@ fn check_characters(what: &'static str, text: &str, bytes_max: usize) -> Result<
     Err(InvalidName::Characters { what, text, bytes_max })
 }
 
+/// Defines a name. Given a description and a length, it also implements `FromStr`.
 macro_rules! name {
+    ($(#[$doc:meta])* $name:ident, $what:literal, $bytes_max:expr) => {
+        name! { $(#[$doc])* $name }
+
+        impl FromStr for $name {
+            type Err = InvalidName;
+
+            fn from_str(text: &str) -> Result<Self, InvalidName> {
+                check_characters($what, text, $bytes_max).map(|()| Self(text.to_owned()))
+            }
+        }
+    };
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -176,100 +188,31 @@ macro_rules! name {
 
 name! {
     /// Name that clients use in requests.
-    ModelName
+    ModelName, "model name", MODEL_NAME_BYTES_MAX
 }
-
-impl FromStr for ModelName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("model name", text, MODEL_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
-}
-
 name! {
     /// Unique within a route.
-    RuleName
+    RuleName, "rule name", RULE_NAME_BYTES_MAX
 }
-
-impl FromStr for RuleName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("rule name", text, RULE_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
-}
-
 name! {
     /// Unique within the cluster.
-    RolloutName
+    RolloutName, "rollout name", ROLLOUT_NAME_BYTES_MAX
 }
-
-impl FromStr for RolloutName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("rollout name", text, ROLLOUT_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
-}
-
 name! {
     /// Unique within a rollout.
-    ArmName
+    ArmName, "arm name", ARM_NAME_BYTES_MAX
 }
-
-impl FromStr for ArmName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("arm name", text, ARM_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
-}
-
 name! {
     /// Name that feedback uses for a metric other than the primary one.
-    MetricName
+    MetricName, "metric name", METRIC_NAME_BYTES_MAX
 }
-
-impl FromStr for MetricName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("metric name", text, METRIC_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
-}
-
 name! {
     /// Kind of a resource in manifests, such as `Contact`.
-    KindName
+    KindName, "kind", KIND_NAME_BYTES_MAX
 }
-
-impl FromStr for KindName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("kind", text, KIND_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
-}
-
 name! {
     /// Unique within a kind.
-    ResourceName
-}
-
-impl FromStr for ResourceName {
-    type Err = InvalidName;
-
-    fn from_str(text: &str) -> Result<Self, InvalidName> {
-        check_characters("name", text, RESOURCE_NAME_BYTES_MAX)?;
-        Ok(Self(text.to_owned()))
-    }
+    ResourceName, "name", RESOURCE_NAME_BYTES_MAX
 }
 
 impl ResourceName {

@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::event::{HistoryEvent, RunHeader};
@@ -43,34 +44,30 @@ impl RunRecorder {
     }
 
     pub fn record(&self, event: HistoryEvent) {
-        let mut recording = self.lock();
+        let mut recording = self.recording.lock();
         recording.append(&event);
         recording.history.add(event);
     }
 
     pub fn record_operation(&self, operation: Operation) {
-        let mut recording = self.lock();
+        let mut recording = self.recording.lock();
         recording.append(&operation);
         recording.history.operations.push(operation);
     }
 
     /// Passes the history so far to a function. All clients wait meanwhile.
     pub fn read<T>(&self, read: impl FnOnce(&RunHistory) -> T) -> T {
-        read(&self.lock().history)
+        read(&self.recording.lock().history)
     }
 
     /// Marks the history as complete, and returns it.
     pub fn finish(&self) -> Result<RunHistory> {
         self.record(HistoryEvent::End { at_ns: self.now_ns() });
-        let mut recording = self.lock();
+        let mut recording = self.recording.lock();
         match recording.failure.take() {
             Some(error) => Err(error).context("cannot write the history file"),
             None => Ok(std::mem::take(&mut recording.history)),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recording> {
-        self.recording.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

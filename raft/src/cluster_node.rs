@@ -32,7 +32,7 @@ use crate::cluster_node::backup::BackupSource;
 use crate::cluster_node::peer_server::PeerServer;
 use crate::cluster_node::watchdog::Watchdog;
 use crate::consensus::proposals::time_until;
-use crate::consensus::state_machine::{SharedHistory, lock};
+use crate::consensus::state_machine::SharedHistory;
 use crate::consensus::{Consensus, ProposeError};
 use crate::gossip::Gossip;
 use crate::health::monitor::HealthMonitor;
@@ -227,13 +227,13 @@ impl EventReader {
     ) -> Result<OlderEvents, std::io::Error> {
         // Segments that came with a snapshot may hold events that are not applied here yet.
         let end = within.end.min(LogIndex::new(self.consensus.applied().index.get() + 1));
-        let view = lock(&self.history).lane_view(class);
+        let view = self.history.lock().lane_view(class);
         tokio::task::spawn_blocking(move || view.read_back(within.start..end, limit, is_wanted)).await?
     }
 
     /// Works like [`LaneView::index_after`](crate::log::history::LaneView::index_after).
     pub fn index_after(&self, class: EventClass, time: WallTime) -> LogIndex {
-        lock(&self.history).lane_view(class).index_after(time)
+        self.history.lock().lane_view(class).index_after(time)
     }
 
     async fn read_view(
@@ -243,7 +243,7 @@ impl EventReader {
         limit: usize,
     ) -> Result<Vec<HistoryRecord>, std::io::Error> {
         let applied = self.consensus.applied().index;
-        let view = view(&lock(&self.history));
+        let view = view(&self.history.lock());
         let mut page = tokio::task::spawn_blocking(move || view.read(from, limit)).await??;
         // Segments that came with a snapshot may hold events that are not applied here yet.
         page.retain(|record| record.log_index <= applied);
@@ -387,7 +387,7 @@ impl ClusterNode {
             gossip.stop().await;
         }
         let history = self.history.clone();
-        let synced = tokio::task::spawn_blocking(move || lock(&history).sync()).await;
+        let synced = tokio::task::spawn_blocking(move || history.lock().sync()).await;
         if let Ok(Err(error)) = synced {
             tracing::warn!(%error, "the history was not flushed; what is missing is made again from the log");
         }

@@ -8,9 +8,10 @@ pub mod secret;
 pub mod tls;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
@@ -167,7 +168,7 @@ impl Peers {
     }
 
     pub(crate) fn links(&self) -> MutexGuard<'_, Links> {
-        lock(&self.inner.links)
+        self.inner.links.lock()
     }
 
     /// Drops the connections to nodes that were removed from the cluster.
@@ -176,8 +177,8 @@ impl Peers {
         // A removed node that still answers may be needed to commit the change of the voters.
         let is_gone =
             |node: NodeId| state.members.was_removed(node) && !self.inner.live.borrow().contains_key(&node);
-        lock(&self.inner.channels).retain(|(node, _), _| !is_gone(*node));
-        lock(&self.inner.contacts).retain(|node, _| !is_gone(*node));
+        self.inner.channels.lock().retain(|(node, _), _| !is_gone(*node));
+        self.inner.contacts.lock().retain(|node, _| !is_gone(*node));
     }
 
     /// The newest known peer address of a node.
@@ -188,28 +189,28 @@ impl Peers {
         if let Some(member) = self.inner.applied.borrow().state.members.get(node_id) {
             return Some(member.addresses.peer.clone());
         }
-        lock(&self.inner.raft_addresses).get(&node_id).cloned()
+        self.inner.raft_addresses.lock().get(&node_id).cloned()
     }
 
     /// Records a node's address from Raft's membership or from the answer to a join. It is used only if no
     /// other source knows the node.
     pub(crate) fn learn_address(&self, node_id: NodeId, address: &str) {
-        lock(&self.inner.raft_addresses).insert(node_id, address.to_owned());
+        self.inner.raft_addresses.lock().insert(node_id, address.to_owned());
     }
 
     /// Drops the connections to a node because another node answers at its address. The next call looks the
     /// name up again.
     pub fn disconnect(&self, node_id: NodeId) {
-        lock(&self.inner.channels).retain(|(known, _), _| *known != node_id);
+        self.inner.channels.lock().retain(|(known, _), _| *known != node_id);
     }
 
     pub(crate) fn record_contact(&self, node_id: NodeId) {
-        lock(&self.inner.contacts).insert(node_id, Instant::now());
+        self.inner.contacts.lock().insert(node_id, Instant::now());
     }
 
     /// Whether a node has answered within `window`.
     pub(crate) fn was_reached_within(&self, node_id: NodeId, window: Duration) -> bool {
-        lock(&self.inner.contacts).get(&node_id).is_some_and(|at| at.elapsed() <= window)
+        self.inner.contacts.lock().get(&node_id).is_some_and(|at| at.elapsed() <= window)
     }
 
     fn channel_on(&self, node_id: NodeId, lane: Lane) -> Result<PeerChannel, PeerUnavailable> {
@@ -217,7 +218,7 @@ impl Peers {
         let address = self
             .address(node_id)
             .ok_or_else(|| unavailable("neither gossip nor the log knows its address".to_owned()))?;
-        let mut channels = lock(&self.inner.channels);
+        let mut channels = self.inner.channels.lock();
         let known = channels.get(&(node_id, lane)).filter(|cached| cached.address == address);
         let channel = match known {
             Some(cached) => cached.channel.clone(),
@@ -245,11 +246,6 @@ impl Peers {
 fn ascii(text: &str) -> MetadataValue<Ascii> {
     // The text of a UUID is always a valid header value. The other side would refuse an empty one.
     MetadataValue::try_from(text).unwrap_or_else(|_| MetadataValue::from_static(""))
-}
-
-/// A panic while the lock was held leaves the map intact, since every update is a single insert.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

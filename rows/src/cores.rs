@@ -2,8 +2,10 @@
 
 use std::num::NonZeroUsize;
 use std::panic::resume_unwind;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::thread;
+
+use parking_lot::Mutex;
 
 static CORES: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZeroUsize::get));
@@ -21,7 +23,7 @@ pub(crate) fn on_all<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sy
     let work_on_some = || {
         let mut done = Vec::new();
         loop {
-            let next = items.lock().unwrap_or_else(PoisonError::into_inner).next();
+            let next = items.lock().next();
             let Some((place, item)) = next else { return done };
             done.push((place, work(item)));
         }

@@ -111,7 +111,7 @@ impl RowModel for OneColumnPerOutput {
 
 /// Collects predictions beside the truth. The truth is the first column of a batch, and the outputs are the last.
 #[derive(Debug, Default)]
-pub struct Quality {
+pub struct ScoreCollector {
     /// Number of rows with a label.
     pub rows: u64,
     /// Number of rows without one, which are skipped.
@@ -129,7 +129,7 @@ pub struct Quality {
     numbers: Scores,
 }
 
-impl RowReceiver for Quality {
+impl RowReceiver for ScoreCollector {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let (Some(truth), 1..) = (rows.columns().first(), rows.num_rows()) else { return Ok(()) };
         let outputs = &rows.columns()[rows.num_columns().saturating_sub(self.output_names.len())..];
@@ -169,7 +169,7 @@ impl RowReceiver for Quality {
     }
 }
 
-impl Quality {
+impl ScoreCollector {
     /// Returns the model to score the rows with, and the receiver for its results.
     pub fn of(model: Arc<dyn RowModel>, outputs: MeasuredOutputs) -> (Arc<dyn RowModel>, Self) {
         let quality = Self::new(model.outputs().iter().map(|output| output.name.clone()).collect(), outputs);

@@ -5,11 +5,12 @@ use std::fs::Permissions;
 use std::io::{BufWriter, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use datafusion::arrow::json::writer::{JsonArray, WriterBuilder};
 use datafusion::arrow::record_batch::RecordBatch;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tempfile::NamedTempFile;
 
@@ -50,14 +51,14 @@ pub struct BadRow {
 
 /// Counts oddities that a user should know about, although they make no row bad.
 #[derive(Debug, Default)]
-pub struct Oddities {
+pub struct RowWarnings {
     empty_rows: AtomicU64,
     short_rows: AtomicU64,
     missing: AtomicU64,
     lost_keys: Mutex<BTreeSet<String>>,
 }
 
-impl Oddities {
+impl RowWarnings {
     pub(crate) fn empty_row(&self) {
         self.empty_rows.fetch_add(1, Ordering::Relaxed);
     }
@@ -74,7 +75,7 @@ impl Oddities {
     /// Records a JSON key that appeared after the columns were decided.
     pub(crate) fn lost_key(&self, key: String) {
         const KEYS_MAX: usize = 20;
-        let mut keys = self.lost_keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.lost_keys.lock();
         if keys.len() < KEYS_MAX {
             keys.insert(key);
         }
@@ -89,8 +90,7 @@ impl Oddities {
         ];
         let counted = said.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
         let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
-        let keys =
-            Vec::from_iter(self.lost_keys.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+        let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
         let lost = (!keys.is_empty()).then(|| {
             format!("keys that appear too late to become columns, and are left out: {}; add them to the first row, with null", keys.join(", "))
         });
@@ -103,7 +103,7 @@ pub struct Quarantine {
     path: Option<PathBuf>,
     max: u64,
     taken: Mutex<Taken>,
-    passed: Arc<Oddities>,
+    passed: Arc<RowWarnings>,
 }
 
 #[derive(Default)]
@@ -128,23 +128,23 @@ impl Quarantine {
     }
 
     /// Counts of oddities that make no row bad.
-    pub fn passed(&self) -> &Arc<Oddities> {
+    pub fn passed(&self) -> &Arc<RowWarnings> {
         &self.passed
     }
 
     /// Number of bad rows.
     pub fn count(&self) -> u64 {
-        self.taken().count
+        self.taken.lock().count
     }
 
     /// Position and reason of the first bad row.
     pub fn first(&self) -> Option<String> {
-        self.taken().first.as_ref().map(|(_, said)| said.clone())
+        self.taken.lock().first.as_ref().map(|(_, said)| said.clone())
     }
 
     /// Adds a bad row. Fails if there are more than the maximum, which ends the run.
     pub fn take(&self, row: BadRow) -> Result<(), RowsError> {
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         if taken.is_discarded {
             return Err(RowsError::Refused("the work was given up".to_owned()));
         }
@@ -189,7 +189,7 @@ impl Quarantine {
 
     /// Deletes the collected rows and refuses further ones, because the run was given up.
     pub fn discard(&self) {
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         taken.file = None;
         taken.is_discarded = true;
     }
@@ -197,7 +197,7 @@ impl Quarantine {
     /// Completes the file and returns its path. Without bad rows, deletes an earlier file and returns `None`.
     pub fn finish(&self) -> Result<Option<&Path>, RowsError> {
         let Some(path) = &self.path else { return Ok(None) };
-        let Some(file) = self.taken().file.take() else {
+        let Some(file) = self.taken.lock().file.take() else {
             // The file at this path belongs to an earlier run, whose output is replaced.
             return match std::fs::remove_file(path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -212,10 +212,6 @@ impl Quarantine {
         });
         kept.map_err(|error| RowsError::file(path.display(), error))?;
         Ok(Some(path))
-    }
-
-    fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -325,10 +325,9 @@ impl<'a> Answers<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use datafusion::arrow::array::AsArray;
     use datafusion::arrow::datatypes::Float32Type;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::mapping::InputColumns;
@@ -368,12 +367,12 @@ mod tests {
                 return Err(RunFailure::Rows("it is negative".to_owned()));
             }
             if numbers.contains(&0.0) {
-                self.second_has_run.1.lock().unwrap().recv().unwrap();
+                self.second_has_run.1.lock().recv().unwrap();
             }
             if numbers.contains(&(BATCH_ROWS as f32)) {
                 self.second_has_run.0.send(()).unwrap();
             }
-            let mut largest = self.largest_run.lock().unwrap();
+            let mut largest = self.largest_run.lock();
             *largest = numbers.len().max(*largest);
             tensor.raw = numbers.iter().flat_map(|number| (number * 2.0).to_le_bytes()).collect();
             Ok(vec![Tensor { name: "twice".to_owned(), ..tensor }])
@@ -426,6 +425,6 @@ mod tests {
             (0..3 * BATCH_ROWS).filter(|number| *number != 700).map(|number| number as f32 * 2.0).collect();
         assert_eq!(all.0, expected);
         assert!(quarantine.first().unwrap().ends_with("line 702: it is negative"));
-        assert_eq!(*model.largest_run.lock().unwrap(), 128);
+        assert_eq!(*model.largest_run.lock(), 128);
     }
 }

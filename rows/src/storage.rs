@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use object_store::{
     BackoffConfig, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, ObjectStoreScheme, PutMode,
     PutOptions, PutPayload, RetryConfig, WriteMultipart,
 };
+use parking_lot::Mutex;
 use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
 use url::{Position, Url};
@@ -102,7 +103,7 @@ fn cached_store(
     url: &Url,
     overrides: &[(String, String)],
 ) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let mut stores = STORES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut stores = STORES.lock();
     let bucket = format!("{} {overrides:?}", &url[..Position::BeforePath]);
     if let Some(store) = stores.get(&bucket) {
         return Ok(Arc::clone(store));

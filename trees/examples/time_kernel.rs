@@ -8,7 +8,7 @@ use std::error::Error;
 use std::time::Instant;
 
 use starling_trees::formats::{read_lightgbm, read_xgboost};
-use starling_trees::{Column, InstructionSet, Scorer};
+use starling_trees::{FeatureBytes, InstructionSet, Scorer};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         scorer.instruction_set = set.ok_or("this processor lacks the instruction set")?;
         let (start, mut predictions) = (Instant::now(), Vec::new());
         for batch in rows.as_chunks().0.chunks(batch_rows.parse::<usize>()? * width) {
-            let column = |feature| Column::Single { values: &batch[feature..], stride: width };
+            let column = |feature| FeatureBytes::Single { values: &batch[feature..], stride: width };
             scorer.score(
                 &(0..width).map(column).collect::<Vec<_>>(),
                 0..batch.len() / width,

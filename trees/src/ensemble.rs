@@ -15,24 +15,24 @@ pub(crate) const NEAR_ZERO: f64 = 1e-35_f32 as f64;
 
 /// Target of a branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum Branch {
     Split(usize),
     Leaf(usize),
 }
 
 #[derive(Debug, Clone)]
 pub struct Split {
-    pub test: Test,
+    pub test: SplitTest,
     /// Column whose value is tested.
     pub column: usize,
     /// Whether a missing value passes the test.
     pub missing_passes: bool,
-    pub passed: Next,
-    pub failed: Next,
+    pub passed: Branch,
+    pub failed: Branch,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Test {
+pub enum SplitTest {
     AtMost(f64),
     Below(f64),
     AtLeast(f64),
@@ -78,7 +78,7 @@ pub enum Precision {
 
 #[derive(Debug, Clone)]
 pub struct Ensemble {
-    pub roots: Vec<Next>,
+    pub roots: Vec<Branch>,
     pub splits: Vec<Split>,
     /// The range of `weights` for each leaf.
     leaves: Vec<Range<usize>>,
@@ -116,15 +116,15 @@ impl Split {
 
     pub(crate) fn passes_value(&self, value: f64) -> bool {
         let holds = match &self.test {
-            Test::AtMost(limit) => value <= *limit,
-            Test::Below(limit) => value < *limit,
-            Test::AtLeast(limit) => value >= *limit,
-            Test::Above(limit) => value > *limit,
-            Test::NonZeroAtMost(_) if value.abs() <= NEAR_ZERO => self.missing_passes,
-            Test::NonZeroAtMost(limit) => value <= *limit,
-            Test::NotEqual(number) => value != *number,
-            Test::OneOf(numbers) => numbers.contains(&value),
-            Test::Category(categories) => categories.contains(value),
+            SplitTest::AtMost(limit) => value <= *limit,
+            SplitTest::Below(limit) => value < *limit,
+            SplitTest::AtLeast(limit) => value >= *limit,
+            SplitTest::Above(limit) => value > *limit,
+            SplitTest::NonZeroAtMost(_) if value.abs() <= NEAR_ZERO => self.missing_passes,
+            SplitTest::NonZeroAtMost(limit) => value <= *limit,
+            SplitTest::NotEqual(number) => value != *number,
+            SplitTest::OneOf(numbers) => numbers.contains(&value),
+            SplitTest::Category(categories) => categories.contains(value),
         };
         holds || (self.missing_passes && value.is_nan())
     }
@@ -136,7 +136,7 @@ impl Ensemble {
     /// # Errors
     /// A branch leads nowhere or in a circle, or the trees are too large.
     pub fn new(
-        roots: Vec<Next>,
+        roots: Vec<Branch>,
         splits: Vec<Split>,
         leaves: usize,
         mut weights: Vec<Weight>,
@@ -197,11 +197,11 @@ impl Ensemble {
         scores
     }
 
-    fn leaf_of(&self, mut next: Next, row: &[f64]) -> usize {
+    fn leaf_of(&self, mut next: Branch, row: &[f64]) -> usize {
         loop {
             match next {
-                Next::Leaf(leaf) => return leaf,
-                Next::Split(split) => {
+                Branch::Leaf(leaf) => return leaf,
+                Branch::Split(split) => {
                     let split = &self.splits[split];
                     next = if split.passes(row) { split.passed } else { split.failed };
                 }
@@ -210,15 +210,15 @@ impl Ensemble {
     }
 }
 
-fn depth_of(roots: &[Next], splits: &[Split], leaves: usize) -> Result<usize, TreeError> {
+fn depth_of(roots: &[Branch], splits: &[Split], leaves: usize) -> Result<usize, TreeError> {
     let (mut deepest, mut paths) = (0, 0);
-    let mut pending: Vec<(Next, usize)> = roots.iter().map(|root| (*root, 0)).collect();
+    let mut pending: Vec<(Branch, usize)> = roots.iter().map(|root| (*root, 0)).collect();
     while let Some((next, depth)) = pending.pop() {
         deepest = deepest.max(depth);
         let split = match next {
-            Next::Leaf(leaf) if leaf < leaves => continue,
-            Next::Leaf(_) => None,
-            Next::Split(split) => splits.get(split),
+            Branch::Leaf(leaf) if leaf < leaves => continue,
+            Branch::Leaf(_) => None,
+            Branch::Split(split) => splits.get(split),
         };
         let split = split.ok_or_else(|| invalid("a branch leads to no node"))?;
         paths += 1;

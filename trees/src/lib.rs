@@ -8,8 +8,8 @@ pub mod formats;
 mod kernels;
 mod link;
 
-pub use ensemble::{Categories, Ensemble, Next, Precision, Score, Split, Test, Weight};
-pub use kernels::{Column, InstructionSet, Scorer};
+pub use ensemble::{Branch, Categories, Ensemble, Precision, Score, Split, SplitTest, Weight};
+pub use kernels::{FeatureBytes, InstructionSet, Scorer};
 pub use link::{Link, best_class};
 
 /// Reason why trees cannot be scored here.

@@ -305,8 +305,7 @@ impl Drop for PendingCapture<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
+    use parking_lot::Mutex;
     use starling_proto::inference::InferParameter;
     use starling_proto::inference::infer_parameter::ParameterChoice;
 
@@ -324,7 +323,7 @@ mod tests {
     impl CaptureSink for Sink {
         fn take(&self, noted: CaptureEntry) {
             if let CaptureEntry::Prediction(one) = noted {
-                self.0.lock().unwrap().push(one.request.id);
+                self.0.lock().push(one.request.id);
             }
         }
 
@@ -375,9 +374,9 @@ mod tests {
         // The first transaction fails, and the second repeats its message.
         ask("in vain", Some("first"));
         ask("again", Some("second"));
-        assert!(sink.0.lock().unwrap().is_empty());
+        assert!(sink.0.lock().is_empty());
         capturing.record_held("second");
         ask("by itself", None);
-        assert_eq!(*sink.0.lock().unwrap(), ["again", "by itself"]);
+        assert_eq!(*sink.0.lock(), ["again", "by itself"]);
     }
 }

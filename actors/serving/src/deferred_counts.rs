@@ -2,8 +2,9 @@
 //! transaction of a stream may fail, and then its messages are sent again.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 const GROUPS_MAX: usize = 256;
 /// Groups with longer names are not held.
@@ -33,7 +34,7 @@ impl<T, const SIZE_MAX: u64> Default for DeferredCounts<T, SIZE_MAX> {
 impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
     /// Holds an item for later. If there is no room, returns it to be counted now.
     pub(crate) fn hold(&self, group: &str, one: T, size: u64, now: Instant) -> Option<T> {
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.0.lock();
         let is_new = !groups.contains_key(group);
         if is_new {
             groups.retain(|_, group| now.saturating_duration_since(group.began) < FORGOTTEN_AFTER);
@@ -66,7 +67,7 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
 
     /// Removes the items of a group, to be counted now.
     pub(crate) fn take(&self, group: &str) -> Vec<T> {
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.0.lock();
         groups.remove(group).map(|group| group.all).unwrap_or_default()
     }
 }

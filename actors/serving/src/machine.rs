@@ -7,13 +7,11 @@ mod processes;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, getrlimit};
 use starling_proto::peer::NodeReport;
-
-use crate::traffic::sharded::lock;
 
 /// Time over which the use of the processors is measured.
 const CPU_WINDOW: Duration = Duration::from_mins(1);
@@ -67,7 +65,7 @@ pub(crate) fn section(data_dir: PathBuf) -> impl Fn(&mut NodeReport) + Send + Sy
     let machine = Mutex::new(Machine::default());
     move |report: &mut NodeReport| {
         let section = report.machine.get_or_insert_default();
-        (section.cpu, section.memory) = lock(&machine).look(Instant::now());
+        (section.cpu, section.memory) = machine.lock().look(Instant::now());
         section.disk_free = disk_free(&data_dir);
         section.open_files = open_files();
         section.unix_us = unix_micros();

@@ -10,10 +10,11 @@ pub mod latest_scale;
 pub mod notified;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_proto::peer::node_report::Scale;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
@@ -29,7 +30,6 @@ use crate::node_reports::latest_scale::LatestScale;
 use crate::node_reports::notified::NotifiedMark;
 use crate::traffic::exposure_recorder::Listener;
 use crate::traffic::ledgers::Ledgers;
-use crate::traffic::sharded::lock;
 use crate::traffic::traffic_section::TrafficSection;
 use crate::traffic::windows::{MARK_EVERY, has_windows};
 
@@ -113,7 +113,7 @@ impl NodeReports {
 
     /// From now on, `fill` adds a section to this node's reports.
     pub fn add_section(&self, fill: impl Fn(&mut NodeReport) + Send + Sync + 'static) {
-        lock(&self.sections).push(Box::new(fill));
+        self.sections.lock().push(Box::new(fill));
     }
 
     /// Sends a report every `interval`, for ever. A lost report is not repeated, because the next one
@@ -196,7 +196,7 @@ impl NodeReports {
         let mut report = self.empty_report();
         let ledgers = self.traffic.fill(&mut report);
         if is_whole(&report) {
-            for fill in lock(&self.sections).iter() {
+            for fill in self.sections.lock().iter() {
                 fill(&mut report);
             }
             report.scale = self.scale_as_leader();
@@ -216,12 +216,12 @@ impl NodeReports {
     /// Keeps a node's report. Every node does this, in case it becomes the leader. Returns true if the next
     /// report may have only the changes since this one.
     pub(crate) fn accept(&self, report: NodeReport) -> bool {
-        keep(&mut lock(&self.latest), report, Instant::now(), |report| self.traffic.take_counts(report, None))
+        keep(&mut self.latest.lock(), report, Instant::now(), |report| self.traffic.take_counts(report, None))
     }
 
     fn accept_own(&self, (report, ledgers): (NodeReport, Ledgers)) {
         let take_counts = |report: &mut NodeReport| self.traffic.take_counts(report, Some(ledgers));
-        keep(&mut lock(&self.latest), report, Instant::now(), take_counts);
+        keep(&mut self.latest.lock(), report, Instant::now(), take_counts);
     }
 
     /// Identifies this node to those that report to it.
@@ -230,13 +230,13 @@ impl NodeReports {
     }
 
     pub fn reported_within(&self, node_id: NodeId, window: Duration) -> bool {
-        lock(&self.latest).get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
+        self.latest.lock().get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
     }
 
     /// Latest reports of all nodes without their counts, if this node leads. Nodes that have not reported all
     /// sections `within` this time are left out.
     pub fn latest(&self, within: Duration) -> Vec<NodeReport> {
-        let latest = lock(&self.latest);
+        let latest = self.latest.lock();
         let whole = latest.values().filter_map(|known| known.whole.as_ref());
         whole.filter(|(at, _)| at.elapsed() <= within).map(|(_, report)| report.clone()).collect()
     }
@@ -260,18 +260,18 @@ impl NodeReports {
         }
         self.accept_own(self.own_report());
         let state = self.consensus.applied().state;
-        let mut latest = lock(&self.latest);
+        let mut latest = self.latest.lock();
         latest.retain(|node_id, _| state.members.get(*node_id).is_some());
         let without_counts = |node_id: NodeId| Some(latest.get(&node_id)?.whole.as_ref()?.1.clone());
         Ok(self.traffic.with_counts(without_counts))
     }
 
     /// Reports of all nodes, from the leader. Retries during an election, until `timeout`.
-    pub async fn ask_leader(&self, timeout: Duration) -> Result<Vec<NodeReport>, InferError> {
-        self.ask_for_windows(&[], timeout).await
+    pub async fn fetch_from_leader(&self, timeout: Duration) -> Result<Vec<NodeReport>, InferError> {
+        self.fetch_with_windows(&[], timeout).await
     }
 
-    /// Like [`Self::ask_leader`], but the reports may be a second old: one question serves all who look at
+    /// Like [`Self::fetch_from_leader`], but the reports may be a second old: one question serves all who look at
     /// this node.
     pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
         let late = |_| InferError::Unavailable(format!("others have waited for the leader for {timeout:?}"));
@@ -281,14 +281,14 @@ impl NodeReports {
         {
             return Ok(Arc::clone(reports));
         }
-        let reports = Arc::new(self.ask_leader(timeout).await?);
+        let reports = Arc::new(self.fetch_from_leader(timeout).await?);
         *looked_at = Some((Instant::now(), Arc::clone(&reports)));
         Ok(reports)
     }
 
-    /// Like [`Self::ask_leader`], with these time windows. If nodes have to be asked for a window first, this
+    /// Like [`Self::fetch_from_leader`], with these time windows. If nodes have to be asked for a window first, this
     /// takes a few seconds. After `timeout` it returns without the missing ones.
-    pub async fn ask_for_windows(
+    pub async fn fetch_with_windows(
         &self,
         windows: &[Duration],
         timeout: Duration,

@@ -80,6 +80,17 @@ impl TestState {
         self.apply(Command::Model(ModelCommand::MarkReady { model: model.parse().unwrap(), ordinal }));
     }
 
+    /// A model with this number of ready versions, and all traffic at `v1`.
+    pub(crate) fn with_ready_versions(model: &str, count: usize) -> Self {
+        let mut cluster = Self::default();
+        for _ in 0..count {
+            let ordinal = cluster.register(model);
+            cluster.ready(model, ordinal);
+        }
+        cluster.route(model, &[("v1", 1_000_000)]);
+        cluster
+    }
+
     pub(crate) fn failed(&mut self, model: &str, ordinal: Ordinal, reason: &str) {
         let reason = reason.to_owned();
         let model = model.parse().unwrap();

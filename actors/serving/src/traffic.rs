@@ -25,18 +25,19 @@ pub mod traffic_section;
 pub mod windows;
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use parking_lot::Mutex;
 use starling_domain::Ordinal;
 use starling_proto::peer::node_report::Cell as WireCell;
 
 use super::routing::routing_table::VersionId;
 use super::traffic::latency_sketch::LatencySketch;
-use super::traffic::sharded::{Sharded, lock};
+use super::traffic::sharded::Sharded;
 use crate::fault::Fault;
 
 /// Number of epochs of one model that are kept separate.
@@ -335,7 +336,7 @@ impl TrafficRecorder {
     /// Like [`Self::read`], but keeps the current stages of rollouts separate from what came before them.
     pub fn read_by_stage(&self, stages: &StageStarts) -> Ledger {
         let fresh = self.fresh.take_all();
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         if ledger.add(fresh.into_iter().flatten()) {
             ledger.fold_old_epochs(stages);
         }
@@ -345,7 +346,7 @@ impl TrafficRecorder {
 
     /// Removes the counts of deleted models, as far as they have been read.
     pub fn retain_models(&self, exists: impl Fn(u64) -> bool) {
-        lock(&self.ledger).retain_models(exists);
+        self.ledger.lock().retain_models(exists);
     }
 }
 

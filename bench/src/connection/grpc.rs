@@ -1,11 +1,12 @@
 //! Sends unary gRPC calls directly over HTTP/2. The request is a single prepared frame, and only the status
 //! of the answer is read.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 
 use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, bounded, dial};
 use crate::BenchError;
@@ -65,7 +66,7 @@ impl GrpcConnection {
     }
 
     fn current(&self) -> Numbered {
-        self.sender.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.sender.lock().clone()
     }
 
     /// Replaces a connection that has ended. Only one of its clients opens the new one.
@@ -77,7 +78,7 @@ impl GrpcConnection {
         match handshake(&self.address).await {
             Ok(sender) => {
                 let numbered = Numbered { number: ended + 1, sender };
-                *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = numbered;
+                *self.sender.lock() = numbered;
                 Ok(())
             }
             Err(error) => {

@@ -13,7 +13,7 @@ use tokio_util::either::Either;
 
 use crate::BenchError;
 use crate::payload::PreparedRequest;
-use crate::tls::Tls;
+use crate::tls::ClientTls;
 
 pub(crate) use grpc::GrpcConnection;
 pub(crate) use rest::RestConnection;
@@ -97,7 +97,7 @@ enum Failure {
 pub(crate) struct ServerAddress {
     /// HOST:PORT.
     pub(crate) server: Arc<str>,
-    pub(crate) tls: Option<Tls>,
+    pub(crate) tls: Option<ClientTls>,
 }
 
 /// Connection of either protocol.

@@ -78,11 +78,11 @@ fn row_cells(row: &Figure) -> Vec<String> {
 }
 
 fn measurement_cells(measurement: &LoadSeries) -> Vec<String> {
-    let of = |figure: fn(&super::Sample) -> f64| {
+    let of = |figure: fn(&super::RoundFigures) -> f64| {
         let median = median(&measurement.rounds.iter().map(figure).collect::<Vec<_>>());
         if median == 0.0 { "-".to_owned() } else { format!("{median:.0}") }
     };
-    let one_digit = |figure: fn(&super::Sample) -> f64| {
+    let one_digit = |figure: fn(&super::RoundFigures) -> f64| {
         let median = median(&measurement.rounds.iter().map(figure).collect::<Vec<_>>());
         if median == 0.0 { "-".to_owned() } else { format!("{median:.1}") }
     };
@@ -135,10 +135,10 @@ fn pipes(text: &mut String, headings: &[&str], rows: impl Iterator<Item = Vec<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::{Machine, Sample, Unmeasured};
+    use crate::figures::{Machine, RoundFigures, Unmeasured};
 
     fn figures() -> Figures {
-        let sample = Sample {
+        let sample = RoundFigures {
             rate: 41_000.4,
             p50_us: 321.0,
             p99_us: 1_755.0,

@@ -13,9 +13,9 @@ use starling_proto::inference::ModelInferRequest;
 use crate::BenchError;
 use crate::access::ServerAccess;
 use crate::load::LoadProtocol;
-use crate::tls::Tls;
+use crate::tls::ClientTls;
 
-pub use random::{Inputs, inputs_of, random_request};
+pub use random::{AxisLengths, inputs_of, random_request};
 pub use rest::parameter_json;
 pub use rows::rows_of;
 
@@ -32,7 +32,7 @@ pub struct Payload {
     protocol: LoadProtocol,
     /// Contains at least one request.
     requests: Vec<PreparedRequest>,
-    tls: Option<Tls>,
+    tls: Option<ClientTls>,
 }
 
 impl Payload {
@@ -69,7 +69,7 @@ impl Payload {
         Ok(self)
     }
 
-    pub(crate) fn tls(&self) -> Option<&Tls> {
+    pub(crate) fn tls(&self) -> Option<&ClientTls> {
         self.tls.as_ref()
     }
 

@@ -19,7 +19,7 @@ const TEXT_CHARACTERS: usize = 8;
 
 /// Lengths for the axes that the signature leaves open.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Inputs {
+pub struct AxisLengths {
     /// Number of rows, which is the length of the first axis if that is open.
     pub batch: i64,
     /// Complete shapes by input, including the batch axis. Other open axes have a length of 1.
@@ -31,7 +31,7 @@ pub struct Inputs {
 /// unknown.
 pub fn random_request(
     signature: &ModelInputs,
-    inputs: &Inputs,
+    inputs: &AxisLengths,
     seed: u64,
 ) -> Result<ModelInferRequest, BenchError> {
     let shapes = inputs_of(signature, inputs)?;
@@ -60,7 +60,7 @@ pub fn random_request(
 }
 
 /// Shape of each input, in the order of the signature.
-pub fn inputs_of(signature: &ModelInputs, inputs: &Inputs) -> Result<Vec<Vec<i64>>, BenchError> {
+pub fn inputs_of(signature: &ModelInputs, inputs: &AxisLengths) -> Result<Vec<Vec<i64>>, BenchError> {
     let refuse = |reason: String| Err(BenchError::Asked(reason));
     let known = |name: &String| signature.inputs.iter().any(|input| input.name == *name);
     if let Some(name) = inputs.shapes.keys().find(|name| !known(name)) {
@@ -168,7 +168,8 @@ mod tests {
     #[test]
     fn free_axes_become_the_batch_or_one() {
         let signature = signature(&[("x", "FP32", &[-1, 4]), ("t", "BYTES", &[-1, -1])]);
-        let request = random_request(&signature, &Inputs { batch: 3, ..Inputs::default() }, 0).unwrap();
+        let request =
+            random_request(&signature, &AxisLengths { batch: 3, ..AxisLengths::default() }, 0).unwrap();
         let shapes: Vec<&[i64]> = request.inputs.iter().map(|input| &input.shape[..]).collect();
         assert_eq!(shapes, [&[3, 4][..], &[3, 1]]);
         let sizes: Vec<usize> = request.raw_input_contents.iter().map(Bytes::len).collect();
@@ -195,7 +196,7 @@ mod tests {
         ];
         for (datatype, size) in sizes {
             let request =
-                random_request(&signature(&[("x", datatype, &[5])]), &Inputs::default(), 0).unwrap();
+                random_request(&signature(&[("x", datatype, &[5])]), &AxisLengths::default(), 0).unwrap();
             assert_eq!(request.raw_input_contents[0].len(), 5 * size, "{datatype}");
         }
     }
@@ -209,7 +210,7 @@ mod tests {
     #[test]
     fn the_same_seed_makes_the_same_request_and_another_one_another() {
         let signature = signature(&[("x", "FP32", &[-1, 4])]);
-        let of_seed = |seed| random_request(&signature, &Inputs::default(), seed).unwrap();
+        let of_seed = |seed| random_request(&signature, &AxisLengths::default(), seed).unwrap();
         assert_eq!(of_seed(1), of_seed(1));
         assert_ne!(of_seed(1), of_seed(2));
     }
@@ -217,12 +218,12 @@ mod tests {
     #[test]
     fn what_the_signature_does_not_allow_is_named() {
         let signature = signature(&[("x", "FP32", &[1, 4])]);
-        let reason = |inputs: Inputs| random_request(&signature, &inputs, 0).unwrap_err().to_string();
-        let batch = Inputs { batch: 2, ..Inputs::default() };
+        let reason = |inputs: AxisLengths| random_request(&signature, &inputs, 0).unwrap_err().to_string();
+        let batch = AxisLengths { batch: 2, ..AxisLengths::default() };
         assert_eq!(reason(batch), "input 'x' has shape [1, 4]: no free first axis for a batch of 2");
-        let shape = |name: &str, shape: &[i64]| Inputs {
+        let shape = |name: &str, shape: &[i64]| AxisLengths {
             shapes: BTreeMap::from([(name.to_owned(), shape.to_vec())]),
-            ..Inputs::default()
+            ..AxisLengths::default()
         };
         assert_eq!(reason(shape("y", &[1])), "the model has no input 'y'; it has x");
         assert!(reason(shape("x", &[2, 4])).contains("does not fit"));

@@ -217,7 +217,7 @@ impl<'a> Injector<'a> {
     async fn stop(&mut self, nodes: &[usize], one_by_one: bool) -> Result<()> {
         let cluster = &mut self.testbed.cluster;
         for batch in nodes.chunks(if one_by_one { 1 } else { nodes.len().max(1) }) {
-            batch.iter().try_for_each(|node| cluster.node(*node).ask_to_stop())?;
+            batch.iter().try_for_each(|node| cluster.node(*node).send_sigterm())?;
             for node in batch {
                 let status = cluster.node(*node).ended(STOP_LIMIT).await?;
                 ensure!(status.success(), "{} ended with {status}", node_name(*node));

@@ -156,7 +156,7 @@ async fn restart_one_by_one(cluster: &mut TestCluster, load: &Load, report: &mut
         let id = cluster.node(index).node_id().context("a node without an id")?;
         let others: Vec<usize> = (0..3).filter(|other| *other != index).collect();
         let stopped_at = Instant::now();
-        cluster.node(index).ask_to_stop()?;
+        cluster.node(index).send_sigterm()?;
         if leader == index {
             let without = time_without_leader(cluster, &others, id, stopped_at).await?;
             report.info("stop of a leader until another leads", milliseconds(without));

@@ -39,7 +39,7 @@ async fn the_newer_half_takes_writes_after_the_older_half_was_stopped_at_once() 
     let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 6).await?;
     for node in 0..3 {
-        cluster.node(node).ask_to_stop()?;
+        cluster.node(node).send_sigterm()?;
     }
     for node in 0..3 {
         assert!(cluster.node(node).ended(STOP_LIMIT).await?.success());

@@ -6,8 +6,7 @@ use serde::Serialize;
 use super::super::routes::rules::{self, Condition};
 use super::super::routes::shadows::COMPARED_OUTPUTS_MAX;
 use super::super::{
-    FeatureLevel, Model, Ordinal, PartsPerMillion, Phase, Rejection, RolloutName, Route, Signature,
-    VersionRef,
+    FeatureLevel, Model, Ordinal, PartsPerMillion, Rejection, RolloutName, Route, Signature, VersionRef,
 };
 use super::field_units::as_written;
 use super::new_inputs::{NEW_INPUTS_SINCE, first_conflict};
@@ -138,15 +137,7 @@ pub(super) fn checked_arms(
 }
 
 pub(super) fn ready_version(model: &Model, wanted: &VersionRef) -> Result<Ordinal, Rejection> {
-    let version = model.version(wanted).ok_or_else(|| Rejection::UnknownVersion {
-        model: model.name.clone(),
-        version: wanted.to_string(),
-    })?;
-    if version.phase != Phase::Ready {
-        let (model, label) = (model.name.clone(), version.label.clone());
-        return Err(Rejection::VersionNotReady { model, label });
-    }
-    Ok(version.ordinal)
+    crate::routes::resolve(model, wanted, true)
 }
 
 fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Problem> {

@@ -215,7 +215,7 @@ fn slices_to_drop(rollout: &Rollout, from: LogTime, to: LogTime, now: LogTime) -
 }
 
 fn advance(state: &State, step: &StepHeader, stage: u32) -> DecideResult {
-    let rollout = looked_at(state, step)?;
+    let rollout = rollout_of_step(state, step)?;
     let stages = rollout.spec.stages();
     let next = rollout.stage + 1;
     require_stage_over(state, rollout)?;
@@ -227,12 +227,12 @@ fn advance(state: &State, step: &StepHeader, stage: u32) -> DecideResult {
 }
 
 pub(super) fn roll_back(state: &State, step: &StepHeader) -> DecideResult {
-    let rollout = looked_at(state, step)?;
+    let rollout = rollout_of_step(state, step)?;
     Ok(finished(&step.name, RolloutOutcome::RolledBack, whole(rollout.stable()), &step.why, &step.evidence))
 }
 
 fn hold(state: &State, step: &StepHeader) -> DecideResult {
-    let rollout = looked_at(state, step)?;
+    let rollout = rollout_of_step(state, step)?;
     require_running(rollout)?;
     Ok(event(RolloutEvent::RolloutHeld {
         name: step.name.clone(),
@@ -242,7 +242,7 @@ fn hold(state: &State, step: &StepHeader) -> DecideResult {
 }
 
 fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult {
-    let rollout = looked_at(state, step)?;
+    let rollout = rollout_of_step(state, step)?;
     require_running(rollout)?;
     let Strategy::Bandit(bandit) = &rollout.spec.strategy else {
         return Err(Rejection::NotAnExperiment(step.name.clone()));
@@ -265,7 +265,7 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
 }
 
 fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> DecideResult {
-    let rollout = looked_at(state, step)?;
+    let rollout = rollout_of_step(state, step)?;
     if rollout.spec.arms().is_empty() {
         require_stage_over(state, rollout)?;
         if (rollout.stage as usize) + 1 < rollout.spec.stages().len() {
@@ -347,7 +347,7 @@ fn unfinished<'a>(state: &'a State, name: &RolloutName) -> Result<&'a Rollout, R
     Ok(rollout)
 }
 
-pub(super) fn looked_at<'a>(state: &'a State, step: &StepHeader) -> Result<&'a Rollout, Rejection> {
+pub(super) fn rollout_of_step<'a>(state: &'a State, step: &StepHeader) -> Result<&'a Rollout, Rejection> {
     let rollout = unfinished(state, &step.name)?;
     let (expected, found) = (step.expected_revision, rollout.revision);
     if expected != found {

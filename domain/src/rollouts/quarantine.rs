@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use super::super::{Ordinal, PartsPerMillion, Rejection, State};
 use super::commands::{RolloutEvent, StepHeader};
-use super::deciding::{DecideResult, bounded, event, looked_at, require_arm, roll_back, shortened};
+use super::deciding::{DecideResult, bounded, event, require_arm, roll_back, rollout_of_step, shortened};
 use super::{Rollout, Weights};
 
 pub(super) fn quarantine(state: &State, step: &StepHeader, arms: &[Ordinal]) -> DecideResult {
-    let rollout = looked_at(state, step)?;
+    let rollout = rollout_of_step(state, step)?;
     if rollout.spec.arms().is_empty() {
         return Err(Rejection::NotAnExperiment(step.name.clone()));
     }

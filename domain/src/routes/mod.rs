@@ -263,7 +263,7 @@ fn check_epoch(
 }
 
 /// Returns the ordinal of an existing version. If it is `to_be_asked`, the version must be ready.
-fn resolve(model: &Model, wanted: &VersionRef, to_be_asked: bool) -> Result<Ordinal, Rejection> {
+pub(crate) fn resolve(model: &Model, wanted: &VersionRef, to_be_asked: bool) -> Result<Ordinal, Rejection> {
     let version = model.version(wanted).ok_or_else(|| Rejection::UnknownVersion {
         model: model.name.clone(),
         version: wanted.to_string(),

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use parking_lot::Mutex;
 use tonic::{Code, Response, Status};
 
 use crate::client::{NodeClient, Service, describe};
@@ -56,18 +57,18 @@ impl TargetNodes {
             last_write_ns: AtomicU64::new(0),
         };
         let node = Arc::new(node);
-        lock(&self.by_index).insert(index, Arc::clone(&node));
+        self.by_index.lock().insert(index, Arc::clone(&node));
         node
     }
 
     pub(super) fn remove(&self, index: usize) {
-        if let Some(node) = lock(&self.by_index).remove(&index) {
+        if let Some(node) = self.by_index.lock().remove(&index) {
             node.retire();
         }
     }
 
     pub(super) fn all(&self) -> Vec<Arc<TargetNode>> {
-        lock(&self.by_index).values().cloned().collect()
+        self.by_index.lock().values().cloned().collect()
     }
 
     /// The node that has most recently shown that it reaches a quorum, or else a random one.
@@ -91,7 +92,7 @@ impl TargetNodes {
         loop {
             let node = self.best().ok_or_else(|| Status::unavailable("there is no node"))?;
             match node.client.call(attempt_limit, |service| call(service, request.clone())).await {
-                Err(status) if is_temporary(&status) => *lock(&self.last_error) = describe(&status),
+                Err(status) if is_temporary(&status) => *self.last_error.lock() = describe(&status),
                 answer => return answer,
             }
             node.record_write(0);
@@ -107,11 +108,11 @@ impl TargetNodes {
         what: &str,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        lock(&self.last_error).clear();
+        self.last_error.lock().clear();
         if let Ok(outcome) = tokio::time::timeout(limit, work).await {
             return outcome;
         }
-        match lock(&self.last_error).as_str() {
+        match self.last_error.lock().as_str() {
             "" => bail!("{what} took more than {limit:?}"),
             error => bail!("{what} took more than {limit:?}; the last error was {error}"),
         }
@@ -121,10 +122,6 @@ impl TargetNodes {
 fn is_temporary(status: &Status) -> bool {
     status.source().is_some()
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn request_id() -> String {

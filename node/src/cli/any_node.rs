@@ -1,10 +1,10 @@
 //! Connects to the first of several servers that answers.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 
 use super::{CliError, output};
 
@@ -30,7 +30,7 @@ where
     let Some(preferred) = servers.first().cloned() else {
         return connect(named.to_owned()).await.map(|reached| (named.to_owned(), reached));
     };
-    let before = ANSWERED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let before = ANSWERED.lock().clone();
     let is_known = before.is_some();
     // The server that answered last comes first. The others keep their order.
     servers.sort_by_key(|server| Some(server) != before.as_ref());
@@ -38,7 +38,7 @@ where
     if server != preferred && !is_known {
         output::remark(&format!("{preferred} does not answer; {server} does"));
     }
-    *ANSWERED.lock().unwrap_or_else(PoisonError::into_inner) = Some(server.clone());
+    *ANSWERED.lock() = Some(server.clone());
     Ok((server, reached))
 }
 

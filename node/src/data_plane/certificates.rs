@@ -9,7 +9,7 @@ use rcgen::CertificateParams;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use starling_raft::peers::secret::{Authority, Certified, ClusterSecret};
+use starling_raft::peers::secret::{Authority, CertifiedIdentity, ClusterSecret};
 
 /// Name of the authority that signs the client ports of all nodes with the same secret.
 const AUTHORITY: &str = "Starling";
@@ -24,12 +24,12 @@ pub(crate) struct Certificates(ArcSwap<ServerConfig>);
 pub struct BadCertificate(String);
 
 impl Certificates {
-    pub(crate) fn new(certified: Certified) -> Result<Self, BadCertificate> {
+    pub(crate) fn new(certified: CertifiedIdentity) -> Result<Self, BadCertificate> {
         Ok(Self(ArcSwap::from(config(certified)?)))
     }
 
     /// Replaces the certificate for new connections.
-    pub(crate) fn change(&self, certified: Certified) -> Result<(), BadCertificate> {
+    pub(crate) fn change(&self, certified: CertifiedIdentity) -> Result<(), BadCertificate> {
         self.0.store(config(certified)?);
         Ok(())
     }
@@ -39,7 +39,7 @@ impl Certificates {
     }
 }
 
-fn config(Certified { chain, key }: Certified) -> Result<Arc<ServerConfig>, BadCertificate> {
+fn config(CertifiedIdentity { chain, key }: CertifiedIdentity) -> Result<Arc<ServerConfig>, BadCertificate> {
     let bad =
         |error: rustls::Error| BadCertificate(format!("the certificate and its key are of no use: {error}"));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -51,7 +51,7 @@ fn config(Certified { chain, key }: Certified) -> Result<Arc<ServerConfig>, BadC
 }
 
 /// Reads the user's certificate chain and key as PEM. The chain begins with the certificate of this node.
-pub(crate) fn read(certificate: &Path, key: &Path) -> Result<Certified, BadCertificate> {
+pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedIdentity, BadCertificate> {
     let bad = |file: &Path, what: &str, error: &dyn std::fmt::Display| {
         BadCertificate(format!("{} holds no {what} in PEM: {error}", file.display()))
     };
@@ -62,11 +62,11 @@ pub(crate) fn read(certificate: &Path, key: &Path) -> Result<Certified, BadCerti
         return Err(bad(certificate, "certificate", &"there is none"));
     }
     let key = PrivateKeyDer::from_pem_file(key).map_err(|error| bad(key, "private key", &error))?;
-    Ok(Certified { chain, key })
+    Ok(CertifiedIdentity { chain, key })
 }
 
 /// Makes a certificate for these names and addresses, signed with the secret.
-pub(crate) fn make(secret: &ClusterSecret, names: Vec<String>) -> Result<Certified, BadCertificate> {
+pub(crate) fn make(secret: &ClusterSecret, names: Vec<String>) -> Result<CertifiedIdentity, BadCertificate> {
     let bad = |error: rcgen::Error| BadCertificate(format!("no certificate can be made: {error}"));
     authority(secret)?.certify(CertificateParams::new(names).map_err(bad)?).map_err(bad)
 }
@@ -115,7 +115,7 @@ mod tests {
         assert!(error.contains("nothing holds no private key in PEM"), "{error}");
         let made = || make(&secret, vec!["localhost".into(), "127.0.0.1".into()]).unwrap();
         assert!(Certificates::new(made()).is_ok());
-        let mixed = Certified { chain: made().chain, key: made().key };
+        let mixed = CertifiedIdentity { chain: made().chain, key: made().key };
         let error = Certificates::new(mixed).err().unwrap().to_string();
         assert!(error.contains("are of no use"), "{error}");
     }

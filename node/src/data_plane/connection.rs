@@ -14,11 +14,12 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge};
 use starling_serving::scheduling::local::core::ReadRequest;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::either::Either;
+use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
 use super::certificates::Certificates;
 use super::client_stream;
-use super::header_tracker::{HeaderTracker, TrackedStream};
+use super::header_tracker::HeaderTracker;
 use super::idle_reaper::ClientTimeouts;
 use crate::config::Settings;
 use crate::servers::{Peer, PortEntry, ResponseBudget, SentBody, UnsentResponses};
@@ -169,12 +170,6 @@ impl ConnectionState {
     }
 }
 
-impl AsRef<HeaderTracker> for ConnectionState {
-    fn as_ref(&self) -> &HeaderTracker {
-        &self.heads
-    }
-}
-
 /// Waits for the first bytes of the client. A connection that stays silent for longer than the head of a
 /// request may take is closed, since it uses up one of the port's connections.
 async fn begins(stream: &tokio::net::TcpStream, link: &ConnectionState, end: &CancellationToken) -> bool {
@@ -214,7 +209,8 @@ pub(super) async fn serve_connection(
         Err(_) => return link.port.count_closed("slow_head"),
     };
     link.peer.is_private.store(matches!(stream, Either::Right(_)), Ordering::Relaxed);
-    let stream = TrackedStream::new(stream, Arc::clone(&link));
+    let tracked = Arc::clone(&link);
+    let stream = InspectReader::new(stream, move |read: &[u8]| tracked.heads.note_read(read));
     let served = Arc::clone(&link);
     let service = service_fn(move |request: Request<Incoming>| {
         // The request counts from the moment it is read, not from the first poll of its future.

@@ -2,15 +2,7 @@
 //! for slow heads and for connections that are idle between two requests. To limit only slow heads, each
 //! connection notes when it reads and when it answers.
 
-use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::task::{Context, Poll};
-
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use super::client_stream::ClientStream;
 
 /// First bytes of an HTTP/2 connection. No method of HTTP/1.1 begins with them.
 const HTTP2_MARK: &[u8] = b"PRI ";
@@ -46,7 +38,7 @@ impl HeaderTracker {
         ResponseGuard(self)
     }
 
-    fn note_read(&self, read: &[u8]) {
+    pub(super) fn note_read(&self, read: &[u8]) {
         if read.is_empty() || self.is_http2.load(Relaxed) {
             return;
         }
@@ -67,61 +59,6 @@ impl Drop for ResponseGuard<'_> {
             heads.reads_at_rest.store(heads.reads.load(Relaxed), Relaxed);
             heads.is_answering.store(false, Relaxed);
         }
-    }
-}
-
-/// A stream that reports its reads to [`HeaderTracker`].
-pub(super) struct TrackedStream<N> {
-    stream: ClientStream,
-    notes: Arc<N>,
-}
-
-impl<N: AsRef<HeaderTracker>> TrackedStream<N> {
-    pub(super) fn new(stream: ClientStream, notes: Arc<N>) -> Self {
-        Self { stream, notes }
-    }
-}
-
-impl<N: AsRef<HeaderTracker>> AsyncRead for TrackedStream<N> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let outcome = Pin::new(&mut self.stream).poll_read(context, buffer);
-        (*self.notes).as_ref().note_read(&buffer.filled()[before..]);
-        outcome
-    }
-}
-
-impl<N> AsyncWrite for TrackedStream<N> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
     }
 }
 

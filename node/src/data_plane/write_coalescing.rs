@@ -10,9 +10,10 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -72,13 +73,9 @@ struct Unsent {
 }
 
 impl Outbox {
-    fn lock(&self) -> MutexGuard<'_, Unsent> {
-        self.unsent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Called at the end of a turn. If the socket does not accept all bytes, the connection sends the rest.
     fn send(&self) {
-        let mut unsent = self.lock();
+        let mut unsent = self.unsent.lock();
         unsent.is_in_turn = false;
         if unsent.bytes.is_empty() {
             return;
@@ -121,7 +118,7 @@ impl CoalescedStream {
 
     /// Keeps the bytes for the end of the turn. Returns `false` if they have to be sent at once.
     fn keep(&self, context: &Context<'_>, slices: &[IoSlice<'_>], length: usize) -> bool {
-        let mut unsent = self.outbox.lock();
+        let mut unsent = self.outbox.unsent.lock();
         let is_behind = !unsent.bytes.is_empty() && !unsent.is_in_turn;
         if is_behind || unsent.error.is_some() || unsent.bytes.len() + length > KEPT_BYTES_MAX {
             return false;
@@ -147,7 +144,7 @@ impl CoalescedStream {
 
     /// Sends the kept bytes without waiting for the end of the turn.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut unsent = self.outbox.lock();
+        let mut unsent = self.outbox.unsent.lock();
         if let Some(error) = unsent.error.take() {
             return Poll::Ready(Err(error));
         }
@@ -161,7 +158,7 @@ impl CoalescedStream {
 
 impl Drop for CoalescedStream {
     fn drop(&mut self) {
-        let mut unsent = self.outbox.lock();
+        let mut unsent = self.outbox.unsent.lock();
         if !unsent.bytes.is_empty() {
             // A connection that is shut down in order has no unsent bytes here.
             let _ = self.stream.try_write(&unsent.bytes);
@@ -204,7 +201,7 @@ impl AsyncWrite for CoalescedStream {
 
     /// Bytes that the end of the turn will send count as sent.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.outbox.lock().is_in_turn {
+        if self.outbox.unsent.lock().is_in_turn {
             return Poll::Ready(Ok(()));
         }
         self.poll_send(context)

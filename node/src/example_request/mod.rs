@@ -17,7 +17,7 @@ use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use crate::input_tensors::{to_json, to_json_with_names};
 use crate::json_rows::{self, Dialect};
-pub use snippets::{Snippets, Target};
+pub use snippets::{SnippetTarget, Snippets};
 
 /// Stands for the key of a lookup. A real key could be personal data.
 const KEY_PLACEHOLDER: &str = "example-id";
@@ -29,7 +29,7 @@ pub struct Example<'a> {
 }
 
 /// One row as plain JSON, in the order of the model's inputs.
-pub type Row = Vec<(String, Value)>;
+pub type ExampleRow = Vec<(String, Value)>;
 
 /// Converts raw contents of a type and shape to JSON. A missing number is null in a row, and "NaN" in a tensor.
 type Writer = fn(&[u8], &str, &[i64]) -> Result<Value, String>;
@@ -39,8 +39,9 @@ impl<'a> Example<'a> {
     pub fn new(schema: &'a RequestSchema, sample: Vec<Input>) -> Self {
         let by_field =
             sample.into_iter().flat_map(|input| columns_of(schema, &input).unwrap_or_else(|| vec![input]));
-        let is_asked_for = |input: &Input| schema.field(&input.name).is_some_and(RequestField::is_asked_for);
-        Self { schema, sample: by_field.filter(is_asked_for).collect() }
+        let is_in_examples =
+            |input: &Input| schema.field(&input.name).is_some_and(RequestField::is_in_examples);
+        Self { schema, sample: by_field.filter(is_in_examples).collect() }
     }
 
     pub fn sample(&self) -> &[Input] {
@@ -59,7 +60,7 @@ impl<'a> Example<'a> {
     }
 
     /// The request as one row of plain JSON. `None` if the model's inputs cannot be written as a row.
-    pub fn row(&self) -> Option<Row> {
+    pub fn row(&self) -> Option<ExampleRow> {
         let entry = |field: &RequestField| {
             let shape = self.shape(field);
             let of_row = match (field.shape.first(), &shape[..]) {
@@ -69,7 +70,7 @@ impl<'a> Example<'a> {
             };
             (field.name.clone(), self.values(field, of_row, to_json))
         };
-        let row: Row = self.fields().map(entry).collect();
+        let row: ExampleRow = self.fields().map(entry).collect();
         let body = Value::Object(row.iter().cloned().collect()).to_string();
         let read = json_rows::read(body.as_bytes(), self.schema, Dialect::Predict).ok()?;
         let keeps_its_shape = |input: &InferInputTensor| {
@@ -123,12 +124,12 @@ impl<'a> Example<'a> {
 /// The fields that a form offers: those that a caller must send, and the optional inputs.
 pub fn offered_fields(schema: &RequestSchema) -> impl Iterator<Item = &RequestField> {
     let is_optional_input =
-        |field: &RequestField| field.is_asked_for() && field.is_used && field.name != PROMPT_NAME;
+        |field: &RequestField| field.is_in_examples() && field.is_used && field.name != PROMPT_NAME;
     schema.fields.iter().filter(move |field| is_needed(field) || is_optional_input(field))
 }
 
 pub fn is_needed(field: &RequestField) -> bool {
-    field.is_asked_for() && (field.presence > Presence::Optional || field.is_lookup_key)
+    field.is_in_examples() && (field.presence > Presence::Optional || field.is_lookup_key)
 }
 
 /// A field that is no input is sent as a string.

@@ -11,7 +11,7 @@ use super::Example;
 const INLINE_BYTES_MAX: usize = 3_000;
 
 /// The model that the snippets call.
-pub struct Target<'a> {
+pub struct SnippetTarget<'a> {
     /// Scheme, host and port of a node's REST API, such as `http://localhost:8000`.
     pub origin: &'a str,
     pub model: &'a str,
@@ -38,7 +38,7 @@ enum Language {
 }
 
 impl Snippets {
-    pub fn new(example: &Example<'_>, target: &Target<'_>) -> Self {
+    pub fn new(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
         let notes = example.key_note().into_iter().chain(target.notes()).collect();
         let is_small = example.size() <= INLINE_BYTES_MAX as i64 / 2;
         let row = (is_small && target.takes_rows).then(|| example.row()).flatten();
@@ -58,7 +58,7 @@ impl Snippets {
         Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), notes }
     }
 
-    fn with_file(example: &Example<'_>, target: &Target<'_>) -> Self {
+    fn with_file(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
         let model = word(target.model);
         let (described, of_version) = match target.version.map(word) {
             Some(version) => (format!("version {model} {version}"), format!(" --version {version}")),
@@ -78,7 +78,7 @@ impl Snippets {
     }
 }
 
-impl Target<'_> {
+impl SnippetTarget<'_> {
     fn has_tls(&self) -> bool {
         self.origin.starts_with("https://")
     }

@@ -3,7 +3,7 @@ use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
 
 use super::*;
 
-const TARGET: Target<'static> = Target {
+const TARGET: SnippetTarget<'static> = SnippetTarget {
     origin: "http://10.0.0.1:8000",
     model: "digits",
     version: None,
@@ -33,7 +33,7 @@ fn schema(fields: Vec<Field>, matrices: Vec<Matrix>) -> RequestSchema {
     })
 }
 
-fn commands(field: Field, target: &Target<'_>) -> Vec<String> {
+fn commands(field: Field, target: &SnippetTarget<'_>) -> Vec<String> {
     Snippets::new(&Example::new(&schema(vec![field], Vec::new()), Vec::new()), target).commands
 }
 
@@ -75,7 +75,7 @@ fn a_sampled_matrix_is_shown_by_name_without_its_looked_up_columns() {
 
 #[test]
 fn older_nodes_get_tensors_and_large_requests_come_from_a_file() {
-    let old = Target { takes_rows: false, ..TARGET };
+    let old = SnippetTarget { takes_rows: false, ..TARGET };
     assert_eq!(
         commands(required("x", "FP32", &[-1, 2]), &old),
         [
@@ -83,7 +83,7 @@ fn older_nodes_get_tensors_and_large_requests_come_from_a_file() {
         ]
     );
     assert_eq!(
-        commands(required("x", "FP16", &[-1, 2]), &Target { version: Some("v1"), ..old }),
+        commands(required("x", "FP16", &[-1, 2]), &SnippetTarget { version: Some("v1"), ..old }),
         ["starling describe version digits v1 --example | starling predict digits --input - --version v1"]
     );
     assert_eq!(

@@ -12,7 +12,7 @@ use starling_serving::engine::tensor::data_type::element_bytes;
 use starling_serving::engine::tensor::input_rules::{FRACTION_PARAMETER, NULL_PARAMETER, missing_parameter};
 use starling_serving::python_json;
 
-use super::json_text::{Json, Kind};
+use super::json_text::{Json, JsonKind};
 use crate::input_tensors::fold_shape;
 use crate::tensor_json::EXACT_BELOW;
 
@@ -21,7 +21,7 @@ const AXES_MAX: usize = 16;
 /// Stands for the length of a list that has not ended yet.
 const UNKNOWN_LENGTH: i64 = -1;
 
-pub(super) struct Column<'s> {
+pub(super) struct JsonColumn<'s> {
     data_type: DataType,
     /// The shape in the signature, usually with the axis of the rows.
     expected: &'s [i64],
@@ -42,7 +42,7 @@ pub(super) struct Column<'s> {
     first_fraction_row: usize,
 }
 
-impl<'s> Column<'s> {
+impl<'s> JsonColumn<'s> {
     pub(super) fn new(data_type: DataType, expected: &'s [i64], takes_lists_of_one: bool) -> Self {
         Self {
             data_type,
@@ -84,7 +84,7 @@ impl<'s> Column<'s> {
 
     /// Whether an element of the outermost list is a row, and not a number of a flat list that will be folded.
     pub(super) fn is_row(&self, element: Json<'_>) -> bool {
-        element.kind() == Kind::List || self.expected_row().iter().all(|length| *length == 1)
+        element.kind() == JsonKind::List || self.expected_row().iter().all(|length| *length == 1)
     }
 
     /// Shape of the tensor after [`Self::push_row`]; `None` if the rows do not fit the signature.
@@ -153,7 +153,7 @@ impl<'s> Column<'s> {
 
     fn push_value(&mut self, value: Json<'_>, depth: usize) -> Result<(), String> {
         const UNEVEN: &str = "is nested unevenly; all rows must have the same shape";
-        if value.kind() != Kind::List {
+        if value.kind() != JsonKind::List {
             if *self.element_depth.get_or_insert(depth) != depth || self.row_shape.len() > depth {
                 return Err(UNEVEN.to_owned());
             }
@@ -193,8 +193,8 @@ impl<'s> Column<'s> {
     fn push_element(&mut self, value: Json<'_>) -> Result<(), String> {
         use DataType::{Bf16, Bool, Bytes, Fp16, Fp32, Fp64};
         match (self.data_type, value.kind()) {
-            (Fp16 | Bf16 | Fp32 | Fp64, Kind::Null) => self.push_float(f64::NAN),
-            (Fp16 | Bf16 | Fp32 | Fp64, Kind::Number) => {
+            (Fp16 | Bf16 | Fp32 | Fp64, JsonKind::Null) => self.push_float(f64::NAN),
+            (Fp16 | Bf16 | Fp32 | Fp64, JsonKind::Number) => {
                 // A literal such as 1e999 is parsed as infinity.
                 let is_literal = value.text().ends_with(|last: char| last.is_ascii_digit());
                 match value.text().parse::<f64>() {
@@ -202,22 +202,22 @@ impl<'s> Column<'s> {
                     _ => Err(self.out_of_range()),
                 }
             }
-            (Fp16 | Bf16 | Fp32 | Fp64, Kind::String) => {
+            (Fp16 | Bf16 | Fp32 | Fp64, JsonKind::String) => {
                 let number = value.as_str().and_then(|name| python_json::named(&name));
                 self.push_float(number.ok_or_else(|| self.mismatch(value))?)
             }
-            (data_type, Kind::Null) => {
+            (data_type, JsonKind::Null) => {
                 self.note_null();
                 // A zero, or the length of an empty string.
                 self.raw.resize(self.raw.len() + element_bytes(data_type).unwrap_or(size_of::<u32>()), 0);
                 Ok(())
             }
-            (Bool, Kind::Boolean) => {
+            (Bool, JsonKind::Boolean) => {
                 self.raw.push(u8::from(value.text() == "true"));
                 Ok(())
             }
-            (Bytes, Kind::String) => push_bytes(&mut self.raw, string(value)?.as_bytes()),
-            (Bytes, Kind::Object) => {
+            (Bytes, JsonKind::String) => push_bytes(&mut self.raw, string(value)?.as_bytes()),
+            (Bytes, JsonKind::Object) => {
                 let mut entries = value.entries();
                 let encoded = match (entries.next(), entries.next()) {
                     (Some((key, encoded)), None) if key == "b64" => encoded.as_str(),
@@ -227,7 +227,7 @@ impl<'s> Column<'s> {
                 push_bytes(&mut self.raw, &bytes.ok_or("b64 must be a string in base64")?)
             }
             (Bool | Bytes, _) => Err(self.mismatch(value)),
-            (_, Kind::Number) => self.push_integer(value.text()),
+            (_, JsonKind::Number) => self.push_integer(value.text()),
             _ => Err(self.mismatch(value)),
         }
     }

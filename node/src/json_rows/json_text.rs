@@ -11,7 +11,7 @@ use starling_serving::python_json;
 pub(super) struct Json<'a>(&'a str);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum JsonKind {
     Null,
     Boolean,
     Number,
@@ -20,7 +20,7 @@ pub(super) enum Kind {
     Object,
 }
 
-impl Kind {
+impl JsonKind {
     pub(super) fn in_words(self) -> &'static str {
         match self {
             Self::Null => "null",
@@ -47,14 +47,14 @@ impl<'a> Json<'a> {
         self.0
     }
 
-    pub(super) fn kind(self) -> Kind {
+    pub(super) fn kind(self) -> JsonKind {
         match self.0.as_bytes().first() {
-            Some(b'{') => Kind::Object,
-            Some(b'[') => Kind::List,
-            Some(b'"') => Kind::String,
-            Some(b't' | b'f') => Kind::Boolean,
-            Some(b'n') => Kind::Null,
-            _ => Kind::Number,
+            Some(b'{') => JsonKind::Object,
+            Some(b'[') => JsonKind::List,
+            Some(b'"') => JsonKind::String,
+            Some(b't' | b'f') => JsonKind::Boolean,
+            Some(b'n') => JsonKind::Null,
+            _ => JsonKind::Number,
         }
     }
 
@@ -68,13 +68,13 @@ impl<'a> Json<'a> {
     }
 
     /// The elements of a list; none for any other value.
-    pub(super) fn elements(self) -> Values<'a> {
-        Values(self.0.strip_prefix('[').unwrap_or_default())
+    pub(super) fn elements(self) -> JsonValues<'a> {
+        JsonValues(self.0.strip_prefix('[').unwrap_or_default())
     }
 
     /// The keys and values of an object; none for any other value.
     pub(super) fn entries(self) -> impl Iterator<Item = (Cow<'a, str>, Self)> {
-        let mut values = Values(self.0.strip_prefix('{').unwrap_or_default());
+        let mut values = JsonValues(self.0.strip_prefix('{').unwrap_or_default());
         std::iter::from_fn(move || {
             let key = values.next()?;
             Some((key.as_str().unwrap_or(Cow::Borrowed(key.0)), values.next()?))
@@ -83,9 +83,9 @@ impl<'a> Json<'a> {
 }
 
 /// The values that follow an opening bracket. The keys of an object count as values.
-pub(super) struct Values<'a>(&'a str);
+pub(super) struct JsonValues<'a>(&'a str);
 
-impl<'a> Iterator for Values<'a> {
+impl<'a> Iterator for JsonValues<'a> {
     type Item = Json<'a>;
 
     fn next(&mut self) -> Option<Json<'a>> {

@@ -19,8 +19,8 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::RequestSchema;
 
-use self::json_text::{Json, Kind};
-use self::table::Table;
+use self::json_text::{Json, JsonKind};
+use self::table::JsonTable;
 
 /// Keys under which an envelope has its rows.
 const ENVELOPES: [&str; 4] = ["instances", "inputs", "dataframe_records", "dataframe_split"];
@@ -76,7 +76,7 @@ impl KeptField {
     /// `None` for an input that has lists or bytes. The answer repeats its tensor instead.
     fn new(name: &str, values: &[Json<'_>]) -> Option<Self> {
         let text = |value: &Json<'_>| match (value.kind(), value.text()) {
-            (Kind::List | Kind::Object, _) => None,
+            (JsonKind::List | JsonKind::Object, _) => None,
             // Most clients cannot read these words.
             (_, "NaN" | "Infinity" | "-Infinity") => Some("null".to_owned()),
             (_, text) => Some(text.to_owned()),
@@ -90,18 +90,18 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, String> {
     let body = Json::parse(body)?;
-    let mut table = Table::new(schema, dialect);
+    let mut table = JsonTable::new(schema, dialect);
     let mut request = ModelInferRequest::default();
     let form = match (body.kind(), dialect) {
         (_, Dialect::CommandLine) => {
             add_rows_or_columns(&mut table, body)?;
             AnswerForm::Outputs
         }
-        (Kind::List, _) => {
+        (JsonKind::List, _) => {
             table.add_rows(body)?;
             AnswerForm::Rows
         }
-        (Kind::Object, _) => {
+        (JsonKind::Object, _) => {
             // An object with more entries has a key that is unknown or repeated, and these include it.
             let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS_MAX + 1;
             let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
@@ -131,7 +131,7 @@ fn read_envelope<'j>(
     rows_key: &str,
     entries: &[Entry<'j>],
     dialect: Dialect,
-    table: &mut Table<'_, 'j>,
+    table: &mut JsonTable<'_, 'j>,
     request: &mut ModelInferRequest,
 ) -> Result<AnswerForm, String> {
     let mut form = AnswerForm::Predictions;
@@ -142,7 +142,7 @@ fn read_envelope<'j>(
         }
         match key {
             "instances" | "dataframe_records" if key == rows_key => {
-                table.add_rows(of_kind(key, value, Kind::List)?)?
+                table.add_rows(of_kind(key, value, JsonKind::List)?)?
             }
             "inputs" if key == rows_key => {
                 add_rows_or_columns(table, value)?;
@@ -152,7 +152,7 @@ fn read_envelope<'j>(
             }
             "dataframe_split" if key == rows_key => {
                 let (mut columns, mut data) = (None, None);
-                for (key, value) in of_kind(key, value, Kind::Object)?.entries() {
+                for (key, value) in of_kind(key, value, JsonKind::Object)?.entries() {
                     match &*key {
                         "columns" => columns = Some(value),
                         "data" => data = Some(value),
@@ -168,10 +168,10 @@ fn read_envelope<'j>(
                 form = AnswerForm::Rows;
             }
             "columns" | "index" if rows_key == "data" => {}
-            "parameters" | "params" | "id" | "client_request_id" if value.kind() == Kind::Null => {}
-            "parameters" | "params" => add_parameters(of_kind(key, value, Kind::Object)?, request)?,
+            "parameters" | "params" | "id" | "client_request_id" if value.kind() == JsonKind::Null => {}
+            "parameters" | "params" => add_parameters(of_kind(key, value, JsonKind::Object)?, request)?,
             "id" | "client_request_id" => {
-                request.id = column::string(of_kind(key, value, Kind::String)?)?.into_owned();
+                request.id = column::string(of_kind(key, value, JsonKind::String)?)?.into_owned();
             }
             // TensorFlow Serving's clients name the signature, and a version has only one.
             "signature_name"
@@ -183,23 +183,27 @@ fn read_envelope<'j>(
     Ok(form)
 }
 
-fn add_rows_or_columns<'j>(table: &mut Table<'_, 'j>, value: Json<'j>) -> Result<(), String> {
+fn add_rows_or_columns<'j>(table: &mut JsonTable<'_, 'j>, value: Json<'j>) -> Result<(), String> {
     match value.elements().next() {
         Some(first) if table.is_record(first) => table.add_rows(value),
         _ => table.add_columns(value),
     }
 }
 
-fn add_split<'j>(table: &mut Table<'_, 'j>, columns: Option<Json<'j>>, data: Json<'j>) -> Result<(), String> {
-    let data = of_kind("data", data, Kind::List)?;
+fn add_split<'j>(
+    table: &mut JsonTable<'_, 'j>,
+    columns: Option<Json<'j>>,
+    data: Json<'j>,
+) -> Result<(), String> {
+    let data = of_kind("data", data, JsonKind::List)?;
     // pandas numbers the columns of a table that has no names.
     let has_names = |columns: &Json<'_>| {
         let is_numbered =
             || columns.elements().enumerate().all(|(place, name)| name.text().parse::<usize>() == Ok(place));
-        columns.kind() != Kind::Null && !(columns.kind() == Kind::List && is_numbered())
+        columns.kind() != JsonKind::Null && !(columns.kind() == JsonKind::List && is_numbered())
     };
     match columns.filter(has_names) {
-        Some(columns) => table.add_split_rows(of_kind("columns", columns, Kind::List)?, data),
+        Some(columns) => table.add_split_rows(of_kind("columns", columns, JsonKind::List)?, data),
         None => table.add_rows(data),
     }
 }
@@ -208,8 +212,8 @@ fn add_split<'j>(table: &mut Table<'_, 'j>, columns: Option<Json<'j>>, data: Jso
 fn add_parameters(parameters: Json<'_>, request: &mut ModelInferRequest) -> Result<(), String> {
     for (name, value) in parameters.entries() {
         let choice = match value.kind() {
-            Kind::Null => continue,
-            Kind::String => ParameterChoice::StringParam(column::string(value)?.into_owned()),
+            JsonKind::Null => continue,
+            JsonKind::String => ParameterChoice::StringParam(column::string(value)?.into_owned()),
             _ => parameter(value.text()),
         };
         request.parameters.insert(name.into_owned(), InferParameter { parameter_choice: Some(choice) });
@@ -232,7 +236,7 @@ pub(crate) fn parameter(text: &str) -> ParameterChoice {
     boolean.or_else(number).unwrap_or_else(|| ParameterChoice::StringParam(text.to_owned()))
 }
 
-fn of_kind<'j>(key: &str, value: Json<'j>, kind: Kind) -> Result<Json<'j>, String> {
+fn of_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {
     match value.kind() == kind {
         true => Ok(value),
         false => Err(format!("'{key}' must be {}, and is {}", kind.in_words(), value.kind().in_words())),

@@ -9,14 +9,14 @@ use starling_domain::models::DataType;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
-use super::column::Column;
-use super::json_text::{Json, Kind};
+use super::column::JsonColumn;
+use super::json_text::{Json, JsonKind};
 use super::{Dialect, KeptField, shortened, untyped};
 
 /// Most names of fields that an error lists.
 const LISTED_MAX: usize = 20;
 
-pub(super) struct Table<'s, 'j> {
+pub(super) struct JsonTable<'s, 'j> {
     schema: &'s RequestSchema,
     dialect: Dialect,
     /// One place for each field of the schema, and then for each of its matrices.
@@ -33,7 +33,7 @@ struct SentField<'s, 'j> {
     /// `None` for a matrix.
     described: Option<&'s RequestField>,
     /// `None` if no version takes the field.
-    column: Option<Column<'s>>,
+    column: Option<JsonColumn<'s>>,
     /// The value of each row, if the field is kept or has no column.
     values: Vec<Json<'j>>,
     rows: usize,
@@ -41,7 +41,7 @@ struct SentField<'s, 'j> {
     shape: Option<Vec<i64>>,
 }
 
-impl<'s, 'j> Table<'s, 'j> {
+impl<'s, 'j> JsonTable<'s, 'j> {
     pub(super) fn new(schema: &'s RequestSchema, dialect: Dialect) -> Self {
         let fields = (0..schema.fields.len() + schema.matrices.len()).map(|_| None).collect();
         Self { schema, dialect, fields, width: 0, rows: 0, values_in_row: 0 }
@@ -60,7 +60,7 @@ impl<'s, 'j> Table<'s, 'j> {
             return Ok(());
         }
         rows.elements().try_for_each(|row| match row.kind() {
-            Kind::Object => self.add_record(row.entries()),
+            JsonKind::Object => self.add_record(row.entries()),
             other => {
                 Err(format!("row {}: expected an object like row 1, got {}", self.rows + 1, other.in_words()))
             }
@@ -96,13 +96,13 @@ impl<'s, 'j> Table<'s, 'j> {
         if !applies {
             return None;
         }
-        let mut column = Column::new(data_type, &matrix.input.shape, false);
+        let mut column = JsonColumn::new(data_type, &matrix.input.shape, false);
         let (mut values, mut count) = (vec![None; width], 0);
         for row in rows {
             for (next, (name, value)) in row.enumerate() {
                 let is_next = matrix.columns.get(next).is_some_and(|column| *column == name);
                 let place = if is_next { next } else { schema.position(&name)? };
-                if value.kind() == Kind::List || values[place].replace(value).is_some() {
+                if value.kind() == JsonKind::List || values[place].replace(value).is_some() {
                     return None;
                 }
             }
@@ -192,7 +192,7 @@ impl<'s, 'j> Table<'s, 'j> {
     pub(super) fn is_record(&self, value: Json<'_>) -> bool {
         let is_bytes =
             || value.entries().next().is_some_and(|(key, _)| key == "b64" && !self.schema.knows(&key));
-        value.kind() == Kind::Object && !is_bytes()
+        value.kind() == JsonKind::Object && !is_bytes()
     }
 
     /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.
@@ -229,7 +229,7 @@ impl<'s, 'j> Table<'s, 'j> {
         let added = match field.rows + 1 {
             next if next > row => Err("is in the row twice".to_owned()),
             next if next < row => Err("is not in row 1; all rows must have the same fields".to_owned()),
-            _ => field.push(value, Column::push_row),
+            _ => field.push(value, JsonColumn::push_row),
         };
         self.values_in_row += 1;
         added.map_err(|problem| located(Some(row), name, problem))
@@ -255,11 +255,11 @@ impl<'s, 'j> Table<'s, 'j> {
         if field.shape.is_some() {
             return Err(located(None, name, "is in the object twice"));
         }
-        let is_list = tensor.kind() == Kind::List;
+        let is_list = tensor.kind() == JsonKind::List;
         for element in tensor.elements().chain((!is_list).then_some(tensor)) {
             let row =
                 field.column.as_ref().is_none_or(|column| column.is_row(element)).then_some(field.rows + 1);
-            field.push(element, Column::push_slice).map_err(|problem| located(row, name, problem))?;
+            field.push(element, JsonColumn::push_slice).map_err(|problem| located(row, name, problem))?;
         }
         let shape = match &field.column {
             Some(column) => {
@@ -301,14 +301,14 @@ impl<'s, 'j> Table<'s, 'j> {
             let described = schema.fields.get(place);
             let column = match described {
                 Some(field) => {
-                    field.data_type.map(|data_type| Column::new(data_type, &field.shape, is_lenient))
+                    field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, is_lenient))
                 }
                 None => {
                     let matrix = &schema.matrices[place - schema.fields.len()].input;
                     // If versions differ in their columns, the one that answers checks the width.
                     let is_alone = schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
                     let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
-                    Some(Column::new(matrix.data_type, shape, is_lenient))
+                    Some(JsonColumn::new(matrix.data_type, shape, is_lenient))
                 }
             };
             SentField { name, described, column, values: Vec::new(), rows: 0, shape: None }
@@ -329,7 +329,7 @@ impl<'s, 'j> Table<'s, 'j> {
     /// Finds the field for values that come without a name. The order of several inputs is never guessed.
     fn only_field(&self, value: Json<'_>) -> Result<usize, String> {
         let fields = &self.schema.fields;
-        if value.kind() == Kind::List && !self.schema.matrices.is_empty() {
+        if value.kind() == JsonKind::List && !self.schema.matrices.is_empty() {
             return Ok(fields.len());
         }
         let needed = only((0..fields.len()).filter(|place| fields[*place].presence != Presence::Optional));
@@ -357,7 +357,7 @@ impl<'s, 'j> Table<'s, 'j> {
     }
 
     fn names(&self) -> String {
-        let asked_for = self.schema.fields.iter().filter(|field| field.is_asked_for());
+        let asked_for = self.schema.fields.iter().filter(|field| field.is_in_examples());
         let mut names: Vec<&str> = asked_for.map(|field| field.name.as_str()).take(LISTED_MAX + 1).collect();
         if let Some(beyond) = names.get_mut(LISTED_MAX) {
             *beyond = "…";
@@ -370,7 +370,7 @@ impl<'s, 'j> SentField<'s, 'j> {
     fn push(
         &mut self,
         value: Json<'j>,
-        push: impl FnOnce(&mut Column<'s>, Json<'j>) -> Result<(), String>,
+        push: impl FnOnce(&mut JsonColumn<'s>, Json<'j>) -> Result<(), String>,
     ) -> Result<(), String> {
         self.rows += 1;
         match &mut self.column {

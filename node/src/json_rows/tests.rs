@@ -244,8 +244,8 @@ fn a_wrong_value_is_located_and_not_repeated() {
 /// Builds the tree that the walk sees.
 fn walked(json: Json<'_>) -> Value {
     match json.kind() {
-        Kind::List => json.elements().map(walked).collect(),
-        Kind::Object => json.entries().map(|(key, value)| (key.into_owned(), walked(value))).collect(),
+        JsonKind::List => json.elements().map(walked).collect(),
+        JsonKind::Object => json.entries().map(|(key, value)| (key.into_owned(), walked(value))).collect(),
         _ => serde_json::from_str(json.text()).unwrap(),
     }
 }

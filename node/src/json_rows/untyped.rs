@@ -5,21 +5,21 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_serving::engine::tensor::input_rules::missing_parameter;
 
 use super::column::{push_bytes, string};
-use super::json_text::{Json, Kind};
+use super::json_text::{Json, JsonKind};
 use crate::tensor_json::EXACT_BELOW;
 
 /// Checks the value of one row.
 pub(super) fn check(value: Json<'_>, is_lookup_key: bool) -> Result<(), String> {
     match value.kind() {
-        Kind::String => Ok(string(value).map(drop)?),
-        Kind::Number if is_lookup_key && !is_integer(value) => {
+        JsonKind::String => Ok(string(value).map(drop)?),
+        JsonKind::Number if is_lookup_key && !is_integer(value) => {
             Err("expected a string or a whole number, got a number with a point or an exponent".to_owned())
         }
-        Kind::Number => Ok(()),
+        JsonKind::Number => Ok(()),
         other if is_lookup_key => {
             Err(format!("expected a string or a whole number, got {}", other.in_words()))
         }
-        Kind::Boolean | Kind::Null => Ok(()),
+        JsonKind::Boolean | JsonKind::Null => Ok(()),
         other => Err(format!("expected a string, a number, a boolean or null, got {}", other.in_words())),
     }
 }
@@ -30,7 +30,7 @@ fn is_integer(value: Json<'_>) -> bool {
 
 /// Returns `None` if every value is null. Values that no single type can hold exactly become strings.
 pub(super) fn tensor(name: &str, values: &[Json<'_>]) -> Result<Option<(InferInputTensor, Vec<u8>)>, String> {
-    let is_null = |position: &usize| values[*position].kind() == Kind::Null;
+    let is_null = |position: &usize| values[*position].kind() == JsonKind::Null;
     let nulls: Vec<usize> = (0..values.len()).filter(is_null).collect();
     if nulls.len() == values.len() {
         return Ok(None);
@@ -71,8 +71,8 @@ fn texts(values: &[Json<'_>]) -> Result<Vec<u8>, String> {
     let mut raw = Vec::new();
     for value in values {
         match value.kind() {
-            Kind::String => push_bytes(&mut raw, string(*value)?.as_bytes())?,
-            Kind::Null => push_bytes(&mut raw, &[])?,
+            JsonKind::String => push_bytes(&mut raw, string(*value)?.as_bytes())?,
+            JsonKind::Null => push_bytes(&mut raw, &[])?,
             _ => push_bytes(&mut raw, value.text().as_bytes())?,
         }
     }

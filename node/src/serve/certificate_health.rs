@@ -1,9 +1,10 @@
 //! Reports to other nodes how long the user's certificate of this node is valid, and whether it has a
 //! problem.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use starling_control::duration;
 use starling_proto::peer::node_report::Certificate;
 
@@ -32,13 +33,13 @@ struct CertificateState {
 impl CertificateHealth {
     /// Records that a certificate with this validity is in use from now on.
     pub(super) fn is_valid(&self, validity: Option<Validity>) {
-        *self.lock() = CertificateState { validity, refused: None };
+        *self.0.lock() = CertificateState { validity, refused: None };
     }
 
     /// Records that the changed files cannot be used, so that the old certificate stays. Returns whether the
     /// reason is new.
     pub(super) fn is_refused(&self, reason: &str) -> bool {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let is_news = known.refused.as_deref() != Some(reason);
         known.refused = Some(reason.to_owned());
         is_news
@@ -46,19 +47,15 @@ impl CertificateHealth {
 
     /// Whether the files could not be used when they were last read.
     pub(super) fn has_refused(&self) -> bool {
-        self.lock().refused.is_some()
+        self.0.lock().refused.is_some()
     }
 
     /// Report for the other nodes.
     pub(super) fn report(&self) -> Certificate {
-        let (known, now) = (self.lock(), unix_seconds());
+        let (known, now) = (self.0.lock(), unix_seconds());
         let seconds_left = known.validity.map(|validity| validity.ends as i64 - now as i64);
         let problem = problem(known.validity, known.refused.as_deref(), now).unwrap_or_default();
         Certificate { seconds_left, problem }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, CertificateState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use starling_domain::Addresses;
 use starling_raft::cluster_node::make_data_dir;
 use starling_raft::membership::identity::IDENTITY_FILE;
-use starling_raft::peers::secret::{Certified, ClusterSecret};
+use starling_raft::peers::secret::{CertifiedIdentity, ClusterSecret};
 use starling_raft::peers::tls::PeerTls;
 
 use super::StartupError;
@@ -141,7 +141,10 @@ impl NodeTls {
 
 impl CertificateFrom {
     /// `None` if the user gave no certificate and there is no secret to sign one with.
-    fn read(&self, secrets: &[ClusterSecret]) -> Result<Option<Certified>, certificates::BadCertificate> {
+    fn read(
+        &self,
+        secrets: &[ClusterSecret],
+    ) -> Result<Option<CertifiedIdentity>, certificates::BadCertificate> {
         match self {
             Self::Files { certificate, key } => certificates::read(certificate, key).map(Some),
             Self::Secret { names } => {
@@ -151,7 +154,7 @@ impl CertificateFrom {
     }
 
     /// Validity of the user's certificate. `None` for the node's own, which is valid as long as its secret.
-    fn validity(&self, certified: Option<&Certified>) -> Option<Validity> {
+    fn validity(&self, certified: Option<&CertifiedIdentity>) -> Option<Validity> {
         match self {
             Self::Files { .. } => Validity::of(&certified?.chain),
             Self::Secret { .. } => None,

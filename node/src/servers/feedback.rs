@@ -10,7 +10,7 @@ use futures::Stream;
 use http::HeaderMap;
 use starling_control::feedback::FeedbackError;
 use starling_control::feedback::item::Receipt;
-use starling_control::feedback::label::Submission;
+use starling_control::feedback::label::ParsedFeedback;
 use starling_control::feedback::wire::answer_to_wire;
 use starling_control::record::FeedbackEntries;
 use starling_proto::feedback::feedback_server::{Feedback as FeedbackCalls, FeedbackServer};
@@ -48,14 +48,14 @@ pub(super) struct FeedbackService {
 pub(super) async fn record(
     node: &Arc<Node>,
     models: &ModelPatterns,
-    items: Vec<Result<Submission, Receipt>>,
+    items: Vec<Result<ParsedFeedback, Receipt>>,
     wait_counted: bool,
     timeout: Duration,
 ) -> Result<Vec<Receipt>, FeedbackError> {
     let running = node.running().map_err(|starting| FeedbackError::Unavailable(starting.to_string()))?;
     let feedback = running.feedback.clone();
     let deadline = Instant::now() + timeout;
-    let needs_log = items.iter().any(|item| matches!(item, Ok(Submission::Label(_))));
+    let needs_log = items.iter().any(|item| matches!(item, Ok(ParsedFeedback::Label(_))));
     let (entries, items) = {
         let is_allowed = |model: &str| models.have(model);
         let is_allowed = (!models.are_all()).then_some(&is_allowed as &dyn Fn(&str) -> bool);
@@ -121,7 +121,7 @@ async fn answer(
     request: RecordRequest,
     timeout: Duration,
 ) -> Result<RecordResponse, Status> {
-    let items = request.items.into_iter().map(Submission::from_wire).collect();
+    let items = request.items.into_iter().map(ParsedFeedback::from_wire).collect();
     let answers = record(node, models, items, request.wait_counted, timeout).await;
     let answers = answers.map_err(|error| feedback_status(&error))?;
     Ok(RecordResponse { results: answers.into_iter().map(answer_to_wire).collect() })

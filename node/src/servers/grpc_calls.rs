@@ -1,34 +1,41 @@
-//! Implements a gRPC service by the methods of a type that are called like its calls.
-//!
-//! `#[tonic::async_trait]` would do the same, and take minutes to compile. It gives each method bounds on
-//! lifetimes, and under such bounds the compiler proves anew for each method that the whole node is `Send`.
-//! Here the futures are boxed in functions without bounds, which share one proof.
-
-/// Each line names a method `async fn call(&self, Request<Question>) -> Result<Response<Answer>, Status>`.
+/// Each line names a method `async fn call(&self, Request<Question>) -> Result<Response<Answer>>`. The lines
+/// after `with caller:` name a method `async fn call(&self, Caller, Question) -> Result<Answer>`, whose first
+/// argument comes from the service's method `caller`.
 macro_rules! grpc_calls {
     (impl $calls:ident for $service:ty {
         $(type $stream:ident = $stream_type:ty;)*
         $(fn $call:ident($question:ty) -> $answer:ty;)*
+        $(with caller: $(fn $caller_call:ident($caller_question:ty) -> $caller_answer:ty;)*)?
     }) => {
         impl $calls for $service {
             $(type $stream = $stream_type;)*
 
-            $(fn $call<'service, 'call>(
-                &'service self,
-                request: tonic::Request<$question>,
-            ) -> futures::future::BoxFuture<'call, Result<tonic::Response<$answer>, tonic::Status>>
-            where
-                'service: 'call,
-                Self: 'call,
-            {
-                fn boxed(
-                    service: &$service,
-                    request: tonic::Request<$question>,
-                ) -> futures::future::BoxFuture<'_, Result<tonic::Response<$answer>, tonic::Status>> {
-                    Box::pin(service.$call(request))
+            $(grpc_calls! { $call(service: $service, request: $question) -> $answer = service.$call(request) })*
+
+            $($(grpc_calls! {
+                $caller_call(service: $service, request: $caller_question) -> $caller_answer = async move {
+                    let caller = service.caller(&request)?;
+                    service.$caller_call(caller, request.into_inner()).await.map(tonic::Response::new)
                 }
-                boxed(self, request)
-            })*
+            })*)?
+        }
+    };
+    ($call:ident($this:ident: $service:ty, $request:ident: $question:ty) -> $answer:ty = $future:expr) => {
+        fn $call<'service, 'call>(
+            &'service self,
+            request: tonic::Request<$question>,
+        ) -> futures::future::BoxFuture<'call, tonic::Result<tonic::Response<$answer>>>
+        where
+            'service: 'call,
+            Self: 'call,
+        {
+            fn boxed(
+                $this: &$service,
+                $request: tonic::Request<$question>,
+            ) -> futures::future::BoxFuture<'_, tonic::Result<tonic::Response<$answer>>> {
+                Box::pin($future)
+            }
+            boxed(self, request)
         }
     };
 }

@@ -2,13 +2,13 @@
 //! The configuration assigns roles to the provider's groups.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::JwkSet;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header, get_current_timestamp};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use starling_control::http::{Client, HttpError, Request, Retry, Url, is_loopback, redacted};
 use starling_control::tokens::{self, Role};
@@ -82,7 +82,7 @@ impl Provider {
     /// Also returns the end of the token, in seconds since the Unix epoch.
     pub(super) fn identify_until(&self, token: &str) -> Result<(AuthContext, Role, u64), AuthError> {
         let hash = tokens::hash(token);
-        let known = self.lock().get(&hash).cloned();
+        let known = self.checked.lock().get(&hash).cloned();
         if let Some(known) = known.filter(|known| known.ends_at > get_current_timestamp()) {
             return Ok((known.auth, known.role, known.ends_at));
         }
@@ -97,7 +97,7 @@ impl Provider {
         ))?;
         let principal = Principal::named(&format!("jwt:{subject}"));
         let auth = AuthContext { code: by_token(role == Role::Admin), ..AuthContext::everywhere(principal) };
-        let mut checked = self.lock();
+        let mut checked = self.checked.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();
         }
@@ -150,7 +150,7 @@ impl Provider {
                     backoff.reset();
                     self.keys.store(keys.into());
                     // A key may have been withdrawn, so all tokens have to be verified again.
-                    self.lock().clear();
+                    self.checked.lock().clear();
                 }
                 Ok(Err(error)) => tracing::warn!(
                     %error,
@@ -193,11 +193,6 @@ impl Provider {
 
     fn family(&self) -> jsonwebtoken::AlgorithmFamily {
         self.validation.algorithms.first().copied().unwrap_or(Algorithm::RS256).family()
-    }
-
-    /// After a panic the map is still consistent, since each update is a single insert.
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<[u8; 32], Checked>> {
-        self.checked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

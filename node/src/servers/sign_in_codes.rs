@@ -1,9 +1,9 @@
 //! Codes that sign a browser in once. `starling ui` opens the pages with one.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 /// Time in which a code works.
@@ -24,7 +24,7 @@ struct Code {
 impl SignInCodes {
     pub(crate) fn make(&self, session: String) -> String {
         let text = Uuid::new_v4().simple().to_string();
-        let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut codes = self.0.lock();
         codes.retain(Code::works);
         if codes.len() == KEPT_MAX {
             codes.pop_front();
@@ -35,7 +35,7 @@ impl SignInCodes {
 
     /// Returns the sealed session, and forgets the code.
     pub(crate) fn take(&self, text: &str) -> Option<String> {
-        let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut codes = self.0.lock();
         let place = codes.iter().position(|code| code.text == text)?;
         codes.remove(place).filter(Code::works).map(|code| code.session)
     }
@@ -55,7 +55,7 @@ mod tests {
     fn a_code_works_once_and_for_a_minute() {
         let codes = SignInCodes::default();
         let [first, second, old] = ["a", "b", "c"].map(|session| codes.make(session.to_owned()));
-        codes.0.lock().unwrap()[2].made_at = Instant::now().checked_sub(LASTS).unwrap();
+        codes.0.lock()[2].made_at = Instant::now().checked_sub(LASTS).unwrap();
         assert_eq!(codes.take(&second).as_deref(), Some("b"));
         assert_eq!(codes.take(&first).as_deref(), Some("a"));
         for code in [&first, &old, ""] {

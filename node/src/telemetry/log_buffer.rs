@@ -2,9 +2,10 @@
 //! in lines and bytes.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::Level;
 
@@ -46,16 +47,10 @@ struct Ring {
     next: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LogBuffer {
     ring: Mutex<Ring>,
     added: watch::Sender<u64>,
-}
-
-impl Default for LogBuffer {
-    fn default() -> Self {
-        Self { ring: Mutex::default(), added: watch::Sender::new(0) }
-    }
 }
 
 impl LogBuffer {
@@ -65,7 +60,7 @@ impl LogBuffer {
         let line: Arc<str> = text.trim_end_matches('\n').into();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.lock();
         let number = ring.next;
         ring.next += 1;
         ring.bytes += line.len();
@@ -79,7 +74,7 @@ impl LogBuffer {
 
     /// Returns the lines from this number on, as far as they are still kept.
     pub(crate) fn from(&self, number: u64) -> Vec<BufferedLine> {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.lock();
         ring.lines.iter().filter(|line| line.number >= number).cloned().collect()
     }
 

@@ -3,8 +3,10 @@
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::log_buffer::newest_lines;
 use prometheus::IntCounter;
@@ -36,7 +38,7 @@ pub(super) struct LogLine;
 impl Write for LogLine {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         newest_lines().add(line);
-        let mut lines = STDERR.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = STDERR.lock();
         let lost_before = lines.write(io::stderr().as_fd(), line);
         drop(lines);
         match lost_before {

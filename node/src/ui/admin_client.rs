@@ -2,7 +2,7 @@
 //! command line always say the same.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -32,7 +32,7 @@ use tonic::{Code, Request, Response, Status};
 use super::alert_history::AlertHistoryCache;
 use super::background::BackgroundCalls;
 use super::formatting::moment;
-use super::model::{ModelHistoryCache, QualityReport};
+use super::model::{ModelHistoryCache, QualityPanel};
 use super::rates::RateCache;
 use super::rollout::RolloutHistoryCache;
 use crate::servers::{AdminService, AuthContext, AuthError, ModelPatterns, least_role};
@@ -263,11 +263,11 @@ pub(super) fn with_caller<T>(auth: &AuthContext, question: T) -> Request<T> {
 
 /// The newest answers by the models that a token is for.
 #[derive(Default)]
-pub(super) struct ResponseCache(std::sync::Mutex<HashMap<ModelPatterns, Arc<LeaderCache>>>);
+pub(super) struct ResponseCache(parking_lot::Mutex<HashMap<ModelPatterns, Arc<LeaderCache>>>);
 
 impl ResponseCache {
     pub(super) fn about(&self, models: &ModelPatterns) -> Arc<LeaderCache> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if known.len() >= SETS_MAX && !known.contains_key(models) {
             known.clear();
         }
@@ -289,7 +289,7 @@ pub(crate) struct LeaderCache {
     pub(super) model_histories: ModelHistoryCache,
     pub(super) rates: RateCache,
     pub(super) drifts: BackgroundCalls<DriftResponse>,
-    pub(super) qualities: BackgroundCalls<QualityReport>,
+    pub(super) qualities: BackgroundCalls<QualityPanel>,
 }
 
 type CachedResponse<T> = (Instant, Result<Arc<T>, Status>);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::Path;
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -230,7 +229,7 @@ fn sees(readings: &[Reading], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
     let alert = gather(&visit.api, name, visit.view.now).await?;
     visit.page(&alert.resource.name, &show(&alert, &visit.view))
 }

@@ -1,7 +1,6 @@
 //! When an alert was pending, fired and was over, and who was told.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -13,6 +12,7 @@ use starling_proto::admin::{Resource, ResourceChange, WatchResourcesRequest};
 use tonic::{Code, Status};
 
 use super::admin_client::{AdminApi, with_caller};
+use super::cache::BoundedCache;
 use super::parts::heading;
 use super::section::or_error;
 use super::subject;
@@ -29,8 +29,6 @@ const SEARCH_MAX: Duration = Duration::from_secs(2);
 const ANSWERED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 /// The log that is searched may be a moment behind the state, so no history is remembered for longer.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
-/// Alerts whose histories are remembered.
-const KNOWN_MAX: usize = 1_000;
 
 #[derive(Debug, PartialEq)]
 pub(super) struct AlertChange {
@@ -49,11 +47,9 @@ pub(super) struct AlertChange {
 /// The newest changes first.
 pub(super) type AlertHistory = Arc<Vec<AlertChange>>;
 
-type CachedHistory = (Instant, Resource, AlertHistory);
-
 /// The histories that were read last, by alert, so that the log is not searched for every look.
 #[derive(Default)]
-pub(crate) struct AlertHistoryCache(Mutex<HashMap<String, CachedHistory>>);
+pub(crate) struct AlertHistoryCache(BoundedCache<String, (Instant, Resource, AlertHistory), 1_000>);
 
 const TABLE: HtmlTable<'static, AlertChange> =
     HtmlTable { kind: "happened", columns: &COLUMNS, name: |happened| &happened.id };
@@ -104,17 +100,12 @@ const COLUMNS: [ColumnDef<AlertChange>; 6] = [
 
 impl AlertHistoryCache {
     fn find(&self, alert: &Resource) -> Option<AlertHistory> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (read, of, history) = known.get(&alert.name)?;
-        (of == alert && read.elapsed() < REMEMBERED_FOR).then(|| Arc::clone(history))
+        let (read, of, history) = self.0.get(&alert.name)?;
+        (of == *alert && read.elapsed() < REMEMBERED_FOR).then_some(history)
     }
 
     fn remember(&self, alert: &Resource, history: &AlertHistory) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= KNOWN_MAX {
-            known.clear();
-        }
-        known.insert(alert.name.clone(), (Instant::now(), alert.clone(), Arc::clone(history)));
+        self.0.insert(alert.name.clone(), (Instant::now(), alert.clone(), Arc::clone(history)));
     }
 }
 

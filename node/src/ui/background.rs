@@ -2,12 +2,13 @@
 //! `page.js` fetches a page again every second while it has an element with `data-pending`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, header};
 use jiff::Timestamp;
 use maud::{Markup, html};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -27,7 +28,7 @@ const CALLS_MAX: usize = 32;
 /// Each call starts a process that reads the inference log, so a node runs only a few at a time.
 static RUNNING: Semaphore = Semaphore::const_new(2);
 
-pub(super) enum Progress<T> {
+pub(super) enum CallProgress<T> {
     /// The page was opened from another site, which must not start a call.
     NotStarted,
     Running {
@@ -78,7 +79,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
     /// Drops the result that a page has shown if the user reloads that page. Browsers mark a reload with this header.
     pub(super) fn renew_on_reload(&self, key: &str, headers: &HeaderMap) {
         if headers.contains_key(header::CACHE_CONTROL) {
-            let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut calls = self.0.lock();
             calls.retain(|known, call| known != key || !call.was_shown);
         }
     }
@@ -88,26 +89,26 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
         &self,
         key: String,
         call: impl Future<Output = Result<T, Status>> + Send + 'static,
-    ) -> Progress<T> {
+    ) -> CallProgress<T> {
         let Some((since, mut outcome)) = self.join(&key, call) else {
-            return Progress::Failed(Status::resource_exhausted("this node is busy with other reports"));
+            return CallProgress::Failed(Status::resource_exhausted("this node is busy with other reports"));
         };
         let waited = tokio::time::timeout(WAIT_MAX, outcome.wait_for(Option::is_some)).await;
         let ended = match waited {
-            Err(_) => return Progress::Running { since },
+            Err(_) => return CallProgress::Running { since },
             Ok(ended) => ended.ok().and_then(|ended| (*ended).clone()),
         };
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.0.lock();
         let Some((_, at, result)) = ended else {
             calls.remove(&key);
-            return Progress::Failed(Status::internal(
+            return CallProgress::Failed(Status::internal(
                 "the computation has failed; see the log of this node",
             ));
         };
         if let Some(call) = calls.get_mut(&key).filter(|call| call.since == since) {
             call.was_shown = true;
         }
-        result.map_or_else(Progress::Failed, |result| Progress::Done { at, result })
+        result.map_or_else(CallProgress::Failed, |result| CallProgress::Done { at, result })
     }
 
     /// Returns the start and the outcome of the call; `None` if too many are running.
@@ -116,7 +117,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
         key: &str,
         call: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Option<(Timestamp, watch::Receiver<Option<Outcome<T>>>)> {
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.0.lock();
         calls.retain(|known, call| !call.is_obsolete() && (known == key || !call.is_abandoned()));
         if calls.len() >= CALLS_MAX && !calls.contains_key(key) {
             let ended = calls.iter().filter(|(_, call)| call.outcome.borrow().is_some());
@@ -138,7 +139,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
     }
 }
 
-impl<T> Progress<T> {
+impl<T> CallProgress<T> {
     /// Shows the result, or the state of the call. `advice` says what to do about an error.
     pub(super) fn show(
         &self,
@@ -194,9 +195,9 @@ mod tests {
     async fn ended(calls: &BackgroundCalls<u8>, key: &str) -> Result<u8, Status> {
         loop {
             match calls.progress(key.to_owned(), pending()).await {
-                Progress::Done { result, .. } => return Ok(*result),
-                Progress::Failed(status) => return Err(status),
-                Progress::Running { .. } | Progress::NotStarted => {}
+                CallProgress::Done { result, .. } => return Ok(*result),
+                CallProgress::Failed(status) => return Err(status),
+                CallProgress::Running { .. } | CallProgress::NotStarted => {}
             }
         }
     }
@@ -205,7 +206,7 @@ mod tests {
     async fn a_page_does_not_wait_for_a_slow_call_and_an_error_is_tried_again() {
         let (calls, (sender, receiver)) = (BackgroundCalls::default(), oneshot::channel());
         let slow = async { receiver.await.map_err(|_| Status::aborted("dropped")) };
-        assert!(matches!(calls.progress("slow".to_owned(), slow).await, Progress::Running { .. }));
+        assert!(matches!(calls.progress("slow".to_owned(), slow).await, CallProgress::Running { .. }));
         assert_eq!(sender.send(7), Ok(()));
         assert_eq!(ended(&calls, "slow").await.ok(), Some(7));
 

@@ -1,6 +1,5 @@
 //! `/ui/decisions/{id}`: why a request got its version, and what was asked and answered.
 
-use axum::Extension;
 use axum::extract::Path;
 use http::HeaderMap;
 use maud::{Markup, html};
@@ -18,7 +17,7 @@ use super::factors::{self, are_declared};
 use super::formatting::{latency, moment};
 use super::frame::{Page, PageRequest};
 use super::parts::{self, Tone, heading, state};
-use super::recorded::{Row, quoted, rows};
+use super::recorded::{RecordedRow, quoted, rows};
 use super::section::or_error;
 use super::view::PageContext;
 use super::{layout, query};
@@ -35,7 +34,7 @@ struct Decided {
     /// Empty if the node has forgotten it.
     records: Result<Vec<DecisionRecord>, Status>,
     /// `None` until the person asks for it.
-    recorded: Option<Result<Vec<Row>, Status>>,
+    recorded: Option<Result<Vec<RecordedRow>, Status>>,
     /// `None` also if the model declares no factors.
     factors: Option<Result<DecisionFactorsResponse, Status>>,
 }
@@ -184,7 +183,7 @@ fn variable(value: Option<&Variable>) -> String {
 }
 
 /// Inputs, outputs and parameters of a row, each with its value.
-fn recorded_row(row: &Row) -> Markup {
+fn recorded_row(row: &RecordedRow) -> Markup {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let groups = [
         ("inputs", "Inputs"),
@@ -218,11 +217,7 @@ fn recorded_row(row: &Row) -> Markup {
 }
 
 /// It stays as it is, since the past does not change.
-pub(super) async fn page(
-    Extension(visit): Extension<PageRequest>,
-    Path(id): Path<String>,
-    headers: HeaderMap,
-) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(id): Path<String>, headers: HeaderMap) -> Page {
     let wants_record = !visit.view.parameter("record").is_empty() && query::is_own(&headers);
     let decided = gather(&visit.api, id, wants_record).await?;
     Ok(layout::page(&visit.view, "Prediction", false, &show(&decided, &visit.view)))

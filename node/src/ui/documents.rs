@@ -1,6 +1,5 @@
 //! `/ui/resources/{kind}`: everything that people declared of a kind, with the documents.
 
-use axum::Extension;
 use axum::extract::Path;
 use maud::{Markup, html};
 use starling_control::catalog::{KINDS, find_kind};
@@ -109,7 +108,7 @@ fn show(kind: &KindInfo, declared: &[Declared], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(kind): Path<String>) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(kind): Path<String>) -> Page {
     let unknown = || Status::not_found(format!("There is no kind {kind}"));
     let kind = find_kind(&kind).ok_or_else(unknown)?;
     let declared = visit.api.all_resources(kind.name).await?.into_iter().map(|resource| {

@@ -1,7 +1,6 @@
 //! `/ui/events`: who changed what, the newest first. The address chooses, such as
 //! `?about=model/eta&who=token:ci&kind=Route`.
 
-use axum::Extension;
 use futures::StreamExt;
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -118,7 +117,7 @@ fn row(record: &EventRecord, view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn page(visit: PageRequest) -> Page {
     let PageRequest { view, api } = &visit;
     let events = gather(api, view).await;
     // A search may read the whole history, so it does not run again by itself.

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
-use axum::extract::{Request, State};
+use axum::extract::rejection::ExtensionRejection;
+use axum::extract::{Extension, FromRequestParts, Request, State};
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Redirect, Response};
+use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use maud::Markup;
 use starling_domain::Principal;
@@ -35,6 +37,14 @@ const PROBLEM_BYTES_MAX: usize = 1 << 16;
 pub(crate) struct PageRequest {
     pub(crate) view: PageContext,
     pub(crate) api: AdminApi,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for PageRequest {
+    type Rejection = ExtensionRejection;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
+        Extension::from_request_parts(parts, state).await.map(|Extension(visit)| visit)
+    }
 }
 
 #[derive(Debug)]

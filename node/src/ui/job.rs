@@ -1,6 +1,5 @@
 //! `/ui/jobs/{job}`: how far a job is, what could not be scored, its runs and its document.
 
-use axum::Extension;
 use axum::extract::{Form, Path};
 use jiff::SignedDuration;
 use maud::{Markup, html};
@@ -302,13 +301,13 @@ fn bad_rows(spec: &Spec) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
     let job = gather(&visit.api, name, TimeRange::of(&visit.view).seconds).await?;
     visit.page(&job.resource.name, &show(&job, &visit.view))
 }
 
 pub(super) async fn steer(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path((name, steering)): Path<(String, JobAction)>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {

@@ -1,7 +1,6 @@
 //! The newest lines that nodes have logged: of all at `/ui/logs`, and of one on its own page. The address says
 //! which, such as `?text=eta&level=warn&from=2026-12-22T14:10`.
 
-use axum::Extension;
 use futures::TryStreamExt;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -220,7 +219,7 @@ fn level(level: &str) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn page(visit: PageRequest) -> Page {
     let PageRequest { view, api } = &visit;
     let log = gather(api, view, None).await;
     let content = html! {

@@ -36,6 +36,7 @@ mod alert;
 mod alert_history;
 mod assets;
 mod background;
+mod cache;
 mod decisions;
 mod declared;
 mod documents;

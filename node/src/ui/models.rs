@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::Extension;
 use maud::{Markup, html};
 use starling_proto::admin::{self, Route, SignalValue, SignalsResponse, VersionTraffic};
 use tonic::Status;
@@ -162,7 +161,7 @@ fn show(models: &[ModelRow], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn page(visit: PageRequest) -> Page {
     let mut models = gather(&visit.api).await?;
     add_series(&visit.api, &visit.view, &mut models).await;
     visit.page("Models", &show(&models, &visit.view))

@@ -1,6 +1,5 @@
 //! `/ui/nodes/{node}`: how busy a node is, what it has loaded, and its log.
 
-use axum::Extension;
 use axum::extract::{Form, Path};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
@@ -196,13 +195,13 @@ fn remove_action(node: &NodeRow, view: &PageContext) -> PageAction<'static> {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(node_id): Path<u64>) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(node_id): Path<u64>) -> Page {
     let page = gather(&visit.api, &visit.view, node_id).await?;
     visit.page(&format!("Node {node_id}"), &show(&page, &visit.view))
 }
 
 pub(super) async fn remove(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {

@@ -1,6 +1,5 @@
 //! `/ui/nodes`: the members of the cluster, and taking work away from one.
 
-use axum::Extension;
 use axum::extract::{Form, Path};
 use maud::{Markup, html};
 use starling_proto::admin::{self, DrainNodeRequest, ListRequest, UndrainNodeRequest};
@@ -206,7 +205,7 @@ fn show(nodes: &[NodeRow], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn page(visit: PageRequest) -> Page {
     let PageRequest { api, view } = &visit;
     let mut nodes = gather(api).await?;
     rates::add(api, view, &TABLE, "node", &mut nodes, |node, values| node.series = Some(values)).await;
@@ -214,7 +213,7 @@ pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
 }
 
 pub(super) async fn drain(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {
@@ -223,7 +222,7 @@ pub(super) async fn drain(
 }
 
 pub(super) async fn undrain(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {

@@ -1,7 +1,6 @@
 //! `/ui/`: what is wrong, what changed, what is under way, models and nodes. Where nothing is yet, the first
 //! steps.
 
-use axum::Extension;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_proto::admin::{Change, EventRecord, Finding};
@@ -311,7 +310,7 @@ fn first_steps(nodes: usize) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn page(visit: PageRequest) -> Page {
     let mut overview = gather(&visit.api).await?;
     let shown = overview.models.len().min(SHOWN_MAX);
     models::add_series(&visit.api, &visit.view, &mut overview.models[..shown]).await;

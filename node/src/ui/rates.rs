@@ -2,12 +2,13 @@
 //! page, and everybody who looks at the same ones.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_proto::admin::{SeriesRequest, SeriesResponse};
 
 use super::admin_client::AdminApi;
+use super::cache::BoundedCache;
 use super::table::HtmlTable;
 use super::view::PageContext;
 
@@ -15,33 +16,12 @@ const SPAN_S: u64 = 3_600;
 /// Each value stands for three minutes.
 const POINTS: u32 = 20;
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
-/// Pages whose lines are remembered.
-const KNOWN_MAX: usize = 100;
 
 /// Values by thing, such as `model/eta`.
 type Rates = HashMap<String, Vec<f64>>;
 
-type CachedRates = (Instant, Arc<Rates>);
-
-/// The lines of the last questions, by the things that were asked for.
-#[derive(Default)]
-pub(crate) struct RateCache(Mutex<HashMap<Vec<String>, CachedRates>>);
-
-impl RateCache {
-    fn find(&self, things: &[String]) -> Option<Arc<Rates>> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (asked, rates) = known.get(things)?;
-        (asked.elapsed() < REMEMBERED_FOR).then(|| Arc::clone(rates))
-    }
-
-    fn remember(&self, things: Vec<String>, rates: &Arc<Rates>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= KNOWN_MAX {
-            known.clear();
-        }
-        known.insert(things, (Instant::now(), Arc::clone(rates)));
-    }
-}
+/// The lines of the last 100 pages, by the rows that they show.
+pub(super) type RateCache = BoundedCache<Vec<String>, (Instant, Arc<Rates>), 100>;
 
 /// Asks for the lines of the rows that the page shows, and puts each into its row. `kind` is the first part
 /// of a thing's name, such as `model`.
@@ -68,7 +48,7 @@ async fn gather(api: &AdminApi, things: Vec<String>) -> Arc<Rates> {
     if things.is_empty() {
         return Arc::default();
     }
-    if let Some(known) = api.leader.rates.find(&things) {
+    if let Some((_, known)) = api.leader.rates.get(&things).filter(|(at, _)| at.elapsed() < REMEMBERED_FOR) {
         return known;
     }
     let question = SeriesRequest {
@@ -79,7 +59,7 @@ async fn gather(api: &AdminApi, things: Vec<String>) -> Arc<Rates> {
     };
     let Ok(answer) = api.series(question).await else { return Arc::default() };
     let rates = Arc::new(by_thing(answer));
-    api.leader.rates.remember(things, &rates);
+    api.leader.rates.insert(things, (Instant::now(), Arc::clone(&rates)));
     rates
 }
 
@@ -105,16 +85,5 @@ mod tests {
         let lines = vec![line("job/fraud", &[f64::NAN, 2.0]), line("job/nightly", &[f64::NAN, f64::NAN])];
         let rates = by_thing(SeriesResponse { lines, ..SeriesResponse::default() });
         assert_eq!(rates.keys().collect::<Vec<_>>(), ["job/fraud"]);
-    }
-
-    #[test]
-    fn the_same_rows_are_asked_for_once() {
-        let (known, rates) = (RateCache::default(), Arc::new(Rates::new()));
-        let things = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        known.remember(things(&["model/a", "model/b"]), &rates);
-        assert!(
-            known.find(&things(&["model/a", "model/b"])).is_some_and(|found| Arc::ptr_eq(&found, &rates))
-        );
-        assert!(known.find(&things(&["model/a"])).is_none());
     }
 }

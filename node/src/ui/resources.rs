@@ -1,6 +1,5 @@
 //! `/ui/jobs` and `/ui/alerts`: lists of declared resources, with what their controllers say of them.
 
-use axum::Extension;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -179,14 +178,14 @@ fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Marku
     }
 }
 
-pub(super) async fn jobs(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn jobs(visit: PageRequest) -> Page {
     let PageRequest { api, view } = &visit;
     let mut jobs = gather(api, &JOBS).await?;
     rates::add(api, view, &TABLE, "job", &mut jobs, |job, values| job.series = Some(values)).await;
     visit.page(JOBS.title, &show(&JOBS, &jobs, view))
 }
 
-pub(super) async fn alerts(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn alerts(visit: PageRequest) -> Page {
     let alerts = gather(&visit.api, &ALERTS).await?;
     visit.page(ALERTS.title, &show(&ALERTS, &alerts, &visit.view))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use axum::Extension;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_control::alerts::Signal;
@@ -173,7 +172,7 @@ fn show(rollouts: &[RolloutRow], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Page {
+pub(super) async fn page(visit: PageRequest) -> Page {
     let (rollouts, overview) = tokio::join!(gather(&visit.api), visit.api.overview());
     let mut rollouts = rollouts?;
     if let Ok(overview) = overview {

@@ -1,6 +1,5 @@
 //! `/ui/go?q=…` leads to whatever is called so, or lists what has the text in its name.
 
-use axum::Extension;
 use axum::response::{IntoResponse, Redirect, Response};
 use futures::future::join_all;
 use maud::{Markup, html};
@@ -93,7 +92,7 @@ fn show(text: &str, places: &[Destination], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>) -> Response {
+pub(super) async fn page(visit: PageRequest) -> Response {
     let PageRequest { view, api } = &visit;
     let text = view.parameter("q").trim();
     if text.parse::<Decision>().is_ok() {

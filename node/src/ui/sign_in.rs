@@ -36,7 +36,7 @@ pub(super) struct Preference {
 /// The form, unless the address has a code of `starling ui`.
 pub(super) async fn page(
     State(node): State<Arc<Node>>,
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Extension(peer): Extension<Peer>,
     headers: HeaderMap,
 ) -> Response {
@@ -61,7 +61,7 @@ fn is_link(headers: &HeaderMap) -> bool {
 
 pub(super) async fn sign_in(
     State(node): State<Arc<Node>>,
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Extension(peer): Extension<Peer>,
     Form(SignIn { token, back }): Form<SignIn>,
 ) -> Response {

@@ -1,6 +1,5 @@
 //! Silences of an alert: which hold now, and how people on call add and end them.
 
-use axum::Extension;
 use axum::extract::{Form, Path};
 use jiff::{Timestamp, Unit};
 use maud::{Markup, html};
@@ -129,7 +128,7 @@ pub(super) struct AddSilenceForm {
 }
 
 pub(super) async fn add(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(alert): Path<String>,
     Form(AddSilenceForm { request, lasts, only, comment }): Form<AddSilenceForm>,
 ) -> ActionResult {
@@ -156,7 +155,7 @@ pub(super) struct EndSilenceForm {
 }
 
 pub(super) async fn end(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path((alert, name)): Path<(String, String)>,
     Form(EndSilenceForm { request, uid }): Form<EndSilenceForm>,
 ) -> ActionResult {

@@ -14,7 +14,7 @@ use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
 use crate::cli::CliError;
-use crate::cli::run::drift::comparison::{DriftReport, IS_MISSING, LoggedRows, Period};
+use crate::cli::run::drift::comparison::{DriftReport, IS_MISSING, LoggedRows, SqlPeriod};
 
 /// An alert compares the last day with the rest of this time.
 const ALERT_AGAINST: Duration = Duration::from_hours(30 * 24);
@@ -28,7 +28,7 @@ pub(super) async fn for_alerts(
 ) -> Result<DriftResult, RowsError> {
     let ask = async |sql| query(&recording, sql).await;
     let logged = LoggedRows { model: &recording.model, condition: None, ask };
-    let (before, now) = (Period::between(ALERT_AGAINST, ALERT_LAST), Period::last(ALERT_LAST));
+    let (before, now) = (SqlPeriod::between(ALERT_AGAINST, ALERT_LAST), SqlPeriod::last(ALERT_LAST));
     let mut reports = vec![logged.against_period(&before, &now, false).await];
     if let Some(reference) = reference {
         reports.push(logged.against_reference(&parse(reference)?, &now).await);
@@ -68,12 +68,12 @@ pub(super) async fn compare(
     let until = until_unix_us.and_then(|micros| Timestamp::from_microsecond(micros).ok());
     // Both times count back from the end of the current period.
     let period = |start: Duration, end: Duration| match until {
-        None if end.is_zero() => Period::last(start),
-        None => Period::between(start, end),
+        None if end.is_zero() => SqlPeriod::last(start),
+        None => SqlPeriod::between(start, end),
         Some(until) => {
             let before =
                 |time: Duration| until.checked_sub(time).unwrap_or_default().max(Timestamp::UNIX_EPOCH);
-            Period::absolute(before(start), before(end))
+            SqlPeriod::absolute(before(start), before(end))
         }
     };
     let now = period(last, Duration::ZERO);

@@ -28,7 +28,7 @@ use super::job_log::JobLog;
 use super::{emit, read_request};
 use crate::cli::CliError;
 use crate::cli::run::answers::{MessageAnswers, ModelLocation};
-use crate::cli::run::scored_by::{OfCluster, ScoredBy};
+use crate::cli::run::scored_by::{ClusterModelOptions, ScoredBy};
 use crate::cli::run::{looked_up, stream, target_of};
 
 /// Intended time for a part on one node. If a part fails, only this much work is lost.
@@ -193,7 +193,7 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<Score
             registered: request.signature.clone().map(Arc::new),
             ..OrtOptions::default()
         };
-        match ScoredBy::open(&path, OfCluster::NONE, equipment, threads).await {
+        match ScoredBy::open(&path, ClusterModelOptions::NONE, equipment, threads).await {
             Ok(model) => return Ok(Arc::new(model)),
             Err(error) => refused = error.into(),
         }
@@ -218,7 +218,7 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     }
     let known =
         if batch.job.only_new { sink::files_read(&batch.target, &batch.run).await? } else { Vec::new() };
-    let Some(planner) = Planner::look(&selection, &known).await? else {
+    let Some(planner) = Planner::inspect(&selection, &known).await? else {
         return Ok(TaskOutput::NothingNew);
     };
     // The mapping is decided once and early, because all parts have the columns of the plan.

@@ -5,10 +5,10 @@ use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_control::record::quality::{ComparisonRequest, QualityTask};
+use starling_control::record::quality::{ComparisonRequest, QualityWork};
 use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
-use starling_rows::quality::logged::{Measurement, ModelLoader, OutputNames, Pair, ReplayedModel};
+use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, ReplayedModel};
 use starling_rows::record::query::Recording;
 use starling_rows::record::scan::LogFiles;
 use starling_rows::{RowsError, database, storage};
@@ -16,11 +16,11 @@ use starling_serving::OrtOptions;
 use starling_serving::engine::preload;
 use starling_serving::factors::{is_label, is_probability};
 
-use crate::cli::run::scored_by::{OfCluster, ScoredBy};
+use crate::cli::run::scored_by::{ClusterModelOptions, ScoredBy};
 
 /// Writes the report to the task's file.
-pub(super) async fn measure(task: QualityTask) -> Result<(), RowsError> {
-    let QualityTask { request, predictions, shadows, hash_key, hashed, out } = task;
+pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
+    let QualityWork { request, predictions, shadows, hash_key, hashed, out } = task;
     let log = LogFiles::open(&predictions).await?;
     let pair = match request.comparison {
         None => None,
@@ -39,7 +39,7 @@ pub(super) async fn measure(task: QualityTask) -> Result<(), RowsError> {
     }
     let hasher =
         Hasher::new(&hash_key).ok_or_else(|| RowsError::Refused("the cluster's id is no key".to_owned()))?;
-    let measurement = Measurement {
+    let measurement = QualityMeasurement {
         query: &request.query,
         recording: &Recording { model: request.model, tables: predictions },
         log,
@@ -97,7 +97,14 @@ impl ModelLoader for Versions {
             ..OrtOptions::default()
         };
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        match Box::pin(ScoredBy::open(&path.display().to_string(), OfCluster::NONE, options, threads)).await {
+        match Box::pin(ScoredBy::open(
+            &path.display().to_string(),
+            ClusterModelOptions::NONE,
+            options,
+            threads,
+        ))
+        .await
+        {
             Ok(model) => Ok(ReplayedModel { model: Arc::new(model), named_matrix }),
             Err(error) => Err(error.to_string()),
         }

@@ -16,7 +16,7 @@ use starling_rows::model::Element;
 use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
 use starling_rows::record::table::RecordTable;
 use starling_rows::record::{
-    RecordRows, Recorded, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
+    LoggedRequest, RecordRows, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
 };
 use starling_rows::sink::{self, RunKey};
 use starling_rows::{RowsError, memory};
@@ -124,7 +124,7 @@ async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
 pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, RecordRows>, RowsError> {
     let content = std::fs::read(piece)?;
     let (mut by_model, mut shadows, mut rewards) =
-        (BTreeMap::<_, Vec<Recorded>>::new(), Vec::new(), Vec::new());
+        (BTreeMap::<_, Vec<LoggedRequest>>::new(), Vec::new(), Vec::new());
     let mut labels = BTreeMap::<_, Vec<RecordedLabel>>::new();
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {
@@ -179,14 +179,14 @@ fn given(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-fn recorded(prediction: Prediction) -> Recorded {
+fn recorded(prediction: Prediction) -> LoggedRequest {
     let mut parameters: Vec<RecordedValue> = prediction
         .parameters
         .into_iter()
         .filter_map(|(name, value)| parameter(name, value.parameter_choice?))
         .collect();
     parameters.sort_by(|one, other| one.name.cmp(&other.name));
-    Recorded {
+    LoggedRequest {
         time: prediction.arrived_unix_us.cast_signed(),
         decision: prediction.decision,
         version: prediction.version,

@@ -7,9 +7,9 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
@@ -115,7 +115,7 @@ impl LocalStore {
 
     /// Checks the space like [`LocalStore::check_space`] and reserves it for a partial file.
     pub(super) fn reserve(&self, file: &File, bytes: u64) -> io::Result<Result<(), DiskFull>> {
-        let _taking = self.taking_room.lock().unwrap_or_else(PoisonError::into_inner);
+        let _taking = self.taking_room.lock();
         let room = self.check_space(bytes)?;
         if room.is_ok() {
             disk_space::allocate(file, bytes)?;
@@ -131,13 +131,13 @@ impl LocalStore {
     /// Moves a synced and verified partial file to its final path. After a crash it is there completely or
     /// not at all. It replaces an existing file, which may have been damaged since.
     pub(super) fn put(&self, partial: PartialFile, digest: ArtefactDigest) -> io::Result<PathBuf> {
-        let _keeping = self.registered();
+        let _keeping = self.registered.lock();
         self.put_now(partial, digest)
     }
 
     /// Like [`LocalStore::put`], for an artefact that was pushed to this node and whose version is still to come.
     pub(super) fn put_pushed(&self, partial: PartialFile, digest: ArtefactDigest) -> io::Result<PathBuf> {
-        let mut registered = self.registered();
+        let mut registered = self.registered.lock();
         registered.pushed(digest);
         self.put_now(partial, digest)
     }
@@ -173,7 +173,7 @@ impl LocalStore {
             Err(error) if error.raw_os_error() != Some(Errno::IO.raw_os_error()) => return Err(error),
             _ => {}
         }
-        let _keeping = self.registered();
+        let _keeping = self.registered.lock();
         if fs::metadata(&path)?.ino() != file.metadata()?.ino() {
             // A good file has replaced it in the meantime.
             return Ok(None);
@@ -187,7 +187,7 @@ impl LocalStore {
 
     /// Restarts the artefact's age. Returns false if it is not here.
     pub(super) fn renew(&self, digest: ArtefactDigest) -> io::Result<bool> {
-        let mut registered = self.registered();
+        let mut registered = self.registered.lock();
         registered.pushed(digest);
         match self.find(digest) {
             Some(path) => touch(&path).map(|()| true),
@@ -207,7 +207,7 @@ impl LocalStore {
     }
 
     pub(super) fn update_refs(&self, models: &Models) {
-        self.registered().update_refs(models);
+        self.registered.lock().update_refs(models);
     }
 
     /// Deletes artefacts to which no version refers: at once if they had a version, else if they arrived or
@@ -215,7 +215,7 @@ impl LocalStore {
     pub(super) fn delete_unneeded(&self, grace: Duration) -> io::Result<Vec<ArtefactDigest>> {
         let mut deleted = Vec::new();
         for digest in self.list()? {
-            let mut registered = self.registered();
+            let mut registered = self.registered.lock();
             if !registered.is_synced() || registered.is_needed(digest) {
                 continue;
             }
@@ -250,10 +250,6 @@ impl LocalStore {
         let path = self.find(digest).unwrap_or_else(|| self.damaged_place(digest));
         let modified = fs::metadata(path)?.modified()?;
         Ok(SystemTime::now().duration_since(modified).unwrap_or_default())
-    }
-
-    fn registered(&self) -> MutexGuard<'_, ArtefactRefs> {
-        self.registered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,9 +16,10 @@ mod upload;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_proto::peer::artefacts_server::ArtefactsServer;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -297,7 +298,7 @@ impl ArtefactStore {
         wanted: FetchTarget,
         deadline: Instant,
     ) -> watch::Receiver<TransferEnd> {
-        let mut transfers = self.inner.transfers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut transfers = self.inner.transfers.lock();
         if let Some(transfer) = transfers.get(&wanted.digest) {
             return transfer.clone();
         }
@@ -375,7 +376,7 @@ struct EndOfTransfer<'a> {
 
 impl Drop for EndOfTransfer<'_> {
     fn drop(&mut self) {
-        self.inner.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.digest);
+        self.inner.transfers.lock().remove(&self.digest);
     }
 }
 

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use starling_proto::peer::artefacts_client::ArtefactsClient;
 use starling_proto::peer::{FetchRequest, HoldsRequest};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -230,27 +231,27 @@ impl Transfer {
     }
 
     fn take_missing(&self) -> Option<(u64, u64)> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        self.missing.lock().pop_front()
     }
 
     fn give_back(&self, range: (u64, u64)) {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).push_front(range);
+        self.missing.lock().push_front(range);
     }
 
     fn is_whole(&self) -> bool {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.missing.lock().is_empty()
     }
 
     fn start_over(&self) {
-        *self.missing.lock().unwrap_or_else(PoisonError::into_inner) = ranges(self.wanted.size_bytes);
+        *self.missing.lock() = ranges(self.wanted.size_bytes);
     }
 
     fn note(&self, node: NodeId, fault: String) {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner).insert(node, fault);
+        self.faults.lock().insert(node, fault);
     }
 
     fn why_not(&self) -> String {
-        let faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let faults = self.faults.lock();
         if faults.is_empty() {
             return "no other node is alive".to_owned();
         }

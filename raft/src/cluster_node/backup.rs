@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::artefacts::ArtefactStore;
 use crate::consensus::Consensus;
-use crate::consensus::state_machine::{SharedHistory, lock};
+use crate::consensus::state_machine::SharedHistory;
 use crate::log::snapshots::{Snapshot, SnapshotDir};
 use starling_domain::LogIndex;
 
@@ -118,7 +118,7 @@ fn open(snapshot: &Path, history: &SharedHistory) -> io::Result<(Snapshot, Vec<B
     let mut files = vec![opened(SNAPSHOT_NAME, snapshot)?];
     let snapshot = Snapshot::read(snapshot)?;
     for segment in &snapshot.segments {
-        let path = lock(history).segment_path(&segment.name);
+        let path = history.lock().segment_path(&segment.name);
         let path = path.ok_or_else(|| io::Error::other("its history was just tidied up; try again"))?;
         files.push(opened(&segment.name, &path)?);
     }

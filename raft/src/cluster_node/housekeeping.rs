@@ -7,7 +7,7 @@ use futures::FutureExt;
 use tokio::task::spawn_blocking;
 
 use crate::artefacts::ArtefactStore;
-use crate::consensus::state_machine::{Applied, SharedHistory, lock};
+use crate::consensus::state_machine::{Applied, SharedHistory};
 use starling_domain::{LogIndex, WallTime};
 
 const INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -41,7 +41,7 @@ pub(super) async fn run(
 
 async fn clean(now: WallTime, history: &SharedHistory, artefacts: &ArtefactStore) {
     let history = history.clone();
-    match spawn_blocking(move || lock(&history).expire(now)).await {
+    match spawn_blocking(move || history.lock().expire(now)).await {
         Ok(Ok(removed)) if removed.is_empty() => {}
         Ok(Ok(removed)) => tracing::info!(?removed, "removed history segments past their retention"),
         Ok(Err(error)) => tracing::warn!(%error, "old history segments could not be removed"),

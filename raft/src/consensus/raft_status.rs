@@ -1,11 +1,12 @@
 //! This node's view of Raft, from openraft's metrics and the leader's calls.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{BasicNode, Instant as _, Membership, Raft, RaftMetrics, ServerState};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::raft_types::TypeConfig;
@@ -21,11 +22,11 @@ pub struct LeaderContact(Arc<Mutex<Option<Instant>>>);
 impl LeaderContact {
     /// Records a call that this node has just followed.
     pub fn record(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     fn is_within(&self, window: Duration) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() <= window)
+        self.0.lock().is_some_and(|at| at.elapsed() <= window)
     }
 }
 

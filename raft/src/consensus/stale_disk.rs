@@ -6,9 +6,10 @@
 //! begin anew.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::wire::{LogId, Vote};
@@ -34,12 +35,12 @@ struct Acknowledged {
 impl Acknowledgements {
     /// The last entry that `node` has acknowledged under this leadership so far.
     pub(super) fn before(&self, node: NodeId, vote: &Vote) -> Option<LogId> {
-        self.lock().get(&node).filter(|known| known.vote == *vote).map(|known| known.last)
+        self.0.lock().get(&node).filter(|known| known.vote == *vote).map(|known| known.last)
     }
 
     /// Records that `node` has all entries up to `last`.
     pub(super) fn record(&self, node: NodeId, vote: &Vote, last: LogId) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let known = all.get(&node).filter(|known| known.vote == *vote);
         if known.is_none_or(|known| known.last < last && !known.is_lost) {
             all.insert(node, Acknowledged { vote: *vote, last, is_lost: false });
@@ -48,7 +49,7 @@ impl Acknowledgements {
 
     /// Records that `node` lacks an entry that it had acknowledged.
     pub(super) fn mark_lost(&self, node: NodeId) {
-        if let Some(known) = self.lock().get_mut(&node)
+        if let Some(known) = self.0.lock().get_mut(&node)
             && !std::mem::replace(&mut known.is_lost, true)
         {
             tracing::error!(
@@ -60,27 +61,22 @@ impl Acknowledgements {
 
     /// The last entry that `node` had acknowledged, if it has lost entries.
     pub(super) fn lost_by(&self, node: NodeId, vote: &Vote) -> Option<LogId> {
-        self.lock().get(&node).filter(|known| known.is_lost && known.vote == *vote).map(|known| known.last)
+        self.0.lock().get(&node).filter(|known| known.is_lost && known.vote == *vote).map(|known| known.last)
     }
 
     /// Nodes that have lost entries and do not receive them again yet.
     pub(crate) fn stale_nodes(&self) -> BTreeSet<NodeId> {
-        self.lock().iter().filter(|(_, known)| known.is_lost).map(|(node, _)| *node).collect()
+        self.0.lock().iter().filter(|(_, known)| known.is_lost).map(|(node, _)| *node).collect()
     }
 
     /// Forgets what `node` has lost. It no longer votes, and may begin anew.
     pub(crate) fn reset(&self, node: NodeId) {
-        self.lock().remove(&node);
+        self.0.lock().remove(&node);
     }
 
     /// Forgets everything, because another node leads now.
     pub(crate) fn clear(&self) {
-        self.lock().clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Acknowledged>> {
-        // Each change is a single insert or removal.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().clear();
     }
 }
 

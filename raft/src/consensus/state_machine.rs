@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use futures::{Stream, StreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::log_clock::LogClock;
@@ -65,7 +66,7 @@ impl Applied {
 
     /// Digest of the state at the checkpoint at `index`, if this node took it and still has it.
     pub fn digest_at(&self, index: LogIndex) -> Option<StateDigest> {
-        lock(&self.seen.digests).get(&index).copied()
+        self.seen.digests.lock().get(&index).copied()
     }
 
     /// Number of snapshots that a leader sent and this process installed.
@@ -112,7 +113,7 @@ impl StateMachine {
             let answer = self.apply_entry(entry, &mut records).await?;
             answers.extend(responder.map(|responder| (responder, answer)));
         }
-        lock(&self.history).append(&records)?;
+        self.history.lock().append(&records)?;
         self.publish();
         for (responder, answer) in answers {
             responder.send(answer);
@@ -164,7 +165,7 @@ impl StateMachine {
     async fn record_digest(&self, index: LogIndex) -> io::Result<()> {
         let state = self.state.clone();
         let digest = tokio::task::spawn_blocking(move || codec::state_digest(&state)).await?;
-        let mut digests = lock(&self.seen.digests);
+        let mut digests = self.seen.digests.lock();
         digests.insert(index, digest);
         while digests.len() > DIGESTS_KEPT {
             digests.pop_first();
@@ -255,7 +256,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let write = move || -> io::Result<(SnapshotMeta, SnapshotFile)> {
             // Raft purges the entries once the snapshot is reported, so their events must be durable by then.
             let segments = {
-                let mut history = lock(&history);
+                let mut history = history.lock();
                 history.seal()?;
                 history.segments()
             };
@@ -271,12 +272,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
 fn index_of(log_id: Option<LogId>) -> LogIndex {
     LogIndex::new(log_id.map_or(0, |log_id| log_id.index))
-}
-
-/// A panic while the lock was held leaves the value intact: values are replaced in one step, and the history
-/// itself refuses to continue after a failed write.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -332,7 +327,7 @@ mod tests {
             machine.apply(futures::stream::iter(founding_and_checkpoint())).await.unwrap();
             assert_eq!(applied.state().index, LogIndex::new(2));
             digests.push(applied.digest_at(LogIndex::new(2)).unwrap());
-            let events = lock(&machine.history).read(LogIndex::new(0), 100).unwrap();
+            let events = machine.history.lock().read(LogIndex::new(0), 100).unwrap();
             let kinds: Vec<&str> = events.iter().map(|record| record.event.kind()).collect();
             assert_eq!(kinds, ["ClusterFounded", "FeatureLevelRaised", "CheckpointTaken"]);
         }

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use starling_proto::peer::membership_client::MembershipClient;
 use starling_proto::peer::{GossipPacket, JoinRequest, JoinResponse};
 use tokio::net::TcpListener;
@@ -105,7 +106,7 @@ impl Dns {
     async fn hears_of_the_new_address(&self) {
         let before = *self.asked.borrow();
         self.asked.subscribe().wait_for(|asked| *asked > before + 1).await.unwrap();
-        self.leads_to.lock().unwrap().set_ip([127, 0, 0, 1].into());
+        self.leads_to.lock().set_ip([127, 0, 0, 1].into());
     }
 }
 
@@ -113,7 +114,7 @@ impl Dns {
 impl HostNetwork for Dns {
     async fn look_up(&self, _name: &str) -> io::Result<Vec<SocketAddr>> {
         self.asked.send_modify(|asked| *asked += 1);
-        Ok(vec![*self.leads_to.lock().unwrap()])
+        Ok(vec![*self.leads_to.lock()])
     }
 
     fn has(&self, address: IpAddr) -> bool {

@@ -4,9 +4,11 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
+
+use parking_lot::Mutex;
 
 use super::NodeProblem;
 
@@ -53,10 +55,10 @@ impl DiskCheck {
         thread::Builder::new().name("disk-check".to_owned()).spawn(move || {
             while let Some(syncs) = syncs.upgrade() {
                 let began = Instant::now();
-                syncs.lock().unwrap_or_else(PoisonError::into_inner).running_since = Some(began);
+                syncs.lock().running_since = Some(began);
                 // Only the time matters here. A disk that fails ends the node when the log is written.
                 let _ = file.write_all_at(&[0], 0).and_then(|()| file.sync_data());
-                syncs.lock().unwrap_or_else(PoisonError::into_inner).finish(began.elapsed());
+                syncs.lock().finish(began.elapsed());
                 drop(syncs);
                 thread::sleep(PAUSE);
             }
@@ -65,7 +67,7 @@ impl DiskCheck {
     }
 
     pub(super) fn problem(&self) -> Option<NodeProblem> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).problem(Instant::now())
+        self.0.lock().problem(Instant::now())
     }
 }
 

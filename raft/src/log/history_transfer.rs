@@ -17,7 +17,7 @@ use super::history::SegmentInfo;
 use super::snapshots::Snapshot;
 use crate::consensus::network;
 use crate::consensus::raft_types::SnapshotFile;
-use crate::consensus::state_machine::{SharedHistory, lock};
+use crate::consensus::state_machine::SharedHistory;
 use crate::peers::{PeerUnavailable, Peers};
 use starling_domain::NodeId;
 
@@ -45,14 +45,14 @@ pub(crate) async fn fetch_missing(
 ) -> Result<(), FetchError> {
     let path = snapshot.path.clone();
     let listed = blocking(move || Snapshot::read(&path)).await?.segments;
-    let missing = lock(history).missing(&listed);
+    let missing = history.lock().missing(&listed);
     for segment in missing {
         let partial = snapshot.path.with_extension(format!("{}.partial", segment.name));
         let fetched = fetch(peers, sender, &segment, &partial).await;
         let imported = match fetched {
             Ok(()) => {
                 let (history, segment, partial) = (history.clone(), segment.clone(), partial.clone());
-                blocking(move || lock(&history).import_segment(&segment, &partial)).await
+                blocking(move || history.lock().import_segment(&segment, &partial)).await
             }
             Err(error) => {
                 let _ = tokio::fs::remove_file(&partial).await;
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
     name: &str,
     offset: u64,
 ) -> Result<impl Stream<Item = Result<FetchHistorySegmentResponse, Status>> + Send + 'static, Status> {
-    let path = lock(history).segment_path(name);
+    let path = history.lock().segment_path(name);
     let path = path.ok_or_else(|| Status::not_found(format!("there is no history segment {name} here")))?;
     let mut file = File::open(&path).await.map_err(|error| Status::internal(error.to_string()))?;
     file.seek(SeekFrom::Start(offset)).await.map_err(|error| Status::internal(error.to_string()))?;

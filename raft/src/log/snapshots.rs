@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use prost::Message;
 use starling_proto::peer;
 
@@ -83,7 +84,7 @@ impl SnapshotDir {
     }
 
     pub fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
-        self.lock().clone()
+        self.current.lock().clone()
     }
 
     /// Returns a new path at which a snapshot can be written until it is complete.
@@ -124,7 +125,7 @@ impl SnapshotDir {
     }
 
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         let is_newer = current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id);
         if is_newer {
             *current = Some((meta, file));
@@ -150,11 +151,6 @@ impl SnapshotDir {
         files.retain(|path| path.extension().is_some_and(|extension| extension == COMPLETE));
         files.sort();
         Ok(files)
-    }
-
-    /// A panic while the lock was held leaves the value intact, since it is replaced in one step.
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<(SnapshotMeta, SnapshotFile)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,7 +15,7 @@ use starling_domain::{
     Addresses, Command, FeatureLevel, MemberCommand, NodeId, NodeUuid, Principal, RequestId, State,
 };
 
-/// Shorter than the time that [`super::join::ask_to_join`] waits.
+/// Shorter than the time that [`super::join::request_join`] waits.
 const DEADLINE: Duration = Duration::from_secs(8);
 const LABELS_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 256;

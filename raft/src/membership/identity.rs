@@ -15,8 +15,9 @@
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -166,7 +167,7 @@ impl IdentityStore {
     }
 
     pub fn current(&self) -> Identity {
-        self.lock().clone()
+        self.current.lock().clone()
     }
 
     /// Compares the file with the log store's marker.
@@ -177,7 +178,7 @@ impl IdentityStore {
     /// Applies `change` to the identity, writes the file if that changes anything, and returns the result of
     /// `change`. After an error nothing has changed.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Identity) -> T) -> Result<T, IdentityError> {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         let mut changed = current.clone();
         let answer = change(&mut changed);
         if changed != *current {
@@ -199,11 +200,6 @@ impl IdentityStore {
     /// Ends the founding, whose entries are committed. From now on the founder is a member like any other.
     pub fn founded(&self) -> Result<(), IdentityError> {
         self.update(|identity| identity.founding = None)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Identity> {
-        // A panic while the lock was held cannot have left it half changed.
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -78,7 +78,7 @@ impl Introduction {
 }
 
 /// Asks one member once, for at most ten seconds.
-pub async fn ask_to_join(
+pub async fn request_join(
     mut client: MembershipClient<Channel>,
     request: JoinRequest,
 ) -> Result<Admitted, JoinError> {
@@ -123,7 +123,7 @@ pub async fn announce(
         for address in addresses() {
             let Ok(channel) = dial(&address, tls) else { continue };
             let client = MembershipClient::new(channel);
-            match ask_to_join(client.clone(), request.clone()).await {
+            match request_join(client.clone(), request.clone()).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(JoinError::Refused(reason)) => {
                     if is_of(client, &request.cluster_id).await || is_lost(&address) {

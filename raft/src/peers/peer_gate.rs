@@ -37,20 +37,20 @@ impl PeerGate {
 }
 
 impl<S> Layer<S> for PeerGate {
-    type Service = Gated<S>;
+    type Service = PeerGateService<S>;
 
-    fn layer(&self, inner: S) -> Gated<S> {
-        Gated { own: self.own.clone(), inner }
+    fn layer(&self, inner: S) -> PeerGateService<S> {
+        PeerGateService { own: self.own.clone(), inner }
     }
 }
 
 #[derive(Clone)]
-pub struct Gated<S> {
+pub struct PeerGateService<S> {
     own: OwnIdentity,
     inner: S,
 }
 
-impl<S, B, R> Service<Request<B>> for Gated<S>
+impl<S, B, R> Service<Request<B>> for PeerGateService<S>
 where
     S: Service<Request<B>, Response = Response<R>>,
     R: Default,

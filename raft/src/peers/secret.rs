@@ -100,7 +100,7 @@ pub struct Authority {
     pub pem: String,
 }
 
-pub struct Certified {
+pub struct CertifiedIdentity {
     /// The certificate, which the other side sees.
     pub chain: Vec<CertificateDer<'static>>,
     /// The key, which must be kept secret.
@@ -132,7 +132,7 @@ impl Authority {
     }
 
     /// Creates a key and certifies it with `params`.
-    pub fn certify(&self, params: CertificateParams) -> Result<Certified, rcgen::Error> {
+    pub fn certify(&self, params: CertificateParams) -> Result<CertifiedIdentity, rcgen::Error> {
         let key = KeyPair::generate()?;
         let mut params = without_end(params);
         params.use_authority_key_identifier_extension = true;
@@ -141,7 +141,7 @@ impl Authority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &self.issuer)?;
         let chain = vec![certificate.der().clone()];
-        Ok(Certified { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() })
+        Ok(CertifiedIdentity { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() })
     }
 }
 

@@ -2,8 +2,9 @@
 //! Without a secret they communicate without encryption.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rcgen::CertificateParams;
 use rustls::pki_types::ServerName;
 use rustls::server::WebPkiClientVerifier;
@@ -12,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::peer_stream::PeerStream;
-use super::secret::{Authority, Certified, ClusterSecret};
+use super::secret::{Authority, CertifiedIdentity, ClusterSecret};
 
 const AUTHORITY: &str = "Starling peers";
 /// Name in the certificate of every peer. The calls themselves say which node it is.
@@ -53,7 +54,7 @@ impl PeerTls {
     pub fn change(&self, secrets: &[ClusterSecret]) -> Result<(), NoKeys> {
         let keys = keys(secrets)?;
         if let Some(inner) = &self.0 {
-            *inner.keys.write().unwrap_or_else(PoisonError::into_inner) = keys;
+            *inner.keys.write() = keys;
         }
         Ok(())
     }
@@ -91,7 +92,7 @@ impl PeerTls {
 
 impl Inner {
     fn keys(&self) -> Keys {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.read().clone()
     }
 }
 
@@ -116,7 +117,7 @@ fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
         .map_err(|error| said(&error))?;
     let first = authorities.first().ok_or_else(|| said(&"there is no secret"))?;
     let params = CertificateParams::new([NAME.to_owned()]).map_err(|error| said(&error))?;
-    let Certified { chain, key } = first.certify(params).map_err(|error| said(&error))?;
+    let CertifiedIdentity { chain, key } = first.certify(params).map_err(|error| said(&error))?;
     let mut trusted = RootCertStore::empty();
     for authority in &authorities {
         trusted.add(authority.certificate.clone()).map_err(|error| said(&error))?;

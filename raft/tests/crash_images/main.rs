@@ -17,11 +17,11 @@ mod workload;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
+use parking_lot::Mutex;
 use starling_raft::log::log_store;
 use starling_raft::log::log_store::{Durability, LogStoreOptions};
 use tempfile::TempDir;
@@ -220,7 +220,7 @@ fn open_images(ops: &[Op], crashes: &[Crash], experiment: &Experiment, work: &Pa
                         open_image(&dir, ops, crash, experiment)
                     }));
                     std::fs::remove_dir_all(&dir).unwrap();
-                    let mut outcomes = outcomes.lock().unwrap();
+                    let mut outcomes = outcomes.lock();
                     outcomes.images += 1;
                     match verdict {
                         Ok(Verdict::Intact) => outcomes.intact += 1,
@@ -236,7 +236,7 @@ fn open_images(ops: &[Op], crashes: &[Crash], experiment: &Experiment, work: &Pa
             });
         }
     });
-    outcomes.into_inner().unwrap()
+    outcomes.into_inner()
 }
 
 enum Verdict {

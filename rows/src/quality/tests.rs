@@ -14,13 +14,14 @@ async fn measured(
     class: Option<ArrayRef>,
     score: Option<(ArrayRef, Option<usize>)>,
     classes: &[&str],
-) -> Quality {
+) -> ScoreCollector {
     let choice = score.as_ref().map(|(_, column)| (usize::from(class.is_some()), *column));
     let outputs = MeasuredOutputs { class: class.is_some().then_some(0), score: choice, number: choice };
     let named = [("label", class), ("score", score.map(|(score, _)| score))];
     let named: Vec<(&str, ArrayRef)> =
         named.into_iter().filter_map(|(name, column)| Some((name, column?))).collect();
-    let mut quality = Quality::new(named.iter().map(|(name, _)| (*name).to_owned()).collect(), outputs);
+    let mut quality =
+        ScoreCollector::new(named.iter().map(|(name, _)| (*name).to_owned()).collect(), outputs);
     let classes: Vec<String> = classes.iter().map(|class| (*class).to_owned()).collect();
     quality.class_names.set(vec![classes; named.len()]).unwrap();
     let ids: ArrayRef = Arc::new(Int64Array::from(vec![7, 8, 9, 10]));
@@ -29,7 +30,7 @@ async fn measured(
     quality
 }
 
-async fn of_scores(scores: ArrayRef) -> Quality {
+async fn of_scores(scores: ArrayRef) -> ScoreCollector {
     measured(truth(), None, Some((scores, None)), &[]).await
 }
 
@@ -46,7 +47,7 @@ fn matrix<const N: usize>(rows: [[f32; N]; 4]) -> ArrayRef {
 }
 
 /// The value, and all notes as one text.
-fn result(quality: &Quality, measure: QualityMetric) -> (f64, String) {
+fn result(quality: &ScoreCollector, measure: QualityMetric) -> (f64, String) {
     let Measurement { value, notes } = quality.measure(measure).unwrap();
     (value, notes.join("; "))
 }

@@ -18,7 +18,7 @@ pub mod table;
 mod wildcards;
 
 pub use condition::RowCondition;
-pub use requests::{RecordRows, Recorded, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput};
+pub use requests::{LoggedRequest, RecordRows, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput};
 pub use search::{SearchResult, find};
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const NOT_IN_NAMES: &[char] = &[' ', ',', ';', '{', '}', '(', ')', '\n', '\t', '
 
 /// A recorded request with its decision and its answer.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Recorded {
+pub struct LoggedRequest {
     /// Microseconds since 1970.
     pub time: i64,
     pub decision: String,
@@ -115,7 +115,7 @@ pub struct RecordedLabel {
 #[derive(Debug, Clone, PartialEq)]
 pub enum RecordRows {
     /// Predictions of a single model.
-    Predictions(Vec<Recorded>),
+    Predictions(Vec<LoggedRequest>),
     /// Answers of the shadows of all models.
     Shadows(Vec<ShadowOutput>),
     /// Feedback on the decisions of all models.
@@ -143,7 +143,7 @@ trait HasRows {
     fn rows(&self) -> usize;
 }
 
-impl HasRows for Recorded {
+impl HasRows for LoggedRequest {
     fn rows(&self) -> usize {
         self.rows
     }
@@ -173,7 +173,7 @@ fn gathered(columns: Columns<'_>) -> Result<RecordBatch, RowsError> {
     )?)
 }
 
-fn predictions(recorded: &[Recorded], table: &Schema) -> Result<RecordBatch, RowsError> {
+fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch, RowsError> {
     let mut columns = vec![
         ("time", times(recorded, |one| one.time)),
         ("decision", texts(recorded, |one| Some(&one.decision))),
@@ -430,11 +430,17 @@ pub(super) mod tests {
         RecordedValue { name: name.into(), element: Element::Bytes, depth: 0, shape: shape.into(), raw }
     }
 
-    pub fn one(decision: &str, rows: usize, inputs: Vec<RecordedValue>) -> Recorded {
-        Recorded { decision: decision.into(), outcome: "OK".into(), rows, inputs, ..Recorded::default() }
+    pub fn one(decision: &str, rows: usize, inputs: Vec<RecordedValue>) -> LoggedRequest {
+        LoggedRequest {
+            decision: decision.into(),
+            outcome: "OK".into(),
+            rows,
+            inputs,
+            ..LoggedRequest::default()
+        }
     }
 
-    fn shown(recorded: &[Recorded], table: &Schema, columns: &[&str]) -> String {
+    fn shown(recorded: &[LoggedRequest], table: &Schema, columns: &[&str]) -> String {
         let batch = predictions(recorded, table).unwrap();
         let places: Vec<usize> = columns.iter().map(|name| batch.schema().index_of(name).unwrap()).collect();
         pretty_format_batches(&[batch.project(&places).unwrap()]).unwrap().to_string()

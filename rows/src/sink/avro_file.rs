@@ -11,18 +11,18 @@ use datafusion::arrow::compute::max;
 use datafusion::arrow::datatypes::{FieldRef, Schema, SchemaRef, UInt64Type};
 use datafusion::arrow::error::ArrowError;
 
-use super::encoder::Out;
+use super::encoder::FileWriter;
 use crate::RowsError;
 use crate::identifiers::identifiers;
 use crate::source::{converted, parquet_schema};
 
 pub(crate) struct AvroFile {
-    writer: AvroWriter<BufWriter<Out>>,
+    writer: AvroWriter<BufWriter<FileWriter>>,
     schema: SchemaRef,
 }
 
 impl AvroFile {
-    pub(super) fn new(out: Out, schema: &SchemaRef) -> Result<Self, RowsError> {
+    pub(super) fn new(out: FileWriter, schema: &SchemaRef) -> Result<Self, RowsError> {
         let schema = avro_schema(schema)?;
         let out = BufWriter::with_capacity(1 << 16, out);
         let writer = AvroWriter::new(out, schema.as_ref().clone()).map_err(ArrowError::from)?;

@@ -46,12 +46,12 @@ pub(super) struct DeltaSink {
 
 /// Files in the table's folder that are not committed yet.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Written {
+pub(super) struct UncommittedFiles {
     columns: Vec<StructField>,
     added: Vec<Add>,
 }
 
-impl Written {
+impl UncommittedFiles {
     /// Adds the files of another writer.
     pub(super) fn add(&mut self, other: Self) {
         self.added.extend(other.added);
@@ -110,11 +110,11 @@ impl DeltaSink {
     }
 
     /// Closes the files. The table does not contain them before the commit.
-    pub(super) async fn written(&mut self) -> Result<Written, RowsError> {
+    pub(super) async fn written(&mut self) -> Result<UncommittedFiles, RowsError> {
         let added =
             self.writer.flush().await.map_err(|error| RowsError::storage(&self.folder.name, error))?;
         self.is_finished = true;
-        Ok(Written { columns: self.columns.clone(), added })
+        Ok(UncommittedFiles { columns: self.columns.clone(), added })
     }
 }
 
@@ -272,7 +272,7 @@ pub(crate) async fn has(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaT
 pub(super) async fn commit(
     folder: &Folder,
     existing: Option<IfExists>,
-    written: Written,
+    written: UncommittedFiles,
     run: Option<&RunKey>,
 ) -> Result<(), RowsError> {
     // A commit may have succeeded although it returned an error. Only with a run key can the table tell, so
@@ -291,7 +291,7 @@ pub(super) async fn commit(
 async fn try_to_commit(
     folder: &Folder,
     existing: Option<IfExists>,
-    written: &Written,
+    written: &UncommittedFiles,
     run: Option<&RunKey>,
 ) -> Result<(), DeltaTableError> {
     let is_table = folder.is_table().await.map_err(|error| DeltaTableError::generic(error.to_string()))?;

@@ -13,7 +13,7 @@ use super::parquet_file::ParquetFile;
 use super::text_file::{LineFormat, TextFile};
 use crate::RowsError;
 
-pub(crate) type Out = Box<dyn Write + Send>;
+pub(crate) type FileWriter = Box<dyn Write + Send>;
 
 pub(crate) enum FileEncoder {
     Parquet(Box<ParquetFile>),
@@ -27,7 +27,7 @@ impl FileEncoder {
         format: SinkFormat,
         schema: &SchemaRef,
         name: &Path,
-        out: Out,
+        out: FileWriter,
     ) -> Result<Self, RowsError> {
         let lines = match format {
             SinkFormat::Parquet | SinkFormat::Delta => {

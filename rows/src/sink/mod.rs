@@ -291,7 +291,11 @@ fn stdout_error(error: RowsError, reader_is_gone: &AtomicBool) -> RowsError {
 pub(crate) use self::encoder::FileEncoder;
 pub(crate) use self::text_file::as_json;
 
-pub(crate) fn parquet(schema: &SchemaRef, name: &Path, out: encoder::Out) -> Result<FileEncoder, RowsError> {
+pub(crate) fn parquet(
+    schema: &SchemaRef,
+    name: &Path,
+    out: encoder::FileWriter,
+) -> Result<FileEncoder, RowsError> {
     FileEncoder::new(SinkFormat::Parquet, schema, name, out)
 }
 

@@ -13,7 +13,7 @@ use datafusion::parquet::errors::Result;
 use datafusion::parquet::file::properties::{EnabledStatistics, WriterProperties};
 use datafusion::parquet::file::writer::SerializedFileWriter;
 
-use super::encoder::Out;
+use super::encoder::FileWriter;
 use crate::cores;
 
 /// A row group is kept in memory until it is complete.
@@ -26,7 +26,7 @@ const SHARED_BYTES: usize = 4 << 20;
 const NUMBERS_BYTES: usize = 64 << 10;
 
 pub(crate) struct ParquetFile {
-    file: SerializedFileWriter<Out>,
+    file: SerializedFileWriter<FileWriter>,
     writers: ArrowRowGroupWriterFactory,
     schema: SchemaRef,
     /// Rows that are not encoded yet, and their size.
@@ -45,7 +45,7 @@ struct Column {
 }
 
 impl ParquetFile {
-    pub(super) fn new(out: Out, schema: &SchemaRef) -> Result<Self> {
+    pub(super) fn new(out: FileWriter, schema: &SchemaRef) -> Result<Self> {
         let writer = ArrowWriter::try_new(out, Arc::clone(schema), Some(properties(schema)?))?;
         let (file, writers) = writer.into_serialized_writer()?;
         Ok(Self {
@@ -68,7 +68,7 @@ impl ParquetFile {
     }
 
     /// Writes the end of the file, and returns the stream.
-    pub(super) fn finish(mut self) -> Result<Out> {
+    pub(super) fn finish(mut self) -> Result<FileWriter> {
         if !self.waiting.is_empty() {
             self.encode()?;
         }

@@ -11,7 +11,7 @@ use datafusion::arrow::datatypes::SchemaRef;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 
-use super::delta::{self, DeltaSink, Written};
+use super::delta::{self, DeltaSink, UncommittedFiles};
 use super::folder::{CurrentFile, DONE, require_empty};
 use super::{Destination, IfExists, SinkFormat, SinkTarget};
 use crate::source::Selection;
@@ -261,7 +261,7 @@ async fn commit_table(
     run: &RunKey,
     pieces: &[String],
 ) -> Result<(), RowsError> {
-    let mut all: Option<Written> = None;
+    let mut all: Option<UncommittedFiles> = None;
     for piece in pieces {
         let name = run.staged(&format!("{piece}.json"));
         let Some(content) = folder.get(&name).await? else {
@@ -271,7 +271,7 @@ async fn commit_table(
                 false => Err(RowsError::file(&folder.name, format!("{name} is gone"))),
             };
         };
-        let written: Written = serde_json::from_slice(&content).map_err(std::io::Error::other)?;
+        let written: UncommittedFiles = serde_json::from_slice(&content).map_err(std::io::Error::other)?;
         match &mut all {
             Some(all) => all.add(written),
             None => all = Some(written),

@@ -10,7 +10,7 @@ use datafusion::arrow::datatypes::{Field, FieldRef, Schema, SchemaRef};
 use datafusion::arrow::json::writer::{EncoderOptions, LineDelimited, WriterBuilder, make_encoder};
 
 use super::csv_text::as_text;
-use super::encoder::Out;
+use super::encoder::FileWriter;
 use super::unmarked_text;
 use crate::written_numbers::WrittenNumbers;
 use crate::{RowsError, cores};
@@ -35,7 +35,7 @@ impl TextFile {
         lines: LineFormat,
         schema: &SchemaRef,
         name: &Path,
-        out: Out,
+        out: FileWriter,
     ) -> Result<Self, RowsError> {
         let mut file = Self { lines, out: Packed::new(name, out)? };
         // The column names are written even if no rows follow.
@@ -114,13 +114,13 @@ pub(crate) fn as_json(field: &FieldRef, column: &ArrayRef) -> Result<ArrayRef, R
 
 /// A stream that compresses its bytes, if the file name asks for it.
 enum Packed {
-    Plain(BufWriter<Out>),
-    Gzip(flate2::write::GzEncoder<BufWriter<Out>>),
-    Zstd(zstd::Encoder<'static, BufWriter<Out>>),
+    Plain(BufWriter<FileWriter>),
+    Gzip(flate2::write::GzEncoder<BufWriter<FileWriter>>),
+    Zstd(zstd::Encoder<'static, BufWriter<FileWriter>>),
 }
 
 impl Packed {
-    fn new(name: &Path, out: Out) -> io::Result<Self> {
+    fn new(name: &Path, out: FileWriter) -> io::Result<Self> {
         let ending = name.extension().unwrap_or_default().to_string_lossy().to_lowercase();
         let out = BufWriter::with_capacity(1 << 16, out);
         Ok(match ending.as_str() {

@@ -48,7 +48,7 @@ pub(super) struct Catalog {
 }
 
 /// A table over some rows of the catalogue.
-pub(super) struct Opened {
+pub(super) struct CatalogTable {
     pub table: Arc<dyn TableProvider>,
     pub origins: RowOrigins,
     /// The bucket with the files; `None` if they are on this machine.
@@ -97,7 +97,7 @@ impl Converted {
 }
 
 impl Catalog {
-    pub(super) async fn look(mut files: Vec<InputFile>, said: &TextOptions) -> Result<Self, RowsError> {
+    pub(super) async fn inspect(mut files: Vec<InputFile>, said: &TextOptions) -> Result<Self, RowsError> {
         let mut notes = Vec::new();
         // An empty file is normal: nothing happened on that day.
         if files.iter().any(|file| file.file.size() > 0) {
@@ -115,9 +115,10 @@ impl Catalog {
         let found = match text_format(format) {
             None if format == InputFormat::Images => images::columns(&files),
             None => {
-                parquet::table::look(converted.as_ref().map_or(&files, |converted| &converted.files)).await?
+                parquet::table::inspect(converted.as_ref().map_or(&files, |converted| &converted.files))
+                    .await?
             }
-            Some(format) => text::table::look(&files, format, said, &mut notes)?,
+            Some(format) => text::table::inspect(&files, format, said, &mut notes)?,
         };
         let known: Vec<&str> = found.schema.fields().iter().map(|field| field.name().as_str()).collect();
         let partitions = partition::columns(&files, &known)?;
@@ -133,7 +134,7 @@ impl Catalog {
         slices: &[Slice],
         form: &CsvForm,
         quarantine: Arc<Quarantine>,
-    ) -> Result<Opened, RowsError> {
+    ) -> Result<CatalogTable, RowsError> {
         if self.format == InputFormat::Images {
             let files = slices.iter().map(|slice| self.files[slice.file].clone()).collect();
             return images::open(files, &self.partitions, quarantine);
@@ -145,7 +146,7 @@ impl Catalog {
             let rows = slices.iter().map(|slice| slice.rows.end - slice.rows.start).sum();
             let (table, known_rows) = (Arc::new(table), Some(rows));
             let folder = self.converted.as_ref().map(|converted| Arc::clone(&converted.folder));
-            return Ok(Opened { table, origins, bucket, known_rows, bytes: 0, bytes_read, folder });
+            return Ok(CatalogTable { table, origins, bucket, known_rows, bytes: 0, bytes_read, folder });
         };
         let files: Vec<InputFile> = slices.iter().map(|slice| self.files[slice.file].clone()).collect();
         let bytes = files.iter().map(|file| file.file.size()).sum();
@@ -160,7 +161,7 @@ impl Catalog {
             Arc::clone(&bytes_read),
         );
         let table = Arc::new(table);
-        Ok(Opened { table, origins, bucket: None, known_rows: None, bytes, bytes_read, folder: None })
+        Ok(CatalogTable { table, origins, bucket: None, known_rows: None, bytes, bytes_read, folder: None })
     }
 }
 
@@ -342,7 +343,7 @@ mod tests {
             std::fs::write(folder.join(format!("{name}.csv")), format!("id,x\n{lines}")).unwrap();
         }
         let selection = Selection { from: vec![folder.display().to_string()], ..Selection::default() };
-        let planner = Planner::look(&selection, &[]).await.unwrap().unwrap();
+        let planner = Planner::inspect(&selection, &[]).await.unwrap().unwrap();
         (planner.plan(1).await.unwrap(), selection)
     }
 
@@ -376,7 +377,7 @@ mod tests {
         std::fs::write(&path, b"PK\x03\x04....").unwrap();
         let files = vec![InputFile::local(path).unwrap()];
         assert_eq!(common_format(&files).unwrap(), InputFormat::Csv);
-        let refused = Catalog::look(files, &TextOptions::default()).await.err().unwrap().to_string();
+        let refused = Catalog::inspect(files, &TextOptions::default()).await.err().unwrap().to_string();
         assert!(refused.contains("broken.xlsx: the workbook cannot be read"), "{refused}");
     }
 

@@ -47,7 +47,7 @@ const HEAD_BYTES: u64 = 16;
 const TEXT_BYTES: usize = 4096;
 
 /// A source whose format is known. It can still be read from its beginning.
-pub(super) struct Recognised {
+pub(super) struct RecognisedSource {
     pub format: InputFormat,
     /// Texts are decoded to UTF-8.
     pub source: ByteSource,
@@ -66,16 +66,16 @@ pub(super) fn recognise(source: ByteSource) -> Result<InputFormat, String> {
 }
 
 /// `form` may name the encoding of a text, or the sheet of a workbook.
-pub(super) fn of(source: ByteSource, form: &CsvForm) -> Result<Recognised, String> {
+pub(super) fn of(source: ByteSource, form: &CsvForm) -> Result<RecognisedSource, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
     if head.starts_with(b"PAR1") {
-        return Ok(Recognised { format: InputFormat::Parquet, source, note: None });
+        return Ok(RecognisedSource { format: InputFormat::Parquet, source, note: None });
     }
     if arrow_file::is_arrow(&head) {
-        return Ok(Recognised { format: InputFormat::Arrow, source, note: None });
+        return Ok(RecognisedSource { format: InputFormat::Arrow, source, note: None });
     }
     if avro_file::is_avro(&head) {
-        return Ok(Recognised { format: InputFormat::Avro, source, note: None });
+        return Ok(RecognisedSource { format: InputFormat::Avro, source, note: None });
     }
     // A header may begin with the same letters, as `ORCID` does.
     let is_text = head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
@@ -102,7 +102,7 @@ pub(super) fn of(source: ByteSource, form: &CsvForm) -> Result<Recognised, Strin
         Some(_) => InputFormat::Csv,
     };
     let note = text.note.take();
-    Ok(Recognised { format, source: text.read(), note })
+    Ok(RecognisedSource { format, source: text.read(), note })
 }
 
 fn is_json_below_comments(text: &[u8]) -> bool {

@@ -13,7 +13,7 @@ use datafusion::physical_plan::streaming::PartitionStream;
 use datafusion::scalar::ScalarValue;
 use serde_json::{Map, Value};
 
-use super::catalog::Opened;
+use super::catalog::CatalogTable;
 use super::files::InputFile;
 use super::parquet::table::TableSummary;
 use super::partition::PartitionColumn;
@@ -84,7 +84,7 @@ pub(super) fn open(
     files: Vec<InputFile>,
     partitions: &[PartitionColumn],
     quarantine: Arc<Quarantine>,
-) -> Result<Opened, RowsError> {
+) -> Result<CatalogTable, RowsError> {
     let mut fields = columns(&[]).schema.fields().to_vec();
     fields.extend(partitions.iter().map(PartitionColumn::field));
     fields.extend([row_origins::file_field(), Arc::new(row_origins::number_field())]);
@@ -97,7 +97,7 @@ pub(super) fn open(
         partitions: partitions.to_vec(),
         quarantine,
     };
-    Ok(Opened {
+    Ok(CatalogTable {
         table: Arc::new(StreamingTable::try_new(schema, vec![Arc::new(scan)])?),
         origins: RowOrigins { files: names, are_lines: false },
         bucket: None,

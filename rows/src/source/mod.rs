@@ -37,7 +37,7 @@ use serde_json::{Map, Value};
 use tempfile::{NamedTempFile, TempDir};
 
 pub use self::catalog::Plan;
-use self::catalog::{Catalog, Opened};
+use self::catalog::{Catalog, CatalogTable};
 pub use self::csv::CsvForm;
 use self::files::InputFile;
 use self::format::InputFormat;
@@ -45,7 +45,7 @@ pub(crate) use self::json::reader::as_json;
 pub use self::json_rows::JsonRows;
 pub(crate) use self::parquet::arrow_file::{converted, parquet_schema};
 pub(crate) use self::parquet::avro_file::turn_uuids_into_texts;
-use self::piped::Piped;
+use self::piped::PipedInput;
 use self::row_origins::RowOrigins;
 use self::text::hidden_columns;
 use self::text::opened::OpenedText;
@@ -83,7 +83,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    fn said_of_texts(&self) -> TextOptions {
+    fn text_options(&self) -> TextOptions {
         TextOptions { texts: self.texts.clone(), form: self.csv.clone() }
     }
 }
@@ -113,7 +113,8 @@ impl Source {
         {
             return Self::database(&address?, selection, 0..u64::MAX, quarantine).await;
         }
-        let catalog = Catalog::look(files::find(&selection.from).await?, &selection.said_of_texts()).await?;
+        let catalog =
+            Catalog::inspect(files::find(&selection.from).await?, &selection.text_options()).await?;
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
         Ok(Self { notes: catalog.notes, ..Self::over(opened, selection, 0..u64::MAX).await? })
     }
@@ -152,7 +153,7 @@ impl Source {
         let kept = NamedTempFile::new()?;
         tokio::task::block_in_place(|| address.export(selection.query.as_deref(), kept.path()))?;
         let files = vec![InputFile::exported(address.to_string(), kept.path().to_owned())];
-        let catalog = Catalog::look(files, &TextOptions::default()).await?;
+        let catalog = Catalog::inspect(files, &TextOptions::default()).await?;
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
         // The database has already run the query.
         let selection = Selection { query: None, ..selection.clone() };
@@ -161,15 +162,15 @@ impl Source {
 
     async fn piped(
         name: &str,
-        piped: Piped,
+        piped: PipedInput,
         selection: &Selection,
         quarantine: Arc<Quarantine>,
     ) -> Result<Self, RowsError> {
         match piped {
-            Piped::Text(text, format) => Self::text(text, format, name, selection, quarantine).await,
-            Piped::Copy(kept) => {
+            PipedInput::Text(text, format) => Self::text(text, format, name, selection, quarantine).await,
+            PipedInput::Copy(kept) => {
                 let files = vec![InputFile::local(kept.path().to_owned())?];
-                let catalog = Catalog::look(files, &selection.said_of_texts()).await?;
+                let catalog = Catalog::inspect(files, &selection.text_options()).await?;
                 let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
                 Ok(Self { _spooled: Some(kept), ..Self::over(opened, selection, 0..u64::MAX).await? })
             }
@@ -195,7 +196,7 @@ impl Source {
         quarantine: Arc<Quarantine>,
     ) -> Result<Self, RowsError> {
         let mut notes = Vec::new();
-        let schema = text::table::look_at_one(&text, format, name, &selection.said_of_texts(), &mut notes)?;
+        let schema = text::table::infer_schema(&text, format, name, &selection.text_options(), &mut notes)?;
         let bytes_read = Arc::default();
         let (table, origins) = TextTable::new(
             Vec::new(),
@@ -209,12 +210,12 @@ impl Source {
         );
         let table = Arc::new(table);
         let (bucket, folder) = (None, None);
-        let opened = Opened { table, origins, bucket, known_rows: None, bytes: 0, bytes_read, folder };
+        let opened = CatalogTable { table, origins, bucket, known_rows: None, bytes: 0, bytes_read, folder };
         Ok(Self { notes, ..Self::over(opened, selection, 0..u64::MAX).await? })
     }
 
-    async fn over(opened: Opened, selection: &Selection, range: Range<u64>) -> Result<Self, RowsError> {
-        let Opened { table, origins, bucket, mut known_rows, bytes, bytes_read, folder } = opened;
+    async fn over(opened: CatalogTable, selection: &Selection, range: Range<u64>) -> Result<Self, RowsError> {
+        let CatalogTable { table, origins, bucket, mut known_rows, bytes, bytes_read, folder } = opened;
         // Filters gather rows until a batch is full, which would be gigabytes of images.
         let has_images = table.schema().fields().iter().any(|field| holds_images(field));
         let context = context(if has_images { images::BATCH_ROWS } else { BATCH_ROWS })?;
@@ -469,12 +470,12 @@ pub struct Planner {
 
 impl Planner {
     /// Skips the files in `known`; `None` if no others exist.
-    pub async fn look(selection: &Selection, known: &[String]) -> Result<Option<Self>, RowsError> {
+    pub async fn inspect(selection: &Selection, known: &[String]) -> Result<Option<Self>, RowsError> {
         let files = catalog::find(&selection.from, known).await?;
         if files.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Self { catalog: Catalog::look(files, &selection.said_of_texts()).await? }))
+        Ok(Some(Self { catalog: Catalog::inspect(files, &selection.text_options()).await? }))
     }
 
     /// Opens all rows. The caller reads the first ones to measure how fast the model scores them.

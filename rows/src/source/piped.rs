@@ -8,7 +8,7 @@ use tempfile::NamedTempFile;
 
 use super::catalog::text_format;
 use super::csv::CsvForm;
-use super::format::{self, Recognised};
+use super::format::{self, RecognisedSource};
 use super::text::opened::{ByteSource, OpenedText};
 use super::text::table::TextFormat;
 use crate::RowsError;
@@ -16,7 +16,7 @@ use crate::storage::FileHandle;
 
 const STDIN: &str = "standard input";
 
-pub(super) enum Piped {
+pub(super) enum PipedInput {
     Text(OpenedText, TextFormat),
     /// A copy of the whole input: the other formats have their index at the end.
     Copy(NamedTempFile),
@@ -24,7 +24,7 @@ pub(super) enum Piped {
 
 /// Returns the rows of standard input, or of a pipe such as `<(…)` in a shell, and its name. Returns `None` for
 /// other addresses.
-pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(String, Piped)>, RowsError> {
+pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(String, PipedInput)>, RowsError> {
     let is_pipe = |address: &&String| fs::metadata(address).is_ok_and(|found| found.file_type().is_fifo());
     let (name, pipe) = match from {
         [only] if only == "-" => (STDIN.to_owned(), None),
@@ -51,16 +51,16 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
     Ok(Some((name, begun?)))
 }
 
-fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<Piped, RowsError> {
+fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, RowsError> {
     let recognised = format::of(source, form).map_err(|reason| RowsError::file(name, reason))?;
-    let Recognised { format, mut source, note } = recognised;
+    let RecognisedSource { format, mut source, note } = recognised;
     let Some(format) = text_format(format) else {
         let mut kept = NamedTempFile::new()?;
         io::copy(&mut source, &mut kept)?;
-        return Ok(Piped::Copy(kept));
+        return Ok(PipedInput::Copy(kept));
     };
     // The source is UTF-8 by now.
     let mut text = OpenedText::of(source, &CsvForm::default())?;
     text.note = note;
-    Ok(Piped::Text(text, format))
+    Ok(PipedInput::Text(text, format))
 }

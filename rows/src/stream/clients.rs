@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::{DefaultClientContext, OAuthToken};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext, Rebalance};
@@ -47,8 +48,8 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
 const SAMPLE_MESSAGES: usize = 1_000;
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
-pub(super) type Reader = BaseConsumer<Revoked>;
-pub(super) type Writer = BaseProducer<Reports>;
+pub(super) type KafkaConsumer = BaseConsumer<Revoked>;
+pub(super) type KafkaProducer = BaseProducer<Reports>;
 
 /// Collects the partitions that were revoked while messages were gathered.
 pub(super) struct Revoked(Arc<TokenProvider>, Mutex<Vec<(String, i32)>>);
@@ -65,14 +66,14 @@ impl ConsumerContext for Revoked {
     fn pre_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let Rebalance::Revoke(partitions) = rebalance {
             let gone = partitions.elements().into_iter().map(|one| (one.topic().to_owned(), one.partition()));
-            self.1.lock().unwrap_or_else(PoisonError::into_inner).extend(gone);
+            self.1.lock().extend(gone);
         }
     }
 }
 
 impl Revoked {
     pub(super) fn take(&self) -> Vec<(String, i32)> {
-        std::mem::take(&mut self.1.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.1.lock())
     }
 }
 
@@ -100,15 +101,15 @@ impl ProducerContext for Reports {
 
 impl Reports {
     pub(super) fn add(&self, place: usize, said: Result<(), KafkaError>) {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).push((place, said));
+        self.1.lock().push((place, said));
     }
 
     pub(super) fn take(&self) -> Vec<Report> {
-        std::mem::take(&mut self.1.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.1.lock())
     }
 
     pub(super) fn first_error(&self) -> Option<KafkaError> {
-        let reports = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.1.lock();
         reports.iter().find_map(|(_, said)| said.as_ref().err().cloned())
     }
 }
@@ -156,7 +157,7 @@ impl<'a> Setup<'a> {
         brokers: &str,
         topic: &str,
         watchdog: &ClientWatchdog,
-    ) -> Result<Reader, KafkaError> {
+    ) -> Result<KafkaConsumer, KafkaError> {
         let reader = self.member(brokers, self.group(brokers, topic, watchdog)?)?;
         if self.stream.start != Start::Earliest {
             self.fetch_token(watchdog, || drop(reader.poll(TOKEN_TIMEOUT)))?;
@@ -166,7 +167,7 @@ impl<'a> Setup<'a> {
         Ok(reader)
     }
 
-    fn member(&self, brokers: &str, group: &str) -> Result<Reader, KafkaError> {
+    fn member(&self, brokers: &str, group: &str) -> Result<KafkaConsumer, KafkaError> {
         let mut config = self.config(brokers);
         config
             .set(GROUP, group)
@@ -201,7 +202,7 @@ impl<'a> Setup<'a> {
             .set("enable.auto.commit", "false")
             .set("enable.partition.eof", "true")
             .set("auto.offset.reset", "earliest");
-        let reader: Reader =
+        let reader: KafkaConsumer =
             config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))?;
         // Closing a client can block for long if the brokers are down.
         let reader = std::mem::ManuallyDrop::new(reader);
@@ -240,7 +241,11 @@ impl<'a> Setup<'a> {
     }
 
     /// Opens the writer. This ends a transaction that an earlier writer of the same name left open.
-    pub(super) fn writer(&self, brokers: &str, watchdog: &ClientWatchdog) -> Result<Writer, KafkaError> {
+    pub(super) fn writer(
+        &self,
+        brokers: &str,
+        watchdog: &ClientWatchdog,
+    ) -> Result<KafkaProducer, KafkaError> {
         let mut config = self.config(brokers);
         config
             .set("enable.idempotence", "true")
@@ -257,7 +262,7 @@ impl<'a> Setup<'a> {
                 .set("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS);
         }
         let context = Reports(Arc::clone(&self.tokens), Mutex::default());
-        let writer: Writer = config.create_with_context(context)?;
+        let writer: KafkaProducer = config.create_with_context(context)?;
         self.fetch_token(watchdog, || writer.poll(TOKEN_TIMEOUT))?;
         if self.stream.is_exactly_once {
             watchdog.watch(|| writer.init_transactions(BROKER_TIMEOUT))?;
@@ -307,7 +312,11 @@ fn trusts_the_machine(properties: &BTreeMap<String, String>, is_set: impl Fn(&st
         && !["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| is_set(name))
 }
 
-fn partitions(reader: &Reader, topic: &str, timeout: Duration) -> Result<TopicPartitionList, KafkaError> {
+fn partitions(
+    reader: &KafkaConsumer,
+    topic: &str,
+    timeout: Duration,
+) -> Result<TopicPartitionList, KafkaError> {
     let metadata = reader.fetch_metadata(Some(topic), timeout)?;
     let mut partitions = TopicPartitionList::new();
     for found in metadata.topics() {
@@ -327,7 +336,7 @@ fn is_begun(committed: &TopicPartitionList) -> bool {
 
 /// Whether the reader's group has committed an offset in the topic. If the brokers refuse access to the
 /// group, it has not.
-fn has_committed(reader: &Reader, topic: &str, watchdog: &ClientWatchdog) -> Result<bool, KafkaError> {
+fn has_committed(reader: &KafkaConsumer, topic: &str, watchdog: &ClientWatchdog) -> Result<bool, KafkaError> {
     let asked = Instant::now();
     loop {
         // Polling also fetches a token.
@@ -348,7 +357,12 @@ fn has_committed(reader: &Reader, topic: &str, watchdog: &ClientWatchdog) -> Res
 
 /// Commits the start position for a group that has not read anything yet. If another member was faster, its
 /// offsets are kept.
-fn begin(reader: &Reader, topic: &str, start: Start, watchdog: &ClientWatchdog) -> Result<(), KafkaError> {
+fn begin(
+    reader: &KafkaConsumer,
+    topic: &str,
+    start: Start,
+    watchdog: &ClientWatchdog,
+) -> Result<(), KafkaError> {
     let mut partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
     let known = watchdog.watch(|| reader.committed_offsets(partitions.clone(), BROKER_TIMEOUT))?;
     if is_begun(&known) {

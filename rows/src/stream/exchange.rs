@@ -13,7 +13,7 @@ use rdkafka::message::{Header, Message, OwnedMessage, Timestamp};
 use rdkafka::producer::{BaseRecord, Producer, PurgeConfig};
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::clients::{BROKER_TIMEOUT, Reader, Setup, Writer, describe_error};
+use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::retention::Retention;
 use super::watchdog::ClientWatchdog;
 use super::{Incoming, MessageScorer, Outgoing, Stream, StreamStatus, registry, topic};
@@ -51,8 +51,8 @@ pub(super) struct Exchange<'a> {
     from: &'a str,
     to: &'a str,
     watchdog: &'a ClientWatchdog,
-    reader: Reader,
-    writer: Writer,
+    reader: KafkaConsumer,
+    writer: KafkaProducer,
     at_once: usize,
     tried: &'a mut SendAttempts,
     retention: Retention,
@@ -61,10 +61,10 @@ pub(super) struct Exchange<'a> {
 }
 
 /// Messages whose answers were sent but not committed, by partition and offset.
-pub(super) type SendAttempts = HashMap<(i32, i64), Sent>;
+pub(super) type SendAttempts = HashMap<(i32, i64), SendResult>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sent {
+pub(super) enum SendResult {
     /// The broker refused the answer together with others. Another one may be at fault, because brokers
     /// refuse whole batches for their size.
     WithOthers,
@@ -152,7 +152,7 @@ impl<'a> Exchange<'a> {
             let next =
                 || answers.next().unwrap_or_else(|| Outgoing::Refused("it was not answered".to_owned()));
             let answer = message.payload().is_some().then(next);
-            if self.sent(message) == Some(Sent::Alone) { Some(Outgoing::TooLarge) } else { answer }
+            if self.sent(message) == Some(SendResult::Alone) { Some(Outgoing::TooLarge) } else { answer }
         });
         let answers: Vec<Option<Outgoing>> = answers.collect();
         let is_dead =
@@ -225,10 +225,10 @@ impl<'a> Exchange<'a> {
         }
         for (place, (message, answer)) in messages.iter().zip(answers).enumerate() {
             let tried = self.sent(message);
-            if tried == Some(Sent::Taken) {
+            if tried == Some(SendResult::Taken) {
                 continue;
             }
-            let is_suspect = tried == Some(Sent::WithOthers);
+            let is_suspect = tried == Some(SendResult::WithOthers);
             if is_suspect {
                 self.watchdog.watch(|| self.flush())?;
             }
@@ -238,7 +238,8 @@ impl<'a> Exchange<'a> {
                 true => registry::without_id_in_headers(message),
                 false => Cow::Borrowed(message),
             };
-            if let Err(error) = send(&self.writer, &message, place, &letter, tried == Some(Sent::Alone)) {
+            if let Err(error) = send(&self.writer, &message, place, &letter, tried == Some(SendResult::Alone))
+            {
                 self.writer.context().add(place, Err(error.clone()));
                 return Err(error);
             }
@@ -295,14 +296,14 @@ impl<'a> Exchange<'a> {
         for (place, said) in self.writer.context().take() {
             let Some(message) = messages.get(place) else { continue };
             let sent = match said {
-                Ok(()) if !is_exactly_once => Sent::Taken,
+                Ok(()) if !is_exactly_once => SendResult::Taken,
                 Err(error) if error.rdkafka_error_code().is_some_and(is_its_own_fault) => {
-                    if self.sent(message).is_some() { Sent::Alone } else { Sent::WithOthers }
+                    if self.sent(message).is_some() { SendResult::Alone } else { SendResult::WithOthers }
                 }
                 _ => continue,
             };
             let before = self.tried.insert((message.partition(), message.offset()), sent);
-            has_found |= sent != Sent::Taken && before != Some(sent);
+            has_found |= sent != SendResult::Taken && before != Some(sent);
         }
         let is_fatal = matches!(error, KafkaError::Transaction(error) if error.is_fatal());
         let is_undone = match is_exactly_once {
@@ -361,7 +362,7 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    fn sent(&self, message: &OwnedMessage) -> Option<Sent> {
+    fn sent(&self, message: &OwnedMessage) -> Option<SendResult> {
         self.tried.get(&(message.partition(), message.offset())).copied()
     }
 
@@ -533,7 +534,7 @@ fn next_size(at_once: usize, answered: usize, took: Duration) -> usize {
 /// Sends a record with the key, headers and time of the message that it answers. `is_bare` leaves out
 /// everything that a broker may refuse.
 fn send(
-    writer: &Writer,
+    writer: &KafkaProducer,
     message: &OwnedMessage,
     place: usize,
     letter: &Letter<'_>,

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use rdkafka::client::OAuthToken;
 use rdkafka::message::Timestamp;
 use serde::Deserialize;
@@ -75,13 +76,13 @@ impl TokenProvider {
 
     /// Reason why the last token could not be fetched.
     pub(super) fn last_error(&self) -> Option<String> {
-        self.why.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.why.lock().clone()
     }
 
     /// Fetches a new token. Blocks the thread.
     pub(super) fn fetch(&self) -> Result<OAuthToken, Box<dyn Error>> {
         let fetched = self.ask().map_err(|error| format!("no token from the identity provider: {error}"));
-        *self.why.lock().unwrap_or_else(PoisonError::into_inner) = fetched.as_ref().err().cloned();
+        *self.why.lock() = fetched.as_ref().err().cloned();
         Ok(fetched?)
     }
 

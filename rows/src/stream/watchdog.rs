@@ -1,7 +1,9 @@
 //! Ends the process if a call of Kafka's client hangs: some calls ignore their timeout.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::clients::BROKER_TIMEOUT;
 
@@ -23,7 +25,7 @@ impl ClientWatchdog {
             // The thread ends with the stream.
             while Arc::strong_count(&watched.0) > 1 {
                 std::thread::sleep(LOOK_EVERY);
-                let since = *watched.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let since = *watched.0.lock();
                 if since.is_some_and(|since| since.elapsed() > PATIENCE + besides) {
                     hangs();
                 }
@@ -43,7 +45,7 @@ impl ClientWatchdog {
 
     /// Returns the previous value.
     fn set(&self, since: Option<Instant>) -> Option<Instant> {
-        std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), since)
+        std::mem::replace(&mut *self.0.lock(), since)
     }
 }
 
@@ -54,7 +56,7 @@ mod tests {
     #[test]
     fn each_call_within_another_begins_the_time_again() {
         let watchdog = ClientWatchdog::default();
-        let since = || *watchdog.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = || *watchdog.0.lock();
         watchdog.watch(|| {
             let begun = since();
             std::thread::sleep(Duration::from_millis(2));

@@ -19,7 +19,7 @@ const PANEL_SPREADS_MIN: f64 = 0.4;
 
 /// Comparison of an arm with all others.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Standing {
+pub struct ArmRanking {
     /// Probability that the arm has the highest mean reward.
     pub probability_best: f64,
     /// Expected loss per decision if this arm were always chosen instead of the best one, in units of the
@@ -28,7 +28,7 @@ pub struct Standing {
 }
 
 /// Compares all arms. Their probabilities of being the best sum to 1.
-pub fn standings(beliefs: &[Belief]) -> Result<Vec<Standing>, BanditError> {
+pub fn standings(beliefs: &[Belief]) -> Result<Vec<ArmRanking>, BanditError> {
     if beliefs.len() > ARMS_MAX {
         return Err(BanditError::TooManyArms { got: beliefs.len(), limit: ARMS_MAX });
     }
@@ -44,7 +44,7 @@ pub fn standings(beliefs: &[Belief]) -> Result<Vec<Standing>, BanditError> {
     let narrowest = beliefs.iter().map(Belief::spread).fold(f64::INFINITY, f64::min);
     points.dedup_by(|next, kept| *next - *kept <= PANEL_SPREADS_MIN * narrowest);
 
-    let mut standings = vec![Standing { probability_best: 0.0, expected_loss: 0.0 }; beliefs.len()];
+    let mut standings = vec![ArmRanking { probability_best: 0.0, expected_loss: 0.0 }; beliefs.len()];
     for (low, high) in panels(&points) {
         add_panel(scale, low, high, &mut arms, &mut standings);
     }
@@ -104,7 +104,7 @@ impl Arm {
     }
 }
 
-fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standings: &mut [Standing]) {
+fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standings: &mut [ArmRanking]) {
     let width = high - low;
     let points = RULE.nodes(low, high).map(|at| scale.point(at));
     let weights = RULE.weights(width);
@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    fn betas(shapes: &[(f64, f64)]) -> Vec<Standing> {
+    fn betas(shapes: &[(f64, f64)]) -> Vec<ArmRanking> {
         let beliefs: Vec<_> = shapes.iter().map(|(a, b)| Belief::beta(*a, *b).unwrap()).collect();
         standings(&beliefs).unwrap()
     }

@@ -11,14 +11,14 @@ const OUTLIERS: f64 = 0.005;
 
 /// Each pair has the share of the reference, and then that of the current values.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Shares {
+pub enum BinShares {
     /// Bins of equal width from `low` to `high`.
     Numbers { low: f64, high: f64, bins: Vec<[f64; 2]> },
     /// The most frequent categories, and all others together.
     Categories { named: Vec<(String, [f64; 2])>, other: [f64; 2] },
 }
 
-impl Shares {
+impl BinShares {
     /// `None` if either side has no values, or if they are of different kinds.
     pub fn of(reference: &Summary, current: &ColumnValues) -> Option<Self> {
         match (reference, current) {
@@ -49,7 +49,7 @@ impl Shares {
     }
 }
 
-fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<Shares> {
+fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<BinShares> {
     let outside = (sorted.len() as f64 * OUTLIERS) as usize;
     let low = reference.first()?.mean.min(*sorted.get(outside)?);
     let high = reference.last()?.mean.max(sorted[sorted.len() - 1 - outside]);
@@ -70,7 +70,7 @@ fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<Shares> {
         bins.push([0, 1].map(|side| (up_to[side] - before[side]).max(0.0)));
         before = up_to;
     }
-    Some(Shares::Numbers { low, high: low + width * count as f64, bins })
+    Some(BinShares::Numbers { low, high: low + width * count as f64, bins })
 }
 
 /// Takes the numbers of each bin to be spread evenly around their mean, with their standard deviation.
@@ -102,7 +102,8 @@ mod tests {
         let ramp = (0..2_400).map(|number| f64::from(number) / 7.0).collect();
         let counts = (0..3_000).map(|number| f64::from(number % 30)).collect();
         for values in [prices, ramp, counts].map(ColumnValues::Numbers) {
-            let Some(Shares::Numbers { bins, .. }) = Shares::of(&Summary::of(&values, 64), &values) else {
+            let Some(BinShares::Numbers { bins, .. }) = BinShares::of(&Summary::of(&values, 64), &values)
+            else {
                 unreachable!()
             };
             assert!(bins.iter().all(|[reference, current]| (reference - current).abs() < 2e-3), "{bins:?}");
@@ -115,7 +116,7 @@ mod tests {
         let words = |name: &str| ColumnValues::Words([("car".to_owned(), 30), (name.to_owned(), 10)].into());
         let named = [("car", [0.75, 0.75]), ("bus", [0.25, 0.0]), ("tram", [0.0, 0.25])];
         let named = named.map(|(name, shares)| (name.to_owned(), shares)).to_vec();
-        let found = Shares::of(&Summary::of(&words("bus"), 64), &words("tram"));
-        assert_eq!(found, Some(Shares::Categories { named, other: [0.0; 2] }));
+        let found = BinShares::of(&Summary::of(&words("bus"), 64), &words("tram"));
+        assert_eq!(found, Some(BinShares::Categories { named, other: [0.0; 2] }));
     }
 }

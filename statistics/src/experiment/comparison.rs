@@ -26,7 +26,7 @@ pub enum Direction {
 
 /// Type of a metric's values.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Metric {
+pub enum ValueKind {
     /// Each value is 0 or 1.
     Conversion {
         /// Whether conversions are wanted or not.
@@ -48,7 +48,7 @@ pub enum Metric {
     },
 }
 
-impl Metric {
+impl ValueKind {
     /// Returns an error if there is no room between the bounds.
     pub fn check(&self) -> Result<(), InferenceError> {
         let Self::Bounded { lower, upper, .. } = *self else { return Ok(()) };
@@ -127,7 +127,7 @@ pub struct ArmComparison {
 /// [`InferenceError::NoVariation`] if all values of an unbounded metric are equal;
 /// [`InferenceError::OutOfRange`] if a sum lies outside of the metric's bounds.
 pub fn compare(
-    metric: &Metric,
+    metric: &ValueKind,
     control: &ArmSums,
     arm: &ArmSums,
     alpha: Alpha,

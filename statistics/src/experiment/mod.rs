@@ -12,7 +12,7 @@ mod comparison;
 use std::fmt;
 
 use comparison::shared_samples;
-pub use comparison::{ArmComparison, Direction, Method, Metric, compare};
+pub use comparison::{ArmComparison, Direction, Method, ValueKind, compare};
 
 use crate::confidence::{AsymptoticSequence, RunningPValue};
 use crate::correction::CorrectionMethod;
@@ -26,7 +26,7 @@ use crate::verdict::{Judgement, RequiredEvidence, Rigor, Verdict, non_inferior, 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Design {
     /// Metric that decides about the winner.
-    pub primary: Metric,
+    pub primary: ValueKind,
     /// Chance of ever declaring a difference that does not exist, over all arms.
     pub alpha: Alpha,
     /// Method that divides the level among the arms.
@@ -44,7 +44,7 @@ impl Design {
     /// Decides by `primary` at 5 % with Holm's correction, from 100 observations per arm on, without
     /// guardrails.
     #[must_use]
-    pub fn new(primary: Metric) -> Self {
+    pub fn new(primary: ValueKind) -> Self {
         Self {
             primary,
             alpha: Alpha::FIVE_PERCENT,
@@ -60,7 +60,7 @@ impl Design {
 /// A metric that must not get worse by more than a margin.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct GuardrailSpec {
-    pub metric: Metric,
+    pub metric: ValueKind,
     /// Largest accepted decline, in the metric's unit, 0 or more.
     pub margin: f64,
     /// Chance of ever failing an arm that is within the margin.

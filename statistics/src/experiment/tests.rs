@@ -1,8 +1,8 @@
 use super::*;
 use crate::sums::{Fixed, Stratum};
 
-const CONVERSIONS: Metric = Metric::Conversion { direction: Direction::HigherIsBetter };
-const ERRORS: Metric = Metric::Conversion { direction: Direction::LowerIsBetter };
+const CONVERSIONS: ValueKind = ValueKind::Conversion { direction: Direction::HigherIsBetter };
+const ERRORS: ValueKind = ValueKind::Conversion { direction: Direction::LowerIsBetter };
 
 /// Assigns units to clusters without a pattern.
 fn cluster_of(unit: u64) -> u8 {
@@ -122,7 +122,7 @@ fn one_unit_that_always_converts_makes_no_winner() {
     assert_eq!((comparison.units, comparison.p_value), (10, 1.0));
     assert!((comparison.advantage - 0.1).abs() < 1e-12);
 
-    let unbounded = Design::new(Metric::Unbounded { direction: Direction::HigherIsBetter });
+    let unbounded = Design::new(ValueKind::Unbounded { direction: Direction::HigherIsBetter });
     let outcome = look(&unbounded, &[ten_units(1), ten_units(9)], exposures);
     assert_eq!(outcome.arms[0].comparison, Err(InferenceError::TooFewUnits { have: 10, need: 50 }));
     assert_eq!(outcome.arms[0].better.verdict.to_string(), "inconclusive: samples of 10 units of 50");
@@ -192,7 +192,7 @@ fn means_without_bounds_wait_for_a_hundred_observations() {
         }
         sums
     };
-    let plan = Design::new(Metric::Unbounded { direction: Direction::HigherIsBetter });
+    let plan = Design::new(ValueKind::Unbounded { direction: Direction::HigherIsBetter });
     let few = look(&plan, &[amounts(90, 20.0), amounts(90, 40.0)], &[(&[90, 90], &[1.0, 1.0])]);
     assert_eq!(few.recommendation, Recommendation::NoDifferenceYet);
     assert!(matches!(few.arms[0].comparison, Err(InferenceError::TooFew { have: 90, .. })));
@@ -210,13 +210,13 @@ fn bounded_means_are_judged_in_their_own_unit() {
         }
         sums
     };
-    let metric = Metric::Bounded { lower: 1.0, upper: 5.0, direction: Direction::HigherIsBetter };
+    let metric = ValueKind::Bounded { lower: 1.0, upper: 5.0, direction: Direction::HigherIsBetter };
     let plan = Design { samples_min: 50, ..Design::new(metric) };
     let outcome = look(&plan, &[stars(5), stars(55)], &[(&[60, 60], &[1.0, 1.0])]);
     assert_eq!(outcome.recommendation, Recommendation::Winner { arm: 1 });
     let comparison = outcome.arms[0].comparison.clone().unwrap();
     assert!((comparison.advantage - 10.0 / 3.0).abs() < 1e-9, "{comparison:?}");
-    let no_room = Metric::Bounded { lower: 5.0, upper: 5.0, direction: Direction::HigherIsBetter };
+    let no_room = ValueKind::Bounded { lower: 5.0, upper: 5.0, direction: Direction::HigherIsBetter };
     assert!(no_room.check().is_err());
 }
 

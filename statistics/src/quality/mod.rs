@@ -16,7 +16,7 @@ pub use estimate::{Estimate, Measured};
 pub use metric::{Metric, Task};
 pub use query::{LabelTable, QualityQuery};
 pub use report::{
-    CalibrationBin, ClassCoverage, ComparedVersion, Comparison, ConfusionMatrix, Group, Metrics, Period,
-    QualityReport, Segment,
+    CalibrationBin, ClassCoverage, ComparedVersion, ConfusionMatrix, Group, MetricValues, PairedComparison,
+    Period, QualityReport, Segment,
 };
-pub use sample::Sample;
+pub use sample::LabelledSample;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Measured, Metric, Task};
 
-pub type Metrics = BTreeMap<Metric, Measured>;
+pub type MetricValues = BTreeMap<Metric, Measured>;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -18,7 +18,7 @@ pub struct QualityReport {
     /// Sorted by version, period and segment, with `None` first. Groups without predictions are left out. Empty
     /// in a comparison.
     pub groups: Vec<Group>,
-    pub comparison: Option<Comparison>,
+    pub comparison: Option<PairedComparison>,
     /// Predictions in the time range that do not count yet, because they are younger than `after`.
     pub pending_rows: u64,
     /// Warnings for the user as whole sentences, such as that no key of the labels matches a prediction.
@@ -41,7 +41,7 @@ pub struct Group {
     /// The rows that the metrics are computed from: each key once, including rows with the `missing` label.
     pub measured_rows: u64,
     /// [`Metric::Coverage`], and every metric of the task.
-    pub metrics: Metrics,
+    pub metrics: MetricValues,
     /// This field and the next two are filled only for classifiers, in groups without period and segment.
     pub confusion: Option<ConfusionMatrix>,
     /// The bins that have rows, of ten of equal width. With more than two classes, they compare the largest
@@ -102,7 +102,7 @@ pub struct ClassCoverage {
 /// Two versions on the same labelled rows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Comparison {
+pub struct PairedComparison {
     pub baseline: ComparedVersion,
     pub candidate: ComparedVersion,
     /// Successful predictions of any version that are older than `after`.
@@ -112,7 +112,7 @@ pub struct Comparison {
     /// The labelled rows for which both versions have a prediction, each key once.
     pub measured_rows: u64,
     /// Candidate minus baseline, for every metric of the task.
-    pub differences: Metrics,
+    pub differences: MetricValues,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -124,5 +124,5 @@ pub struct ComparedVersion {
     pub served_rows: u64,
     pub shadow_rows: u64,
     pub replayed_rows: u64,
-    pub metrics: Metrics,
+    pub metrics: MetricValues,
 }

@@ -3,14 +3,14 @@
 //! The sampling error of every metric is approximately a sum with one term for each row (the delta method). The
 //! variance follows from these terms, and that of a difference from the differences of two versions' terms.
 
-use super::{ClassSample, Estimate, Measured, Metric, Metrics, Task, regression};
+use super::{ClassSample, Estimate, Measured, Metric, MetricValues, Task, regression};
 
 /// With fewer labels, in all or of a class, the normal approximations do not hold and a metric is unknown.
 pub(super) const LABELS_MIN: u64 = 20;
 
 /// The labelled predictions of one version.
 #[derive(Debug, Clone)]
-pub enum Sample {
+pub enum LabelledSample {
     Classes(ClassSample),
     /// Prediction minus label, for each row.
     Errors(Vec<f64>),
@@ -32,7 +32,7 @@ impl Linearized {
     }
 }
 
-impl Sample {
+impl LabelledSample {
     #[must_use]
     pub fn task(&self) -> Task {
         match self {
@@ -44,14 +44,14 @@ impl Sample {
 
     /// All metrics of the task.
     #[must_use]
-    pub fn metrics(&self) -> Metrics {
+    pub fn metrics(&self) -> MetricValues {
         self.task().metrics().iter().map(|metric| (*metric, self.measure(*metric))).collect()
     }
 
     /// For each metric, this sample's value minus that of `baseline`, which must have the same labels in the same
     /// order.
     #[must_use]
-    pub fn differences(&self, baseline: &Self) -> Metrics {
+    pub fn differences(&self, baseline: &Self) -> MetricValues {
         self.task().metrics().iter().map(|metric| (*metric, self.difference(baseline, *metric))).collect()
     }
 
@@ -130,8 +130,8 @@ mod tests {
     use super::*;
     use crate::Alpha;
 
-    fn binary(scores: &[f64], labels: &[u16]) -> Sample {
-        Sample::Classes(ClassSample {
+    fn binary(scores: &[f64], labels: &[u16]) -> LabelledSample {
+        LabelledSample::Classes(ClassSample {
             classes: ["no".to_owned(), "yes".to_owned()].into(),
             labels: labels.to_vec(),
             predicted: Ok(scores.iter().map(|score| u16::from(*score >= 0.5)).collect()),
@@ -166,7 +166,7 @@ mod tests {
                 "too few labels of class 'no': 16 of the 20 needed",
             ),
             (binary(&[0.3; 40], &LABELS.repeat(5)), Metric::Precision, "class 'yes' is never predicted"),
-            (Sample::Errors(vec![1e200; 20]), Metric::Rmse, "the numbers are too large"),
+            (LabelledSample::Errors(vec![1e200; 20]), Metric::Rmse, "the numbers are too large"),
         ] {
             assert_eq!(sample.measure(metric), Err(reason.to_owned()));
         }
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_p_value_is_the_level_at_which_the_interval_touches_the_limit() {
-        let errors = Sample::Errors(SCORES.repeat(10));
+        let errors = LabelledSample::Errors(SCORES.repeat(10));
         let metrics = binary(&SCORES.repeat(10), &LABELS.repeat(10)).metrics().into_iter();
         for (metric, estimate) in metrics.chain(errors.metrics()) {
             let estimate = estimate.unwrap();

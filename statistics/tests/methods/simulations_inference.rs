@@ -4,7 +4,7 @@
 use starling_statistics::confidence::{
     AsymptoticSequence, BernoulliSequence, BetaBinomialMixture, RunningPValue, quantile_ranks,
 };
-use starling_statistics::experiment::{ArmData, Design, Direction, Metric, Recommendation, decide};
+use starling_statistics::experiment::{ArmData, Design, Direction, Recommendation, ValueKind, decide};
 use starling_statistics::sample_ratio::{SequentialSampleRatio, StratumCounts};
 use starling_statistics::sums::{ArmSums, Effect, Fixed, Stratum};
 use starling_statistics::{Alpha, Probability};
@@ -244,7 +244,7 @@ fn quantiles_lie_between_their_ranks_at_every_look() {
 /// Simulates an experiment with returning units, over a ramp with a rising base rate. Returns whether a
 /// difference was ever declared, and whether the sample ratio ever raised an alarm.
 fn ramp(mut random: Random, lift: f64) -> (bool, bool) {
-    let plan = Design::new(Metric::Conversion { direction: Direction::HigherIsBetter });
+    let plan = Design::new(ValueKind::Conversion { direction: Direction::HigherIsBetter });
     let mut sums = [ArmSums::default(), ArmSums::default()];
     let mut exposures: Vec<([u64; 2], [f64; 2])> = Vec::new();
     let mut before = [RunningPValue::default(); 2];

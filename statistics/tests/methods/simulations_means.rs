@@ -6,12 +6,12 @@ use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
 use starling_statistics::confidence::{AsymptoticSequence, RunningPValue};
 use starling_statistics::experiment::{
-    ArmData, Design, Direction, GuardrailSpec, Metric, Recommendation, decide,
+    ArmData, Design, Direction, GuardrailSpec, Recommendation, ValueKind, decide,
 };
 use starling_statistics::sums::{ArmSums, Fixed, Stratum};
 use starling_statistics::verdict::Verdict;
 
-const UNBOUNDED: Metric = Metric::Unbounded { direction: Direction::HigherIsBetter };
+const UNBOUNDED: ValueKind = ValueKind::Unbounded { direction: Direction::HigherIsBetter };
 
 fn exponential(random: &mut StdRng) -> f64 {
     -(1.0 - random.random::<f64>()).ln()
@@ -77,7 +77,7 @@ fn a_small_arm_that_is_like_the_others_is_not_blamed_for_the_tails_that_it_has_n
 fn four_arms_that_are_alike_have_no_winner() {
     const RUNS: u64 = 500;
     const LOOKS: usize = 100;
-    let plan = Design::new(Metric::Conversion { direction: Direction::HigherIsBetter });
+    let plan = Design::new(ValueKind::Conversion { direction: Direction::HigherIsBetter });
     let finds_something = |seed: &u64| {
         let mut random = StdRng::seed_from_u64(*seed);
         let mut sums: [ArmSums; 4] = Default::default();

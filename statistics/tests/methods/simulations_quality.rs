@@ -4,7 +4,7 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
-use starling_statistics::quality::{ClassSample, Estimate, Sample};
+use starling_statistics::quality::{ClassSample, Estimate, LabelledSample};
 
 const ROUNDS: usize = 2_000;
 const ROWS: usize = 600;
@@ -22,7 +22,7 @@ fn softmax(logits: &[f64]) -> Vec<f64> {
 }
 
 /// Two versions that see the true logits through more and through less noise. The later classes are rarer.
-fn classifiers(random: &mut StdRng, classes: usize, rows: usize) -> [Sample; 2] {
+fn classifiers(random: &mut StdRng, classes: usize, rows: usize) -> [LabelledSample; 2] {
     let (mut labels, mut predicted, mut scores) = (Vec::new(), [vec![], vec![]], [vec![], vec![]]);
     for _ in 0..rows {
         let logits: Vec<f64> = (0..classes).map(|class| 1.2 * normal(random) - 0.7 * class as f64).collect();
@@ -41,7 +41,7 @@ fn classifiers(random: &mut StdRng, classes: usize, rows: usize) -> [Sample; 2] 
         }
     }
     [0, 1].map(|version| {
-        Sample::Classes(ClassSample {
+        LabelledSample::Classes(ClassSample {
             classes: (0..classes).map(|class| class.to_string()).collect(),
             labels: labels.clone(),
             predicted: Ok(predicted[version].clone()),
@@ -52,21 +52,21 @@ fn classifiers(random: &mut StdRng, classes: usize, rows: usize) -> [Sample; 2] 
 }
 
 /// Two versions that share most of their error.
-fn regressors(random: &mut StdRng, rows: usize) -> [Sample; 2] {
+fn regressors(random: &mut StdRng, rows: usize) -> [LabelledSample; 2] {
     let shared: Vec<f64> = (0..rows).map(|_| 2.0 * normal(random)).collect();
     [(0.5, 1.0), (-0.2, 0.5)].map(|(bias, noise)| {
-        Sample::Errors(shared.iter().map(|error| error + bias + noise * normal(random)).collect())
+        LabelledSample::Errors(shared.iter().map(|error| error + bias + noise * normal(random)).collect())
     })
 }
 
-fn estimates([baseline, candidate]: [Sample; 2]) -> Vec<(String, Estimate)> {
+fn estimates([baseline, candidate]: [LabelledSample; 2]) -> Vec<(String, Estimate)> {
     let own = baseline.metrics().into_iter().map(|(metric, found)| (metric.name().to_owned(), found));
     let differences = candidate.differences(&baseline).into_iter();
     let differences = differences.map(|(metric, found)| (format!("difference in {}", metric.name()), found));
     own.chain(differences).map(|(name, found)| (name, found.unwrap())).collect()
 }
 
-fn assert_coverage(seed: u64, draw: impl Fn(&mut StdRng, usize) -> [Sample; 2]) {
+fn assert_coverage(seed: u64, draw: impl Fn(&mut StdRng, usize) -> [LabelledSample; 2]) {
     let mut random = StdRng::seed_from_u64(seed);
     let truths = estimates(draw(&mut random, POPULATION));
     let mut covered = vec![0_u32; truths.len()];

@@ -4,7 +4,7 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::confidence::RunningPValue;
-use starling_statistics::experiment::{ArmData, Design, Direction, Metric, Recommendation, decide};
+use starling_statistics::experiment::{ArmData, Design, Direction, Recommendation, ValueKind, decide};
 use starling_statistics::sums::{ArmSums, Fixed, Stratum};
 
 const LOOKS: usize = 100;
@@ -56,7 +56,7 @@ impl World {
             let requests = if self.has_heavy_users && random.random_bool(0.05) { 100.0 } else { 1.0 };
             requests_up_to.push(requests_up_to.last().unwrap_or(&0.0) + requests);
         }
-        let plan = Design::new(Metric::Conversion { direction: Direction::HigherIsBetter });
+        let plan = Design::new(ValueKind::Conversion { direction: Direction::HigherIsBetter });
         let mut sums = [ArmSums::default(), ArmSums::default()];
         let mut before = RunningPValue::default();
         for look in 1..=LOOKS {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Booster, CategoryValues, FEATURES_MAX, check_features, invalid, unsupported};
 use crate::ensemble::NEAR_ZERO;
-use crate::{Categories, Ensemble, Link, Next, Score, Split, Test, TreeError, Weight};
+use crate::{Branch, Categories, Ensemble, Link, Score, Split, SplitTest, TreeError, Weight};
 
 const VERSIONS: [&str; 3] = ["v2", "v3", "v4"];
 /// Most words in the category sets of all splits together.
@@ -157,7 +157,7 @@ fn categories(trailer: &str, feature_infos: &str) -> Result<Vec<(usize, Category
 #[derive(Default)]
 struct Forest {
     feature_count: usize,
-    roots: Vec<Next>,
+    roots: Vec<Branch>,
     splits: Vec<Split>,
     weights: Vec<Weight>,
     category_words: usize,
@@ -174,10 +174,10 @@ impl Forest {
         let (first_split, first_leaf) = (self.splits.len(), self.weights.len());
         self.weights.extend((first_leaf..).zip(values).map(|(leaf, value)| Weight { leaf, sum, value }));
         if count == 0 {
-            self.roots.push(Next::Leaf(first_leaf));
+            self.roots.push(Branch::Leaf(first_leaf));
             return Ok(());
         }
-        self.roots.push(Next::Split(first_split));
+        self.roots.push(Branch::Split(first_split));
         let (features, kinds) =
             (tree.exactly("split_feature", count)?, tree.exactly::<u8>("decision_type", count)?);
         let (left, right) = (tree.exactly("left_child", count)?, tree.exactly("right_child", count)?);
@@ -187,11 +187,11 @@ impl Forest {
         let mut has_parent = vec![false; count];
         // A negative child is the complement of a leaf's index.
         let mut next = |child: i32| match usize::try_from(child) {
-            Err(_) if !child as usize <= count => Ok(Next::Leaf(first_leaf + !child as usize)),
+            Err(_) if !child as usize <= count => Ok(Branch::Leaf(first_leaf + !child as usize)),
             Ok(split) if split < count => match std::mem::replace(&mut has_parent[split], true) || split == 0
             {
                 true => Err(invalid("there is a cycle, or a node with two parents")),
-                false => Ok(Next::Split(first_split + split)),
+                false => Ok(Branch::Split(first_split + split)),
             },
             _ => Err(invalid("a branch leads to no node")),
         };
@@ -210,7 +210,7 @@ impl Forest {
                 if self.category_words > CATEGORY_WORDS_MAX {
                     return Err(unsupported("its categorical splits are too large"));
                 }
-                (Test::Category(Categories { bits: bits.to_vec(), truncates_negative: true }), false)
+                (SplitTest::Category(Categories { bits: bits.to_vec(), truncates_negative: true }), false)
             };
             let (passed, failed) = (next(left[index])?, next(right[index])?);
             self.splits.push(Split { test, column, missing_passes, passed, failed });
@@ -220,7 +220,7 @@ impl Forest {
 }
 
 /// Returns the test that rows on the left pass, and whether NaN passes it.
-fn numeric_test(kind: u8, threshold: f64) -> (Test, bool) {
+fn numeric_test(kind: u8, threshold: f64) -> (SplitTest, bool) {
     // LightGBM reads numbers near zero as zero, so no threshold may separate them.
     let limit = match threshold {
         near if (0.0..NEAR_ZERO).contains(&near) => NEAR_ZERO,
@@ -229,9 +229,9 @@ fn numeric_test(kind: u8, threshold: f64) -> (Test, bool) {
     };
     let missing_goes_left = kind & MISSING_GOES_LEFT != 0;
     match kind & (ZERO_IS_MISSING | NAN_IS_MISSING) {
-        ZERO_IS_MISSING => (Test::NonZeroAtMost(limit), missing_goes_left),
-        NAN_IS_MISSING => (Test::AtMost(limit), missing_goes_left),
+        ZERO_IS_MISSING => (SplitTest::NonZeroAtMost(limit), missing_goes_left),
+        NAN_IS_MISSING => (SplitTest::AtMost(limit), missing_goes_left),
         // A feature that had no missing values in training reads NaN as zero.
-        _ => (Test::AtMost(limit), limit >= 0.0),
+        _ => (SplitTest::AtMost(limit), limit >= 0.0),
     }
 }

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
 use super::{Booster, CategoryValues, check_features, invalid, ubjson, unsupported};
-use crate::{Categories, Ensemble, Link, Next, Precision, Score, Split, Test, TreeError, Weight};
+use crate::{Branch, Categories, Ensemble, Link, Precision, Score, Split, SplitTest, TreeError, Weight};
 
 /// Later releases may store settings that change a prediction.
 const MAJOR_VERSION_MAX: i64 = 3;
@@ -307,7 +307,7 @@ fn categories(types: &[String], encodings: &[Encoding]) -> Result<Vec<(usize, Ca
 struct Forest {
     feature_count: usize,
     outputs: usize,
-    roots: Vec<Next>,
+    roots: Vec<Branch>,
     splits: Vec<Split>,
     leaves: usize,
     weights: Vec<Weight>,
@@ -347,7 +347,7 @@ impl Forest {
                 });
                 self.weights.extend(weights);
                 self.leaves += 1;
-                Next::Leaf(self.leaves - 1)
+                Branch::Leaf(self.leaves - 1)
             } else {
                 let column = tree.split_indices[node] as usize;
                 if column >= self.feature_count {
@@ -355,16 +355,19 @@ impl Forest {
                 }
                 // Rows go left if they are below a threshold, and right if they are in a set of categories.
                 let is_numeric = tree.split_type.get(node).is_none_or(|kind| *kind == 0);
-                let test =
-                    if is_numeric { Test::Below(condition.into()) } else { self.category_test(tree, node)? };
+                let test = if is_numeric {
+                    SplitTest::Below(condition.into())
+                } else {
+                    self.category_test(tree, node)?
+                };
                 let missing_goes_left =
                     matches!(tree.default_left[node], Flag::Bool(true) | Flag::Number(1..));
                 let (missing_passes, unset, index) =
-                    (missing_goes_left == is_numeric, Next::Leaf(0), self.splits.len());
+                    (missing_goes_left == is_numeric, Branch::Leaf(0), self.splits.len());
                 self.splits.push(Split { test, column, missing_passes, passed: unset, failed: unset });
                 pending.push((tree.left_children[node], Some((index, is_numeric))));
                 pending.push((tree.right_children[node], Some((index, !is_numeric))));
-                Next::Split(index)
+                Branch::Split(index)
             };
             match parent {
                 None => self.roots.push(next),
@@ -386,7 +389,7 @@ impl Forest {
         values.ok_or_else(|| invalid("a leaf does not have a value for each output"))
     }
 
-    fn category_test(&mut self, tree: &Tree, node: usize) -> Result<Test, TreeError> {
+    fn category_test(&mut self, tree: &Tree, node: usize) -> Result<SplitTest, TreeError> {
         let codes = tree.categories_nodes.binary_search(&(node as u32)).ok().and_then(|index| {
             let (start, count) = (*tree.categories_segments.get(index)?, *tree.categories_sizes.get(index)?);
             tree.categories.get(start..)?.get(..count)
@@ -401,6 +404,6 @@ impl Forest {
         for code in codes {
             bits[*code as usize / 32] |= 1 << (code % 32);
         }
-        Ok(Test::Category(Categories { bits, truncates_negative: false }))
+        Ok(SplitTest::Category(Categories { bits, truncates_negative: false }))
     }
 }

@@ -7,8 +7,8 @@
 use std::ops::Range;
 
 use super::flatten::{BLOCK_LEAVES_MAX, FlatTree, Leaves};
-use super::keys::{Column, Float, KeySource};
-use crate::Next;
+use super::keys::{FeatureBytes, Float, KeySource};
+use crate::Branch;
 
 pub(super) const BLOCK_ROWS: usize = 128;
 /// Steps that read tables take this many rows at a time, and skip the unused end of a block.
@@ -81,7 +81,7 @@ impl<F: Float> Blocks<F> {
             let splits = tree.splits.iter().map(|split| {
                 let rank = limits[split.source].partition_point(|limit| *limit < split.limit);
                 let table = first_tables[split.source] + rank / TABLE_LIMITS_MAX;
-                let is_last = split.branches.iter().all(|branch| matches!(branch, Next::Leaf(_)));
+                let is_last = split.branches.iter().all(|branch| matches!(branch, Branch::Leaf(_)));
                 let split = ByteSplit {
                     column: 2 * table as u32 + u32::from(split.missing_goes_right),
                     bin: ((rank % TABLE_LIMITS_MAX) as u8 ^ SIGN).cast_signed(),
@@ -110,7 +110,7 @@ impl<F: Float> Blocks<F> {
         &self,
         sources: &[KeySource],
         leaves: &Leaves<F>,
-        columns: &[Column<'_>],
+        columns: &[FeatureBytes<'_>],
         rows: Range<usize>,
         bins: &mut [Bytes],
         sums: &mut [[F; BLOCK_ROWS]],

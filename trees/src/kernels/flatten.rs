@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::keys::{BELOW_ALL, Encoding, Float, KeySource};
-use crate::{Ensemble, Next, Split, Test, TreeError};
+use crate::{Branch, Ensemble, Split, SplitTest, TreeError};
 
 /// Most leaf values of a model. A tree has one for each of its leaves and each sum that it adds to.
 const VALUES_MAX: usize = 1 << 26;
@@ -21,7 +21,7 @@ pub(super) struct FlatSplit<K> {
     /// Number of the leftmost leaf below its right branch.
     pub right_leaf: usize,
     /// The left and the right branch, with indices that count within the tree.
-    pub branches: [Next; 2],
+    pub branches: [Branch; 2],
 }
 
 pub(super) struct FlatTree<K> {
@@ -56,16 +56,16 @@ pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<F>, TreeErro
         while let Some((next, depth, parent)) = pending.pop() {
             let (index, first_leaf) = (tree.splits.len(), reached.len());
             if let Some((parent, side)) = parent {
-                let is_leaf = matches!(next, Next::Leaf(_));
+                let is_leaf = matches!(next, Branch::Leaf(_));
                 tree.splits[parent].branches[side] =
-                    if is_leaf { Next::Leaf(first_leaf) } else { Next::Split(index) };
+                    if is_leaf { Branch::Leaf(first_leaf) } else { Branch::Split(index) };
                 // The right branch comes last.
                 tree.splits[parent].right_leaf = first_leaf;
             }
             tree.depth = tree.depth.max(depth);
             let split = match next {
-                Next::Split(split) => &ensemble.splits[split],
-                Next::Leaf(leaf) => {
+                Branch::Split(split) => &ensemble.splits[split],
+                Branch::Leaf(leaf) => {
                     reached.push(leaf);
                     continue;
                 }
@@ -108,15 +108,17 @@ fn comparison<F: Float>(split: &Split) -> (Encoding, F::Key, bool) {
     let below = |limit: f64| if limit == f64::NEG_INFINITY { none } else { at_most(limit.next_down()) };
     let one_of = |numbers: &[f64]| Encoding::OneOf(numbers.iter().map(|number| number.to_bits()).collect());
     match &split.test {
-        Test::AtMost(limit) => (Encoding::Number, at_most(*limit), false),
-        Test::Below(limit) => (Encoding::Number, below(*limit), false),
-        Test::AtLeast(limit) | Test::Above(limit) if limit.is_nan() => (Encoding::Number, none, false),
-        Test::AtLeast(limit) => (Encoding::Number, below(*limit), true),
-        Test::Above(limit) => (Encoding::Number, at_most(*limit), true),
-        Test::NonZeroAtMost(limit) => (Encoding::NonZero, at_most(*limit), false),
-        Test::NotEqual(number) => (one_of(&[*number]), none, false),
-        Test::OneOf(numbers) => (one_of(numbers), none, true),
-        Test::Category(set) => (Encoding::Category(set.clone()), none, true),
+        SplitTest::AtMost(limit) => (Encoding::Number, at_most(*limit), false),
+        SplitTest::Below(limit) => (Encoding::Number, below(*limit), false),
+        SplitTest::AtLeast(limit) | SplitTest::Above(limit) if limit.is_nan() => {
+            (Encoding::Number, none, false)
+        }
+        SplitTest::AtLeast(limit) => (Encoding::Number, below(*limit), true),
+        SplitTest::Above(limit) => (Encoding::Number, at_most(*limit), true),
+        SplitTest::NonZeroAtMost(limit) => (Encoding::NonZero, at_most(*limit), false),
+        SplitTest::NotEqual(number) => (one_of(&[*number]), none, false),
+        SplitTest::OneOf(numbers) => (one_of(numbers), none, true),
+        SplitTest::Category(set) => (Encoding::Category(set.clone()), none, true),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::ensemble::NEAR_ZERO;
 
 /// The values of one feature as little-endian bytes, which need no alignment.
 #[derive(Debug, Clone, Copy)]
-pub enum Column<'a> {
+pub enum FeatureBytes<'a> {
     /// Row `i` has the element `i × stride`.
     Single {
         values: &'a [[u8; 4]],
@@ -88,7 +88,7 @@ pub(super) enum Encoding {
 impl KeySource {
     /// Writes the keys of the rows from `first_row` on.
     #[inline(always)]
-    pub(super) fn read<F: Float>(&self, columns: &[Column<'_>], first_row: usize, keys: &mut [F::Key]) {
+    pub(super) fn read<F: Float>(&self, columns: &[FeatureBytes<'_>], first_row: usize, keys: &mut [F::Key]) {
         let column = columns[self.feature];
         let member = |value: f64, is_member: bool| {
             F::Key::from(if value.is_nan() { 0 } else { BELOW_ALL + u8::from(is_member) })
@@ -108,7 +108,7 @@ impl KeySource {
     }
 }
 
-impl Column<'_> {
+impl FeatureBytes<'_> {
     #[inline(always)]
     fn map<F: Float>(self, first_row: usize, keys: &mut [F::Key], key: impl Fn(F) -> F::Key) {
         match self {

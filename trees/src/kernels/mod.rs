@@ -10,9 +10,9 @@ use std::ops::Range;
 
 use blocks::{BLOCK_ROWS, Blocks, Bytes};
 use flatten::{Flat, Leaves, flatten};
-pub use keys::Column;
+pub use keys::FeatureBytes;
 use keys::{Float, KeySource};
-use walk::Walk;
+use walk::WalkKernel;
 
 use crate::{Ensemble, Precision, Score, TreeError};
 
@@ -66,7 +66,7 @@ enum ByPrecision {
 struct Kernels<F: Float> {
     sources: Vec<KeySource>,
     leaves: Leaves<F>,
-    walk: Walk<F>,
+    walk: WalkKernel<F>,
     blocks: Option<Blocks<F>>,
     /// A block takes the same time however few rows it has, so fewer rows than these are walked.
     block_rows_min: usize,
@@ -90,7 +90,7 @@ impl Scorer {
     ///
     /// # Panics
     /// A column that the trees test is missing, or does not have these rows.
-    pub fn score(&self, columns: &[Column<'_>], rows: Range<usize>, scores: &mut Vec<f64>) {
+    pub fn score(&self, columns: &[FeatureBytes<'_>], rows: Range<usize>, scores: &mut Vec<f64>) {
         match &self.kernels {
             ByPrecision::Single(kernels) => kernels.score(self.instruction_set, columns, rows, scores),
             ByPrecision::Double(kernels) => kernels.score(self.instruction_set, columns, rows, scores),
@@ -104,7 +104,7 @@ impl<F: Float> Kernels<F> {
         let splits: usize = trees.iter().map(|tree| tree.splits.len()).sum();
         let levels: usize = trees.iter().map(|tree| tree.depth).sum();
         Ok(Self {
-            walk: Walk::new(&trees),
+            walk: WalkKernel::new(&trees),
             blocks: Blocks::new(&trees, sources.len()),
             block_rows_min: 8 + 2 * splits / levels.max(1),
             initial_sums: ensemble.initial_sums.iter().map(|sum| F::round(*sum)).collect(),
@@ -114,7 +114,13 @@ impl<F: Float> Kernels<F> {
         })
     }
 
-    fn score(&self, set: InstructionSet, columns: &[Column<'_>], rows: Range<usize>, scores: &mut Vec<f64>) {
+    fn score(
+        &self,
+        set: InstructionSet,
+        columns: &[FeatureBytes<'_>],
+        rows: Range<usize>,
+        scores: &mut Vec<f64>,
+    ) {
         scores.reserve(rows.len() * self.scores.len());
         let (mut bins, mut sums) = (Vec::new(), Vec::new());
         for first in rows.clone().step_by(BLOCK_ROWS) {
@@ -150,7 +156,7 @@ impl<F: Float> Kernels<F> {
         &self,
         set: InstructionSet,
         blocks: &Blocks<F>,
-        columns: &[Column<'_>],
+        columns: &[FeatureBytes<'_>],
         rows: Range<usize>,
         bins: &mut [Bytes],
         sums: &mut [[F; BLOCK_ROWS]],
@@ -169,7 +175,7 @@ impl<F: Float> Kernels<F> {
     fn add_block_with_avx2(
         &self,
         blocks: &Blocks<F>,
-        columns: &[Column<'_>],
+        columns: &[FeatureBytes<'_>],
         rows: Range<usize>,
         bins: &mut [Bytes],
         sums: &mut [[F; BLOCK_ROWS]],

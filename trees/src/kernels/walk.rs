@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use super::flatten::{FlatTree, Leaves};
-use super::keys::{Column, Float, KeySource};
-use crate::Next;
+use super::keys::{FeatureBytes, Float, KeySource};
+use crate::Branch;
 
 /// Paths that are walked in step, so that their memory accesses overlap.
 const LANES: usize = 8;
@@ -25,7 +25,7 @@ struct Node<K> {
 }
 
 #[derive(Debug)]
-pub(super) struct Walk<F: Float> {
+pub(super) struct WalkKernel<F: Float> {
     nodes: Vec<Node<F::Key>>,
     /// For each node that is a leaf, its number within its tree.
     leaf_numbers: Vec<u32>,
@@ -33,20 +33,20 @@ pub(super) struct Walk<F: Float> {
     roots: Vec<(u32, u32)>,
 }
 
-impl<F: Float> Walk<F> {
+impl<F: Float> WalkKernel<F> {
     pub(super) fn new(trees: &[FlatTree<F::Key>]) -> Self {
         let (mut nodes, mut leaf_numbers, mut roots) = (Vec::new(), Vec::new(), Vec::new());
         for tree in trees {
             let first = nodes.len();
             roots.push((first as u32, tree.depth as u32));
             // Breadth first, so that the top levels share cache lines.
-            let mut order = vec![if tree.splits.is_empty() { Next::Leaf(0) } else { Next::Split(0) }];
+            let mut order = vec![if tree.splits.is_empty() { Branch::Leaf(0) } else { Branch::Split(0) }];
             while let Some(next) = order.get(nodes.len() - first).copied() {
                 let (node, leaf) = match next {
-                    Next::Leaf(leaf) => {
+                    Branch::Leaf(leaf) => {
                         (Node { limit: F::KEY_MAX, column: 0, left: nodes.len() as u32 }, leaf)
                     }
-                    Next::Split(split) => {
+                    Branch::Split(split) => {
                         let split = &tree.splits[split];
                         let column = 2 * split.source as u32 + u32::from(split.missing_goes_right);
                         let left = (first + order.len()) as u32;
@@ -66,7 +66,7 @@ impl<F: Float> Walk<F> {
         &self,
         sources: &[KeySource],
         leaves: &Leaves<F>,
-        columns: &[Column<'_>],
+        columns: &[FeatureBytes<'_>],
         rows: Range<usize>,
         sums: &mut [F],
     ) {
@@ -119,7 +119,11 @@ impl<F: Float> Walk<F> {
 }
 
 /// Returns the keys row by row, each twice: with a missing value as the smallest key and as the largest.
-fn row_keys<F: Float>(sources: &[KeySource], columns: &[Column<'_>], rows: Range<usize>) -> Vec<F::Key> {
+fn row_keys<F: Float>(
+    sources: &[KeySource],
+    columns: &[FeatureBytes<'_>],
+    rows: Range<usize>,
+) -> Vec<F::Key> {
     let missing = F::Key::default();
     let mut keys = vec![[missing; 2]; sources.len() * rows.len()];
     let mut column = [missing; ROWS_MAX];

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use starling_trees::formats::{Booster, read_lightgbm, read_xgboost};
-use starling_trees::{Column, Scorer, TreeError};
+use starling_trees::{FeatureBytes, Scorer, TreeError};
 
 const LIGHTGBM: &str = "tree\nversion=v4\nnum_class=1\nnum_tree_per_iteration=1\nmax_feature_idx=1\nobjective=binary sigmoid:1
 feature_names=age plan\nfeature_infos=[0:1] -1:0:1\ntree_sizes=200\n\nTree=0\nnum_leaves=3\nnum_cat=1\nsplit_feature=1 0\nthreshold=0 0.5\ndecision_type=1 2
@@ -141,7 +141,7 @@ proptest! {
         let Ok(Booster { ensemble, feature_count, .. }) = read(&file) else { return Ok(()) };
         let values = [1.0_f64.to_le_bytes()];
         let mut found = Vec::new();
-        let columns = vec![Column::Double { values: &values, stride: 1 }; feature_count];
+        let columns = vec![FeatureBytes::Double { values: &values, stride: 1 }; feature_count];
         Scorer::new(&ensemble).unwrap().score(&columns, 0..1, &mut found);
         for (found, expected) in found.into_iter().zip(ensemble.scores(&vec![1.0; feature_count])) {
             prop_assert!(!expected.is_finite() || (found - expected).abs() <= 1e-6 * expected.abs().max(1.0));

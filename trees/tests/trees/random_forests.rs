@@ -1,7 +1,8 @@
 use proptest::prelude::*;
 use proptest::test_runner::TestRng;
 use starling_trees::{
-    Categories, Column, Ensemble, InstructionSet, Link, Next, Precision, Score, Scorer, Split, Test, Weight,
+    Branch, Categories, Ensemble, FeatureBytes, InstructionSet, Link, Precision, Score, Scorer, Split,
+    SplitTest, Weight,
 };
 
 const FEATURES: usize = 3;
@@ -32,19 +33,19 @@ fn number(random: &mut TestRng) -> f64 {
     }
 }
 
-fn test(random: &mut TestRng) -> Test {
+fn test(random: &mut TestRng) -> SplitTest {
     match random.random_range(0..12) {
-        0 => Test::AtLeast(number(random)),
-        1 => Test::Above(number(random)),
-        2 => Test::NonZeroAtMost(number(random)),
-        3 => Test::NotEqual(number(random)),
-        4 => Test::OneOf(vec![number(random), number(random)]),
-        5 => Test::Category(Categories {
+        0 => SplitTest::AtLeast(number(random)),
+        1 => SplitTest::Above(number(random)),
+        2 => SplitTest::NonZeroAtMost(number(random)),
+        3 => SplitTest::NotEqual(number(random)),
+        4 => SplitTest::OneOf(vec![number(random), number(random)]),
+        5 => SplitTest::Category(Categories {
             bits: vec![random.random(), random.random()],
             truncates_negative: random.random(),
         }),
-        6..9 => Test::Below(number(random)),
-        _ => Test::AtMost(number(random)),
+        6..9 => SplitTest::Below(number(random)),
+        _ => SplitTest::AtMost(number(random)),
     }
 }
 
@@ -57,7 +58,7 @@ struct Forest {
 
 impl Forest {
     /// Leaves are small whole numbers, so every sum is exact and any wrong leaf is likely to show.
-    fn tree(&mut self, random: &mut TestRng, leaves: usize, sums: usize) -> Next {
+    fn tree(&mut self, random: &mut TestRng, leaves: usize, sums: usize) -> Branch {
         if leaves == 1 {
             for sum in 0..sums {
                 if random.random_ratio(3, 4) {
@@ -69,13 +70,13 @@ impl Forest {
                 }
             }
             self.leaves += 1;
-            return Next::Leaf(self.leaves - 1);
+            return Branch::Leaf(self.leaves - 1);
         }
         let left = if random.random_ratio(1, 4) { 1 } else { random.random_range(1..leaves) };
         let (passed, failed) = (self.tree(random, left, sums), self.tree(random, leaves - left, sums));
         let (column, missing_passes) = (random.random_range(0..FEATURES), random.random());
         self.splits.push(Split { test: test(random), column, missing_passes, passed, failed });
-        Next::Split(self.splits.len() - 1)
+        Branch::Split(self.splits.len() - 1)
     }
 }
 
@@ -101,8 +102,8 @@ proptest! {
         let rows: Vec<[f64; FEATURES]> = (0..ROWS).map(|_| row(&mut random)).collect();
         let first: Vec<_> = rows.iter().map(|row| (row[0] as f32).to_le_bytes()).collect();
         let matrix: Vec<_> = rows.iter().flatten().map(|value| value.to_le_bytes()).collect();
-        let of_matrix = |feature: usize| Column::Double { values: &matrix[feature..], stride: FEATURES };
-        let columns = [Column::Single { values: &first, stride: 1 }, of_matrix(1), of_matrix(2)];
+        let of_matrix = |feature: usize| FeatureBytes::Double { values: &matrix[feature..], stride: FEATURES };
+        let columns = [FeatureBytes::Single { values: &first, stride: 1 }, of_matrix(1), of_matrix(2)];
         let expected: Vec<f64> = rows.iter().flat_map(|row| ensemble.scores(&row.map(|value| precision.round(value)))).collect();
 
         let mut scorer = Scorer::new(&ensemble).unwrap();

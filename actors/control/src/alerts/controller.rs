@@ -2,11 +2,12 @@
 //! the log.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use starling_domain::resources::DetailUpdate;
 use starling_domain::{LogIndex, Model, NodeId, ResourceCommand, State, WallTime};
 use starling_raft::cluster_node::ClusterNode;
@@ -176,7 +177,7 @@ impl Parts {
 
     /// Parses each revision of an alert only once.
     fn watched(&self, state: &State) -> Vec<ParsedAlert> {
-        let mut policies = self.policies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut policies = self.policies.lock();
         let mut known = HashMap::new();
         let mut watched = Vec::new();
         for resource in all_of::<Alert>(state) {
@@ -196,7 +197,7 @@ impl Parts {
 
     fn leads_for(&self) -> Duration {
         let term = self.consensus.status().term;
-        let mut leads = self.leads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leads = self.leads.lock();
         let since = match *leads {
             Some((known, since)) if known == term => since,
             _ => leads.insert((term, Instant::now())).1,

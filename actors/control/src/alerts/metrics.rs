@@ -1,9 +1,10 @@
 //! Exports signals and alerts of the whole cluster to Prometheus, under the names that alerts use. Only the
 //! leader exports them, so that nothing is counted twice.
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{GaugeVec, Opts, Registry};
@@ -46,7 +47,7 @@ impl AlertMetrics {
     }
 
     pub(super) fn show(&self, shown: RoundResult) {
-        *self.shown.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), shown));
+        *self.shown.lock() = Some((Instant::now(), shown));
     }
 }
 
@@ -64,7 +65,7 @@ impl Collector for AlertMetrics {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let shown = self.shown.lock();
         let Some((_, shown)) = shown.as_ref().filter(|(at, _)| at.elapsed() <= HOLDS_FOR) else {
             return Vec::new();
         };

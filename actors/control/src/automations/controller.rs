@@ -2,10 +2,11 @@
 //! present step. What a step has led to is written to the log, and the next step follows from there.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use starling_domain::resources::DetailUpdate;
 use starling_domain::{LogIndex, ModelName, Resource, ResourceCommand, RolloutName, State, VersionLabel};
 use starling_raft::cluster_node::ClusterNode;
@@ -106,7 +107,7 @@ impl AutomationController {
 
     /// Starts tasks for the steps that are due.
     fn take_steps(&self, all: &[AutomationState], state: &State, now: StepTime) {
-        let mut steps = self.steps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut steps = self.steps.lock();
         steps.retain(|_, task| !task.is_finished());
         self.worker.sources.retain(all);
         for one in all {

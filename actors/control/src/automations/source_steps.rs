@@ -1,9 +1,10 @@
 //! The steps of an automation that reach its source: polls, downloads and pushes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::{LogIndex, ModelName, Phase, State};
 use starling_raft::artefacts::{ArtefactStore, ScratchFolder};
 
@@ -35,19 +36,15 @@ impl SourceSteps {
         Self { artefacts, deploy, polls: Mutex::default() }
     }
 
-    fn polls(&self) -> MutexGuard<'_, BTreeMap<LogIndex, PollState>> {
-        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Forgets the documents that were changed or deleted.
     pub(super) fn retain(&self, all: &[AutomationState]) {
         let revisions: BTreeSet<LogIndex> = all.iter().map(|one| one.resource.revision).collect();
-        self.polls().retain(|revision, _| revisions.contains(revision));
+        self.polls.lock().retain(|revision, _| revisions.contains(revision));
     }
 
     /// Returns whether a poll is due, and if so schedules the one after it.
     pub(super) fn take_turn(&self, one: &AutomationState) -> bool {
-        let (mut polls, now) = (self.polls(), Instant::now());
+        let (mut polls, now) = (self.polls.lock(), Instant::now());
         let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
         let is_due = next_poll.is_none_or(|next| next <= now);
         if is_due {
@@ -58,7 +55,7 @@ impl SourceSteps {
 
     /// Delays the next poll for as long as the source has requested.
     pub(super) fn back_off(&self, one: &AutomationState, pause: Duration) {
-        let mut polls = self.polls();
+        let mut polls = self.polls.lock();
         let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
         *next_poll = (*next_poll).max(Some(Instant::now() + pause.min(RETRY_AFTER_MAX)));
     }
@@ -80,9 +77,9 @@ impl SourceSteps {
             one.runs.iter().rev().map(|known| known.run.fingerprint.as_str()).find(|known| !known.is_empty());
         let stability = (known.unwrap_or_default(), one.automation.every().clamp(QUIET_MIN, QUIET_MAX));
         let (folder, revision) = (self.scratch_folder().await?, one.resource.revision);
-        let mut poller = self.polls().entry(revision).or_default().poller.clone();
+        let mut poller = self.polls.lock().entry(revision).or_default().poller.clone();
         let stable = Box::pin(poller.stable(&source, first, &config, folder.path(), stability)).await;
-        self.polls().entry(revision).or_default().poller = poller;
+        self.polls.lock().entry(revision).or_default().poller = poller;
         Ok(stable?)
     }
 
@@ -135,7 +132,10 @@ impl SourceSteps {
         let read = read.await.map_err(StepError::permanent)?.map_err(StepError::transient)?;
         let config =
             SourceConfig::new(secrets::merge(read, SourceConfig::environment()), self.deploy.buckets());
-        if !std::mem::replace(&mut self.polls().entry(one.resource.revision).or_default().has_warned, true) {
+        if !std::mem::replace(
+            &mut self.polls.lock().entry(one.resource.revision).or_default().has_warned,
+            true,
+        ) {
             for warning in source.warnings(&config) {
                 tracing::warn!(automation = one.name(), "{warning}");
             }

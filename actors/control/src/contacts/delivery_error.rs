@@ -63,19 +63,19 @@ pub enum DeliveryError {
     },
     /// The mail server has accepted only some of the mailboxes.
     #[error("{0}; all others were notified")]
-    Partly(Unreached),
+    Partly(UndeliveredMail),
 }
 
 /// The mailboxes that one message has not reached, each with the server's refusal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Unreached {
+pub struct UndeliveredMail {
     /// Mailboxes that the server may take later.
     pub later: BTreeMap<String, String>,
     /// Mailboxes that the server refuses for good.
     pub never: BTreeMap<String, String>,
 }
 
-impl Unreached {
+impl UndeliveredMail {
     /// Combines the results of earlier tries with those of the last one, which has missed `now`.
     pub(super) fn and_then(&self, now: Self, has_told_somebody: bool) -> Result<(), DeliveryError> {
         let is_first = *self == Self::default();
@@ -91,7 +91,7 @@ impl Unreached {
     }
 }
 
-impl fmt::Display for Unreached {
+impl fmt::Display for UndeliveredMail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let each = self
             .never
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn a_mailbox_that_is_gone_is_named_and_only_those_that_may_take_it_later_are_tried_again() {
         let of = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), "no".to_owned())).collect();
-        let missed = |later: &[&str], never: &[&str]| Unreached { later: of(later), never: of(never) };
+        let missed = |later: &[&str], never: &[&str]| UndeliveredMail { later: of(later), never: of(never) };
         let (first, second) = (missed(&["slow"], &["gone"]), missed(&["slow"], &[]));
         for (before, now, has_told, expected, again) in [
             (missed(&[], &[]), missed(&[], &[]), true, "", false),

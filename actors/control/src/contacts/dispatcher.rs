@@ -1,9 +1,10 @@
 //! Sends messages to contacts, records the results, and keeps the status of contacts up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use starling_domain::{KindName, LogIndex, NodeId, Resource, ResourceCommand, ResourceKey, State, WallTime};
 use starling_proto::peer::node_report::MissingSecret;
 use starling_raft::consensus::Consensus;
@@ -12,7 +13,7 @@ use uuid::Uuid;
 
 use super::cluster_link::ClusterLink;
 use super::contact_status::{self, ContactFacts, ContactState, ContactStatus};
-use super::delivery_error::{DeliveryError, Unreached};
+use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{self, Message};
 use super::post::Webhooks;
 use super::target::below;
@@ -66,7 +67,7 @@ impl NotificationDispatcher {
         &self,
         name: &str,
         message: &Message,
-        missed: &Unreached,
+        missed: &UndeliveredMail,
     ) -> Result<(), DeliveryError> {
         let state = self.consensus.applied().state;
         let resource = contact(&state, name).ok_or_else(|| DeliveryError::Unknown(name.to_owned()))?;
@@ -131,14 +132,15 @@ impl NotificationDispatcher {
     pub async fn test(&self, name: &str) -> Result<(), DeliveryError> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let at = WallTime::from_unix_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
-        self.notify(name, &Message::test(Uuid::now_v7().to_string(), name, at), &Unreached::default()).await
+        self.notify(name, &Message::test(Uuid::now_v7().to_string(), name, at), &UndeliveredMail::default())
+            .await
     }
 
     /// Repeats what still fires if the contact is an Alertmanager, which would otherwise take it for over.
     pub async fn remind(&self, name: &str, message: &Message) -> Result<(), DeliveryError> {
         let state = self.consensus.applied().state;
         match contact(&state, name).and_then(|resource| spec_of::<Contact>(resource)) {
-            Some(Contact::Alertmanager(_)) => self.notify(name, message, &Unreached::default()).await,
+            Some(Contact::Alertmanager(_)) => self.notify(name, message, &UndeliveredMail::default()).await,
             _ => Ok(()),
         }
     }
@@ -148,7 +150,7 @@ impl NotificationDispatcher {
         contact: &Contact,
         message: &Message,
         cluster: &str,
-        missed: &Unreached,
+        missed: &UndeliveredMail,
     ) -> Result<(), DeliveryError> {
         match contact {
             Contact::Slack(slack) => {
@@ -203,7 +205,7 @@ impl NotificationDispatcher {
             let state = Arc::clone(&applied.borrow_and_update().state);
             let (looking, began) = (Arc::clone(&state), Instant::now());
             if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&looking)).await {
-                *self.missing.lock().unwrap_or_else(PoisonError::into_inner) = missing;
+                *self.missing.lock() = missing;
             }
             // Checking ten thousand contacts takes a while.
             tokio::time::sleep((began.elapsed() * 10).clamp(PAUSE, LOOK_EVERY)).await;
@@ -237,7 +239,7 @@ impl NotificationDispatcher {
 
 /// Returns the missing secrets that this node reports to the leader.
 fn missing_secrets(missing: &Mutex<BTreeMap<LogIndex, String>>) -> Vec<MissingSecret> {
-    let missing = missing.lock().unwrap_or_else(PoisonError::into_inner);
+    let missing = missing.lock();
     let reported = missing.iter().take(MISSING_MAX);
     reported.map(|(revision, why)| MissingSecret { revision: revision.get(), why: why.clone() }).collect()
 }

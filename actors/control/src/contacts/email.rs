@@ -6,7 +6,7 @@ use lettre::transport::smtp::authentication::Credentials;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::delivery_error::{DeliveryError, Unreached};
+use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{Message, shortened};
 use super::smtp::SmtpServer;
 use crate::resources::{FieldError, Secret};
@@ -92,7 +92,7 @@ impl Email {
         message: &Message,
         cluster: &str,
         password: Option<String>,
-        missed: &Unreached,
+        missed: &UndeliveredMail,
     ) -> Result<(), DeliveryError> {
         let wrong = |error: &dyn std::fmt::Display| DeliveryError::Address(error.to_string());
         let from = self.from.parse::<Mailbox>().map_err(|error| wrong(&error))?;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::delivery_error::{DeliveryError, Unreached};
+use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{Message, SubjectState};
 use starling_serving::backoff::Backoff;
 use starling_serving::node_reports::notified::UnsentNotification;
@@ -54,7 +54,7 @@ struct Queue {
     /// Number of times that the first notification has arrived without an answer.
     unanswered: u32,
     /// Mailboxes that the first notification has not reached, although it has reached others.
-    missed: Unreached,
+    missed: UndeliveredMail,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ pub struct DueNotice {
     /// Time to wait before the notification is sent.
     pub wait: Duration,
     /// Mailboxes that earlier tries have not reached.
-    pub missed: Unreached,
+    pub missed: UndeliveredMail,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl Queue {
     /// Number of notifications at the front that somebody may have heard of. It is 1 if the first one is
     /// being sent, has arrived without an answer, or has reached some mailboxes.
     fn may_be_heard(&self) -> usize {
-        usize::from(self.is_under_way || self.unanswered > 0 || self.missed != Unreached::default())
+        usize::from(self.is_under_way || self.unanswered > 0 || self.missed != UndeliveredMail::default())
     }
 
     /// From this index on, drops alerts that nobody has heard of and whose end is also waiting, because an
@@ -123,7 +123,7 @@ impl Outbox {
             wait: Duration::ZERO,
             is_under_way: false,
             unanswered: 0,
-            missed: Unreached::default(),
+            missed: UndeliveredMail::default(),
         });
         queue.notifications.push_back((Arc::new(notification), now));
         self.waiting += 1;
@@ -183,7 +183,7 @@ impl Outbox {
         };
         let is_reached = queue.unanswered >= UNANSWERED_TRIES_MAX
             || !answer.as_ref().is_err_and(DeliveryError::is_retryable);
-        (queue.unanswered, queue.missed) = (0, Unreached::default());
+        (queue.unanswered, queue.missed) = (0, UndeliveredMail::default());
         if is_reached {
             queue.backoff.reset();
             queue.wait = Duration::ZERO;
@@ -320,8 +320,8 @@ mod tests {
         outbox.add(notification(1, SLOW), now);
         outbox.add(notification(2, SLOW), now);
         let of = |name: &str| [(name.to_owned(), "no".to_owned())].into();
-        let missed = Unreached { later: of("slow@example.org"), never: of("gone@example.org") };
-        assert_eq!(outbox.take_due()[0].missed, Unreached::default());
+        let missed = UndeliveredMail { later: of("slow@example.org"), never: of("gone@example.org") };
+        assert_eq!(outbox.take_due()[0].missed, UndeliveredMail::default());
         assert_eq!(
             outbox.ended(SLOW, &Err(DeliveryError::Partly(missed.clone())), now),
             SendOutcome::Retried
@@ -332,10 +332,10 @@ mod tests {
             SendOutcome::Retried
         );
         assert_eq!(outbox.take_due()[0].missed, missed);
-        let gone = Unreached { later: Default::default(), ..missed };
+        let gone = UndeliveredMail { later: Default::default(), ..missed };
         assert_eq!(outbox.ended(SLOW, &Err(DeliveryError::Partly(gone)), now), SendOutcome::Delivered);
         let next = outbox.take_due();
-        assert_eq!((next[0].notification.owed.index, &next[0].missed), (2, &Unreached::default()));
+        assert_eq!((next[0].notification.owed.index, &next[0].missed), (2, &UndeliveredMail::default()));
     }
 
     #[test]

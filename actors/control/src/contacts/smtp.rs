@@ -10,7 +10,7 @@ use lettre::transport::smtp::client::{AsyncSmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
 
-use super::delivery_error::{DeliveryError, Unreached};
+use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::email::TlsMode;
 use super::message::shortened;
 
@@ -35,7 +35,7 @@ pub(super) struct SmtpServer<'a> {
 struct Begun {
     connection: AsyncSmtpConnection,
     mail: Vec<u8>,
-    missed: Unreached,
+    missed: UndeliveredMail,
     /// Whether the server has accepted at least one mailbox.
     reaches_somebody: bool,
 }
@@ -48,7 +48,7 @@ impl SmtpServer<'_> {
         from: &Address,
         to: Vec<Mailbox>,
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
-    ) -> Result<(Unreached, bool), DeliveryError> {
+    ) -> Result<(UndeliveredMail, bool), DeliveryError> {
         let begun = tokio::time::timeout(TIMEOUT, self.begin(from, to, mail)).await;
         let Begun { mut connection, mail, missed, reaches_somebody } =
             begun.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
@@ -67,7 +67,7 @@ impl SmtpServer<'_> {
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
     ) -> Result<Begun, DeliveryError> {
         let mut connection = self.connect(from.domain()).await?;
-        let mut missed = Unreached::default();
+        let mut missed = UndeliveredMail::default();
         let speaks = |extension| connection.server_info().supports_feature(extension);
         let (speaks_utf_8, speaks_8_bit) = (speaks(Extension::SmtpUtfEight), speaks(Extension::EightBitMime));
         let (to, unwritable): (Vec<Mailbox>, Vec<Mailbox>) =

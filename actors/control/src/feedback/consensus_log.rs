@@ -1,8 +1,9 @@
 //! Implements [`ReplicatedLog`] with the Raft log of this node's cluster.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_domain::rollouts::{FeedbackDelta, RewardSum, RewardTotals, SUCCESSORS_SINCE};
 use starling_domain::{
     Command, Event, EventClass, LogIndex, NodeId, Principal, Rejection, RequestId, RolloutCommand,
@@ -42,7 +43,7 @@ impl ReplicatedLog for ConsensusLog {
     fn view(&self) -> FeedbackView {
         let applied = self.consensus.applied();
         let now = self.consensus.log_time_now();
-        let mut newest = self.view.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.view.lock();
         let is_new = |view: &&FeedbackView| {
             view.applied == applied.index && now < view.log_time.plus_micros(VIEW_AGE_MAX_US)
         };

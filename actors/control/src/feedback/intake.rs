@@ -2,10 +2,11 @@
 //! until that node can be reached.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_domain::members::NODE_ID_OFFSET;
 use tokio::sync::watch;
@@ -15,7 +16,7 @@ use super::item::{Disposition, Feedback, ITEMS_MAX, Receipt};
 use super::metrics::FeedbackMetrics;
 use super::replicated::{DecisionOwner, FeedbackForwarder, ReplicatedLog};
 use super::reward_journal::PendingReceipt;
-use super::store::Store;
+use super::store::RewardStore;
 
 /// Longest wait for another node. After that, its feedback is kept here.
 const CARRY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +26,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct Intake {
-    pub(super) store: Store,
+    pub(super) store: RewardStore,
     pub(super) replicated: Arc<dyn ReplicatedLog>,
     pub(super) forwarder: Arc<dyn FeedbackForwarder>,
     pub(super) committed: watch::Receiver<u64>,
@@ -215,12 +216,12 @@ impl Intake {
     }
 
     fn is_silent(&self, judge: NodeId) -> bool {
-        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent = self.silent.lock();
         silent.get(&judge).is_some_and(|since| since.elapsed() < SILENCE)
     }
 
     fn note_silent(&self, judge: NodeId) {
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.silent.lock();
         silent.retain(|_, since| since.elapsed() < SILENCE);
         silent.insert(judge, Instant::now());
     }

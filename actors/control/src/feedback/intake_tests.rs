@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
@@ -53,10 +54,6 @@ struct Seat {
     world: Arc<World>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap()
-}
-
 #[tonic::async_trait]
 impl ReplicatedLog for Seat {
     fn view(&self) -> FeedbackView {
@@ -65,11 +62,11 @@ impl ReplicatedLog for Seat {
     }
 
     fn confirmed(&self) -> u64 {
-        locked(&self.world.marks).get(&self.node).copied().unwrap_or_default()
+        self.world.marks.lock().get(&self.node).copied().unwrap_or_default()
     }
 
     fn judge_of(&self, node: NodeId) -> DecisionOwner {
-        let successor = locked(&self.world.successors).get(&node).copied();
+        let successor = self.world.successors.lock().get(&node).copied();
         match successor.unwrap_or(node) {
             judge if judge == self.node => DecisionOwner::Here,
             judge if judge == HOME || OTHERS.contains(&judge) => DecisionOwner::At(judge),
@@ -79,18 +76,18 @@ impl ReplicatedLog for Seat {
     }
 
     fn predecessors(&self) -> Vec<Predecessor> {
-        let successors = locked(&self.world.successors);
+        let successors = self.world.successors.lock();
         let mine = successors.iter().filter(|(_, successor)| **successor == self.node);
-        let newest = |node| locked(&self.world.newest).get(node).copied().unwrap_or_default();
+        let newest = |node| self.world.newest.lock().get(node).copied().unwrap_or_default();
         mine.map(|(node, _)| Predecessor { node: *node, newest: newest(node) }).collect()
     }
 
     fn followed(&self) -> Vec<NodeId> {
-        locked(&self.world.follows).get(&self.node).copied().into_iter().collect()
+        self.world.follows.lock().get(&self.node).copied().into_iter().collect()
     }
 
     fn newest_delta(&self) -> Option<LogIndex> {
-        let count = locked(&self.world.history).len() as u64;
+        let count = self.world.history.lock().len() as u64;
         count.checked_sub(1).map(LogIndex::new)
     }
 
@@ -98,7 +95,7 @@ impl ReplicatedLog for Seat {
         let place = from.get().max(self.world.forgotten.load(Ordering::SeqCst));
         let (index, next) = (LogIndex::new(place), LogIndex::new(place + 1));
         let previous = place.checked_sub(1).map(LogIndex::new);
-        let history = locked(&self.world.history);
+        let history = self.world.history.lock();
         Ok(history.get(place as usize).map(|credits| {
             let at = LogTime::from_micros(1_000_000);
             DeltasPage { deltas: vec![PastDelta { index, at, previous, credits: credits.clone() }], next }
@@ -117,7 +114,7 @@ impl ReplicatedLog for Seat {
             return Err(DeltaError::NotNow("no quorum".to_owned()));
         }
         self.world.entries.fetch_add(1, Ordering::SeqCst);
-        let mut marks = locked(&self.world.marks);
+        let mut marks = self.world.marks.lock();
         let mark = marks.entry(self.node).or_default();
         if sealed.number > *mark {
             *mark = sealed.number;
@@ -126,8 +123,8 @@ impl ReplicatedLog for Seat {
             let credits: Vec<_> =
                 sealed.delta.credited().map(|(home, credited)| credited.credits(home)).collect();
             let newest = credits.iter().map(|credits| (credits.home, credits.newest));
-            locked(&self.world.newest).extend(newest);
-            locked(&self.world.history).push(credits);
+            self.world.newest.lock().extend(newest);
+            self.world.history.lock().push(credits);
         }
         Ok(())
     }
@@ -142,7 +139,7 @@ impl FeedbackForwarder for Seat {
         wait_counted: bool,
         timeout: Duration,
     ) -> Result<Vec<Receipt>, String> {
-        let desk = locked(&self.world.desks).get(&home).cloned().ok_or("nobody is there")?;
+        let desk = self.world.desks.lock().get(&home).cloned().ok_or("nobody is there")?;
         let answers = desk.intake.record_local(items, wait_counted, Instant::now() + timeout).await;
         answers.map_err(|error| error.to_string())
     }
@@ -164,7 +161,7 @@ impl World {
         let desk =
             FeedbackHandle::start_with(node, 1, seat.clone(), seat, &service, counts, config, &registry)
                 .unwrap();
-        locked(&self.desks).insert(node, desk.clone());
+        self.desks.lock().insert(node, desk.clone());
         desk
     }
 
@@ -173,7 +170,7 @@ impl World {
     }
 
     async fn leave(&self, node: NodeId) {
-        let desk = locked(&self.desks).remove(&node).unwrap();
+        let desk = self.desks.lock().remove(&node).unwrap();
         desk.shutdown().await;
     }
 
@@ -369,7 +366,7 @@ async fn another_node_answers_for_a_removed_home_and_every_reward_counts_once() 
     let other = world.start(other, folder.path());
     // No other node can be reached, so the feedback waits. Its home is removed meanwhile.
     assert_eq!(verdicts(&tell(&other, &items[..40], false).await.unwrap()), vec![Disposition::Stored; 40]);
-    locked(&world.successors).insert(HOME, successor);
+    world.successors.lock().insert(HOME, successor);
     let answers = tell(&other, &items[..1], false).await.unwrap();
     assert_eq!(answers[0].reason, "node 1003, which answers for node 1000, will judge it once it can");
     let successor = world.start(successor, folder.path());
@@ -390,7 +387,7 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
     tell(&home, &items[9..10], true).await.unwrap();
     tell(&home, &items[..5], true).await.unwrap();
     let [follower, stranger] = OTHERS;
-    locked(&world.follows).insert(follower, HOME);
+    world.follows.lock().insert(follower, HOME);
     let follower = world.start(follower, folder.path());
     let has_heard = async {
         while follower.intake.store.following().await.unwrap().until.get() < 2 {
@@ -403,7 +400,7 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
 
     // A node that has not followed the home knows neither that the fifth decision was credited nor that the
     // sixth was not.
-    locked(&world.successors).insert(HOME, stranger);
+    world.successors.lock().insert(HOME, stranger);
     let stranger = world.start(stranger, folder.path());
     let judged = |answers: Vec<Receipt>| answers.iter().all(|answer| answer.verdict != Disposition::Stored);
     let takes_over = async |desk: &FeedbackHandle| {
@@ -420,7 +417,7 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
     // The follower knows both, and reads the two new credits as well.
     world.wait_for_count(8).await;
     world.leave(OTHERS[1]).await;
-    locked(&world.successors).insert(HOME, OTHERS[0]);
+    world.successors.lock().insert(HOME, OTHERS[0]);
     tokio::time::timeout(WAIT_MAX, takes_over(&follower)).await.unwrap();
     let answers = tell(&follower, &items[4..13], true).await.unwrap();
     let expected =

@@ -5,7 +5,7 @@ use starling_domain::{FeatureLevel, NodeId};
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
 
 use super::item::{Disposition, Feedback, Receipt, RewardInput};
-use super::wire::{from_wire, said_from_wire};
+use super::wire::{from_wire, reward_from_wire};
 
 /// Older nodes would neither store these labels nor erase them.
 pub const LABELS_SINCE: FeatureLevel = FeatureLevel::new(14);
@@ -38,13 +38,13 @@ pub enum RequestRef {
 
 /// One item of a feedback request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Submission {
+pub enum ParsedFeedback {
     /// A label that is also a reward, if an experiment runs.
     Feedback(Feedback),
     Label(Label),
 }
 
-impl Submission {
+impl ParsedFeedback {
     /// Returns an answer with the reason if the message is not valid.
     pub fn from_wire(mut item: FeedbackItem) -> Result<Self, Receipt> {
         let is_of_batch =
@@ -84,7 +84,7 @@ fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
     if row.is_some_and(|row| i32::try_from(row).is_err()) {
         return Err(invalid("'row' is larger than any request; it is the position in the request, from 0"));
     }
-    let said = match said_from_wire(item.said, item.retract)? {
+    let said = match reward_from_wire(item.said, item.retract)? {
         _ if item.retract => RewardInput::Nothing,
         RewardInput::Label(label) if label.is_empty() => return Err(invalid("the label is empty")),
         said => said,

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::disk::FileStore;
 
@@ -27,19 +29,15 @@ pub(crate) struct MemoryStore {
 }
 
 impl MemoryStore {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Fails after this many more operations that change something.
     pub(crate) fn fail_after(&self, operations: u32) {
-        self.inner().left = Some(operations);
+        self.inner.lock().left = Some(operations);
     }
 
     /// Returns the disk after a power loss. Each file keeps its synced bytes, and `kept` of 255 parts of the
     /// unsynced ones.
     pub(crate) fn after_crash(&self, kept: u8) -> Self {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let files = inner.files.iter().map(|(name, content)| {
             let unsynced = content.bytes.len() - content.synced;
             let length = content.synced + unsynced * usize::from(kept) / 255;
@@ -50,7 +48,7 @@ impl MemoryStore {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Content>) -> T) -> io::Result<T> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if let Some(left) = &mut inner.left {
             if *left == 0 {
                 return Err(io::Error::other("the power is gone"));
@@ -63,7 +61,7 @@ impl MemoryStore {
 
 impl FileStore for MemoryStore {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.inner().files.keys().cloned().collect())
+        Ok(self.inner.lock().files.keys().cloned().collect())
     }
 
     fn bytes(&self, name: &str) -> io::Result<u64> {
@@ -71,7 +69,7 @@ impl FileStore for MemoryStore {
     }
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         inner
             .files
             .get(name)

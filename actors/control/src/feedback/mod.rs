@@ -55,9 +55,10 @@ pub mod wire;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_raft::cluster_node::ClusterNode;
 use tokio::sync::watch;
@@ -69,8 +70,8 @@ use self::metrics::FeedbackMetrics;
 use self::peer_service::PeerForwarder;
 use self::replicated::{FeedbackForwarder, ReplicatedLog};
 use self::reward_journal::JournalLimits;
-use self::sender::Sender;
-use self::store::{Store, StoreConfig};
+use self::sender::CreditSender;
+use self::store::{RewardStore, StoreConfig};
 use crate::peer_health::custodian;
 use starling_serving::task_supervisor::TaskSupervisor;
 
@@ -127,7 +128,7 @@ pub enum FeedbackError {
 #[derive(Clone)]
 pub struct FeedbackHandle {
     intake: Arc<Intake>,
-    sender: Sender,
+    sender: CreditSender,
     tasks: Arc<TaskSupervisor>,
 }
 
@@ -176,8 +177,8 @@ impl FeedbackHandle {
             },
             outbox_bytes_max: config.outbox_bytes_max,
         };
-        let store =
-            Store::start(store_config, Arc::clone(&replicated), counts).map_err(|error| failed(&error))?;
+        let store = RewardStore::start(store_config, Arc::clone(&replicated), counts)
+            .map_err(|error| failed(&error))?;
         let (committed, committed_receiver) = watch::channel(0);
         let intake = Arc::new(Intake {
             store: store.clone(),
@@ -189,7 +190,7 @@ impl FeedbackHandle {
         });
         peer_service.attach(Arc::clone(&intake));
         let (has_place, found_place) = watch::channel(false);
-        let sender = Sender {
+        let sender = CreditSender {
             store: store.clone(),
             replicated: Arc::clone(&replicated),
             has_place: Arc::new(has_place),

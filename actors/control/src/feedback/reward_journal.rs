@@ -30,7 +30,7 @@ use super::records::{
 };
 use super::reward_index::{RewardKey, RewardState};
 use super::segments::{LaneError, Position, Segments};
-use super::verdict::{Ruling, judge};
+use super::verdict::{FeedbackVerdict, judge};
 
 const JOURNAL: &str = "journal";
 const ASIDE: &str = "aside";
@@ -288,25 +288,27 @@ impl<D: FileStore> RewardJournal<D> {
         let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros);
         let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
         let (kept, answer) = match judge(feedback, age, counted, reward_state, moment.ledger) {
-            Ruling::Refuse(answer) => return without_delta(answer),
-            Ruling::Duplicate => {
+            FeedbackVerdict::Refuse(answer) => return without_delta(answer),
+            FeedbackVerdict::Duplicate => {
                 let answer = Receipt::plain(Disposition::Duplicate);
                 return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
             }
-            Ruling::Aside(answer) => {
+            FeedbackVerdict::Aside(answer) => {
                 self.park(feedback, answer.verdict, moment.unix_micros);
                 return without_delta(answer);
             }
-            Ruling::Credit(credit, reward) => {
+            FeedbackVerdict::Credit(credit, reward) => {
                 let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
                 (
                     StoredFeedback { credit, ..kept(Disposition::Recorded) },
                     Receipt::plain(Disposition::Recorded),
                 )
             }
-            Ruling::Uncredited(answer) => (kept(answer.verdict), answer),
-            Ruling::NeverCredit => (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted)),
-            Ruling::TakeBack => match credited.get(&key).cloned().flatten() {
+            FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
+            FeedbackVerdict::NeverCredit => {
+                (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
+            }
+            FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
                 Some(credit) => (
                     StoredFeedback { credit, ..kept(Disposition::Retracted) },
                     Receipt::plain(Disposition::Retracted),

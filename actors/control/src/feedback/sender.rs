@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::FeedbackError;
 use super::metrics::FeedbackMetrics;
 use super::replicated::{DeltaError, ReplicatedLog};
-use super::store::Store;
+use super::store::RewardStore;
 
 /// Shortest time between two deltas of one node.
 pub const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -19,8 +19,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
-pub(super) struct Sender {
-    pub(super) store: Store,
+pub(super) struct CreditSender {
+    pub(super) store: RewardStore,
     pub(super) replicated: Arc<dyn ReplicatedLog>,
     /// True once this node has caught up with the log and knows which of its deltas the log has. Nothing may
     /// be sent before, because an old state would lead to an old format.
@@ -30,7 +30,7 @@ pub(super) struct Sender {
     pub(super) flush_interval: Duration,
 }
 
-impl Sender {
+impl CreditSender {
     /// Runs until the store has ended.
     pub(super) async fn run(self) {
         self.find_place().await;
@@ -50,7 +50,7 @@ impl Sender {
         }
     }
 
-    /// Called after [`Sender::run`] has ended. Sends the remaining rewards, so that they do not have to wait
+    /// Called after [`CreditSender::run`] has ended. Sends the remaining rewards, so that they do not have to wait
     /// until this node is back. Gives up after `timeout`.
     pub(super) async fn finish(&self, timeout: Duration) {
         if !*self.has_place.borrow() {

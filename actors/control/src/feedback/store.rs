@@ -86,14 +86,14 @@ enum StoreRequest {
 
 /// Sends orders to the thread. Cheap to clone; the thread ends with the last clone.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct RewardStore {
     orders: mpsc::Sender<StoreRequest>,
     folder: Arc<Path>,
     room: Arc<Semaphore>,
     failure: Arc<OnceLock<String>>,
 }
 
-impl Store {
+impl RewardStore {
     /// Opens the files, and starts the thread.
     pub(super) fn start(
         config: StoreConfig,
@@ -203,7 +203,7 @@ impl Store {
         self.ask(|reply| StoreRequest::Sizes { reply }).await
     }
 
-    /// Counts the last decisions, and refuses all later calls of [`Store::take`]. Once the remaining deltas
+    /// Counts the last decisions, and refuses all later calls of [`RewardStore::take`]. Once the remaining deltas
     /// are confirmed, the log has every reward that this node has acknowledged.
     pub(super) async fn close(&self) -> Result<(), FeedbackError> {
         self.ask(|reply| StoreRequest::Close { reply }).await

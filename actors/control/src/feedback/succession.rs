@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::FeedbackError;
 use super::following::FollowedNodes;
 use super::replicated::{Predecessor, ReplicatedLog};
-use super::store::Store;
+use super::store::RewardStore;
 
 /// Time between checks for removed nodes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ impl From<FeedbackError> for NotHeard {
 /// Runs until the store has ended. Begins when `has_place` is true, because a home that has lost its journal
 /// must not write before it knows the number of its next delta.
 pub(super) async fn run(
-    store: Store,
+    store: RewardStore,
     replicated: Arc<dyn ReplicatedLog>,
     mut has_place: watch::Receiver<bool>,
 ) {
@@ -78,7 +78,7 @@ pub(super) async fn run(
 
 /// Reads all new credits, then answers for the removed nodes.
 async fn take_over(
-    store: &Store,
+    store: &RewardStore,
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,
     removed: &[Predecessor],
@@ -97,7 +97,7 @@ async fn take_over(
 /// Reads the credits of these nodes from the event history: only new ones for nodes that are already
 /// followed, all of them for the others.
 async fn listen(
-    store: &Store,
+    store: &RewardStore,
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,
     nodes: BTreeSet<NodeId>,
@@ -152,7 +152,7 @@ async fn listen(
 }
 
 async fn tell(
-    store: &Store,
+    store: &RewardStore,
     heard: &mut BTreeMap<NodeId, Vec<(LogTime, Credits)>>,
 ) -> Result<(), FeedbackError> {
     for (node, credits) in std::mem::take(heard) {

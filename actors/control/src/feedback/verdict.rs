@@ -9,7 +9,7 @@ use super::ledger::{ArmLookup, Credit, NoCredit, NoReward};
 use super::reward_index::RewardState;
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Ruling {
+pub enum FeedbackVerdict {
     /// Keep nothing.
     Refuse(Receipt),
     /// Keep nothing, because the decision already has its reward or its retraction.
@@ -34,19 +34,19 @@ pub fn judge(
     counted: Option<LogTime>,
     reward_state: RewardState,
     ledger: &dyn ArmLookup,
-) -> Ruling {
+) -> FeedbackVerdict {
     if let RewardInput::Number(number) = feedback.said
         && !number.is_finite()
     {
-        return Ruling::Refuse(Receipt::because(
+        return FeedbackVerdict::Refuse(Receipt::because(
             Disposition::Invalid,
             format!("{number} is no finite number"),
         ));
     }
     match age {
         Age::Young => {}
-        Age::Late(reason) => return Ruling::Aside(Receipt::because(Disposition::Late, reason)),
-        Age::Never(reason) => return Ruling::Aside(Receipt::because(Disposition::Unknown, reason)),
+        Age::Late(reason) => return FeedbackVerdict::Aside(Receipt::because(Disposition::Late, reason)),
+        Age::Never(reason) => return FeedbackVerdict::Aside(Receipt::because(Disposition::Unknown, reason)),
     }
     // Nothing is remembered for metrics that no rollout uses, because anybody can invent one.
     let credit = || ledger.credit_to(&feedback.decision, feedback.metric.as_ref(), counted);
@@ -57,57 +57,61 @@ pub fn judge(
     }
     if feedback.retract {
         return match reward_state {
-            RewardState { retracted: true, .. } => Ruling::Duplicate,
-            RewardState { rewarded: true, .. } => Ruling::TakeBack,
-            _ => Ruling::NeverCredit,
+            RewardState { retracted: true, .. } => FeedbackVerdict::Duplicate,
+            RewardState { rewarded: true, .. } => FeedbackVerdict::TakeBack,
+            _ => FeedbackVerdict::NeverCredit,
         };
     }
     if reward_state.rewarded {
-        return Ruling::Duplicate;
+        return FeedbackVerdict::Duplicate;
     }
     let credit = match credit() {
         Ok(credit) => credit,
         Err(NoCredit::Unknown(reason)) => {
-            return Ruling::Aside(Receipt::because(Disposition::Unknown, reason));
+            return FeedbackVerdict::Aside(Receipt::because(Disposition::Unknown, reason));
         }
-        Err(NoCredit::Late(reason)) => return Ruling::Aside(Receipt::because(Disposition::Late, reason)),
+        Err(NoCredit::Late(reason)) => {
+            return FeedbackVerdict::Aside(Receipt::because(Disposition::Late, reason));
+        }
         Err(NoCredit::NoSuchMetric(reason)) => {
-            return Ruling::Refuse(Receipt::because(Disposition::OutOfRange, reason));
+            return FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason));
         }
         Err(NoCredit::NotInExperiment(_)) if feedback.said == RewardInput::Nothing => return nothing_said(),
         Err(NoCredit::NotInExperiment(reason)) => {
-            return Ruling::Uncredited(Receipt::because(Disposition::NotInExperiment, reason));
+            return FeedbackVerdict::Uncredited(Receipt::because(Disposition::NotInExperiment, reason));
         }
     };
     let reward = match credit.rule.reward(&feedback.said) {
         Ok(reward) => reward,
         Err(NoReward::Invalid(reason)) => {
-            return Ruling::Refuse(Receipt::because(Disposition::Invalid, reason));
+            return FeedbackVerdict::Refuse(Receipt::because(Disposition::Invalid, reason));
         }
         Err(NoReward::OutOfRange(reason)) => {
-            return Ruling::Refuse(Receipt::because(Disposition::OutOfRange, reason));
+            return FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason));
         }
     };
     if reward_state.retracted {
         let reason = "it had been retracted before it came";
-        return Ruling::Uncredited(Receipt::because(Disposition::Retracted, reason));
+        return FeedbackVerdict::Uncredited(Receipt::because(Disposition::Retracted, reason));
     }
-    Ruling::Credit(credit, reward)
+    FeedbackVerdict::Credit(credit, reward)
 }
 
-fn without_metric(nobody: NoCredit) -> Ruling {
+fn without_metric(nobody: NoCredit) -> FeedbackVerdict {
     match nobody {
         NoCredit::NotInExperiment(reason) => {
-            Ruling::Aside(Receipt::because(Disposition::NotInExperiment, reason))
+            FeedbackVerdict::Aside(Receipt::because(Disposition::NotInExperiment, reason))
         }
-        NoCredit::Unknown(reason) => Ruling::Aside(Receipt::because(Disposition::Unknown, reason)),
-        NoCredit::Late(reason) => Ruling::Aside(Receipt::because(Disposition::Late, reason)),
-        NoCredit::NoSuchMetric(reason) => Ruling::Refuse(Receipt::because(Disposition::OutOfRange, reason)),
+        NoCredit::Unknown(reason) => FeedbackVerdict::Aside(Receipt::because(Disposition::Unknown, reason)),
+        NoCredit::Late(reason) => FeedbackVerdict::Aside(Receipt::because(Disposition::Late, reason)),
+        NoCredit::NoSuchMetric(reason) => {
+            FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason))
+        }
     }
 }
 
-fn nothing_said() -> Ruling {
-    Ruling::Refuse(Receipt::because(Disposition::Invalid, NoReward::empty().to_string()))
+fn nothing_said() -> FeedbackVerdict {
+    FeedbackVerdict::Refuse(Receipt::because(Disposition::Invalid, NoReward::empty().to_string()))
 }
 
 #[cfg(test)]
@@ -119,7 +123,7 @@ mod tests {
     const REWARDED: RewardState = RewardState { rewarded: true, retracted: false };
     const RETRACTED: RewardState = RewardState { rewarded: false, retracted: true };
 
-    fn ruling(feedback: &Feedback, reward_state: RewardState) -> Ruling {
+    fn ruling(feedback: &Feedback, reward_state: RewardState) -> FeedbackVerdict {
         judge(feedback, Age::Young, None, reward_state, &OneRollout::default())
     }
 
@@ -127,30 +131,37 @@ mod tests {
         Feedback { said, ..feedback(1) }
     }
 
-    fn verdict(ruling: Ruling) -> Disposition {
+    fn verdict(ruling: FeedbackVerdict) -> Disposition {
         match ruling {
-            Ruling::Refuse(answer) | Ruling::Aside(answer) | Ruling::Uncredited(answer) => answer.verdict,
-            Ruling::Duplicate => Disposition::Duplicate,
-            Ruling::Credit(..) => Disposition::Recorded,
-            Ruling::TakeBack | Ruling::NeverCredit => Disposition::Retracted,
+            FeedbackVerdict::Refuse(answer)
+            | FeedbackVerdict::Aside(answer)
+            | FeedbackVerdict::Uncredited(answer) => answer.verdict,
+            FeedbackVerdict::Duplicate => Disposition::Duplicate,
+            FeedbackVerdict::Credit(..) => Disposition::Recorded,
+            FeedbackVerdict::TakeBack | FeedbackVerdict::NeverCredit => Disposition::Retracted,
         }
     }
 
     #[test]
     fn the_first_reward_counts_and_no_other_whatever_its_value() {
-        assert!(matches!(ruling(&feedback(1), NEW), Ruling::Credit(_, Fixed::ONE)));
-        assert_eq!(ruling(&feedback(1), REWARDED), Ruling::Duplicate);
-        assert_eq!(ruling(&said(RewardInput::Number(0.5)), REWARDED), Ruling::Duplicate);
+        assert!(matches!(ruling(&feedback(1), NEW), FeedbackVerdict::Credit(_, Fixed::ONE)));
+        assert_eq!(ruling(&feedback(1), REWARDED), FeedbackVerdict::Duplicate);
+        assert_eq!(ruling(&said(RewardInput::Number(0.5)), REWARDED), FeedbackVerdict::Duplicate);
     }
 
     #[test]
     fn a_retraction_counts_once_and_may_come_first() {
         let retraction = Feedback { retract: true, ..said(RewardInput::Nothing) };
-        assert_eq!(ruling(&retraction, REWARDED), Ruling::TakeBack);
-        assert_eq!(ruling(&retraction, RewardState { rewarded: true, retracted: true }), Ruling::Duplicate);
-        assert_eq!(ruling(&retraction, NEW), Ruling::NeverCredit);
-        assert_eq!(ruling(&retraction, RETRACTED), Ruling::Duplicate);
-        let Ruling::Uncredited(answer) = ruling(&feedback(1), RETRACTED) else { panic!("it must not count") };
+        assert_eq!(ruling(&retraction, REWARDED), FeedbackVerdict::TakeBack);
+        assert_eq!(
+            ruling(&retraction, RewardState { rewarded: true, retracted: true }),
+            FeedbackVerdict::Duplicate
+        );
+        assert_eq!(ruling(&retraction, NEW), FeedbackVerdict::NeverCredit);
+        assert_eq!(ruling(&retraction, RETRACTED), FeedbackVerdict::Duplicate);
+        let FeedbackVerdict::Uncredited(answer) = ruling(&feedback(1), RETRACTED) else {
+            panic!("it must not count")
+        };
         assert_eq!(answer.verdict, Disposition::Retracted);
     }
 
@@ -172,7 +183,7 @@ mod tests {
         let instead = |answer| OneRollout { instead: Some(answer), ..OneRollout::default() };
         let of = |answer: NoCredit| judge(&feedback(1), Age::Young, None, NEW, &instead(answer));
         let reason = || "because".to_owned();
-        assert!(matches!(of(NoCredit::NotInExperiment(reason())), Ruling::Uncredited(_)));
+        assert!(matches!(of(NoCredit::NotInExperiment(reason())), FeedbackVerdict::Uncredited(_)));
         assert_eq!(verdict(of(NoCredit::NotInExperiment(reason()))), Disposition::NotInExperiment);
         assert_eq!(verdict(of(NoCredit::Unknown(reason()))), Disposition::Unknown);
         assert_eq!(verdict(of(NoCredit::Late(reason()))), Disposition::Late);
@@ -190,12 +201,12 @@ mod tests {
             judge(&Feedback { metric, retract, ..feedback(1) }, Age::Young, None, NEW, ledger)
         };
         let known = OneRollout::default();
-        assert!(matches!(of("basket", false, &known), Ruling::Credit(Credit { metric: 1, .. }, _)));
-        assert_eq!(of("basket", true, &known), Ruling::NeverCredit);
+        assert!(matches!(of("basket", false, &known), FeedbackVerdict::Credit(Credit { metric: 1, .. }, _)));
+        assert_eq!(of("basket", true, &known), FeedbackVerdict::NeverCredit);
         for retract in [false, true] {
             assert_eq!(verdict(of("invented", retract, &known)), Disposition::OutOfRange);
             let nobody = OneRollout { instead: Some(NoCredit::NotInExperiment("".into())), ..known.clone() };
-            assert!(matches!(of("basket", retract, &nobody), Ruling::Aside(_)));
+            assert!(matches!(of("basket", retract, &nobody), FeedbackVerdict::Aside(_)));
         }
     }
 }

@@ -9,7 +9,7 @@ use super::item::{Disposition, Feedback, Receipt, RewardInput, WORD_BYTES_MAX};
 pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     let invalid = |reason: String| Receipt::because(Disposition::Invalid, reason);
     let decision = item.decision.parse().map_err(|error| invalid(format!("{error}")))?;
-    let said = said_from_wire(item.said, item.retract)?;
+    let said = reward_from_wire(item.said, item.retract)?;
     let metric = match item.metric.as_str() {
         "" => None,
         metric => Some(metric.parse().map_err(|error| invalid(format!("{error}")))?),
@@ -24,7 +24,7 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     })
 }
 
-pub(super) fn said_from_wire(said: Option<SaidWire>, is_retraction: bool) -> Result<RewardInput, Receipt> {
+pub(super) fn reward_from_wire(said: Option<SaidWire>, is_retraction: bool) -> Result<RewardInput, Receipt> {
     let invalid = |reason: String| Err(Receipt::because(Disposition::Invalid, reason));
     match said {
         None if !is_retraction => invalid("there is no value, label or flag".to_owned()),

@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -100,7 +101,7 @@ impl TestServer {
     }
 
     pub(crate) fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap().clone()
+        self.requests.lock().clone()
     }
 }
 
@@ -122,7 +123,7 @@ async fn respond(
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await.unwrap();
-    requests.lock().unwrap().push(format!("{head}{}", String::from_utf8_lossy(&body)));
+    requests.lock().push(format!("{head}{}", String::from_utf8_lossy(&body)));
     let _ = stream.write_all(responses.pop_front().unwrap_or_default().as_bytes()).await;
     let _ = stream.shutdown().await;
 }

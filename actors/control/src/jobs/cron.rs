@@ -29,14 +29,14 @@ pub(super) fn check(schedule: &str) -> Result<(), String> {
 
 /// Returns the run that is due now. `last` is the time of the run before it, or the time at which the
 /// schedule was declared.
-pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> Due {
+pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
     let schedule = job.schedule.as_deref().filter(|_| !job.is_stream());
-    let Some(cron) = schedule.and_then(|schedule| parse(schedule).ok()) else { return Due::default() };
+    let Some(cron) = schedule.and_then(|schedule| parse(schedule).ok()) else { return DueRuns::default() };
     let (latest, next) = around(&cron, &now.to_zoned(job.zone()));
     let latest = latest.filter(|latest| *latest > last);
     let is_missed = |at: &Timestamp| now.duration_since(*at).unsigned_abs() > MISSED_AFTER;
     let run = latest.filter(|at| job.if_missed == IfMissed::Run || !is_missed(at));
-    Due { latest, run, next }
+    DueRuns { latest, run, next }
 }
 
 /// Returns the last scheduled time up to now, and the next one. When daylight saving time begins or ends, an
@@ -67,7 +67,7 @@ fn around(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Due {
+pub(super) struct DueRuns {
     /// The last scheduled time, whether or not its run is to start.
     pub latest: Option<Timestamp>,
     /// The time of the run that is to start now.

@@ -14,7 +14,7 @@ use super::Job;
 use super::assignment::Assignment;
 use super::run::{Partition, Run, RunStage, StoredRun, partition_name, run_name, set_detail};
 use crate::feedback::label::BATCH_NODE;
-use crate::record::batch_logs::BatchFate;
+use crate::record::batch_logs::AttemptOutcome;
 use crate::resources::all_of;
 
 /// The details with the tokens begin with this word. The dot hides them from users.
@@ -79,34 +79,34 @@ pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: 
 }
 
 /// Decides the fate of the folder with this name.
-pub fn batch_fate(applied: &AppliedState, folder: &str) -> BatchFate {
+pub fn batch_fate(applied: &AppliedState, folder: &str) -> AttemptOutcome {
     let [uid, run, partition, token] = folder.split('-').collect::<Vec<_>>()[..] else {
-        return BatchFate::Discard;
+        return AttemptOutcome::Discard;
     };
     let (Ok(uid), Ok(partition), Ok(token)) =
         (uid.parse::<u64>(), partition.parse::<u32>(), token.parse::<u64>())
     else {
-        return BatchFate::Discard;
+        return AttemptOutcome::Discard;
     };
     // After a restart, the node may not have applied the assignment yet.
     if applied.index.get() < token {
-        return BatchFate::Wait;
+        return AttemptOutcome::Wait;
     }
     let job = all_of::<Job>(&applied.state).find(|job| job.uid.get() == uid);
-    job.and_then(|job| fate(job, run, partition, token)).unwrap_or(BatchFate::Discard)
+    job.and_then(|job| fate(job, run, partition, token)).unwrap_or(AttemptOutcome::Discard)
 }
 
 /// Returns `None` if the attempt can never count.
-pub(super) fn fate(job: &Resource, run_id: &str, partition: u32, token: u64) -> Option<BatchFate> {
+pub(super) fn fate(job: &Resource, run_id: &str, partition: u32, token: u64) -> Option<AttemptOutcome> {
     let (run, _) = read::<Run>(job, &run_name(run_id))?;
     if run.state == RunStage::Done {
         let (Tokens { tokens }, _) = read(job, &tokens_name(run_id, run.logged?, partition))?;
         return (tokens.get((partition % TOKENS_PER_DETAIL) as usize) == Some(&token))
-            .then_some(BatchFate::Log);
+            .then_some(AttemptOutcome::Log);
     }
     let (part, detail) = read::<Partition>(job, &partition_name(run_id, partition))?;
     let is_current = detail.index.get() == token || part.logged.is_some_and(|logged| logged.token == token);
-    is_current.then_some(BatchFate::Wait)
+    is_current.then_some(AttemptOutcome::Wait)
 }
 
 fn read<'a, T: DeserializeOwned>(job: &'a Resource, name: &str) -> Option<(T, &'a Detail)> {

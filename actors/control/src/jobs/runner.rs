@@ -3,11 +3,12 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use ractor::{Actor, ActorCell, ActorRef};
 use serde_json::{Value, json};
 use starling_domain::resources::DetailUpdate;
@@ -67,7 +68,7 @@ impl JobRunner {
         let runner = Arc::new(Self { consensus, artefacts, config, batches, progress: Mutex::default() });
         let reported = Arc::clone(&runner);
         reports.add_section(move |report| {
-            let progress = reported.progress().values().flatten().cloned().collect();
+            let progress = reported.progress.lock().values().flatten().cloned().collect();
             report.work = Some(Work { places: reported.config.places.clone(), progress });
         });
         runner
@@ -97,12 +98,8 @@ impl JobRunner {
         }
     }
 
-    fn progress(&self) -> MutexGuard<'_, HashMap<AssignmentId, Option<Progress>>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn keep_progress_of(&self, assignments: &[Arc<Assignment>]) {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         let ids = assignments.iter().map(|assignment| assignment.id());
         *progress = ids.map(|id| progress.remove_entry(&id).unwrap_or((id, None))).collect();
     }
@@ -234,7 +231,7 @@ impl JobHost for JobRunner {
     fn report(&self, assignment: &Assignment, rows: u64, bad_rows: u64, stream: Option<&StreamReport>) {
         let id = assignment.id();
         let stream = stream.and_then(|report| serde_json::to_string(report).ok()).unwrap_or_default();
-        if let Some(progress) = self.progress().get_mut(&id) {
+        if let Some(progress) = self.progress.lock().get_mut(&id) {
             *progress = Some(Progress { uid: id.job_uid.get(), about: id.detail, rows, bad_rows, stream });
         }
     }

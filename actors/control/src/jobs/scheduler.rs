@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::resources::DetailUpdate;
 use starling_domain::{LogIndex, Resource};
 
-use super::cron::{self, Due};
+use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
 use super::run::{
     Assignee, Partition, Run, RunStage, StoredPartition, StoredRun, active_run, delete_detail, format_time,
@@ -184,7 +184,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     // A leader with a wrong clock may have noted the time.
     let last = last.filter(|last| last.duration_since(now.wall) <= CLOCK_AHEAD_MAX);
     let Some(last) = last else { return vec![note(now.wall)] };
-    let Due { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
+    let DueRuns { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
     let mut updates = vec![note(latest)];
     let Some(at) = run else { return updates };
     let going: Vec<&StoredRun> = runs.iter().filter(|run| !run.run.state.is_over()).collect();

@@ -14,7 +14,7 @@ use super::scheduler::{
     ParsedJob, SchedulerTime, WorkerNode, cancel_run, new_run, next_steps, removed_consumers,
 };
 use super::signals::blocker;
-use crate::record::batch_logs::BatchFate;
+use crate::record::batch_logs::AttemptOutcome;
 
 pub(super) fn job(spec: &str) -> Job {
     serde_json::from_str(spec).unwrap()
@@ -172,7 +172,7 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     let mut log = Log::new(SPEC, &[1, 2]);
     let finish = |log: &mut Log, number: u32| {
         let token = runs_of(&log.job)[0].parts[&number].index.get();
-        assert_eq!(fate(&log.job, "A", number, token), Some(BatchFate::Wait));
+        assert_eq!(fate(&log.job, "A", number, token), Some(AttemptOutcome::Wait));
         let done = log.say("A", number, |part| {
             let logged = part.on.map(|on| LoggedAttempt { node: on.node, token });
             Partition { on: None, pieces: vec![number.to_string()], logged, rows: 10, ..part }
@@ -185,7 +185,7 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     log.planned("A", 2);
     log.look();
     let (kept, lost) = (finish(&mut log, 0), finish(&mut log, 1));
-    assert_eq!(fate(&log.job, "A", 1, lost), Some(BatchFate::Wait));
+    assert_eq!(fate(&log.job, "A", 1, lost), Some(AttemptOutcome::Wait));
     log.workers.remove(&2);
     // A restart leaves the predictions on the node's disk.
     log.boot(1, 2);
@@ -204,7 +204,7 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     assert!(runs_of(&log.job)[0].parts.is_empty());
     let fates =
         [(0, kept), (1, repeated), (1, lost)].map(|(number, token)| fate(&log.job, "A", number, token));
-    assert_eq!(fates, [Some(BatchFate::Log), Some(BatchFate::Log), None]);
+    assert_eq!(fates, [Some(AttemptOutcome::Log), Some(AttemptOutcome::Log), None]);
 }
 
 #[test]

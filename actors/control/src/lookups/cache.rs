@@ -1,9 +1,10 @@
 //! Keeps the rows of a store for a fixed time, within a limit on their size. The oldest rows leave first.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use starling_serving::lookups::StoredValue;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -12,7 +13,7 @@ const SHARDS: usize = 16;
 /// Approximate size of an entry in the map and the queue, without its key and values.
 const ENTRY_BYTES: usize = 160;
 
-pub(super) type Values = Arc<[Option<StoredValue>]>;
+pub(super) type CachedRow = Arc<[Option<StoredValue>]>;
 
 pub(super) struct RowCache {
     lifetime: Duration,
@@ -22,7 +23,7 @@ pub(super) struct RowCache {
 
 #[derive(Default)]
 struct Shard {
-    rows: HashMap<Arc<[u8]>, Values>,
+    rows: HashMap<Arc<[u8]>, CachedRow>,
     /// The same keys with the time of their insertion, oldest first.
     order: VecDeque<(Instant, Arc<[u8]>)>,
     bytes: usize,
@@ -49,11 +50,11 @@ impl RowCache {
         key
     }
 
-    pub(super) fn get(&self, key: &[u8], now: Instant) -> Option<Values> {
+    pub(super) fn get(&self, key: &[u8], now: Instant) -> Option<CachedRow> {
         self.shard(key, now).rows.get(key).cloned()
     }
 
-    pub(super) fn insert(&self, key: &[u8], values: &Values, now: Instant) {
+    pub(super) fn insert(&self, key: &[u8], values: &CachedRow, now: Instant) {
         let (mut shard, bytes) = (self.shard(key, now), size(key, values));
         if bytes > self.shard_bytes_max || shard.rows.contains_key(key) {
             return;
@@ -67,8 +68,7 @@ impl RowCache {
 
     /// Returns the shard of a key, without its expired rows.
     fn shard(&self, key: &[u8], now: Instant) -> MutexGuard<'_, Shard> {
-        let mut shard =
-            self.shards[xxh3_64(key) as usize % SHARDS].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shard = self.shards[xxh3_64(key) as usize % SHARDS].lock();
         while shard.order.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) >= self.lifetime) {
             shard.remove_oldest();
         }

@@ -47,7 +47,7 @@ struct Endpoint {
 
 /// The response of `/get-online-features`. It has one column for each join key and each feature.
 #[derive(Debug, Deserialize)]
-pub(super) struct Features {
+pub(super) struct FeastResponse {
     metadata: Metadata,
     results: Vec<FeatureColumn>,
 }
@@ -131,7 +131,11 @@ impl FeastClient {
     }
 
     /// Returns `None` if the server refuses an id. That is no failure of the store, and a retry would not help.
-    async fn features(&self, core: Option<usize>, ids: &[&EntityId]) -> Result<Option<Features>, String> {
+    async fn features(
+        &self,
+        core: Option<usize>,
+        ids: &[&EntityId],
+    ) -> Result<Option<FeastResponse>, String> {
         let pool = of_core(&self.pools, core)?;
         let endpoint =
             pool.endpoint.clone().wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
@@ -162,7 +166,7 @@ impl FeastClient {
     }
 }
 
-impl Features {
+impl FeastResponse {
     pub(super) fn rows(&self, count: usize, fields: &[String]) -> Result<Vec<StoredRow>, String> {
         if self.results.len() != self.metadata.feature_names.len()
             || self.results.iter().any(|column| column.values.len() != count)

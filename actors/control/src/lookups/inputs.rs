@@ -9,7 +9,7 @@ use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_domain::{FeatureLevel, Resource, State};
 use starling_serving::lookups::bindings::INPUTS_KIND;
-use starling_serving::lookups::values::{Column, text_of};
+use starling_serving::lookups::values::{InputBuilder, text_of};
 use starling_serving::request_schema::RequestSchema;
 
 use super::Lookup;
@@ -72,7 +72,7 @@ impl Inputs {
             if data_type == DataType::Bytes && (default.is_number() || default.is_boolean()) {
                 return Some(format!("input '{input}' is a string, so its default must be in quotes"));
             }
-            let mut column = Column::new(data_type, shape);
+            let mut column = InputBuilder::new(data_type, shape);
             (!column.push(&text_of(default)?)).then(|| {
                 format!(
                     "the default of input '{input}' is {}, and must be {}",

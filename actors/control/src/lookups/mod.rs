@@ -22,4 +22,4 @@ pub use inputs::{Binding, Inputs, models_using};
 pub use looked_up_columns::LookedUpColumns;
 pub use registry::Lookups;
 pub use spec::Lookup;
-pub use store::{ReadError, Store};
+pub use store::{LookupReadError, LookupStore};

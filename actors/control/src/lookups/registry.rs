@@ -1,8 +1,9 @@
 //! Keeps one client for each declared lookup on this node, and hands the clients to the code that serves requests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use starling_domain::LogIndex;
 use starling_raft::consensus::Consensus;
 use starling_serving::Inference;
@@ -10,7 +11,7 @@ use starling_serving::lookups::{FeatureStore, FeatureStores};
 use tokio::runtime::Handle;
 
 use super::metrics::LookupMetrics;
-use super::{Lookup, Store};
+use super::{Lookup, LookupStore};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 
@@ -25,7 +26,7 @@ struct Clients {
     /// The runtime of each data-plane core, and then one for all other threads.
     runtimes: Vec<Handle>,
     /// By name, with the revision of the document.
-    stores: BTreeMap<String, (LogIndex, Arc<Store>)>,
+    stores: BTreeMap<String, (LogIndex, Arc<LookupStore>)>,
 }
 
 impl Lookups {
@@ -41,19 +42,19 @@ impl Lookups {
             metrics: LookupMetrics::register(registry)?,
             clients: Mutex::new(Clients { runtimes: vec![Handle::current()], stores: BTreeMap::new() }),
         });
-        lookups.update(&mut lookups.clients());
+        lookups.update(&mut lookups.clients.lock());
         let reporting = Arc::downgrade(&lookups);
         inference.reports().add_section(move |report| {
             let Some(lookups) = reporting.upgrade() else { return };
             report.lookups =
-                lookups.clients().stores.iter().map(|(name, (_, store))| store.report(name)).collect();
+                lookups.clients.lock().stores.iter().map(|(name, (_, store))| store.report(name)).collect();
         });
         Ok(lookups)
     }
 
     /// Gives each core of the data plane its own connections, so that a lookup never wakes another thread.
     pub fn use_cores(&self, cores: &[Handle]) {
-        let mut clients = self.clients();
+        let mut clients = self.clients.lock();
         clients.runtimes = [cores, &clients.runtimes].concat();
         clients.stores.clear();
         self.update(&mut clients);
@@ -64,7 +65,7 @@ impl Lookups {
         let mut applied = self.consensus.watch_applied();
         loop {
             let seen = Arc::clone(&applied.borrow_and_update().state);
-            self.update(&mut self.clients());
+            self.update(&mut self.clients.lock());
             if applied.wait_for(|newer| !newer.state.resources.is_same(&seen.resources)).await.is_err() {
                 return;
             }
@@ -72,8 +73,8 @@ impl Lookups {
     }
 
     /// Returns the client for the newest document that this node has.
-    pub fn store(&self, name: &str) -> Option<Arc<Store>> {
-        let mut clients = self.clients();
+    pub fn store(&self, name: &str) -> Option<Arc<LookupStore>> {
+        let mut clients = self.clients.lock();
         self.update(&mut clients);
         clients.stores.get(name).map(|(_, store)| Arc::clone(store))
     }
@@ -86,7 +87,8 @@ impl Lookups {
             let name = resource.key.name.to_string();
             let known = before.remove(&name).filter(|(revision, _)| *revision == resource.revision);
             let store = known.map(|(_, store)| store).or_else(|| {
-                Store::connect(&spec_of(resource)?, self.metrics.of(&name), &clients.runtimes).map(Arc::new)
+                LookupStore::connect(&spec_of(resource)?, self.metrics.of(&name), &clients.runtimes)
+                    .map(Arc::new)
             });
             clients.stores.extend(store.map(|store| (name, (resource.revision, store))));
         }
@@ -95,9 +97,5 @@ impl Lookups {
         let stores =
             stores.map(|(name, (_, store))| (name.clone(), Arc::clone(store) as Arc<dyn FeatureStore>));
         self.published.replace(stores.collect());
-    }
-
-    fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,10 @@
 //! The client of one lookup. It adds the checks of ids, the cache, the deadline and the metrics to Redis or Feast.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use starling_proto::peer::LookupReport;
 use starling_serving::error::bounded;
 use starling_serving::lookups::{EntityId, FeatureStore, StoreQuery, StoredRow, StoredValue, ValueCounts};
@@ -23,7 +24,7 @@ use crate::duration::Lasting;
 const ID_BYTES_MAX: usize = 512;
 pub(super) const NOT_FOUND: &str = "the store has nothing for this id";
 
-pub struct Store {
+pub struct LookupStore {
     backend: Backend,
     key_fields: Vec<String>,
     /// Empty if ids may contain any text.
@@ -42,16 +43,16 @@ enum Backend {
     Feast(FeastClient),
 }
 
-/// The reason why [`Store::read_all`] has no result.
+/// The reason why [`LookupStore::read_all`] has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
+pub enum LookupReadError {
     #[error("{0}")]
     InvalidId(String),
     #[error("the store failed ({0})")]
     Failed(String),
 }
 
-impl Store {
+impl LookupStore {
     /// Connects in the background, once on each runtime. The last runtime serves the threads that are no cores.
     /// Returns `None` only for a document that was not checked.
     pub(super) fn connect(spec: &Lookup, metrics: StoreMetrics, runtimes: &[Handle]) -> Option<Self> {
@@ -74,13 +75,13 @@ impl Store {
     }
 
     /// Returns all fields of one id, without the cache and the metrics.
-    pub async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, ReadError> {
+    pub async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, LookupReadError> {
         if id.len() != self.key_fields.len() {
             let fields = self.key_fields.join(", ");
-            return Err(ReadError::InvalidId(format!("it needs one value for each of: {fields}")));
+            return Err(LookupReadError::InvalidId(format!("it needs one value for each of: {fields}")));
         }
         if let Some(why) = self.refusal(id) {
-            return Err(ReadError::InvalidId(why.to_owned()));
+            return Err(LookupReadError::InvalidId(why.to_owned()));
         }
         let read = async {
             match &self.backend {
@@ -91,13 +92,12 @@ impl Store {
         timeout(DEADLINE_MAX, read)
             .await
             .unwrap_or_else(|_| Err(too_slow(DEADLINE_MAX)))
-            .map_err(ReadError::Failed)
+            .map_err(LookupReadError::Failed)
     }
 
     pub(super) fn report(&self, name: &str) -> LookupReport {
         let totals = self.metrics.totals();
-        let recent =
-            self.recent.lock().unwrap_or_else(PoisonError::into_inner).increase(totals, Instant::now());
+        let recent = self.recent.lock().increase(totals, Instant::now());
         let unreachable = match &self.backend {
             Backend::Redis(redis) => redis.why_unreachable(),
             Backend::Feast(feast) => feast.why_unreachable(),
@@ -105,7 +105,7 @@ impl Store {
         LookupReport {
             name: name.to_owned(),
             unreachable: bounded(unreachable.unwrap_or_default()),
-            last_failure: self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            last_failure: self.last_failure.lock().clone(),
             ..recent
         }
     }
@@ -177,13 +177,13 @@ impl Store {
         };
         if let Some(counter) = counter {
             counter.inc();
-            self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&why);
+            self.last_failure.lock().clone_from(&why);
         }
         vec![StoredRow::Failed(Arc::from(why)); ids.len()]
     }
 }
 
-impl FeatureStore for Store {
+impl FeatureStore for LookupStore {
     fn fetch<'a>(&'a self, query: StoreQuery<'a>) -> BoxFuture<'a, Vec<StoredRow>> {
         Box::pin(self.rows(query))
     }

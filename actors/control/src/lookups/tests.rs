@@ -5,8 +5,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use serde_json::{Value, json};
 use starling_serving::lookups::{StoredRow, StoredValue};
 
-use super::cache::{RowCache, Values};
-use super::feast::Features;
+use super::cache::{CachedRow, RowCache};
+use super::feast::FeastResponse;
 use super::store::NOT_FOUND;
 use super::{Inputs, Lookup, redis, signals};
 use crate::resources::Kind;
@@ -47,7 +47,7 @@ fn a_lookup_that_cannot_work_is_refused_without_repeating_a_password() {
 #[test]
 fn the_cache_forgets_by_age_and_stays_within_its_size() {
     let (cache, now) = (RowCache::new(Duration::from_secs(30), 1 << 20), Instant::now());
-    let values: Values = [Some(StoredValue { text: vec![0; 1_000], updated: None })].into();
+    let values: CachedRow = [Some(StoredValue { text: vec![0; 1_000], updated: None })].into();
     let key = |number: usize| RowCache::key(7, &[number.to_string()]);
     (0..10_000).for_each(|number| cache.insert(&key(number), &values, now));
     let kept = (0..10_000).filter(|number| cache.get(&key(*number), now).is_some()).count();
@@ -64,7 +64,7 @@ fn feast_columns_are_found_by_name_and_a_present_null_is_a_miss() {
         let times = ["1970-01-01T00:01:00Z", "1970-01-01T00:00:00Z"];
         json!({ "values": values, "statuses": ["PRESENT", "PRESENT"], "event_timestamps": times })
     };
-    let features: Features = serde_json::from_value(json!({
+    let features: FeastResponse = serde_json::from_value(json!({
         "metadata": { "feature_names": ["id", "stats__tier", "stats__age", "shop__age"] },
         "results": [
             column(json!(["c-1", "nobody"])),

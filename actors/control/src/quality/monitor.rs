@@ -2,10 +2,11 @@
 //! and `starling status` read them from there.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use starling_domain::{LogIndex, Resource, State};
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_proto::peer::node_report::MeasuredQuality;
@@ -29,7 +30,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const FAILURE_CHARACTERS_MAX: usize = 500;
 
 /// Measures a model over a window, with the confidence intervals for alerts. The error is a message for users.
-pub type Measure =
+pub type MeasureQuality =
     Box<dyn Fn(String, Duration) -> BoxFuture<'static, Result<QualityResponse, String>> + Send + Sync>;
 
 /// The id of a model, and a window.
@@ -56,17 +57,13 @@ pub struct QualityMonitor {
     consensus: Consensus,
     /// The interval of the journal of the inference log.
     interval: Duration,
-    measure: Measure,
+    measure: MeasureQuality,
     measurements: Mutex<BTreeMap<Key, Measurement>>,
 }
 
 impl QualityMonitor {
-    pub fn new(consensus: Consensus, interval: Duration, measure: Measure) -> Self {
+    pub fn new(consensus: Consensus, interval: Duration, measure: MeasureQuality) -> Self {
         Self { consensus, interval, measure, measurements: Mutex::default() }
-    }
-
-    fn measurements(&self) -> MutexGuard<'_, BTreeMap<Key, Measurement>> {
-        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The results for this node's report.
@@ -74,7 +71,7 @@ impl QualityMonitor {
         if !self.consensus.status().is_leader {
             return Vec::new();
         }
-        self.measurements().values().map(|measurement| measurement.result.clone()).collect()
+        self.measurements.lock().values().map(|measurement| measurement.result.clone()).collect()
     }
 
     /// Runs forever, and makes one measurement at a time.
@@ -99,13 +96,13 @@ impl QualityMonitor {
             let intervals = if outcome.is_ok() { INTERVALS_BETWEEN } else { INTERVALS_AFTER_FAILURE };
             let result = for_alerts(key, outcome, &wanted.segment_signals);
             let due = Instant::now() + self.interval * intervals;
-            self.measurements().insert(key, Measurement { wanted, due, result });
+            self.measurements.lock().insert(key, Measurement { wanted, due, result });
         }
     }
 
     /// Drops outdated results. Returns a measurement that was never made, or else the most overdue one.
     fn next_due(&self, plan: &BTreeMap<Key, Wanted>) -> Option<(Key, Wanted)> {
-        let mut measurements = self.measurements();
+        let mut measurements = self.measurements.lock();
         measurements.retain(|key, measurement| plan.get(key) == Some(&measurement.wanted));
         let due = |key: &Key| measurements.get(key).map(|measurement| measurement.due);
         let (key, wanted) = plan.iter().min_by_key(|(key, _)| due(key))?;

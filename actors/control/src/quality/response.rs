@@ -8,7 +8,7 @@ use starling_proto::admin::{
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
-    Comparison, ConfusionMatrix, Group, Measured, Metric, Metrics, Period, QualityReport,
+    ConfusionMatrix, Group, Measured, Metric, MetricValues, PairedComparison, Period, QualityReport,
 };
 
 use crate::signals::Signal;
@@ -116,10 +116,10 @@ fn metric(metric: Metric, measured: &Measured, alpha: Alpha) -> QualityMetric {
     }
 }
 
-fn comparison(comparison: &Comparison, alpha: Alpha) -> QualityComparison {
-    let Comparison { baseline, candidate, .. } = comparison;
+fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
+    let PairedComparison { baseline, candidate, .. } = comparison;
     let difference = |(name, measured): (&Metric, &Measured)| {
-        let of = |metrics: &Metrics| metrics.get(name).map(|measured| metric(*name, measured, alpha));
+        let of = |metrics: &MetricValues| metrics.get(name).map(|measured| metric(*name, measured, alpha));
         let difference = metric(*name, measured, alpha);
         let better = match (sign(&difference), name.is_better_if_larger()) {
             (Ordering::Equal, _) | (_, None) => "",
@@ -193,8 +193,12 @@ mod tests {
             (Metric::Calibration, change(0.05)),
         ];
         let (baseline, candidate) = (version("v2"), version("v3"));
-        let compared =
-            Comparison { baseline, candidate, differences: differences.into(), ..Comparison::default() };
+        let compared = PairedComparison {
+            baseline,
+            candidate,
+            differences: differences.into(),
+            ..PairedComparison::default()
+        };
         let metrics = comparison(&compared, Alpha::FIVE_PERCENT).metrics;
         assert_eq!(Vec::from_iter(metrics.iter().map(|metric| metric.better.as_str())), ["v3", "", "v2", ""]);
     }

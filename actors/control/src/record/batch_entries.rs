@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
@@ -155,7 +155,7 @@ impl BatchLog {
 
     /// Writes a file once the buffer has `file_bytes`.
     fn append(&self, content: &[u8], file_bytes: usize) -> io::Result<()> {
-        let (buffer, files) = &mut *self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let (buffer, files) = &mut *self.buffer.lock();
         buffer.extend_from_slice(content);
         if buffer.len() < file_bytes {
             return Ok(());

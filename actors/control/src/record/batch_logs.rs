@@ -21,7 +21,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The fate of the predictions of one attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BatchFate {
+pub enum AttemptOutcome {
     /// The run may still succeed with this attempt.
     Wait,
     Log,
@@ -29,7 +29,7 @@ pub enum BatchFate {
 }
 
 /// Decides the fate of the folder with this name.
-pub type BatchJudge = fn(&AppliedState, &str) -> BatchFate;
+pub type AttemptOutcomeOf = fn(&AppliedState, &str) -> AttemptOutcome;
 
 /// The parent of the folders of all attempts.
 pub fn folder(data_dir: &Path) -> PathBuf {
@@ -61,8 +61,8 @@ impl InferenceLogInner {
         }
         let mut accepted = Vec::new();
         for (attempt, fate) in self.judge_batches(&self.consensus.applied())? {
-            let files = if fate == BatchFate::Log { journal::pieces_in(&attempt)? } else { Vec::new() };
-            if fate != BatchFate::Wait && files.is_empty() {
+            let files = if fate == AttemptOutcome::Log { journal::pieces_in(&attempt)? } else { Vec::new() };
+            if fate != AttemptOutcome::Wait && files.is_empty() {
                 // A process that is being killed may still write there. The next call tries again.
                 let _ = fs::remove_dir_all(attempt);
             }
@@ -80,14 +80,15 @@ impl InferenceLogInner {
         Ok(files)
     }
 
-    fn judge_batches(&self, applied: &AppliedState) -> io::Result<Vec<(PathBuf, BatchFate)>> {
+    fn judge_batches(&self, applied: &AppliedState) -> io::Result<Vec<(PathBuf, AttemptOutcome)>> {
         let mut judged = Vec::new();
         for attempt in self.attempts()? {
             let (mark, name) =
                 (attempt.join(ACCEPTED), attempt.file_name().unwrap_or_default().to_string_lossy());
             let is_marked = mark.exists();
-            let fate = if is_marked { BatchFate::Log } else { (self.config.batch_judge)(applied, &name) };
-            if fate == BatchFate::Log && !is_marked {
+            let fate =
+                if is_marked { AttemptOutcome::Log } else { (self.config.batch_judge)(applied, &name) };
+            if fate == AttemptOutcome::Log && !is_marked {
                 match File::create(mark).and_then(|_| File::open(&attempt)?.sync_all()) {
                     // Another task has logged the files in the meantime.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

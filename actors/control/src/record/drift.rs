@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prost::Message;
 use serde_json::json;
 use starling_domain::{LogIndex, Model, ResourceCommand, State};
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Capture;
 use super::drift_reference::{DriftReference, orphans};
-use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, ask, captures, work};
+use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, call_worker, captures, work};
 use super::worker_protocol::{DriftQuestion, DriftResult, RecordReply, RecordRequest};
 use crate::alerts::Alert;
 use crate::resources::all_of;
@@ -60,7 +61,7 @@ impl InferenceLog {
 
 impl DriftResults {
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Check>) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 
     /// The results for the leader's report.
@@ -142,7 +143,9 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             // Rows that other nodes do not provide are left out.
             let tables = record.tables_of(&model, &mut Vec::new()).await;
             let found =
-                match ask(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await {
+                match call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec })
+                    .await
+                {
                     Ok(RecordReply::Looked(found)) => found,
                     Ok(_) => DriftResult::default(),
                     Err(error) => {

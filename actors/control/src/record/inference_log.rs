@@ -20,7 +20,7 @@ use starling_raft::peers::Peers;
 use tokio::sync::Mutex;
 
 use super::Capture;
-use super::batch_logs::{self, BatchJudge};
+use super::batch_logs::{self, AttemptOutcomeOf};
 use super::drift;
 use super::entry::Hasher;
 use super::journal::Journal;
@@ -50,7 +50,7 @@ pub struct RecordConfig {
     /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
     pub is_non_voting: bool,
     /// Decides which predictions of batch jobs are logged.
-    pub batch_judge: BatchJudge,
+    pub batch_judge: AttemptOutcomeOf,
 }
 
 pub struct RecordQuery {
@@ -276,7 +276,7 @@ impl InferenceLogInner {
             shadows: sees_all.then(|| tables(SHADOWS)),
             events,
         };
-        let (rows, columns) = match ask(&RecordRequest::Query { sql, tables, format, out }).await? {
+        let (rows, columns) = match call_worker(&RecordRequest::Query { sql, tables, format, out }).await? {
             RecordReply::Done { rows, columns } => (rows, columns),
             _ => (0, Vec::new()),
         };
@@ -378,13 +378,13 @@ pub(super) fn table(place: &str, name: &str) -> String {
 }
 
 pub(super) async fn work(order: &RecordRequest) -> Result<u64, RecordError> {
-    match ask(order).await? {
+    match call_worker(order).await? {
         RecordReply::Done { rows, .. } => Ok(rows),
         _ => Ok(0),
     }
 }
 
-pub(super) async fn ask(order: &RecordRequest) -> Result<RecordReply, RecordError> {
+pub(super) async fn call_worker(order: &RecordRequest) -> Result<RecordReply, RecordError> {
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
     worker_process::run(COMMAND, order, None, SILENT_MAX, hear).await?;

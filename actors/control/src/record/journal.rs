@@ -5,11 +5,12 @@ use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use parking_lot::{Condvar, Mutex};
+use prometheus::{IntCounter, IntCounterVec, Registry};
 use prost::Message;
 use starling_proto::record::Entry;
 use starling_raft::artefacts::check_space;
@@ -18,6 +19,7 @@ use tokio::sync::oneshot;
 use super::entry::{Hasher, entry};
 use crate::frames::{self, RECORD_BYTES_MAX};
 use starling_serving::capturing::{CaptureEntry, CaptureSink};
+use starling_serving::register_metrics::RegisterMetrics;
 
 /// Most bytes of requests and answers that may wait in the queue.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
@@ -95,20 +97,13 @@ impl Journal {
                 fs::rename(&left, whole)?;
             }
         }
-        let recorded = IntCounter::new(
-            "starling_recorded_predictions_total",
-            "Predictions, answers of shadows and rewards that this node has written down for the record",
-        );
-        let dropped = IntCounterVec::new(
-            Opts::new(
-                "starling_unrecorded_predictions_total",
-                "Predictions that should be in the record and are not, by reason",
-            ),
-            &["reason"],
-        );
-        let (recorded, dropped) = (recorded.map_err(io::Error::other)?, dropped.map_err(io::Error::other)?);
-        registry.register(Box::new(recorded.clone())).map_err(io::Error::other)?;
-        registry.register(Box::new(dropped.clone())).map_err(io::Error::other)?;
+        let help =
+            "Predictions, answers of shadows and rewards that this node has written down for the record";
+        let recorded =
+            registry.counter("starling_recorded_predictions_total", help).map_err(io::Error::other)?;
+        let help = "Predictions that should be in the record and are not, by reason";
+        let dropped = registry.counters("starling_unrecorded_predictions_total", &["reason"], help);
+        let dropped = dropped.map_err(io::Error::other)?;
         // An alert on a rise needs the zero before it.
         for reason in REASONS {
             dropped.with_label_values(&[reason]);
@@ -127,10 +122,6 @@ impl Journal {
         Ok(journal)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns once the entries are on disk. An error is the reason why some may not be.
     pub(super) async fn store(&self, entries: Vec<Entry>) -> Result<(), String> {
         let (ack, stored) = oneshot::channel();
@@ -145,7 +136,7 @@ impl Journal {
                 entries.iter().map(|it| (size_of::<Entry>() + it.encoded_len()) as u64).sum()
             }
         };
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         let why = match waiting {
             _ if waiting.is_closed => "closed",
             _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes > 0 => "queue_full",
@@ -178,7 +169,7 @@ impl Journal {
         let closed = || io::Error::other("the journal is closed");
         let (done, is_done) = oneshot::channel();
         {
-            let mut waiting = self.lock();
+            let mut waiting = self.waiting.lock();
             // The last file was finished when the writer ended.
             if waiting.has_ended {
                 return Err(closed());
@@ -212,7 +203,7 @@ impl Journal {
 
     /// After this, the journal writes what is in the queue, and takes nothing more.
     pub(super) fn close(&self) {
-        self.lock().is_closed = true;
+        self.waiting.lock().is_closed = true;
         self.something_came.notify_one();
     }
 
@@ -225,7 +216,7 @@ impl Journal {
     /// exact.
     pub(super) fn dropped_of_late(&self) -> u64 {
         let (now, dropped) = (Instant::now(), self.dropped());
-        let mut marks = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut marks = self.marks.lock();
         while marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > OF_LATE) {
             marks.pop_front();
         }
@@ -240,13 +231,12 @@ impl Journal {
         let is_idle = |waiting: &mut Waiting| {
             waiting.entries.is_empty() && waiting.seal.is_empty() && !waiting.is_closed
         };
-        let waited = self.something_came.wait_timeout_while(self.lock(), SYNC_EVERY, is_idle);
-        let (waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
+        self.something_came.wait_while_for(&mut waiting, is_idle, SYNC_EVERY);
         let may_gather = |waiting: &mut Waiting| {
             !waiting.entries.is_empty() && !waiting.is_urgent && waiting.seal.is_empty() && !waiting.is_closed
         };
-        let waited = self.something_came.wait_timeout_while(waiting, GATHER, may_gather);
-        let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.something_came.wait_while_for(&mut waiting, may_gather, GATHER);
         waiting.has_ended = waiting.is_closed && waiting.entries.is_empty() && waiting.seal.is_empty();
         let left = Waiting { is_closed: waiting.is_closed, ..Waiting::default() };
         (!waiting.has_ended).then(|| std::mem::replace(&mut *waiting, left))
@@ -484,7 +474,7 @@ mod tests {
         let hasher = Hasher::new(b"key").unwrap();
         let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
         journal.close();
-        while !journal.lock().has_ended {
+        while !journal.waiting.lock().has_ended {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::timeout(Duration::from_secs(10), journal.seal()).await.unwrap();

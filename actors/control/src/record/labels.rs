@@ -10,7 +10,7 @@ use starling_proto::record::{Entry, Label as LabelEntry, Reward};
 
 use super::entry::unix_micros;
 use crate::feedback::item::{Disposition, Feedback, Receipt, RewardInput};
-use crate::feedback::label::{LABELS_SINCE, Label, RequestRef, Submission};
+use crate::feedback::label::{LABELS_SINCE, Label, ParsedFeedback, RequestRef};
 use starling_serving::capturing::CaptureRecorder;
 
 /// The entries for the items of one request. Rewards wait here until their verdicts are known.
@@ -24,7 +24,7 @@ impl FeedbackEntries {
     /// Prepares the entries for the items, which may be about the models for which `is_allowed` returns true. Also
     /// returns the items for the judges of rewards. There, an item that needs no judge is replaced by its answer.
     pub fn prepare(
-        items: Vec<Result<Submission, Receipt>>,
+        items: Vec<Result<ParsedFeedback, Receipt>>,
         state: &State,
         capturing: &CaptureRecorder,
         is_allowed: Option<&dyn Fn(&str) -> bool>,
@@ -36,8 +36,8 @@ impl FeedbackEntries {
         let judged = items.into_iter().enumerate().map(|(index, item)| {
             let mut add = |entry| entries.push((index, entry));
             match item? {
-                Submission::Feedback(feedback) => models.feedback(&feedback, &mut add).map(|()| feedback),
-                Submission::Label(label) => Err(models.label(&label, &mut add)),
+                ParsedFeedback::Feedback(feedback) => models.feedback(&feedback, &mut add).map(|()| feedback),
+                ParsedFeedback::Label(label) => Err(models.label(&label, &mut add)),
             }
         });
         let judged = judged.collect();

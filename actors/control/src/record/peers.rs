@@ -58,16 +58,16 @@ impl PeerRecordService {
         let _ = self.record.set(Arc::downgrade(record));
     }
 
-    fn record(&self) -> Result<Arc<InferenceLogInner>, Box<Status>> {
+    fn record(&self) -> Result<Arc<InferenceLogInner>, Status> {
         let record = self.record.get().and_then(Weak::upgrade);
-        record.ok_or_else(|| Box::new(Status::unavailable("the record has not started on this node yet")))
+        record.ok_or_else(|| Status::unavailable("the record has not started on this node yet"))
     }
 }
 
 #[tonic::async_trait]
 impl PeerRecord for PeerRecordService {
     async fn files(&self, _: Request<RecordFilesRequest>) -> Result<Response<RecordFilesResponse>, Status> {
-        let record = self.record().map_err(|status| *status)?;
+        let record = self.record()?;
         record.write().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let files = match record.own_tables() {
             Some(tables) => listed(&tables).map_err(|error| Status::unavailable(error.to_string()))?,
@@ -83,7 +83,7 @@ impl PeerRecord for PeerRecordService {
         &self,
         request: Request<FetchRecordFileRequest>,
     ) -> Result<Response<Self::FetchFileStream>, Status> {
-        let record = self.record().map_err(|status| *status)?;
+        let record = self.record()?;
         let path = request.into_inner().path;
         // Backgrounds stand beside the tables, and also where a bucket has these.
         let is_background = Path::new(&path).starts_with(BACKGROUNDS);
@@ -108,10 +108,10 @@ impl PeerRecord for PeerRecordService {
         &self,
         request: Request<FindHereRequest>,
     ) -> Result<Response<Self::FindHereStream>, Status> {
-        let record = self.record().map_err(|status| *status)?;
+        let record = self.record()?;
         let FindHereRequest { model, condition } = request.into_inner();
         let MatchedDecisions { is_recorded, missing, decisions, request_ids } =
-            record.find(&model, condition).await.map_err(|error| status(&error))?;
+            record.find(&model, condition).await?;
         let empty = FindHereResponse::default;
         let mut parts =
             vec![FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..empty() }];
@@ -128,13 +128,13 @@ impl PeerRecord for PeerRecordService {
         &self,
         request: Request<ForgetHereRequest>,
     ) -> Result<Response<ForgetHereResponse>, Status> {
-        let record = self.record().map_err(|status| *status)?;
+        let record = self.record()?;
         let ForgetHereRequest { model, condition, only_copies } = request.into_inner();
         let forgotten = match only_copies {
             true => record.drop_copies().await.map(|()| 0),
             false => record.forget(&model, condition).await,
         };
-        let rows = forgotten.map_err(|error| status(&error))?;
+        let rows = forgotten?;
         Ok(Response::new(ForgetHereResponse { rows }))
     }
 
@@ -142,18 +142,20 @@ impl PeerRecord for PeerRecordService {
         &self,
         request: Request<Streaming<StoreSegmentRequest>>,
     ) -> Result<Response<StoreSegmentResponse>, Status> {
-        let record = self.record().map_err(|status| *status)?;
+        let record = self.record()?;
         record.store_forwarded(request.into_inner()).await?;
         Ok(Response::new(StoreSegmentResponse {}))
     }
 }
 
-fn status(error: &RecordError) -> Status {
-    match error {
-        RecordError::Mistake(_) | RecordError::NothingRecorded(_) => {
-            Status::invalid_argument(error.to_string())
+impl From<RecordError> for Status {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Mistake(_) | RecordError::NothingRecorded(_) => {
+                Self::invalid_argument(error.to_string())
+            }
+            RecordError::Failed(_) | RecordError::Died(_) => Self::unavailable(error.to_string()),
         }
-        RecordError::Failed(_) | RecordError::Died(_) => Status::unavailable(error.to_string()),
     }
 }
 

@@ -56,7 +56,7 @@ pub struct VersionToCompare {
 /// A request together with everything that only the inference log knows.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct QualityTask {
+pub struct QualityWork {
     pub request: QualityRequest,
     /// Paths of the tables with the model's predictions, and with the predictions of shadows.
     pub predictions: Vec<String>,
@@ -83,7 +83,7 @@ impl InferenceLog {
         let hash_key = record.consensus.cluster_id().uuid().as_bytes().to_vec();
         let file = tempfile::NamedTempFile::new()?;
         let task =
-            QualityTask { request, predictions, shadows, hash_key, hashed, out: file.path().to_owned() };
+            QualityWork { request, predictions, shadows, hash_key, hashed, out: file.path().to_owned() };
         work(&RecordRequest::Quality(Box::new(task))).await?;
         let mut report: QualityReport = serde_json::from_slice(&tokio::fs::read(file.path()).await?)
             .map_err(|error| RecordError::Failed(error.to_string()))?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_proto::admin::AnswerFormat;
 
-use super::quality::QualityTask;
+use super::quality::QualityWork;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -74,7 +74,7 @@ pub enum RecordRequest {
         out: PathBuf,
     },
     /// Join a model's predictions with their labels, and measure its quality.
-    Quality(Box<QualityTask>),
+    Quality(Box<QualityWork>),
     /// Find the columns of a model that have drifted enough for an alert.
     Drift {
         model: String,

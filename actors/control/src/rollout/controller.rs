@@ -6,10 +6,11 @@
 //! whenever a leader dies.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::{
@@ -27,7 +28,7 @@ use super::describe::{describe, gate_reports};
 use super::gate_history_store::GateHistoryStore;
 use super::metrics::RolloutMetrics;
 use super::plan::PlanMemory;
-use super::presence::Presence;
+use super::presence::MissingVersions;
 use super::report::{DryRun, RolloutReport};
 use super::rounds::{PlannedRollout, RoundInput, Rounds};
 use starling_serving::Inference;
@@ -64,7 +65,7 @@ pub struct RolloutController {
 #[derive(Debug, Default)]
 struct SharedState {
     rounds: Rounds,
-    presence: Presence,
+    presence: MissingVersions,
 }
 
 /// Reason why a dry run is not possible.
@@ -82,7 +83,7 @@ impl RolloutController {
     pub(super) fn new(cluster: &ClusterNode, inference: &Inference, metrics: Arc<RolloutMetrics>) -> Self {
         let waiting: Arc<Mutex<Vec<WaitingRollout>>> = Arc::default();
         let reported = Arc::clone(&waiting);
-        inference.reports().add_section(move |report| report.waiting_rollouts.clone_from(&lock(&reported)));
+        inference.reports().add_section(move |report| report.waiting_rollouts.clone_from(&reported.lock()));
         Self {
             consensus: cluster.consensus.clone(),
             peers: cluster.peers.clone(),
@@ -124,8 +125,8 @@ impl RolloutController {
     }
 
     fn rest(&self) -> Duration {
-        lock(&self.kept).rounds.clear();
-        lock(&self.waiting).clear();
+        self.kept.lock().rounds.clear();
+        self.waiting.lock().clear();
         self.metrics.stop_leading();
         LOOK_AGAIN
     }
@@ -135,7 +136,7 @@ impl RolloutController {
     async fn pass(self: &Arc<Self>) -> Duration {
         let applied = self.consensus.applied();
         let at = Instant::now();
-        let due = lock(&self.kept).rounds.due(&applied.state, at);
+        let due = self.kept.lock().rounds.due(&applied.state, at);
         if !due.is_empty() {
             let this = Arc::clone(self);
             // A thousand rollouts take a while, so the looks do not run on the threads of Raft.
@@ -145,7 +146,7 @@ impl RolloutController {
                 Err(error) => tracing::error!(%error, "a pass over the rollouts failed; trying again"),
             }
         }
-        let next = lock(&self.kept).rounds.next_due();
+        let next = self.kept.lock().rounds.next_due();
         let now = Instant::now();
         next.map_or(LOOK_AGAIN, |next| next.saturating_duration_since(now)).min(LOOK_AGAIN)
     }
@@ -162,7 +163,7 @@ impl RolloutController {
         let looked = self.with_view(&applied.state, &traffic, at, |view, rounds| {
             rounds.retain_active(view.state);
             let looked = rounds.evaluate(view, due, at);
-            *lock(&self.waiting) = rounds.waiting();
+            *self.waiting.lock() = rounds.waiting();
             looked
         });
         self.gate_store.record(&applied.state, &looked);
@@ -186,7 +187,7 @@ impl RolloutController {
     ) -> T {
         let health = self.peers.health().borrow().clone();
         let unreported = self.unreported(state, &health.healthy);
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         let SharedState { rounds, presence } = &mut *kept;
         presence.update(state, &self.board.view(), &health.in_contact(), at);
         let presence = &*presence;
@@ -354,9 +355,4 @@ fn started(
     let start = RolloutCommand::Start { name: name.clone(), spec: Box::new(spec.clone()), again };
     let accepted = apply(&mut state, Command::Rollout(start))?;
     Ok((state, accepted.changed))
-}
-
-/// The state stays usable if a thread panics while it holds the lock.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,9 +3,10 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use prost::Message;
 use starling_domain::{Ordinal, Rollout, State};
 use starling_proto::admin::GatePoint;
@@ -16,7 +17,6 @@ use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
 
-use super::controller::lock;
 use super::describe::describe;
 use super::final_analysis;
 use super::gate_history::{GateHistory, GateSeries};
@@ -64,7 +64,7 @@ impl GateHistoryStore {
         let reports: Vec<(RolloutReport, bool)> = reports.collect();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-        let mut history = lock(&self.history);
+        let mut history = self.history.lock();
         let at = history.time_of(unix_us);
         looked.iter().for_each(|looked| history.add(looked, at));
         reports.iter().for_each(|(report, has_decided)| history.add_report(report, *has_decided, at));
@@ -72,24 +72,24 @@ impl GateHistoryStore {
 
     /// Gives the report of a finished rollout the verdicts and counts of its last look.
     pub(super) fn restore(&self, report: &mut RolloutReport) {
-        let history = lock(&self.history);
+        let history = self.history.lock();
         let last = history.last_look(&report.rollout);
         final_analysis::restore(report, last);
     }
 
     /// Returns the difference between each arm of an A/B test and the control, over time.
     pub fn differences(&self, rollout: &Rollout) -> Vec<(Ordinal, Vec<GatePoint>)> {
-        lock(&self.history).differences(rollout)
+        self.history.lock().differences(rollout)
     }
 
     /// Returns the points that this node has of a rollout, by gate and version.
     pub fn of(&self, rollout: &Rollout) -> Vec<GateSeries> {
-        lock(&self.history).of(rollout)
+        self.history.lock().of(rollout)
     }
 
     /// The points of the run that this log index started, for another node; 0: of all.
     pub fn points(&self, started_at_index: u64) -> GatePoints {
-        lock(&self.history).to_wire(started_at_index)
+        self.history.lock().to_wire(started_at_index)
     }
 
     /// Copies the points of a run from the leader; 0: of all.
@@ -104,7 +104,7 @@ impl GateHistoryStore {
         let answer = tokio::time::timeout(COPY_TIMEOUT, asked).await;
         let answer = answer.map_err(|_| format!("no answer within {COPY_TIMEOUT:?}"))?;
         let points = answer.map_err(|status| status.message().to_owned())?.into_inner();
-        lock(&self.history).merge(points);
+        self.history.lock().merge(points);
         Ok(())
     }
 
@@ -141,7 +141,7 @@ impl GateHistoryStore {
     }
 
     async fn write(&self) {
-        let changed = lock(&self.history).take_changed();
+        let changed = self.history.lock().take_changed();
         let (Some(points), file) = (changed, self.file.clone()) else { return };
         let written = tokio::task::spawn_blocking(move || {
             atomic_file::replace(&file, |mut file| file.write_all(&points.encode_to_vec()))

@@ -6,8 +6,9 @@
 //! [`ROLLOUTS_MAX`] rollouts have series.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use prometheus::{GaugeVec, Histogram, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry};
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Model, Ordinal, Rollout, RolloutName, State};
@@ -147,7 +148,7 @@ impl RolloutMetrics {
         let requests =
             models.flat_map(|model| own.cells_of(model.id)).map(|(key, cell)| (*key, cell.clone()));
         let traffic = Traffic { requests: requests.collect(), ..Traffic::default() };
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shown.lock();
         let mut active: BTreeSet<&RolloutName> = BTreeSet::new();
         for rollout in state.rollouts.active().take(ROLLOUTS_MAX) {
             active.insert(&rollout.name);
@@ -222,7 +223,7 @@ impl RolloutMetrics {
     }
 
     pub fn set_results(&self, model: &Model, looked: &PlannedRollout) {
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shown.lock();
         let Some(shown) = shown.get_mut(&looked.rollout.name) else { return };
         let name = looked.rollout.name.as_str();
         let verdicts = gate_verdicts(model, &looked.plan);

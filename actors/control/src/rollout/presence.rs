@@ -21,7 +21,7 @@ const NOTED_EVERY: Duration = Duration::from_millis(500);
 
 /// The versions that are missing.
 #[derive(Debug, Default)]
-pub struct Presence {
+pub struct MissingVersions {
     missed: HashMap<VersionId, Missed>,
     noted: Option<Instant>,
 }
@@ -35,7 +35,7 @@ struct Missed {
     is_loading: bool,
 }
 
-impl Presence {
+impl MissingVersions {
     /// Notes which versions are missing, unless that was done a moment ago. As long as a live node has not
     /// reported anything, no version counts as missing.
     pub fn update(&mut self, state: &State, view: &ReadinessView, live: &BTreeSet<NodeId>, at: Instant) {
@@ -155,7 +155,7 @@ mod tests {
             view
         }
 
-        fn is_gone(&self, presence: &Presence, ordinal: Ordinal, at: Instant) -> bool {
+        fn is_gone(&self, presence: &MissingVersions, ordinal: Ordinal, at: Instant) -> bool {
             let rollout = self.state.rollouts.get("digits-v2").unwrap();
             let gone = presence.lost(rollout, self.state.models.get("digits").unwrap(), at);
             gone.contains_key(&ordinal)
@@ -180,7 +180,7 @@ mod tests {
         for (case, says, live, expected) in cases {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
             let (view, began) = (input.view(says), Instant::now());
-            let mut presence = Presence::default();
+            let mut presence = MissingVersions::default();
             for millis in [0, 1_000, 2_999] {
                 let at = began + Duration::from_millis(millis);
                 presence.update(&input.state, &view, &live, at);
@@ -198,7 +198,7 @@ mod tests {
         let live: BTreeSet<NodeId> = input.nodes.into_iter().collect();
         let without = input.view([Some(&[STABLE]), Some(&[STABLE])]);
         let with = input.view([Some(&[STABLE]), Some(&[STABLE, CANDIDATE])]);
-        let (mut presence, began) = (Presence::default(), Instant::now());
+        let (mut presence, began) = (MissingVersions::default(), Instant::now());
         let seconds = |seconds| began + Duration::from_secs(seconds);
         presence.update(&input.state, &without, &live, seconds(0));
         presence.update(&input.state, &with, &live, seconds(2));
@@ -216,7 +216,7 @@ mod tests {
         let rows = [("it lives", 2, Duration::from_millis(GATE_WINDOW.0)), ("it is dead", 1, GONE_AFTER)];
         for (case, live, expected) in rows {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
-            let (mut presence, began) = (Presence::default(), Instant::now());
+            let (mut presence, began) = (MissingVersions::default(), Instant::now());
             presence.update(&input.state, &view, &live, began);
             let before = began + expected - Duration::from_millis(1);
             assert!(!input.is_gone(&presence, CANDIDATE, before), "{case}");
@@ -238,7 +238,7 @@ mod tests {
             ..NodeReadiness::default()
         };
         let failed = tries.with(input.nodes[0], failed, 0).unwrap();
-        let (mut presence, began) = (Presence::default(), Instant::now());
+        let (mut presence, began) = (MissingVersions::default(), Instant::now());
         for (second, view) in [(0, &tries), (1, &failed), (3, &tries)] {
             presence.update(&input.state, view, &live, began + Duration::from_secs(second));
         }

@@ -3,22 +3,22 @@
 
 use starling_domain::rollouts::spec::{Micro, Reward, RewardKind};
 use starling_statistics::bandits::{ArmRewards, BanditError, InitialPrior};
-use starling_statistics::experiment::{Direction, Metric};
+use starling_statistics::experiment::{Direction, ValueKind};
 use starling_statistics::sums::{Fixed, Moments};
 
 /// Returns the metric of a reward. If the plan defines no reward, any number is one, and more is better.
-pub fn metric_of(reward: Option<&Reward>) -> Metric {
+pub fn metric_of(reward: Option<&Reward>) -> ValueKind {
     let Some(reward) = reward else {
-        return Metric::Unbounded { direction: Direction::HigherIsBetter };
+        return ValueKind::Unbounded { direction: Direction::HigherIsBetter };
     };
     let direction =
         if reward.higher_is_better { Direction::HigherIsBetter } else { Direction::LowerIsBetter };
     match reward.kind {
-        RewardKind::Conversion => Metric::Conversion { direction },
+        RewardKind::Conversion => ValueKind::Conversion { direction },
         RewardKind::Bounded { floor, ceiling } => {
-            Metric::Bounded { lower: floor.0 as f64 / 1e6, upper: ceiling.0 as f64 / 1e6, direction }
+            ValueKind::Bounded { lower: floor.0 as f64 / 1e6, upper: ceiling.0 as f64 / 1e6, direction }
         }
-        RewardKind::Unbounded => Metric::Unbounded { direction },
+        RewardKind::Unbounded => ValueKind::Unbounded { direction },
     }
 }
 

@@ -139,7 +139,7 @@ mod tests {
     use starling_domain::rollouts::spec::{CanaryStep, Gate, Millis, Pause, Strategy};
     use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 
-    use super::super::presence::{GONE_AFTER, Presence};
+    use super::super::presence::{GONE_AFTER, MissingVersions};
     use super::super::testing::{CANDIDATE, STABLE, World, max_error_rate, p99_ratio, ppm, spec};
     use super::*;
     use starling_serving::placement::readiness_view::{NodeReadiness, ReadinessView};
@@ -192,7 +192,7 @@ mod tests {
     fn taken_back_after(trouble: Trouble) -> Duration {
         const GOOD: Duration = Duration::from_secs(600);
         let mut world = canary();
-        let (mut rounds, mut presence) = (Rounds::default(), Presence::default());
+        let (mut rounds, mut presence) = (Rounds::default(), MissingVersions::default());
         let live: BTreeSet<NodeId> =
             world.cluster.state.members.iter().map(|member| member.node_id).collect();
         let everything = readiness(&world, &[STABLE, CANDIDATE], &[]);

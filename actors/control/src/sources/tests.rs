@@ -1,10 +1,11 @@
 //! Sources against servers that give the recorded answers of real ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -55,7 +56,7 @@ async fn answer(mut stream: TcpStream, answers: Arc<Answers>, heads: Arc<Mutex<V
         }
     }
     let path = percent_decode_str(head.split(' ').nth(1).unwrap()).decode_utf8_lossy().into_owned();
-    heads.lock().unwrap().push(head);
+    heads.lock().push(head);
     let nothing = ("404 Not Found".to_owned(), Vec::new());
     let (status, body) = answers.get(&path).unwrap_or(&nothing);
     let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
@@ -196,8 +197,7 @@ async fn a_token_is_shown_to_its_server_and_not_where_that_leads() {
     let folder = tempfile::tempdir().unwrap();
     source.fetch(&resolved, &config, folder.path()).await.unwrap();
     assert_eq!(std::fs::read(folder.path().join("config.json")).unwrap(), b"{}");
-    let shown =
-        |server: &Replay| server.asked.lock().unwrap().iter().filter(|head| head.contains("hunter2")).count();
+    let shown = |server: &Replay| server.asked.lock().iter().filter(|head| head.contains("hunter2")).count();
     assert_eq!((shown(&hub), shown(&store)), (3, 0));
 }
 
@@ -231,7 +231,7 @@ async fn a_file_is_found_in_a_pull_request_and_on_the_second_page_of_its_folder(
     let hub = Replay::start(answers.map(|(path, answer)| (path.to_owned(), answer)).into()).await;
     let source = ModelSource::parse("hf:a/b@refs/pr/1/b.onnx").unwrap();
     assert_eq!(source.resolve(&hub.config(&[])).await.unwrap().default_label, "hf-bb");
-    assert!(hub.asked.lock().unwrap()[0].starts_with("GET /api/models/a/b/revision/refs%2Fpr%2F1 "));
+    assert!(hub.asked.lock()[0].starts_with("GET /api/models/a/b/revision/refs%2Fpr%2F1 "));
 }
 
 #[tokio::test]
@@ -244,8 +244,8 @@ async fn the_registry_and_the_workspace_of_mlflow_are_part_of_the_identity() {
         let config = tracking.config(&[more, ("MLFLOW_TRACKING_TOKEN", "hunter2")]);
         assert!(fingerprints.insert(source.resolve(&config).await.unwrap().fingerprint), "{more:?}");
     }
-    assert!(tracking.asked.lock().unwrap()[1].contains("x-mlflow-workspace: team"));
-    assert!(!registry.asked.lock().unwrap()[0].contains("hunter2"));
+    assert!(tracking.asked.lock()[1].contains("x-mlflow-workspace: team"));
+    assert!(!registry.asked.lock()[0].contains("hunter2"));
 }
 
 #[tokio::test]

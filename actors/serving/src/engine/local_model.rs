@@ -15,7 +15,7 @@ use super::devices::Device;
 use super::named_columns::checked;
 use super::oversize::SplitRequest;
 use super::row_batching::RowBatching;
-use super::row_influence::Influence;
+use super::row_influence::RowInfluence;
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::runtime::NotAModel;
@@ -115,7 +115,7 @@ impl LocalModel {
             }
         };
         let may_run_together = signature::declares_one_answer(&first)
-            && trial::run(&mut first, &[], false).influence == Influence::Absent;
+            && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
         let sessions_per_batch =
             if first.is_fully_declared() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };

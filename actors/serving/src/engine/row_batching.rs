@@ -2,8 +2,9 @@
 //! first rows of the table show whether this is allowed: each must get the same answer as alone, to the last
 //! bit.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use starling_domain::models::{DataType, TensorSpec};
 
 use super::tensor::bytes_elements;
@@ -33,7 +34,7 @@ impl RowBatching {
 
     /// Returns false once a row has got another answer than alone.
     pub(super) fn are_allowed(&self) -> bool {
-        *self.finding() != Finding::OtherAnswers
+        *self.0.lock() != Finding::OtherAnswers
     }
 
     /// Answers the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single row
@@ -45,7 +46,7 @@ impl RowBatching {
         run: impl Fn(&Arc<CheckedRequest>) -> Result<Vec<OutputColumn>, InferError>,
     ) -> Result<Vec<OutputColumn>, InferError> {
         let Some(rows) = Rows::of(inputs, request) else { return run(request) };
-        let mut finding = self.finding();
+        let mut finding = self.0.lock();
         let known = *finding;
         let fewer = || InferError::InvalidArgument("these rows must run one by one".to_owned());
         match known {
@@ -65,10 +66,6 @@ impl RowBatching {
                 Err(fewer())
             }
         }
-    }
-
-    fn finding(&self) -> MutexGuard<'_, Finding> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -18,7 +18,7 @@ const HALF_ROUNDING_MAX: f64 = 2e-2;
 const SLIGHT_MAX: f64 = 0.1;
 
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
-pub(crate) enum Influence {
+pub(crate) enum RowInfluence {
     /// Each row gives the same output, whatever runs beside it.
     Absent,
     /// No trial could show whether there is an effect.
@@ -29,7 +29,7 @@ pub(crate) enum Influence {
     Gross,
 }
 
-impl Influence {
+impl RowInfluence {
     /// Influence on one row, as shown by three runs: with the row `alone`, with copies of the row, and with
     /// the row among others. The last two runs have the same number of rows.
     pub(crate) fn on(
@@ -128,19 +128,19 @@ fn on_output(
     alone: &OutputColumn,
     beside_itself: &OutputColumn,
     beside_others: &OutputColumn,
-) -> Influence {
+) -> RowInfluence {
     let stacks = alone.rows() == Some(1)
         && beside_others.rows() > Some(row)
         && beside_others.shape == beside_itself.shape
         && beside_others.shape[1..] == alone.shape[1..];
     if !stacks {
-        return Influence::Gross;
+        return RowInfluence::Gross;
     }
     let rounding_max = rounding_max(alone.data_type);
     let largest = largest_number(beside_others.data_type, &beside_others.raw);
     if rounding_max > 0.0 && largest.is_none() && !beside_others.raw.is_empty() {
         // If no finite number comes out, the trial cannot show that rows change any.
-        return Influence::Unknown;
+        return RowInfluence::Unknown;
     }
     let of_row = |column: &OutputColumn| column.raw_rows(&(row..row + 1));
     let difference_to = |other: &Bytes| {
@@ -149,9 +149,9 @@ fn on_output(
     };
     // Runs with the same number of rows use the same kernels in the same way, so their results must be equal.
     match (difference_to(&of_row(beside_itself)), difference_to(&alone.raw)) {
-        (Some(0.0), Some(part)) if part <= rounding_max => Influence::Absent,
-        (Some(one), Some(other)) if one.max(other) <= SLIGHT_MAX => Influence::Slight(one.max(other)),
-        _ => Influence::Gross,
+        (Some(0.0), Some(part)) if part <= rounding_max => RowInfluence::Absent,
+        (Some(one), Some(other)) if one.max(other) <= SLIGHT_MAX => RowInfluence::Slight(one.max(other)),
+        _ => RowInfluence::Gross,
     }
 }
 
@@ -213,49 +213,56 @@ mod tests {
     }
 
     /// Influence on the first of two rows.
-    fn on_numbers(alone: [f32; 2], beside_itself: [f32; 2], beside_another: [f32; 2]) -> Influence {
+    fn on_numbers(alone: [f32; 2], beside_itself: [f32; 2], beside_another: [f32; 2]) -> RowInfluence {
         let twice = [beside_itself, beside_itself].concat();
         let both = [beside_another, [100.0, 50.0]].concat();
-        Influence::on(0, &floats(&alone), &floats(&twice), &floats(&both))
+        RowInfluence::on(0, &floats(&alone), &floats(&twice), &floats(&both))
     }
 
     #[test]
     fn another_number_of_rows_may_round_otherwise_and_other_rows_may_change_nothing() {
         let (row, rounded, small, large) = ([1.0, 2.0], [1.0005, 2.0], [1.5, 2.0], [1.0, 22.0]);
-        assert_eq!(on_numbers(row, row, row), Influence::Absent);
-        assert_eq!(on_numbers(rounded, row, row), Influence::Absent);
-        assert_eq!(on_numbers(small, row, row), Influence::Slight(0.005));
-        assert_eq!(on_numbers(row, small, row), Influence::Slight(0.005));
-        assert!(matches!(on_numbers(row, rounded, row), Influence::Slight(part) if part < 1e-5));
-        assert_eq!(on_numbers(large, row, row), Influence::Gross);
-        assert_eq!(on_numbers(row, large, row), Influence::Gross);
+        assert_eq!(on_numbers(row, row, row), RowInfluence::Absent);
+        assert_eq!(on_numbers(rounded, row, row), RowInfluence::Absent);
+        assert_eq!(on_numbers(small, row, row), RowInfluence::Slight(0.005));
+        assert_eq!(on_numbers(row, small, row), RowInfluence::Slight(0.005));
+        assert!(matches!(on_numbers(row, rounded, row), RowInfluence::Slight(part) if part < 1e-5));
+        assert_eq!(on_numbers(large, row, row), RowInfluence::Gross);
+        assert_eq!(on_numbers(row, large, row), RowInfluence::Gross);
     }
 
     #[test]
     fn what_is_no_number_must_stay_as_it_is() {
         let row = [f32::NAN, INFINITE];
-        assert_eq!(on_numbers(row, row, row), Influence::Absent);
-        assert_eq!(on_numbers([0.0, INFINITE], row, row), Influence::Gross);
-        assert_eq!(on_numbers([f32::NAN, 0.0], row, row), Influence::Gross);
+        assert_eq!(on_numbers(row, row, row), RowInfluence::Absent);
+        assert_eq!(on_numbers([0.0, INFINITE], row, row), RowInfluence::Gross);
+        assert_eq!(on_numbers([f32::NAN, 0.0], row, row), RowInfluence::Gross);
         let (one, two) = (floats(&[f32::NAN; 2]), floats(&[f32::NAN; 4]));
-        assert_eq!(Influence::on(0, &one, &two, &two), Influence::Unknown, "no number came out");
-        assert_eq!(Influence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 4])), Influence::Absent);
-        assert_eq!(Influence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 5])), Influence::Gross);
+        assert_eq!(RowInfluence::on(0, &one, &two, &two), RowInfluence::Unknown, "no number came out");
+        assert_eq!(
+            RowInfluence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 4])),
+            RowInfluence::Absent
+        );
+        assert_eq!(
+            RowInfluence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 5])),
+            RowInfluence::Gross
+        );
     }
 
     #[test]
     fn outputs_that_do_not_stack_belong_to_nobody() {
         let found = |alone: &[u8], beside_itself: &[u8], beside_others: &[u8]| {
-            Influence::on(0, &labels(alone), &labels(beside_itself), &labels(beside_others))
+            RowInfluence::on(0, &labels(alone), &labels(beside_itself), &labels(beside_others))
         };
-        assert_eq!(found(&[7], &[7, 7], &[7, 8, 9]), Influence::Gross);
-        assert_eq!(found(&[], &[], &[8, 9]), Influence::Gross, "as many as rows, by accident");
-        assert_eq!(found(&[7], &[7], &[7]), Influence::Absent, "one row of one");
+        assert_eq!(found(&[7], &[7, 7], &[7, 8, 9]), RowInfluence::Gross);
+        assert_eq!(found(&[], &[], &[8, 9]), RowInfluence::Gross, "as many as rows, by accident");
+        assert_eq!(found(&[7], &[7], &[7]), RowInfluence::Absent, "one row of one");
     }
 
     #[test]
     fn the_worst_output_counts_and_a_trial_that_shows_nothing_does_not() {
-        let (absent, unknown, slight) = (Influence::Absent, Influence::Unknown, Influence::Slight(0.01));
+        let (absent, unknown, slight) =
+            (RowInfluence::Absent, RowInfluence::Unknown, RowInfluence::Slight(0.01));
         assert_eq!(absent.worse(slight).worse(absent), slight);
         assert_eq!(absent.worse(unknown), unknown);
         for (made_up, sampled, both) in [
@@ -263,7 +270,7 @@ mod tests {
             (unknown, absent, absent),
             (unknown, unknown, unknown),
             (absent, slight, slight),
-            (Influence::Gross, absent, Influence::Gross),
+            (RowInfluence::Gross, absent, RowInfluence::Gross),
         ] {
             assert_eq!(made_up.and(sampled), both, "{made_up:?} and {sampled:?}");
         }
@@ -276,15 +283,15 @@ mod tests {
         let waits = VersionSettings { max_queue_delay_micros: 500, ..silent };
         let one = VersionSettings { max_batch: 1, ..silent };
         let off = VersionSettings { batching_disabled: true, ..asks };
-        let slight = Influence::Slight(0.0123);
+        let slight = RowInfluence::Slight(0.0123);
         for (influence, settings, shared, said) in [
-            (Influence::Absent, silent, true, None),
-            (Influence::Absent, off, true, None),
-            (Influence::Unknown, silent, false, Some("no trial could show")),
-            (Influence::Unknown, one, false, Some("no trial could show")),
-            (Influence::Unknown, asks, true, Some("because max_batch or max_queue_delay asks for it")),
-            (Influence::Unknown, waits, true, Some("because max_batch or max_queue_delay asks for it")),
-            (Influence::Unknown, off, false, None),
+            (RowInfluence::Absent, silent, true, None),
+            (RowInfluence::Absent, off, true, None),
+            (RowInfluence::Unknown, silent, false, Some("no trial could show")),
+            (RowInfluence::Unknown, one, false, Some("no trial could show")),
+            (RowInfluence::Unknown, asks, true, Some("because max_batch or max_queue_delay asks for it")),
+            (RowInfluence::Unknown, waits, true, Some("because max_batch or max_queue_delay asks for it")),
+            (RowInfluence::Unknown, off, false, None),
             (
                 slight,
                 silent,
@@ -294,7 +301,7 @@ mod tests {
                 ),
             ),
             (slight, asks, true, Some("asks for it, but rows that run together change")),
-            (Influence::Gross, asks, false, Some("whatever max_batch says")),
+            (RowInfluence::Gross, asks, false, Some("whatever max_batch says")),
         ] {
             let (decided, notice) = influence.lets_requests_share_runs(&settings);
             assert_eq!(decided, shared, "{influence:?} {settings:?}");

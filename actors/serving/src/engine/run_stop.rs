@@ -1,9 +1,10 @@
 //! Ends runs early from another thread, whatever engine runs the model.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ort::logging::LogLevel;
 use ort::session::RunOptions;
+use parking_lot::Mutex;
 
 use super::python::ModelProcess;
 
@@ -33,7 +34,7 @@ impl RunStop {
 
     /// Ends the current run and all later ones with an error. A process that is in a run ends with it.
     pub(crate) fn end(&self) -> ort::Result<()> {
-        let mut processes = self.processes();
+        let mut processes = self.processes.lock();
         processes.are_ended = true;
         processes.running.iter().for_each(|process| process.kill());
         drop(processes);
@@ -48,7 +49,7 @@ impl RunStop {
     /// whether [`Self::allow_again`] must be called before the next run.
     pub(crate) fn end_abandoned(&self) -> bool {
         // To load a model into another process takes longer than most runs.
-        self.processes().running.is_empty() && self.terminate().is_ok()
+        self.processes.lock().running.is_empty() && self.terminate().is_ok()
     }
 
     /// Allows runs after [`Self::end_abandoned`].
@@ -58,7 +59,7 @@ impl RunStop {
 
     /// Whether [`Self::end`] was called.
     pub(super) fn has_ended(&self) -> bool {
-        self.processes().are_ended
+        self.processes.lock().are_ended
     }
 
     pub(super) fn runtime_options(&self) -> &RunOptions {
@@ -72,18 +73,14 @@ impl RunStop {
 
     /// Has [`Self::end`] kill the process for as long as `run` takes. Returns `None` if runs were ended before.
     pub(super) fn run_in<T>(&self, process: &Arc<ModelProcess>, run: impl FnOnce() -> T) -> Option<T> {
-        let mut processes = self.processes();
+        let mut processes = self.processes.lock();
         if processes.are_ended {
             return None;
         }
         processes.running.push(Arc::clone(process));
         drop(processes);
         let result = run();
-        self.processes().running.retain(|other| !Arc::ptr_eq(other, process));
+        self.processes.lock().running.retain(|other| !Arc::ptr_eq(other, process));
         Some(result)
-    }
-
-    fn processes(&self) -> MutexGuard<'_, Processes> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ort::environment::Environment;
 use ort::logging::LogLevel;
+use parking_lot::Mutex;
 use prometheus::IntCounter;
 use starling_domain::models::VersionSettings;
 use starling_domain::{FeatureLevel, Signature};
@@ -232,7 +233,7 @@ impl OnnxRuntime {
 }
 
 fn load_once(candidates: impl FnOnce() -> Candidates) -> Result<OnnxRuntime, RuntimeNotFound> {
-    let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut loaded = LOADED.lock();
     if let Some(runtime) = loaded.as_ref() {
         return Ok(runtime.clone());
     }

@@ -3,9 +3,10 @@
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ort::logging::{LogLevel, LoggerFunction};
+use parking_lot::Mutex;
 
 use crate::VersionKey;
 
@@ -72,7 +73,7 @@ impl RuntimeLog {
     }
 
     fn record(&self, place: &str, text: &str) -> LogDecision {
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.warned.lock();
         if warned.len() >= WARNINGS_MAX || !warned.insert(gist(place, text)) {
             return LogDecision::Old;
         }

@@ -4,8 +4,9 @@
 //! once all have been busy for as long as loading takes, so that small tables do not wait for them.
 
 use std::path::PathBuf;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
@@ -61,7 +62,7 @@ impl SessionPool {
     /// Waits until a session is idle, or starts another process. Returns `None` after `stop`, and an error if
     /// there is no process, and none can be started.
     pub(super) fn take(&self) -> Option<Result<ModelSession, String>> {
-        let mut sessions = self.lock();
+        let mut sessions = self.sessions.lock();
         while !sessions.is_stopped {
             if let Some(session) = sessions.idle.pop() {
                 sessions.busy += 1;
@@ -71,13 +72,13 @@ impl SessionPool {
             let processes = self.processes.as_ref();
             let processes = processes.filter(|processes| sessions.allow_another(now >= processes.one_until));
             let Some(processes) = processes else {
-                sessions = self.returned.wait(sessions).unwrap_or_else(PoisonError::into_inner);
+                self.returned.wait(&mut sessions);
                 continue;
             };
             sessions.loading += 1;
             drop(sessions);
             let opened = ModelSession::open(&processes.runtime, &processes.path, &processes.options);
-            sessions = self.lock();
+            sessions = self.sessions.lock();
             sessions.loading -= 1;
             self.returned.notify_all();
             match opened {
@@ -93,7 +94,7 @@ impl SessionPool {
     /// Takes a session back. If its process has ended, another one may take its place: then this returns true.
     pub(super) fn give_back(&self, session: ModelSession) -> bool {
         let session = Some(session).filter(|session| session.loss().is_none());
-        let mut sessions = self.lock();
+        let mut sessions = self.sessions.lock();
         sessions.busy -= 1;
         sessions.lost_in_a_row = if session.is_some() { 0 } else { sessions.lost_in_a_row + 1 };
         let is_replaced =
@@ -105,15 +106,11 @@ impl SessionPool {
 
     /// Lets no other run begin, has `end_runs` end the current ones, and waits for them for a few seconds.
     pub(super) fn stop(&self, end_runs: impl FnOnce()) {
-        let mut sessions = self.lock();
+        let mut sessions = self.sessions.lock();
         sessions.is_stopped = true;
         end_runs();
         self.returned.notify_all();
-        let _ = self.returned.wait_timeout_while(sessions, STOP_TIME_MAX, |sessions| sessions.busy > 0);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.returned.wait_while_for(&mut sessions, |sessions| sessions.busy > 0, STOP_TIME_MAX);
     }
 }
 

@@ -9,10 +9,10 @@ use starling_domain::models::{TensorSpec, VersionSettings};
 
 use super::bundle::{self, ModelKind};
 use super::devices::{self, Device};
-use super::named_columns::naming::{self, Naming};
+use super::named_columns::naming::{self, ColumnNaming};
 use super::onnx_messages::graph_of;
 use super::output_kind::OutputKind;
-use super::row_influence::Influence;
+use super::row_influence::RowInfluence;
 use super::runtime::NotAModel;
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
@@ -48,8 +48,8 @@ pub(crate) fn read(
         let notice = unused_settings::notice(settings, signature.batchable);
         return Ok((Inspection { notice, signature }, session));
     }
-    let Naming { matrix, notice: unused_names } = match runtime.registered() {
-        Some(registered) => Naming { matrix: registered.matrix.clone(), notice: None },
+    let ColumnNaming { matrix, notice: unused_names } = match runtime.registered() {
+        Some(registered) => ColumnNaming { matrix: registered.matrix.clone(), notice: None },
         None => naming::option(path)
             .and_then(|option| naming::find(session.declared(), option, &session.feature_names()))
             .map_err(NotAModel)?,
@@ -60,7 +60,10 @@ pub(crate) fn read(
     // numbers.
     let large_numbers_allowed = runtime.custom_op_libraries().is_empty() && session.sample().is_none();
     let mut finding = trial::run(&mut session, &samples, large_numbers_allowed);
-    if finding.influence == Influence::Unknown && session.declared().batchable && session.sample().is_none() {
+    if finding.influence == RowInfluence::Unknown
+        && session.declared().batchable
+        && session.sample().is_none()
+    {
         let rows = graph_of(path).map(|graph| category_rows::rows(&graph, session.declared()));
         if let Some(rows) = rows.filter(|rows| !rows.is_empty()) {
             finding = trial::run(&mut session, &rows, false);
@@ -77,9 +80,9 @@ pub(crate) fn read(
         notices.push(Some("maxMemory has no effect, because the tree engine starts no process".to_owned()));
     }
     if signature.batchable {
-        let is_refuted = finding.influence == Influence::Gross;
+        let is_refuted = finding.influence == RowInfluence::Gross;
         let is_trusted = session.has_independent_rows() && !is_refuted;
-        let influence = if is_trusted { Influence::Absent } else { finding.influence };
+        let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
         let (batchable, notice) = influence.lets_requests_share_runs(settings);
         signature.batchable = batchable;
         let undeclared = declared_batching::notice(session.may_mix_rows(), settings).filter(|_| !is_refuted);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::row_influence::Influence;
+use super::row_influence::RowInfluence;
 use super::session::ModelSession;
 use super::tensor::check::CheckedRequest;
 use super::tensor::columns_in::SyntheticRow;
@@ -20,7 +20,7 @@ const LARGE_TIME_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct TrialResult {
     /// Shapes from a run with one row; empty if no row could be run.
     pub output_shapes: Vec<Vec<i64>>,
-    pub influence: Influence,
+    pub influence: RowInfluence,
 }
 
 /// Tries made-up rows, and `samples` of one row each, which must fit together. If `large_numbers_allowed` is
@@ -34,7 +34,7 @@ pub(crate) fn run(
         session.fill_with_samples(rows.iter().copied());
     });
     let made_up = match made_up.influence {
-        Influence::Absent if large_numbers_allowed => {
+        RowInfluence::Absent if large_numbers_allowed => {
             TrialResult { influence: of_large_numbers(session), ..made_up }
         }
         _ => made_up,
@@ -50,8 +50,8 @@ pub(crate) fn run(
 
 /// Influence of rows with far larger numbers on another row. A model may derive the range of the numbers from
 /// all rows together. If the model does not take such numbers, the result is `Absent`.
-fn of_large_numbers(session: &mut ModelSession) -> Influence {
-    let mut influence = Influence::Absent;
+fn of_large_numbers(session: &mut ModelSession) -> RowInfluence {
+    let mut influence = RowInfluence::Absent;
     with_time_limit(LARGE_TIME_MAX, |stop| {
         let mut run = |rows: [SyntheticRow; 1 + LARGE_ROWS]| {
             session.fill_with_samples(rows.into_iter());
@@ -61,7 +61,7 @@ fn of_large_numbers(session: &mut ModelSession) -> Influence {
         let beside_itself = run([usual; 1 + LARGE_ROWS]);
         let beside_large = run([usual, SyntheticRow::Large(0), SyntheticRow::Large(1)]);
         if let (Some(beside_itself), Some(beside_large)) = (beside_itself, beside_large) {
-            influence = Influence::on_row_beside_large(0, &beside_itself, &beside_large);
+            influence = RowInfluence::on_row_beside_large(0, &beside_itself, &beside_large);
         }
     });
     influence
@@ -73,7 +73,7 @@ fn try_rows(
     count: usize,
     fill: impl Fn(&mut ModelSession, &[usize]),
 ) -> TrialResult {
-    let mut finding = TrialResult { output_shapes: Vec::new(), influence: Influence::Unknown };
+    let mut finding = TrialResult { output_shapes: Vec::new(), influence: RowInfluence::Unknown };
     if count == 0 {
         return finding;
     }
@@ -92,15 +92,15 @@ fn try_rows(
             }
             alone.push(columns);
         }
-        let mut influence = Influence::Absent;
+        let mut influence = RowInfluence::Absent;
         let together = run(&(0..count).collect::<Vec<_>>());
         for (row, alone) in alone.iter().enumerate() {
             influence = match (&together, run(&vec![row; count])) {
                 (Some(beside_others), Some(beside_itself)) => {
-                    influence.worse(Influence::on(row, alone, &beside_itself, beside_others))
+                    influence.worse(RowInfluence::on(row, alone, &beside_itself, beside_others))
                 }
                 _ if Instant::now() >= give_up_at => return,
-                _ => Influence::Gross,
+                _ => RowInfluence::Gross,
             };
         }
         finding.influence = influence;

@@ -3,7 +3,7 @@
 use starling_domain::Signature;
 use starling_proto::admin::{AnswerFactors, Factor as FactorWire, RowFactors};
 
-use crate::factors::{Attribution, Explainer, FactorSign, Scale, Target};
+use crate::factors::{Attribution, ExplainedOutput, Explainer, FactorSign, Scale};
 
 /// Names at most `top` factors of each row. `digest` is that of the background.
 pub fn to_wire(
@@ -45,7 +45,7 @@ fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: 
 }
 
 /// The output alone if a row of it has one number.
-fn named(signature: &Signature, target: &Target) -> String {
+fn named(signature: &Signature, target: &ExplainedOutput) -> String {
     let declared = signature.outputs.iter().find(|output| output.name == target.output);
     let is_single = declared.is_some_and(|output| matches!(output.shape[..], [] | [_] | [_, 1]));
     match is_single {
@@ -74,7 +74,7 @@ mod tests {
         let of = |output: &str, element| {
             let values = [("age", 0.0), ("income", 0.25), ("late_payments", 0.75), ("debt_ratio", -0.5)];
             let values = values.map(|(input, value)| Factor { input: input.to_owned(), value }).to_vec();
-            let target = Target { output: output.to_owned(), element, class: None };
+            let target = ExplainedOutput { output: output.to_owned(), element, class: None };
             Attribution { target, scale: Scale::LogOdds, base: -0.25, values, error: None }
         };
         let told = row(&signature, of("probabilities", 1), FactorSign::Both, 2);

@@ -4,7 +4,7 @@
 //! an order that is drawn, and then in the opposite order. The mean over such pairs comes close to the exact
 //! values, and the differences between the pairs show how close.
 
-use super::shares::Shares;
+use super::shares::ShapleyWeights;
 
 /// With more inputs, orders are drawn.
 const ALL_TRIED_MAX: usize = 10;
@@ -23,7 +23,7 @@ pub(super) type Coalition = Vec<bool>;
 
 /// The factors of one number, without their names.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct SharedOut {
+pub(super) struct ShapValues {
     /// Worth of the coalition without inputs.
     pub base: f64,
     /// By place of the factor.
@@ -52,7 +52,7 @@ pub(super) fn share_out<E>(
     count: usize,
     draws: Draws,
     worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
-) -> Result<SharedOut, E> {
+) -> Result<ShapValues, E> {
     match factors.len() <= ALL_TRIED_MAX {
         true => try_all(factors, count, worth),
         false => draw_orders(factors, count, draws, worth),
@@ -63,9 +63,9 @@ fn try_all<E>(
     factors: &[usize],
     count: usize,
     mut worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
-) -> Result<SharedOut, E> {
+) -> Result<ShapValues, E> {
     let inputs = factors.len();
-    let shares = Shares::up_to(inputs);
+    let shares = ShapleyWeights::up_to(inputs);
     let coalition = |set: u32| (0..inputs).map(|input| (set >> input) & 1 == 1).collect();
     let coalitions: Vec<Coalition> = (0..1_u32 << inputs).map(coalition).collect();
     let worths = worth(&coalitions)?;
@@ -80,7 +80,7 @@ fn try_all<E>(
             };
         }
     }
-    Ok(SharedOut { base: worths.first().copied().unwrap_or_default(), values, error: None })
+    Ok(ShapValues { base: worths.first().copied().unwrap_or_default(), values, error: None })
 }
 
 fn draw_orders<E>(
@@ -88,7 +88,7 @@ fn draw_orders<E>(
     count: usize,
     draws: Draws,
     mut worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
-) -> Result<SharedOut, E> {
+) -> Result<ShapValues, E> {
     let inputs = factors.len();
     let ends = worth(&[vec![false; inputs], vec![true; inputs]])?;
     let base = ends.first().copied().unwrap_or_default();
@@ -119,7 +119,7 @@ fn draw_orders<E>(
     let variance = |(sum, square): (&f64, &f64)| (square - sum * sum / pairs) / (pairs - 1.0) / pairs;
     let largest = sums.iter().zip(&squares).map(variance).fold(0.0, f64::max);
     let values = sums.iter().map(|sum| sum / pairs).collect();
-    Ok(SharedOut { base, values, error: Some(STANDARD_ERRORS * largest.sqrt()) })
+    Ok(ShapValues { base, values, error: Some(STANDARD_ERRORS * largest.sqrt()) })
 }
 
 /// The coalitions in which the inputs join in this order, without the empty and the whole one.
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     /// Shares out a game in which each input is worth something alone, and three neighbours more together.
-    fn play(alone: &[f64], together: f64, factors: &[usize], seed: u64) -> SharedOut {
+    fn play(alone: &[f64], together: f64, factors: &[usize], seed: u64) -> ShapValues {
         let worth = |coalition: &Coalition| {
             let neighbours = coalition.windows(3).filter(|three| three.iter().all(|is_member| *is_member));
             let members = coalition.iter().zip(alone).filter(|(is_member, _)| **is_member);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_domain::Signature;
 
-use super::table::Table;
+use super::table::InputRows;
 use super::{ExplainerError, Groups};
 
 /// The columns of a background, which are the elements of its inputs side by side.
@@ -20,7 +20,7 @@ pub(super) struct Columns {
 impl Columns {
     pub(super) fn of(
         signature: &Signature,
-        background: &Table,
+        background: &InputRows,
         groups: &Groups,
     ) -> Result<Self, ExplainerError> {
         let mut group_of: BTreeMap<&str, &str> = BTreeMap::new();

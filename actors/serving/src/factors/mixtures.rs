@@ -9,9 +9,9 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::ExplainerError;
 use super::batch_size::GrowingBatch;
-use super::coalitions::{self, Coalition, Draws, Random, SharedOut};
+use super::coalitions::{self, Coalition, Draws, Random, ShapValues};
 use super::columns::Columns;
-use super::table::Table;
+use super::table::InputRows;
 use crate::InferError;
 use crate::engine::tensor::check::CheckedRequest;
 use crate::engine::tensor::elements::{Elements, float};
@@ -51,7 +51,7 @@ pub(super) struct Mixtures<'a, 'b> {
     pub signature: &'a Signature,
     pub row: &'a CheckedRequest,
     /// The background, and after it the explained row.
-    pub rows: &'a Table,
+    pub rows: &'a InputRows,
     pub output: usize,
     pub runner: &'a mut ModelRunner<'b>,
     /// Set for a Python model, whose rows run in large batches and are checked by repetition.
@@ -66,7 +66,7 @@ struct Repeat {
 }
 
 /// Returns the number of pairs of orders that are drawn against a background.
-pub(super) fn pairs(columns: &Columns, background: &Table) -> Result<usize, ExplainerError> {
+pub(super) fn pairs(columns: &Columns, background: &InputRows) -> Result<usize, ExplainerError> {
     let (columns, rows) = (columns.names.len(), background.rows);
     coalitions::pairs_for(columns, rows).ok_or(ExplainerError::TooWide { columns, rows })
 }
@@ -85,7 +85,7 @@ impl Mixtures<'_, '_> {
         element: usize,
         columns: &Columns,
         draws: Draws,
-    ) -> Result<SharedOut, InferError> {
+    ) -> Result<ShapValues, InferError> {
         let own = self.rows.rows - 1;
         // Each factor is one player, with all its columns. It is left out if the row equals the whole
         // background in all of them.

@@ -23,8 +23,9 @@ mod trees;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
 use starling_domain::models::DataType;
@@ -40,9 +41,9 @@ use columns::Columns;
 use mixtures::Mixtures;
 pub(crate) use mixtures::ModelRunner;
 pub use table::Background;
-use table::Table;
+use table::InputRows;
 pub use target::{OutputChoice, default_output, find_output, is_label, is_probability};
-use trees::TreesOfModel;
+use trees::PreparedTrees;
 
 /// Inputs that count as one feature, by the name of that feature. An input with several elements can be named as a
 /// whole (`x`) or by an element, counted from 1 (`x[3]`).
@@ -99,9 +100,9 @@ impl FactorSign {
 #[derive(Debug)]
 pub struct Explainer {
     signature: Signature,
-    background: Table,
+    background: InputRows,
     columns: Columns,
-    trees: Option<TreesOfModel>,
+    trees: Option<PreparedTrees>,
     choice: OutputChoice,
     class: Option<String>,
     direction: FactorSign,
@@ -115,7 +116,7 @@ pub struct Explainer {
 
 /// The number of an answer that is explained.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct ExplainedOutput {
     pub output: String,
     /// Place in the row of the output, counted from 0. For probabilities, this is the class.
     pub element: usize,
@@ -146,7 +147,7 @@ pub struct Factor {
 /// The explanation of one number. `base` and all values add up to it, on its scale.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Attribution {
-    pub target: Target,
+    pub target: ExplainedOutput,
     pub scale: Scale,
     /// Mean over the background.
     pub base: f64,
@@ -211,7 +212,7 @@ impl Explainer {
         }
         let Background(background) = background;
         let columns = Columns::of(signature, &background, &options.groups)?;
-        let trees = TreesOfModel::find(runtime, path, signature, &background, choice.output);
+        let trees = PreparedTrees::find(runtime, path, signature, &background, choice.output);
         if trees.is_none() {
             mixtures::pairs(&columns, &background)?;
         }
@@ -289,8 +290,7 @@ impl Explainer {
     ) -> Result<Attribution, InferError> {
         let (signature, output) = (&self.signature, self.choice.output);
         let rows = self.background.with_row(signature, row)?;
-        let known_size =
-            || self.batch_size.as_ref().map(|size| size.lock().unwrap_or_else(PoisonError::into_inner));
+        let known_size = || self.batch_size.as_ref().map(|size| size.lock());
         let batch_size = known_size().map(|size| *size);
         let mut mixtures = Mixtures { signature, row, rows: &rows, output, runner, batch_size };
         let (target, scale, shared) = match &self.trees {
@@ -334,12 +334,12 @@ impl Explainer {
     }
 
     /// Chooses among the `values` of one row. `classes` are those of the response, if there is one.
-    fn target(&self, values: &[f64], classes: &[String]) -> Result<Target, InferError> {
+    fn target(&self, values: &[f64], classes: &[String]) -> Result<ExplainedOutput, InferError> {
         let output = self.signature.outputs[self.choice.output].name.clone();
         let mut lists = [classes].into_iter().chain(self.classes.get().map(Vec::as_slice));
         let classes = lists.find(|classes| classes.len() == values.len()).unwrap_or_default();
         match target::choose_column(values, classes, self.choice.column, self.class.as_deref()) {
-            Ok(element) => Ok(Target { output, element, class: classes.get(element).cloned() }),
+            Ok(element) => Ok(ExplainedOutput { output, element, class: classes.get(element).cloned() }),
             Err(problem) => Err(InferError::InvalidArgument(format!("output '{output}' {problem}"))),
         }
     }

@@ -2,12 +2,12 @@
 //! others. Pure.
 
 #[derive(Debug)]
-pub(super) struct Shares {
+pub(super) struct ShapleyWeights {
     side: usize,
     table: Vec<f64>,
 }
 
-impl Shares {
+impl ShapleyWeights {
     /// Prepares the weights of coalitions among this many inputs and fewer.
     pub(super) fn up_to(inputs: usize) -> Self {
         let side = inputs + 1;
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn weights_are_those_of_shapley() {
-        let shares = Shares::up_to(4);
+        let shares = ShapleyWeights::up_to(4);
         // (members - 1)! others! / (members + others)!
         for (members, others, expected) in
             [(1, 0, 1.0), (4, 0, 0.25), (1, 1, 0.5), (2, 2, 1.0 / 12.0), (1, 3, 0.25), (3, 1, 1.0 / 12.0)]

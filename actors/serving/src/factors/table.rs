@@ -19,7 +19,7 @@ const CATEGORY_BYTES_MAX: usize = 128;
 
 /// Rows with which explained rows are compared: a sample of what the model is asked.
 #[derive(Debug, Clone)]
-pub struct Background(pub(super) Table);
+pub struct Background(pub(super) InputRows);
 
 impl Background {
     /// Most rows.
@@ -28,7 +28,7 @@ impl Background {
     /// Takes inputs of the model, each with a row on its first axis for every row of the sample. A missing
     /// number is NaN. Inputs that the sample lacks have no factors, as have inputs with a default.
     pub fn new(signature: &Signature, inputs: Vec<TableInput>) -> Result<Self, ExplainerError> {
-        let mut table = Table { rows: 0, inputs: vec![None; signature.inputs.len()] };
+        let mut table = InputRows { rows: 0, inputs: vec![None; signature.inputs.len()] };
         for TableInput { name, shape, raw } in inputs {
             let refuse = |reason: &str| ExplainerError::Background(format!("input '{name}' {reason}"));
             let Some(place) = signature.inputs.iter().position(|spec| spec.name == name) else {
@@ -78,7 +78,7 @@ impl Background {
 
 /// Rows of a model's inputs. Their elements, side by side, are the columns.
 #[derive(Debug, Clone)]
-pub(super) struct Table {
+pub(super) struct InputRows {
     pub rows: usize,
     /// By place in the signature. `None` if the rows lack the input, or if it has a default.
     pub inputs: Vec<Option<Cells>>,
@@ -137,7 +137,7 @@ impl Cells {
     }
 }
 
-impl Table {
+impl InputRows {
     pub(super) fn columns(&self) -> usize {
         self.inputs.iter().flatten().map(|cells| cells.width).sum()
     }

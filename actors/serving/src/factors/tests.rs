@@ -85,7 +85,10 @@ fn factors_are_those_of_shap() {
             assert_close(&[whole], &[*output], 1e-5, &case.name);
             assert_eq!(factors.error, None, "{}", case.name);
             let class = (case.model != "mlp.onnx").then(|| "1".to_owned());
-            assert_eq!(factors.target, Target { output: "probabilities".to_owned(), element: 1, class });
+            assert_eq!(
+                factors.target,
+                ExplainedOutput { output: "probabilities".to_owned(), element: 1, class }
+            );
             assert_eq!(factors.values[5].input, format!("{input}[6]"));
             let is_log_odds = ["gb-trees", "lgbm-missing-trees"].contains(&case.name.as_str());
             assert_eq!(factors.scale, if is_log_odds { Scale::LogOdds } else { Scale::Answer });
@@ -170,7 +173,7 @@ fn the_same_question_about_many_inputs_has_the_same_answer() {
     let factors = ask(7);
     assert_eq!(factors, ask(7));
     // Each input is 7.5 above the background, and counts an eighth of that in the last output.
-    assert_eq!(factors.target, Target { output: "y".to_owned(), element: 7, class: None });
+    assert_eq!(factors.target, ExplainedOutput { output: "y".to_owned(), element: 7, class: None });
     let error = factors.error.unwrap();
     assert!(error < 1e-2, "{error}");
     assert_close(&values(&factors), &[0.9375; 64], error.max(1e-3), "matmul");

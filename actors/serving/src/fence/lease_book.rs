@@ -2,9 +2,9 @@
 //! leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use starling_domain::{LogIndex, NodeId};
 use starling_proto::peer::RenewLeaseRequest;
 use starling_proto::peer::renew_lease_request::Obstacle;
@@ -25,16 +25,10 @@ pub struct LeaseReport {
     pub obstacles: BTreeMap<u64, String>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LeaseReports {
     words: Mutex<BTreeMap<NodeId, LeaseReport>>,
     news: watch::Sender<u64>,
-}
-
-impl Default for LeaseReports {
-    fn default() -> Self {
-        Self { words: Mutex::default(), news: watch::Sender::new(0) }
-    }
 }
 
 impl LeaseReports {
@@ -50,7 +44,7 @@ impl LeaseReports {
             obstacles: obstacles.map(|Obstacle { model_id, why }| (*model_id, why.clone())).collect(),
         };
         let node_id = NodeId::new(request.node_id);
-        let mut words = self.lock();
+        let mut words = self.words.lock();
         if words.len() >= NODES_MAX && !words.contains_key(&node_id) {
             return false;
         }
@@ -66,7 +60,7 @@ impl LeaseReports {
     }
 
     pub fn reports(&self) -> BTreeMap<NodeId, LeaseReport> {
-        self.lock().clone()
+        self.words.lock().clone()
     }
 
     /// Signals changed reports, but not repeated ones.
@@ -76,10 +70,6 @@ impl LeaseReports {
 
     /// Removes the nodes for which `is_needed` returns false.
     pub fn retain(&self, is_needed: impl Fn(NodeId, &LeaseReport) -> bool) {
-        self.lock().retain(|node_id, word| is_needed(*node_id, word));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, LeaseReport>> {
-        self.words.lock().unwrap_or_else(PoisonError::into_inner)
+        self.words.lock().retain(|node_id, word| is_needed(*node_id, word));
     }
 }

@@ -12,7 +12,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::bindings::{BoundInput, BoundLookup};
 use super::defaults::UsedDefaults;
-use super::values::Column;
+use super::values::InputBuilder;
 use super::{EntityId, FeatureStore, FeatureStores, StoreQuery, StoredRow, StoredValue, ValueCounts, ids};
 use crate::message_tensors::push_input;
 use crate::request_schema::RequestSchema;
@@ -24,7 +24,7 @@ use crate::{InferError, RequestContext};
 const ADDED_BYTES_MAX: usize = 64 << 20;
 
 /// A request that has its looked-up inputs.
-pub(crate) struct Filled<'a> {
+pub(crate) struct FilledRequest<'a> {
     /// The request's context, with its arrival moved to the end of the lookups. A slow store therefore makes no
     /// version look slow.
     pub(crate) context: RequestContext<'a>,
@@ -35,7 +35,7 @@ pub(crate) struct Filled<'a> {
     own_defaults: UsedDefaults,
 }
 
-impl Filled<'_> {
+impl FilledRequest<'_> {
     /// Names the defaults of the chosen version. After a retry on another version, names those of all versions.
     pub(crate) fn name_defaults(&self, response: &mut ModelInferResponse, is_retried: bool) {
         let defaults = if is_retried { &self.defaults } else { &self.own_defaults };
@@ -87,7 +87,7 @@ impl FeatureStores {
         request: &mut ModelInferRequest,
         routed: &Routed,
         context: &RequestContext<'a>,
-    ) -> Result<Box<Filled<'a>>, InferError> {
+    ) -> Result<Box<FilledRequest<'a>>, InferError> {
         let began = Instant::now();
         let (defaults, own_defaults) = Default::default();
         let mut filling = Filling { routed, defaults, own_defaults, added_bytes: 0, suits_shadows: true };
@@ -107,7 +107,7 @@ impl FeatureStores {
         let Filling { defaults, own_defaults, suits_shadows, .. } = filling;
         defaults.write(&mut request.parameters);
         let context = RequestContext { arrived: context.arrived + began.elapsed(), ..context.clone() };
-        Ok(Box::new(Filled { context, suits_shadows, defaults, own_defaults }))
+        Ok(Box::new(FilledRequest { context, suits_shadows, defaults, own_defaults }))
     }
 }
 
@@ -163,7 +163,7 @@ impl<'a> Filling<'a> {
         counts: &mut ValueCounts,
     ) -> Result<(), InferError> {
         let BoundInput { name, default, max_age, .. } = wanted.binding;
-        let mut column = Column::new(wanted.data_type, wanted.shape);
+        let mut column = InputBuilder::new(wanted.data_type, wanted.shape);
         let (mut defaulted, mut has_failed) = (Vec::new(), false);
         for (number, row) in rows.iter().enumerate() {
             if let Err(gap) = push(&mut column, row, wanted.place, *max_age) {
@@ -275,7 +275,7 @@ fn takes(schema: &RequestSchema, version: &Version, input: &str) -> bool {
 
 /// Appends the stored value of one row.
 fn push<'a>(
-    column: &mut Column<'_>,
+    column: &mut InputBuilder<'_>,
     row: &'a StoredRow,
     place: usize,
     max_age: Option<Duration>,

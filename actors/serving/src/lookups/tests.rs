@@ -4,12 +4,12 @@ use starling_domain::models::DataType::{self, Bool, Bytes, Fp16, Fp32, Int64, Ui
 
 use super::defaults::UsedDefaults;
 use super::key_template::KeyTemplate;
-use super::values::Column;
+use super::values::InputBuilder;
 use crate::ParameterMap;
 use crate::request::decision_parameters::text_parameter;
 
 fn tensor(data_type: DataType, shape: &[i64], rows: &[&str]) -> Option<(Vec<i64>, Vec<u8>)> {
-    let mut column = Column::new(data_type, shape);
+    let mut column = InputBuilder::new(data_type, shape);
     let fits = rows.iter().all(|row| column.push(row.as_bytes()));
     let (shape, raw) = column.finish();
     fits.then(|| (shape, raw.to_vec()))
@@ -58,7 +58,7 @@ fn a_value_that_would_change_does_not_fit() {
     for (data_type, shape, rows) in cases {
         assert_eq!(tensor(data_type, shape, rows), None, "{rows:?}");
     }
-    let mut column = Column::new(Uint8, &[-1, 2]);
+    let mut column = InputBuilder::new(Uint8, &[-1, 2]);
     assert!(!column.push(b"[1, 300]") && column.push(b"[2, 3]"));
     assert_eq!(column.finish().1.to_vec(), [2, 3]);
 }

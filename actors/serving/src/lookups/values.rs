@@ -18,7 +18,7 @@ pub fn text_of(value: &Value) -> Option<Vec<u8>> {
 }
 
 /// Builds one input, row by row.
-pub struct Column<'a> {
+pub struct InputBuilder<'a> {
     data_type: DataType,
     /// The shape in the signature.
     shape: &'a [i64],
@@ -28,7 +28,7 @@ pub struct Column<'a> {
     width: Option<usize>,
 }
 
-impl<'a> Column<'a> {
+impl<'a> InputBuilder<'a> {
     pub fn new(data_type: DataType, shape: &'a [i64]) -> Self {
         Self { data_type, shape, raw: Vec::new(), rows: 0, width: None }
     }

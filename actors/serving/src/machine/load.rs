@@ -1,9 +1,10 @@
 //! Measures how much of this node's capacity was used in the last minute. The leader computes `nodesWanted` from it.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{Load, load};
@@ -13,7 +14,6 @@ use super::processes::ProcessTree;
 use crate::LoadedVersion;
 use crate::placement::readiness::ReadinessBoard;
 use crate::routing::routing_table::VersionId;
-use crate::traffic::sharded::lock;
 use crate::traffic::windows::WINDOWS;
 use crate::versions::local_versions::LocalVersions;
 
@@ -65,7 +65,7 @@ pub(crate) fn section(
     let state = Mutex::new((Meter::default(), Window::default()));
     move |report: &mut NodeReport| {
         let is_loading = board.view().node(this_node).is_some_and(|versions| !versions.loading.is_empty());
-        let (meter, window) = &mut *lock(&state);
+        let (meter, window) = &mut *state.lock();
         if let Some(interval) = meter.read(&local.all(), is_loading) {
             window.add(interval);
         }

@@ -1,12 +1,10 @@
 //! Keeps the leader's latest `nodesWanted`. Followers get it in the answers to their reports, so every node can tell it
 //! to an autoscaler, and a new leader continues from it.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_proto::peer::node_report::Scale;
-
-use crate::traffic::sharded::lock;
 
 /// A value is current for at least this long, which covers an election.
 const CURRENT_FOR_MIN: Duration = Duration::from_secs(10);
@@ -30,7 +28,7 @@ impl LatestScale {
     }
 
     pub fn set(&self, scale: Scale) {
-        *lock(&self.latest) = Some((Instant::now(), scale));
+        *self.latest.lock() = Some((Instant::now(), scale));
     }
 
     /// Returns `None` if the number is unknown.
@@ -40,7 +38,7 @@ impl LatestScale {
 
     /// Returns `None` if the latest value is older than `age_max`.
     pub fn within(&self, age_max: Duration) -> Option<Scale> {
-        let (at, scale) = (*lock(&self.latest))?;
+        let (at, scale) = (*self.latest.lock())?;
         (at.elapsed() <= age_max).then_some(scale)
     }
 }

@@ -2,9 +2,9 @@
 //! not asked again for a short time, so that refusals cost little while all nodes are full.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::NodeId;
 
 use crate::placement::readiness_view::{Replica, less_loaded_of_two};
@@ -31,7 +31,7 @@ impl Overflow {
         now: Instant,
         random: u64,
     ) -> Option<Replica> {
-        let full = self.lock();
+        let full = self.full.lock();
         holders.retain(|holder| {
             let is_full = full.get(&(holder.node_id, version)).is_some_and(|until| now < *until);
             !is_full && (holder.load.estimate() as usize) < inside
@@ -42,14 +42,9 @@ impl Overflow {
 
     /// Records that a peer was full and asked to retry later.
     pub(crate) fn mark_full(&self, peer: NodeId, version: VersionId, retry_after: Duration, now: Instant) {
-        let mut full = self.lock();
+        let mut full = self.full.lock();
         full.retain(|_, until| now < *until);
         full.insert((peer, version), now + retry_after.clamp(REST_MIN, REST_MAX));
-    }
-
-    /// Ignores poisoning: every update is a single step, so a panic leaves the map consistent.
-    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, VersionId), Instant>> {
-        self.full.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -34,9 +34,9 @@ pub fn candidates(state: &State, available: &BTreeSet<NodeId>) -> Vec<NodeId> {
 
 /// The time at which each silent candidate will count as unreachable.
 #[derive(Debug, Default)]
-pub(super) struct SilentNodes(BTreeMap<NodeId, Instant>);
+pub(super) struct UnreachableSince(BTreeMap<NodeId, Instant>);
 
-impl SilentNodes {
+impl UnreachableSince {
     pub(super) fn nodes(
         &mut self,
         this_node: NodeId,
@@ -84,7 +84,7 @@ mod tests {
             ..ClusterHealth::default()
         };
         let view = ReadinessView::default().with(heard, NodeReadiness::default(), 0).unwrap();
-        let (mut silences, now) = (SilentNodes::default(), Instant::now());
+        let (mut silences, now) = (UnreachableSince::default(), Instant::now());
         let nodes = silences.nodes(this, &cluster.state, &health, &view, now);
         assert_eq!(nodes.candidates, [this, heard, silent]);
         assert_eq!((nodes.silent, nodes.unreachable), ([silent].into(), BTreeSet::new()));

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::load::{load, with_node_defaults};
 use super::model_changes::ModelChanges;
-use super::nodes::{PlacementNodes, SilentNodes};
+use super::nodes::{PlacementNodes, UnreachableSince};
 use super::placement_plan::{
     LoadOrder, LocalPhase, LocalState, PlacementInput, PlacementPlan, Urgency, plan,
 };
@@ -234,7 +234,7 @@ impl PlacementFollower {
         let mut health = self.peers.health();
         let mut view = self.board.watch_view();
         let mut version_health = self.local.watch_health();
-        let (mut changes, mut silences) = (ModelChanges::default(), SilentNodes::default());
+        let (mut changes, mut silences) = (ModelChanges::default(), UnreachableSince::default());
         let (mut work, mut known_nodes) = (Work::default(), PlacementNodes::default());
         loop {
             let now = Instant::now();

@@ -2,10 +2,11 @@
 //! demand. Only predictions count; probes and metadata calls never come here.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use starling_domain::ModelName;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -54,13 +55,13 @@ impl VersionUsage {
 
     /// Notes a request that waits until the version is loaded, which makes loading it urgent.
     pub fn wait_for(&self, version: &RoutedVersion) -> UsageGuard {
-        if let Some(last) = self.versions.read().unwrap_or_else(PoisonError::into_inner).get(&version.id) {
+        if let Some(last) = self.versions.read().get(&version.id) {
             return UsageGuard(Arc::clone(last));
         }
-        let mut versions = self.versions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut versions = self.versions.write();
         let last = versions.entry(version.id).or_insert_with(|| {
             let added = (version.key.model.clone(), version.id);
-            self.added.lock().unwrap_or_else(PoisonError::into_inner).push(added);
+            self.added.lock().push(added);
             self.was_added.notify_one();
             Arc::new(LastRequest { first: Instant::now(), millis_after_first: AtomicU64::new(0) })
         });
@@ -74,14 +75,14 @@ impl VersionUsage {
 
     /// Returns the versions that have come into use since the last call.
     pub(super) fn take_added(&self) -> Vec<(ModelName, VersionId)> {
-        std::mem::take(&mut *self.added.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.added.lock())
     }
 
     /// Returns the time until which the version is in use if no further request comes. If that has passed,
     /// forgets the version and returns `None`.
     pub(super) fn in_use_until(&self, id: VersionId, idle: Duration, now: Instant) -> Option<Instant> {
         // No request can begin to wait while this lock is held.
-        let mut versions = self.versions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut versions = self.versions.write();
         let last = versions.get(&id)?;
         let is_waited_for = Arc::strong_count(last) > 1;
         let until = if is_waited_for { now + idle } else { last.at() + idle };

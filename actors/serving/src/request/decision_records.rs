@@ -7,10 +7,11 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, Principal};
 use starling_proto::inference::ModelInferRequest;
@@ -314,7 +315,7 @@ impl DecisionRing {
         };
         let mut found = Vec::new();
         for thread in &self.threads {
-            let thread = locked(thread);
+            let thread = thread.lock();
             let newest_first = thread.records.iter().rev().map(|(_, record)| record);
             found.extend(newest_first.filter(is_wanted).take(filter.limit).cloned());
         }
@@ -327,14 +328,10 @@ impl DecisionRing {
 impl DecisionSink for DecisionRing {
     fn take(&self, record: DecisionRecord) {
         let Some(thread) = self.threads.get(number_of_this_thread() % self.threads.len()) else { return };
-        let gone = locked(thread).add(record, self.records);
+        let gone = thread.lock().add(record, self.records);
         // The records are freed after the lock is released.
         drop(gone);
     }
-}
-
-fn locked(thread: &Mutex<ThreadRecords>) -> MutexGuard<'_, ThreadRecords> {
-    thread.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn number_of_this_thread() -> usize {
@@ -481,12 +478,7 @@ mod tests {
 
     #[test]
     fn a_record_of_a_rollout_names_it_and_the_arm_with_their_probability() {
-        let mut cluster = TestState::default();
-        for _ in 0..2 {
-            let ordinal = cluster.register("digits");
-            cluster.ready("digits", ordinal);
-        }
-        cluster.route("digits", &[("v1", 1_000_000)]);
+        let mut cluster = TestState::with_ready_versions("digits", 2);
         cluster.start_rollout("faster", canary("digits", "v1", "v2", 250_000));
         let input = scene_of(&cluster, RecordLimits::default());
         for _ in 0..100 {

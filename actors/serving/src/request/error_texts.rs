@@ -3,15 +3,14 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher};
-use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use starling_domain::Ordinal;
 
 use crate::InferError;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::request_metrics::code_of;
-use crate::traffic::sharded::lock;
 
 /// Texts that are kept of one version.
 const TEXTS_MAX: usize = 20;
@@ -64,7 +63,7 @@ impl ErrorTexts {
         let mut text = error.to_string();
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         let reason = reason_of(&text);
-        let mut by_version = lock(&self.by_version);
+        let mut by_version = self.by_version.lock();
         if by_version.len() >= VERSIONS_MAX && !by_version.contains_key(&version) {
             let newest = |texts: &Vec<ErrorText>| texts.iter().map(|known| known.newest_unix_micros).max();
             let oldest = by_version.iter().min_by_key(|(_, texts)| newest(texts)).map(|(id, _)| *id);
@@ -96,7 +95,7 @@ impl ErrorTexts {
 
     /// The texts of all versions of a model, in no particular order.
     pub(crate) fn of_model(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
-        let by_version = lock(&self.by_version);
+        let by_version = self.by_version.lock();
         let of_model = by_version.iter().filter(|(version, _)| version.model_id == model_id);
         of_model
             .flat_map(|(version, texts)| texts.iter().map(|text| (version.ordinal, text.clone())))

@@ -1,7 +1,7 @@
 //! Answers questions about models: signatures, configuration, counts and states.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_domain::routes::fence::WhenCutOff;
@@ -49,7 +49,7 @@ impl Inference {
     /// Versions that routes name and no live node has loaded, for one model or for all.
     pub fn missing_versions(&self, model: Option<&str>) -> Vec<MissingVersion> {
         // The lock comes first, so that `NodeReady` never gets an older table than the one before.
-        let mut node_ready = self.inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut node_ready = self.inner.node_ready.lock();
         let (view, table) = (self.inner.board.view(), self.inner.routing.table());
         match model {
             Some(model) => missing_versions(table.model(model).into_iter(), &view),

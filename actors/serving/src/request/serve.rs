@@ -1,9 +1,10 @@
 //! Serves predictions: routes each request, runs or forwards it, and reports the decision.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::{NodeId, Ordinal, Principal};
 use starling_proto::admin::Route;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -360,7 +361,7 @@ impl Inference {
         }
         let members: BTreeSet<NodeId> =
             inner.consensus.applied().state.members.iter().map(|member| member.node_id).collect();
-        let mut node_ready = inner.node_ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut node_ready = inner.node_ready.lock();
         let outlook = ReadinessInput {
             table: &inner.routing.table(),
             view: &inner.board.view(),
@@ -387,7 +388,7 @@ impl Inference {
         if !model.is_empty() {
             find_model(&self.inner.routing.table(), model)?;
         }
-        let reports = self.inner.reports.ask_leader(timeout).await?;
+        let reports = self.inner.reports.fetch_from_leader(timeout).await?;
         Ok(routes_with_traffic(&self.inner.routing.table(), model, &reports))
     }
 

@@ -51,7 +51,7 @@ impl RequestField {
     }
 
     /// Whether examples and forms ask for the field.
-    pub fn is_asked_for(&self) -> bool {
+    pub fn is_in_examples(&self) -> bool {
         self.looked_up.is_none() && (self.is_used || self.is_kept || self.is_lookup_key)
     }
 

@@ -104,13 +104,7 @@ mod tests {
     use crate::test_states::{TestState, ab_test, canary};
 
     fn cluster() -> TestState {
-        let mut cluster = TestState::default();
-        for _ in 0..2 {
-            let ordinal = cluster.register("digits");
-            cluster.ready("digits", ordinal);
-        }
-        cluster.route("digits", &[("v1", 1_000_000)]);
-        cluster
+        TestState::with_ready_versions("digits", 2)
     }
 
     fn table_of(cluster: &TestState) -> RoutingTable {

@@ -21,7 +21,7 @@ pub struct RoutingFeed {
 
 /// The error if this node has not applied an index in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StillBehind {
+pub struct IndexNotApplied {
     /// The newest index that it has applied.
     pub applied_index: u64,
 }
@@ -78,7 +78,7 @@ impl RoutingFeed {
     }
 
     /// Returns once the table reflects `index`. Can be cancelled safely.
-    pub async fn wait_for(&self, index: u64, timeout: Duration) -> Result<(), StillBehind> {
+    pub async fn wait_for(&self, index: u64, timeout: Duration) -> Result<(), IndexNotApplied> {
         if self.applied_index() >= index {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl RoutingFeed {
         let reached = applied_index.wait_for(|applied| *applied >= index);
         match tokio::time::timeout(timeout, reached).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(StillBehind { applied_index: self.applied_index() }),
+            _ => Err(IndexNotApplied { applied_index: self.applied_index() }),
         }
     }
 }
@@ -151,6 +151,6 @@ mod tests {
         cluster.register("digits");
         let feed = RoutingFeed::new(&applied(&cluster));
         let late = feed.wait_for(9, Duration::from_millis(10)).await;
-        assert_eq!(late, Err(StillBehind { applied_index: 2 }));
+        assert_eq!(late, Err(IndexNotApplied { applied_index: 2 }));
     }
 }

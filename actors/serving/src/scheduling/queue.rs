@@ -7,10 +7,11 @@ mod time_limits;
 mod waiting;
 mod wakeups;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::batcher::Batchable;
@@ -236,7 +237,7 @@ impl RequestQueue {
     /// Lets as many requests wait as if `rows` of them shared a run, although they run one by one. A limit on
     /// waiting time that the user has set is not widened.
     pub(crate) fn with_capacity_of_batches(mut self, rows: usize) -> Self {
-        if self.lock().gate.is_adaptive() {
+        if self.state.lock().gate.is_adaptive() {
             self.assumed_rows = u32::try_from(rows.max(1)).unwrap_or(u32::MAX);
         }
         self
@@ -261,7 +262,7 @@ impl RequestQueue {
         }
         self.arrived.notify_one();
         if ticket.queued.needs_thread {
-            parking::wake_one_if_needed(self.lock());
+            parking::wake_one_if_needed(self.state.lock());
         }
         ticket.wait().await
     }
@@ -286,7 +287,7 @@ impl RequestQueue {
         if limits.start_by().is_some_and(|start_by| start_by <= queued_at) {
             return Err(limits.exceeded(&self.model, queued_at));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.check_open(&state.open, arrival.kind)?;
         let displaced = match arrival.kind {
             ArrivalKind::Asked => self.admit(&mut state, arrival.request.rows, class, limits)?,
@@ -392,7 +393,7 @@ impl RequestQueue {
         stopped: impl Fn() -> bool,
     ) -> TakeResult {
         let mut has_timed_out = idle_max.is_zero();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.parallelism.max_rows = limits.max_rows;
         loop {
             if stopped() {
@@ -406,17 +407,13 @@ impl RequestQueue {
                     return TakeResult::Nothing;
                 }
                 state.idle += 1;
-                let (woken, wait) =
-                    self.arrived.wait_timeout(state, idle_max).unwrap_or_else(PoisonError::into_inner);
-                (state, has_timed_out) = (woken, wait.timed_out());
+                has_timed_out = self.arrived.wait_for(&mut state, idle_max).timed_out();
                 state.idle -= 1;
                 continue;
             }
             if let Some(pause) = pause_for_more(&state, limits) {
                 state.idle += 1;
-                let (woken, _) =
-                    self.arrived.wait_timeout(state, pause).unwrap_or_else(PoisonError::into_inner);
-                state = woken;
+                self.arrived.wait_for(&mut state, pause);
                 state.idle -= 1;
                 continue;
             }
@@ -440,7 +437,7 @@ impl RequestQueue {
 
     /// Returns a batch to run now, if a request waits. For callers that must not block.
     pub(crate) fn try_take(&self, limits: BatchLimits) -> Option<Vec<QueuedRequest>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.parallelism.max_rows = limits.max_rows;
         while !state.waiting.is_empty() {
             let batch = self.take_live(&mut state, limits);
@@ -474,7 +471,7 @@ impl RequestQueue {
     /// Takes over requests that another queue had accepted, even beyond the limits. They go to the end of
     /// their class.
     pub(crate) fn adopt(&self, mut jobs: Vec<QueuedRequest>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for job in &mut jobs {
             job.id = state.next_id;
             state.next_id += 1;
@@ -485,7 +482,7 @@ impl RequestQueue {
 
     /// Returns requests to their former positions, even beyond the limits, since they were already accepted.
     pub(crate) fn requeue(&self, jobs: Vec<QueuedRequest>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Open::Failed(reason) = &state.open {
             let reason = reason.clone();
             drop(state);
@@ -501,7 +498,7 @@ impl RequestQueue {
 
     /// Refuses new requests. `take_within` ends once the queued ones are taken.
     pub(crate) fn drain(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if matches!(state.open, Open::Yes) {
             state.open = Open::Draining;
         }
@@ -511,7 +508,7 @@ impl RequestQueue {
 
     /// Answers all waiting and all later requests with the reason.
     pub(crate) fn fail(&self, reason: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.open = Open::Failed(reason.to_owned());
         let jobs = state.waiting.take_all();
         drop(state);
@@ -521,24 +518,24 @@ impl RequestQueue {
 
     /// Number of waiting requests, including copies.
     pub(crate) fn len(&self) -> usize {
-        self.lock().waiting.len()
+        self.state.lock().waiting.len()
     }
 
     /// Number of waiting requests without copies.
     pub(crate) fn live_len(&self) -> usize {
-        self.lock().waiting.ahead_of(COPY_CLASS - 1).0
+        self.state.lock().waiting.ahead_of(COPY_CLASS - 1).0
     }
 
     /// Number of instances that wait for work, with or without a thread.
     #[cfg(test)]
     pub(crate) fn idle_instances(&self) -> usize {
-        let state = self.lock();
+        let state = self.state.lock();
         state.idle + state.parked.len()
     }
 
     /// Records the time of a run, including all work around it. Estimates of waits are based on it.
     pub(crate) fn record_run(&self, took: Duration, measured: TimingScope) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match measured {
             TimingScope::Rows(rows) => state.pace.end(rows, took),
             TimingScope::AtLeast(rows) => state.pace.end_early(rows, took),
@@ -548,7 +545,7 @@ impl RequestQueue {
 
     /// Longest time that an accepted request may wait at the current pace; `None` before the first run.
     pub(crate) fn longest_wait(&self) -> Option<Duration> {
-        let state = self.lock();
+        let state = self.state.lock();
         let full_run = state.pace.of_run(state.parallelism.max_rows)?;
         let (requests, rows) = state.waiting.all();
         let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, Instant::now())?;
@@ -570,10 +567,6 @@ impl RequestQueue {
 
     fn lost(&self) -> InferError {
         InferError::Internal(format!("the request to model '{}' was lost; try again", self.model))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -648,7 +641,7 @@ impl Ticket<'_> {
 
     /// Removes the request. Returns true if it was still waiting.
     pub(crate) fn give_up(&mut self) -> bool {
-        let removed = self.queue.lock().waiting.remove(self.queued.place);
+        let removed = self.queue.state.lock().waiting.remove(self.queued.place);
         self.answered |= removed;
         removed
     }
@@ -658,7 +651,7 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.queue.ticketed.fetch_sub(1, Relaxed);
         if !self.answered {
-            self.queue.lock().waiting.remove(self.queued.place);
+            self.queue.state.lock().waiting.remove(self.queued.place);
         }
     }
 }

@@ -2,8 +2,9 @@
 //! instance is stopped.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::queue::QueuedRequest;
 use crate::engine::run_stop::RunStop;
@@ -34,7 +35,7 @@ impl RunSlot {
 
     /// Stores the requests of a run. Returns them if the slot is closed.
     pub(crate) fn begin(&self, jobs: Vec<QueuedRequest>) -> Result<(), Vec<QueuedRequest>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if self.is_closed() {
             return Err(jobs);
         }
@@ -45,12 +46,12 @@ impl RunSlot {
 
     /// Restarts the clock of the run, because its requests are run again.
     pub(crate) fn begin_again(&self) {
-        self.lock().running_since = Some(Instant::now());
+        self.state.lock().running_since = Some(Instant::now());
     }
 
     /// Takes the requests out to be answered. `None` if `close` has already taken them.
     pub(crate) fn finish(&self) -> Option<Vec<QueuedRequest>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.running_since = None;
         let jobs = std::mem::take(&mut state.jobs);
         if self.is_closed() {
@@ -66,7 +67,7 @@ impl RunSlot {
 
     /// Ends the current run if all its callers have gone. The instance continues.
     pub(crate) fn end_abandoned_run(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let has_left = |job: &QueuedRequest| job.reply.is_closed();
         let is_abandoned = !state.jobs.is_empty() && state.jobs.iter().all(has_left);
         if is_abandoned && !state.is_abandoned && !self.is_closed() {
@@ -76,7 +77,7 @@ impl RunSlot {
 
     /// Start of the current run.
     pub(crate) fn running_since(&self) -> Option<Instant> {
-        self.lock().running_since
+        self.state.lock().running_since
     }
 
     /// Time that the current run has taken so far.
@@ -86,16 +87,12 @@ impl RunSlot {
 
     /// Ends the current run and returns its requests. No run can begin here afterwards.
     pub(crate) fn close(&self) -> Vec<QueuedRequest> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.closed.store(true, SeqCst);
         if let Err(error) = self.stop.end() {
             tracing::warn!(%error, "a run cannot be ended");
         }
         state.running_since = None;
         std::mem::take(&mut state.jobs)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,9 +2,10 @@
 //! shadow are kept, with the beginning of each tensor.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
@@ -100,7 +101,7 @@ impl ShadowExamples {
             return;
         }
         let example = example_of(disagreement);
-        let mut by_shadow = self.lock();
+        let mut by_shadow = self.by_shadow.lock();
         let kept = by_shadow.entry(shadow).or_default();
         kept.newest_at = Some(now);
         kept.examples.push_back(example);
@@ -113,7 +114,7 @@ impl ShadowExamples {
         if self.max_each == 0 {
             return false;
         }
-        let by_shadow = self.lock();
+        let by_shadow = self.by_shadow.lock();
         let Some(kept) = by_shadow.get(&shadow) else { return by_shadow.len() < SHADOWS_MAX };
         let rested =
             kept.newest_at.is_none_or(|newest| now.saturating_duration_since(newest) >= REPLACE_INTERVAL);
@@ -122,7 +123,7 @@ impl ShadowExamples {
 
     /// The newest examples that `wanted` accepts, newest first, `limit` at most.
     pub fn newest(&self, wanted: impl Fn(&ShadowExample) -> bool, limit: usize) -> Vec<ShadowExample> {
-        let by_shadow = self.lock();
+        let by_shadow = self.by_shadow.lock();
         let all = by_shadow.values().flat_map(|kept| &kept.examples);
         let mut found: Vec<ShadowExample> = all.filter(|example| wanted(example)).cloned().collect();
         drop(by_shadow);
@@ -133,11 +134,7 @@ impl ShadowExamples {
 
     /// Removes the examples of versions that no longer exist.
     pub(super) fn retain(&self, exists: impl Fn(VersionId) -> bool) {
-        self.lock().retain(|shadow, _| exists(*shadow));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<VersionId, ExampleRing>> {
-        self.by_shadow.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_shadow.lock().retain(|shadow, _| exists(*shadow));
     }
 }
 

@@ -16,7 +16,7 @@ use crate::traffic::CellKey;
 use crate::traffic::shadow_cells::ShadowRecorder;
 
 /// A request with its answer.
-pub(super) struct Original {
+pub(super) struct ShadowedRequest {
     pub(super) request: ModelInferRequest,
     pub(super) answer: ModelInferResponse,
     pub(super) decision: Decision,
@@ -30,7 +30,7 @@ pub(super) struct Original {
 }
 
 pub(super) struct PendingCopy {
-    pub(super) original: Arc<Original>,
+    pub(super) original: Arc<ShadowedRequest>,
     pub(super) shadow: Arc<RoutedShadow>,
 }
 
@@ -72,7 +72,7 @@ impl PendingCopies {
         let Self { sink, mut shadows, request, principal } = *self;
         shadows.retain(|shadow| shadow.version.id != version.id);
         let answer_bytes: usize = answer.raw_output_contents.iter().map(bytes::Bytes::len).sum();
-        let original = Arc::new(Original {
+        let original = Arc::new(ShadowedRequest {
             bytes: content_bytes(&request) + answer_bytes as u64 + ENVELOPE_BYTES,
             request,
             // The tensor bytes are shared, not copied.
@@ -95,7 +95,7 @@ const ENVELOPE_BYTES: u64 = 1_024;
 pub struct Copies {
     sink: Arc<CopySink>,
     shadows: Vec<Arc<RoutedShadow>>,
-    original: Arc<Original>,
+    original: Arc<ShadowedRequest>,
 }
 
 impl std::fmt::Debug for Copies {

@@ -2,9 +2,10 @@
 //! copier sorts them into one line per shadow, so that a slow shadow does not delay the others.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::routing::routing_table::VersionId;
@@ -68,7 +69,7 @@ impl<T: QueuedCopy> Inbox<T> {
             self.release(1, bytes);
             return Err((copy, DropReason::QueueBytes));
         }
-        lock(&self.new).push(copy);
+        self.new.lock().push(copy);
         if self.copier_sleeps.swap(false, SeqCst) {
             self.something_came.notify_one();
         }
@@ -91,7 +92,7 @@ impl<T: QueuedCopy> Inbox<T> {
     pub(super) async fn wait(&self) {
         loop {
             self.copier_sleeps.store(true, SeqCst);
-            if !lock(&self.new).is_empty() {
+            if !self.new.lock().is_empty() {
                 self.copier_sleeps.store(false, SeqCst);
                 return;
             }
@@ -106,17 +107,13 @@ impl<T: QueuedCopy> Inbox<T> {
     }
 
     fn take_new(&self) -> Vec<T> {
-        std::mem::take(&mut *lock(&self.new))
+        std::mem::take(&mut *self.new.lock())
     }
 
     fn release(&self, copies: usize, bytes: u64) {
         self.copies.fetch_sub(copies, Relaxed);
         self.bytes.fetch_sub(bytes, Relaxed);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The copies that the copier has sorted, those of each shadow in order of arrival.

@@ -1,15 +1,14 @@
 //! Records the units of A/B tests while their requests are served, and tracks which of them the leader does
 //! not know yet.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use roaring::RoaringBitmap;
 use starling_domain::bucket::Bucket;
 use starling_domain::{NodeId, State};
 use starling_proto::peer::node_report::Exposures as WireExposures;
 
 use super::exposures::{Exposures, RouteEpoch};
-use super::sharded::{Sharded, lock};
+use super::sharded::Sharded;
 
 /// Most units that a thread records until they are collected, about every second. Further ones are left out,
 /// whichever their arm.
@@ -53,7 +52,7 @@ impl ExposureRecorder {
     pub fn collect(&self) {
         let mut fresh = self.fresh.take_all().concat();
         fresh.sort_unstable();
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         for of_route in fresh.chunk_by(|(one, _), (next, _)| one == next) {
             let Some((route, _)) = of_route.first() else { continue };
             let units: RoaringBitmap = of_route.iter().map(|(_, unit)| *unit).collect();
@@ -64,7 +63,7 @@ impl ExposureRecorder {
     /// Units that the node does not know yet, as many as fit into one report.
     pub fn unsent_to(&self, node: NodeId, state: &State) -> Vec<WireExposures> {
         self.collect();
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         kept.all.compact(state);
         kept.told.compact(state);
         let nothing = Exposures::default();
@@ -74,7 +73,7 @@ impl ExposureRecorder {
     }
 
     pub fn confirm(&self, listener: Listener, news: &[WireExposures]) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         if kept.listener != Some(listener) {
             kept.listener = Some(listener);
             kept.told = Exposures::default();
@@ -96,12 +95,7 @@ mod tests {
 
     /// A cluster with an A/B test of `digits`, and the route of the test.
     fn tested() -> (TestState, RouteEpoch) {
-        let mut cluster = TestState::default();
-        for _ in 0..2 {
-            let ordinal = cluster.register("digits");
-            cluster.ready("digits", ordinal);
-        }
-        cluster.route("digits", &[("v1", 1_000_000)]);
+        let mut cluster = TestState::with_ready_versions("digits", 2);
         cluster.start_rollout("ab", ab_test("digits", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
         let route = route(&cluster);
         (cluster, route)

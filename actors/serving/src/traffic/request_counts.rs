@@ -144,12 +144,7 @@ mod tests {
 
     /// A table with an A/B test in which 40 % take part, and a rule that sends staff to `v2`.
     fn table() -> RoutingTable {
-        let mut cluster = TestState::default();
-        for _ in 0..2 {
-            let ordinal = cluster.register("digits");
-            cluster.ready("digits", ordinal);
-        }
-        cluster.route("digits", &[("v1", 1_000_000)]);
+        let mut cluster = TestState::with_ready_versions("digits", 2);
         let test = Test::Equals("staff".to_owned());
         let rule = Rule {
             name: "staff".parse().unwrap(),

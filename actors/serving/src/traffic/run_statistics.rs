@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use starling_proto::inference::{InferBatchStatistics, InferStatistics, ModelStatistics, StatisticDuration};
 
 use crate::InferError;
@@ -129,7 +129,7 @@ impl RunStatistics {
 
     /// Total time of these runs. Adds up the counters of all batch sizes.
     pub(crate) fn run_time(&self) -> Duration {
-        let oversize = self.oversize.lock().unwrap_or_else(PoisonError::into_inner);
+        let oversize = self.oversize.lock();
         let sizes = self.batches.iter().chain(oversize.values());
         let phases = sizes.flat_map(|size| [&size.compute_input, &size.compute_infer, &size.compute_output]);
         Duration::from_nanos(phases.map(|phase| phase.nanos.load(Relaxed)).sum())
@@ -190,7 +190,7 @@ impl RunStatistics {
     }
 
     fn oversize_run(&self, phases: &Phases, rows: usize) {
-        let mut oversize = self.oversize.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut oversize = self.oversize.lock();
         let known = oversize.contains_key(&rows) || oversize.len() < OVERSIZES_MAX;
         let counted_as = if known { rows } else { oversize.keys().next_back().copied().unwrap_or(rows) };
         oversize.entry(counted_as).or_default().add(phases);
@@ -206,7 +206,7 @@ impl RunStatistics {
             .filter(|(_, counters)| used(counters))
             .map(|(rows, counters)| counters.read(rows))
             .collect();
-        let oversize = self.oversize.lock().unwrap_or_else(PoisonError::into_inner);
+        let oversize = self.oversize.lock();
         batch_stats.extend(oversize.iter().map(|(rows, counters)| counters.read(*rows)));
         ModelStatistics {
             name: name.to_owned(),

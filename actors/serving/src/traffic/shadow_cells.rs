@@ -2,9 +2,9 @@
 //! agreement of each output. All counts are additive, so those of all nodes merge exactly.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_domain::Ordinal;
 use starling_proto::peer::node_report::{ShadowCell as WireCell, shadow_cell};
 
@@ -248,14 +248,14 @@ pub struct ShadowRecorder {
 impl ShadowRecorder {
     /// Counts on the copier's thread.
     pub fn count(&self, key: CellKey, count: impl FnOnce(&mut ShadowCell)) {
-        if let Some(cell) = lock(&self.ledger).cell(key) {
+        if let Some(cell) = self.ledger.lock().cell(key) {
             count(cell);
         }
     }
 
     /// Counts a refused copy while its request is served.
     pub fn refuse(&self, key: CellKey, reason: DropReason) {
-        let mut refused = lock(&self.refused);
+        let mut refused = self.refused.lock();
         if refused.len() < CELLS_MAX || refused.contains_key(&(key, reason)) {
             *refused.entry((key, reason)).or_default() += 1;
         }
@@ -263,13 +263,13 @@ impl ShadowRecorder {
 
     /// Merges old epochs, except those of the current stages of rollouts. Must be called regularly.
     pub fn fold_old_epochs(&self, stages: &StageStarts) {
-        lock(&self.ledger).fold_old_epochs(stages);
+        self.ledger.lock().fold_old_epochs(stages);
     }
 
     /// All counts since the start, without those of deleted models.
     pub fn read(&self, exists: impl Fn(u64) -> bool) -> Ledger<ShadowCell> {
-        let refused = std::mem::take(&mut *lock(&self.refused));
-        let mut ledger = lock(&self.ledger);
+        let refused = std::mem::take(&mut *self.refused.lock());
+        let mut ledger = self.ledger.lock();
         for ((key, reason), copies) in refused {
             if let Some(cell) = ledger.cell(key) {
                 cell.dropped(reason, copies);
@@ -278,11 +278,6 @@ impl ShadowRecorder {
         ledger.retain_models(exists);
         ledger.clone()
     }
-}
-
-/// Ignores poisoning, since counts stay usable if a thread has panicked with the lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn cut(name: &str) -> &str {

@@ -3,7 +3,8 @@
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 const PARTS: usize = 16;
 
@@ -21,23 +22,18 @@ impl<T: Default> Default for Sharded<T> {
 impl<T: Default> Sharded<T> {
     /// The part of the calling thread. Must be held only briefly.
     pub(crate) fn local(&self) -> MutexGuard<'_, T> {
-        lock(&self.parts[this_thread() % PARTS])
+        self.parts[this_thread() % PARTS].lock()
     }
 
     /// Reads one part after the other.
     pub(crate) fn for_each(&self, mut read: impl FnMut(&T)) {
-        self.parts.iter().for_each(|part| read(&lock(part)));
+        self.parts.iter().for_each(|part| read(&part.lock()));
     }
 
     /// Takes every part and leaves an empty one.
     pub(crate) fn take_all(&self) -> Vec<T> {
-        self.parts.iter().map(|part| std::mem::take(&mut *lock(part))).collect()
+        self.parts.iter().map(|part| std::mem::take(&mut *part.lock())).collect()
     }
-}
-
-/// Ignores poisoning, since counts stay usable if a thread has panicked with the lock.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A small number for this thread, unique until it is reduced to the number of parts.

@@ -1,9 +1,10 @@
 //! The section of the nodes' reports about traffic: the counts of this node and, while it leads, of all nodes.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::{Models, NodeId};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{Exposures, Window};
@@ -14,7 +15,6 @@ use super::history::store::TrafficStore;
 use super::ledgers::Ledgers;
 use super::request_counts::RequestCounts;
 use super::shadow_cells::ShadowRecorder;
-use super::sharded::lock;
 use super::stage_traffic::stage_starts;
 use super::windows::{Totals, WINDOWS, Windows};
 use super::{CellKey, Ledger, TrafficCell};
@@ -74,7 +74,7 @@ impl TrafficSection {
             shadows: self.shadows.read(|_| true),
         };
         report.windows = self.due_windows(&ledgers);
-        let mut tidied_for = lock(&self.tidied_for);
+        let mut tidied_for = self.tidied_for.lock();
         if *tidied_for != applied.state.models {
             tidied_for.clone_from(&applied.state.models);
             let exists = model_exists(&applied);
@@ -87,7 +87,7 @@ impl TrafficSection {
 
     fn due_windows(&self, ledgers: &Ledgers) -> Vec<Window> {
         let now = Instant::now();
-        let mut windows = lock(&self.windows);
+        let mut windows = self.windows.lock();
         if !windows.is_due(now) {
             return Vec::new();
         }
@@ -112,8 +112,8 @@ impl TrafficSection {
     /// Returns false if [`ClusterTraffic::accept`] does.
     pub(crate) fn take_counts(&self, report: &mut NodeReport, own: Option<Ledgers>) -> bool {
         let is_news = match own {
-            Some(ledgers) => lock(&self.cluster).accept_own(report, ledgers),
-            None => lock(&self.cluster).accept(report),
+            Some(ledgers) => self.cluster.lock().accept_own(report, ledgers),
+            None => self.cluster.lock().accept(report),
         };
         (report.cells, report.directed) = (Vec::new(), Vec::new());
         (report.shadows, report.exposures) = (Vec::new(), Vec::new());
@@ -127,7 +127,7 @@ impl TrafficSection {
         without_counts: impl Fn(NodeId) -> Option<NodeReport>,
     ) -> Vec<NodeReport> {
         let applied = self.consensus.applied();
-        let mut cluster = lock(&self.cluster);
+        let mut cluster = self.cluster.lock();
         cluster.retain(model_exists(&applied), |node_id| applied.state.members.get(node_id).is_some());
         cluster.to_wire(without_counts)
     }
@@ -136,19 +136,19 @@ impl TrafficSection {
     pub fn want_windows(&self, windows: impl IntoIterator<Item = Duration>) {
         let windows: HashSet<Duration> = windows.into_iter().collect();
         let is_wanted = |over: &Duration| *over == WINDOWS[0] || windows.contains(over);
-        *lock(&self.wanted) = WINDOWS.into_iter().filter(is_wanted).collect();
+        *self.wanted.lock() = WINDOWS.into_iter().filter(is_wanted).collect();
     }
 
     /// Adds windows that every node reports for the next few seconds, if this node leads.
     pub(crate) fn request_windows(&self, windows: &[Duration]) {
-        let mut looked_at = lock(&self.looked_at);
+        let mut looked_at = self.looked_at.lock();
         looked_at.extend(windows.iter().map(|over| (*over, Instant::now())));
         looked_at.retain(|over, at| WINDOWS.contains(over) && at.elapsed() < LOOKED_AT_FOR);
     }
 
     /// Sorted from short to long.
     pub(crate) fn wanted_windows(&self) -> Vec<Duration> {
-        let (wanted, looked_at) = (lock(&self.wanted), lock(&self.looked_at));
+        let (wanted, looked_at) = (self.wanted.lock(), self.looked_at.lock());
         let is_looked_at =
             |over: &Duration| looked_at.get(over).is_some_and(|at| at.elapsed() < LOOKED_AT_FOR);
         WINDOWS.into_iter().filter(|over| wanted.contains(over) || is_looked_at(over)).collect()
@@ -161,14 +161,14 @@ impl TrafficSection {
 
     /// Reported counts of the `wanted` models for all nodes.
     pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
-        let mut cluster = lock(&self.cluster);
+        let mut cluster = self.cluster.lock();
         cluster.compact(&self.consensus.applied().state);
         cluster.counts_of(wanted)
     }
 
     /// Reported requests to versions of one model that were not drawn by weight.
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
-        lock(&self.cluster).directed_to(model_id)
+        self.cluster.lock().directed_to(model_id)
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 use super::local_versions::LocalVersions;
-use super::version_health::{HealthRules, HealthSigns};
+use super::version_health::{HealthRules, HealthSignals};
 use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
 
@@ -94,7 +94,7 @@ impl Monitored {
         let now = Instant::now();
         let rules = HealthRules { probe_interval, oldest_max: self.version.max_in_flight() };
         let (last_success, oldest) = self.version.activity(now);
-        let seen = HealthSigns { last_success, oldest, probe: self.ended.clone() };
+        let seen = HealthSignals { last_success, oldest, probe: self.ended.clone() };
         if self.probe.is_none() && seen.probe_is_due(&rules, now) {
             let version = Arc::clone(&self.version);
             self.probe = Some(tokio::spawn(async move { version.probe().await }));

@@ -1,10 +1,11 @@
 //! Supervises one instance: an actor that limits the time of its runs. The actor ends with the instance, and
 //! the instance with the actor, and no request is lost by it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::instance_thread::InstanceThread;
@@ -47,17 +48,17 @@ impl InstanceLife {
 
     /// Reason for the end. If the instance itself has not given one, it was killed.
     pub(crate) fn ending(&self) -> InstanceExit {
-        let ending = self.ending.lock().unwrap_or_else(PoisonError::into_inner);
+        let ending = self.ending.lock();
         ending.clone().unwrap_or_else(|| InstanceExit::Died("it was killed".to_owned()))
     }
 
     /// False if the instance was killed.
     pub(crate) fn ended_by_itself(&self) -> bool {
-        self.ending.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.ending.lock().is_some()
     }
 
     fn end(&self, ending: InstanceExit) {
-        *self.ending.lock().unwrap_or_else(PoisonError::into_inner) = Some(ending);
+        *self.ending.lock() = Some(ending);
     }
 }
 

@@ -3,9 +3,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::{io, thread};
 
+use parking_lot::Mutex;
 use ractor::ActorRef;
 
 use super::instance::{InstanceExit, InstanceLife, InstanceMessage};
@@ -15,7 +16,6 @@ use crate::engine::session::ModelSession;
 use crate::scheduling::queue::Parked;
 use crate::scheduling::run_slot::RunSlot;
 use crate::scheduling::worker::{BatchWorker, StopReason};
-use crate::traffic::sharded::lock;
 
 /// Starts the threads of all instances of a host, on a thread of its own. A new thread inherits the priority
 /// of the one that starts it, and the copies for shadows come from a thread with the lowest. An actor would
@@ -88,7 +88,7 @@ impl InstanceThread {
     /// Returns `None` if the instance has parked.
     fn run(self: &Arc<Self>) -> Option<InstanceExit> {
         loop {
-            let kept = lock(&self.session).take();
+            let kept = self.session.lock().take();
             let mut open = match kept.map_or_else(|| self.open(), Ok) {
                 Ok(open) => open,
                 Err(reason) => return Some(InstanceExit::Died(reason)),
@@ -115,7 +115,7 @@ impl InstanceThread {
 
     /// Keeps the session for the next thread. Returns false if there is work.
     fn park(self: &Arc<Self>, session: OpenSession) -> bool {
-        *lock(&self.session) = Some(session);
+        *self.session.lock() = Some(session);
         self.version.queue.park(Arc::<Self>::clone(self), || self.slot.is_closed())
     }
 
@@ -127,7 +127,7 @@ impl InstanceThread {
         // Requests get the reason, and the health monitor logs it once.
         if !self.version.queue.park_after_failure(Arc::<Self>::clone(self), &reason, || self.slot.is_closed())
         {
-            let session = lock(&self.session).take();
+            let session = self.session.lock().take();
             drop(session);
             self.end(InstanceExit::Drained);
         }

@@ -1,15 +1,15 @@
 //! Lists the versions for which this node answers requests, by an id that is never used twice. A version that
 //! is not listed gets no new requests, though the host may still be answering old ones.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use imbl::HashMap;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
-use crate::traffic::sharded::lock;
 
 /// The list is read on every request, and changed when a version comes or goes.
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl LocalVersions {
     }
 
     pub(super) fn take_unwatched(&self) -> Vec<VersionId> {
-        std::mem::take(&mut *lock(&self.called))
+        std::mem::take(&mut *self.called.lock())
     }
 
     /// Tells the watchers that a version has failed or recovered.
@@ -60,8 +60,8 @@ impl LocalVersions {
     pub fn insert(&self, id: VersionId, version: &Arc<LoadedVersion>) {
         self.by_id.rcu(|by_id| by_id.update(id, Arc::clone(version)));
         let called = Arc::clone(&self.called);
-        version.liveness().watch_signal.on_use(move || lock(&called).push(id));
-        lock(&self.called).push(id);
+        version.liveness().watch_signal.on_use(move || called.lock().push(id));
+        self.called.lock().push(id);
     }
 
     /// Lets the version get no more requests.

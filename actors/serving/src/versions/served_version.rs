@@ -11,7 +11,7 @@ use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_proto::inference::ModelInferRequest;
 
-use super::crashes::Suspect;
+use super::crashes::CrashSuspect;
 use super::example_input::ExampleInput;
 use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
@@ -197,7 +197,7 @@ pub(crate) struct ServedVersion {
     max_batch_bytes: Option<usize>,
     pub statistics: RunStatistics,
     pub metrics: VersionMetrics,
-    pub suspect: Suspect,
+    pub suspect: CrashSuspect,
     pub liveness: VersionLiveness,
     pub example_input: ExampleInput,
     /// Set when outputs did not have the rows of their batch.
@@ -234,7 +234,7 @@ impl ServedVersion {
             max_batch_bytes,
             statistics: RunStatistics::new(max_batch),
             metrics,
-            suspect: Suspect::of(&plan.key),
+            suspect: CrashSuspect::of(&plan.key),
             liveness,
             example_input: ExampleInput::default(),
             concatenation_off: AtomicBool::new(false),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SupervisionEvent};
 use starling_domain::models::InstanceMode;
 
-use super::crashes::Suspect;
+use super::crashes::CrashSuspect;
 use super::golden_requests;
 use super::host::LoadedVersion;
 use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLife, InstanceMessage};
@@ -371,7 +371,7 @@ async fn kind_of(runtime: crate::OnnxRuntime, file: PathBuf) -> ModelKind {
 
 fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String> {
     plan.check_settings()?;
-    let _at_work = Suspect::of(&plan.key).is_working();
+    let _at_work = CrashSuspect::of(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let options = plan.session_options(device);
         let mut session = ModelSession::open(&plan.runtime, &plan.file, &options)?;
@@ -442,7 +442,7 @@ fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize
 }
 
 fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
-    let _at_work = Suspect::of(&plan.key).is_working();
+    let _at_work = CrashSuspect::of(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut session = ModelSession::open(&plan.runtime, &plan.file, &SessionOptions::INSPECTION)?;
         warm_up_another(&mut session, max_batch, plan.max_run_time());

@@ -12,7 +12,7 @@ pub(crate) struct HealthRules {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct HealthSigns {
+pub(crate) struct HealthSignals {
     /// Time of the latest answer to any request.
     pub last_success: Option<Instant>,
     /// Age of the oldest request in flight.
@@ -21,7 +21,7 @@ pub(crate) struct HealthSigns {
     pub probe: Option<(Instant, Result<(), String>)>,
 }
 
-impl HealthSigns {
+impl HealthSignals {
     /// Reason why the version does not work; `None` if it works.
     pub(crate) fn failing(&self, rules: &HealthRules) -> Option<String> {
         if let Some(oldest) = self.oldest.filter(|oldest| *oldest > rules.oldest_max) {
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn a_version_of_which_nothing_is_known_is_probed_and_not_accused() {
         let now = Instant::now();
-        let nothing = HealthSigns::default();
+        let nothing = HealthSignals::default();
         assert!(nothing.probe_is_due(&RULES, now));
         assert_eq!(nothing.failing(&RULES), None);
     }
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn an_answer_to_anybody_is_as_good_as_a_probe() {
         let now = Instant::now();
-        let answered = HealthSigns { last_success: Some(now), ..HealthSigns::default() };
+        let answered = HealthSignals { last_success: Some(now), ..HealthSignals::default() };
         assert!(!answered.probe_is_due(&RULES, now + SECOND / 2));
         assert!(answered.probe_is_due(&RULES, now + SECOND));
     }
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_failed_probe_counts_until_something_is_answered() {
         let now = Instant::now();
-        let mut seen = HealthSigns { last_success: Some(now), probe: failed(now + SECOND), oldest: None };
+        let mut seen = HealthSignals { last_success: Some(now), probe: failed(now + SECOND), oldest: None };
         assert_eq!(seen.failing(&RULES).unwrap(), "a probe through its queue failed: no answer");
         assert!(!seen.probe_is_due(&RULES, now + SECOND));
         assert!(seen.probe_is_due(&RULES, now + 2 * SECOND));
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn a_request_that_is_in_flight_for_too_long_counts_whatever_the_probes_say() {
         let now = Instant::now();
-        let seen = |oldest| HealthSigns {
+        let seen = |oldest| HealthSignals {
             last_success: Some(now),
             oldest: Some(oldest),
             probe: Some((now, Ok(()))),

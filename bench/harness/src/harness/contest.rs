@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use starling_bench::figures::{Figure, LoadSeries, Sample};
+use starling_bench::figures::{Figure, LoadSeries, RoundFigures};
 use starling_bench::generator;
 use starling_bench::load::{LoadProtocol, LoadSpec};
 use starling_bench::outcome::BenchResult;
-use starling_bench::payload::{Inputs, Payload, random_request};
+use starling_bench::payload::{AxisLengths, Payload, random_request};
 use starling_bench::server::{ModelInputs, ServedModel, ServerTimes};
 use starling_chaos::site::TestPaths;
 use tempfile::TempDir;
@@ -100,7 +100,7 @@ pub struct BenchEntry {
 
 pub struct RoundSample {
     /// Summary.
-    pub sample: Sample,
+    pub sample: RoundFigures,
     pub outcome: BenchResult,
 }
 
@@ -139,7 +139,7 @@ impl Bench {
         server: &str,
         signature: &ModelInputs,
     ) -> Result<Arc<Payload>> {
-        let inputs = Inputs { batch: 1, ..Inputs::default() };
+        let inputs = AxisLengths { batch: 1, ..AxisLengths::default() };
         let requests: Vec<_> =
             (0..REQUESTS).map(|seed| random_request(signature, &inputs, seed)).collect::<Result<_, _>>()?;
         Ok(Arc::new(Payload::new(protocol, server, &requests, None)?))
@@ -160,7 +160,7 @@ impl Bench {
         }
         let requests = outcome.answered_since_start.max(1) as f64;
         let server_cpu_us = spent.as_secs_f64() * 1e6 / requests;
-        let sample = Sample { server_cpu_us, ..Sample::of(&outcome) };
+        let sample = RoundFigures { server_cpu_us, ..RoundFigures::of(&outcome) };
         Ok(RoundSample { sample, outcome })
     }
 
@@ -222,7 +222,7 @@ impl Bench {
         let measurements = self.alternate_with(scenario, entries, |entry, _| {
             if entry == 0 {
                 let report = self.raw(model, cores, batch, self.pace.duration)?;
-                sessions.rounds.push(Sample::of_rows(report.rows_per_second));
+                sessions.rounds.push(RoundFigures::of_rows(report.rows_per_second));
             }
             Ok(())
         })?;

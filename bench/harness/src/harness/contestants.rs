@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
 use starling_bench::access::ServerAccess;
 use starling_bench::load::LoadProtocol;
-use starling_bench::payload::{Inputs, Payload, random_request};
+use starling_bench::payload::{AxisLengths, Payload, random_request};
 use starling_bench::server::{ModelInputs, ServedModel};
 use starling_chaos::admin::Admin;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
@@ -157,12 +157,12 @@ impl<'a> Starling<'a> {
     }
 
     /// Starts an echo server that returns the recorded answer of this model.
-    pub fn echo_of(&mut self, model: &str) -> Result<Baseline> {
+    pub fn echo_of(&mut self, model: &str) -> Result<BaselineServer> {
         self.echo_with(model, "echo", &[])
     }
 
     /// Starts an echo server with additional flags.
-    pub fn echo_with(&mut self, model: &str, name: &'static str, flags: &[&OsStr]) -> Result<Baseline> {
+    pub fn echo_with(&mut self, model: &str, name: &'static str, flags: &[&OsStr]) -> Result<BaselineServer> {
         let served = self.served(0, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&served)?;
         let mut answer = self.answer_of(model)?;
@@ -171,7 +171,7 @@ impl<'a> Starling<'a> {
         let file = self.bench.file(&format!("answer-of-{model}"));
         std::fs::write(&file, answer.encode_to_vec())?;
         let arguments = ["echo".as_ref(), "--answer".as_ref(), file.as_os_str()];
-        Baseline::start(self.bench, name, &signature, &[&arguments, flags].concat())
+        BaselineServer::start(self.bench, name, &signature, &[&arguments, flags].concat())
     }
 
     /// Limits a model to one node. Returns the index of that node once the others have unloaded the model.
@@ -201,7 +201,7 @@ impl<'a> Starling<'a> {
 }
 
 async fn ask_once(server: &str, signature: &ModelInputs) -> Result<ModelInferResponse> {
-    let request = random_request(signature, &Inputs { batch: 1, ..Inputs::default() }, 0)?;
+    let request = random_request(signature, &AxisLengths { batch: 1, ..AxisLengths::default() }, 0)?;
     let mut client = GrpcInferenceServiceClient::connect(format!("http://{server}")).await?;
     Ok(client.model_infer(request).await?.into_inner())
 }
@@ -218,7 +218,7 @@ impl Drop for Running {
 }
 
 /// A server that is part of this program, and that Starling is compared with.
-pub struct Baseline {
+pub struct BaselineServer {
     name: &'static str,
     process: Running,
     server: String,
@@ -226,7 +226,7 @@ pub struct Baseline {
     payload: Arc<Payload>,
 }
 
-impl Baseline {
+impl BaselineServer {
     /// Starts this program with arguments for a server that prints its address.
     fn start(
         bench: &Bench,

@@ -3,7 +3,7 @@
 
 use starling_bench::access::ServerAccess;
 use starling_bench::load::LoadProtocol;
-use starling_bench::tls::Tls;
+use starling_bench::tls::ClientTls;
 
 use super::{BenchArgs, ProtocolArg};
 use crate::cli::connection::{HTTPS, connect_with, is_loopback};
@@ -60,12 +60,12 @@ pub(super) fn access(
     Ok(ServerAccess::new(&headers, tls)?)
 }
 
-fn tls(args: &BenchArgs, credentials: &UserAuth) -> Result<Tls, CliError> {
+fn tls(args: &BenchArgs, credentials: &UserAuth) -> Result<ClientTls, CliError> {
     let protocol = LoadProtocol::from(args.protocol);
     if args.ca.is_none() && !credentials.authorities.is_empty() {
         let config = client_config(!credentials.trusts_cluster_only, &credentials.authorities);
-        return Ok(Tls::of(protocol, config.map_err(|error| CliError::Local(error.to_string()))?));
+        return Ok(ClientTls::of(protocol, config.map_err(|error| CliError::Local(error.to_string()))?));
     }
     let pem = args.ca.as_deref().map(text_input::bytes).transpose()?;
-    Ok(Tls::new(protocol, args.ca.as_deref().zip(pem.as_deref()))?)
+    Ok(ClientTls::new(protocol, args.ca.as_deref().zip(pem.as_deref()))?)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use starling_bench::BenchError;
 use starling_bench::load::{Arrivals, EndCondition, IN_FLIGHT_DEFAULT, LoadProtocol, LoadSpec, Spacing};
-use starling_bench::payload::{Inputs, Payload, random_request, rows_of};
+use starling_bench::payload::{AxisLengths, Payload, random_request, rows_of};
 use starling_bench::plot::{self, Labelled};
 use starling_bench::server::{ModelInputs, ServedModel};
 use starling_proto::inference::ModelInferRequest;
@@ -278,7 +278,7 @@ fn requests(
         )));
     }
     let shapes: BTreeMap<String, Vec<i64>> = args.shape.iter().cloned().collect();
-    let inputs = Inputs { batch: i64::from(args.batch), shapes };
+    let inputs = AxisLengths { batch: i64::from(args.batch), shapes };
     let requests = (0..RANDOM_REQUESTS).map(|seed| random_request(signature, &inputs, seed));
     Ok(requests.collect::<Result<_, _>>()?)
 }

@@ -4,7 +4,7 @@
 use serde::Serialize;
 use starling_control::record::Capture;
 use starling_control::resources::Kind;
-use starling_node::example_request::{Example, Snippets, Target, offered_fields, tensor};
+use starling_node::example_request::{Example, SnippetTarget, Snippets, offered_fields, tensor};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
     GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, RequestError, SeriesResponse,
@@ -81,7 +81,7 @@ pub async fn describe(
     lines.extend(section("takes", input_lines(&schema).into_iter()));
     lines.extend(section("looks up", looked_up_lines(&schema)));
     lines.extend(section("gives", version.outputs.iter().map(tensor_line)));
-    let target = Target {
+    let target = SnippetTarget {
         origin: &origin(server, version, &nodes),
         model: name,
         version: wanted.map(|_| version.label.as_str()),
@@ -174,7 +174,7 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
     };
     let only_kept = schema.fields.iter().filter(|field| {
         field.is_kept
-            && field.is_asked_for()
+            && field.is_in_examples()
             && !offered_fields(schema).any(|offered| offered.name == field.name)
     });
     let mut lines: Vec<String> = offered_fields(schema).chain(only_kept).map(line).collect();

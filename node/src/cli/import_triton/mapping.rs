@@ -7,7 +7,7 @@ use super::text_format::{TextField, TextValue};
 
 /// A setting that is dropped or changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remark {
+pub struct ImportNote {
     /// Counted from 1.
     pub line: u32,
     /// Path of the setting, such as `optimization.cuda`.
@@ -29,7 +29,7 @@ pub struct MappedConfig {
     /// Whether Triton could respect a client's `timeout`.
     pub honors_timeouts: bool,
     /// In the order of the file.
-    pub remarks: Vec<Remark>,
+    pub remarks: Vec<ImportNote>,
 }
 
 /// Triton's rule for which versions are served.
@@ -90,7 +90,7 @@ struct Mapping {
     settings: VersionSettings,
     groups: Vec<DeviceKind>,
     allows_timeouts: bool,
-    remarks: Vec<Remark>,
+    remarks: Vec<ImportNote>,
     /// Index of the first remark about the message that is being read.
     remarks_of_message: usize,
 }
@@ -340,7 +340,7 @@ impl Mapping {
     fn remark(&mut self, at: &TextField, field: &str, text: &str) {
         let of_message = self.remarks.get(self.remarks_of_message..).unwrap_or_default();
         if !of_message.iter().any(|remark| remark.field == field && remark.text == text) {
-            self.remarks.push(Remark { line: at.line, field: field.to_owned(), text: text.to_owned() });
+            self.remarks.push(ImportNote { line: at.line, field: field.to_owned(), text: text.to_owned() });
         }
     }
 }

@@ -25,7 +25,7 @@ use tempfile::NamedTempFile;
 use super::super::interruption::unless_interrupted;
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
-use super::scored_by::{OfCluster, ScoredBy};
+use super::scored_by::{ClusterModelOptions, ScoredBy};
 use super::{LOCALE, equipment, logged_forms};
 use starling_node::scratch;
 
@@ -77,7 +77,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let equipment = equipment(Device::Cpu)?;
     let open = async |version: &str| {
-        let of_cluster = OfCluster { server, version, trusts_code: trust_code, max_batch: None };
+        let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
         ScoredBy::open(&model, of_cluster, equipment.clone(), threads).await
     };
     let (first, second) = (open(&one).await?, open(&other).await?);

@@ -41,8 +41,8 @@ use starling_serving::{MAX_BATCH_MAX, OrtOptions, PythonSettings, machine};
 
 use self::answers::{MessageAnswers, ModelLocation};
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
-use self::progress::Progress;
-use self::scored_by::{OfCluster, ScoredBy};
+use self::progress::RunProgress;
+use self::scored_by::{ClusterModelOptions, ScoredBy};
 use self::stream_progress::StreamProgress;
 use super::artefact::LocalArtefact;
 use super::enum_arg::enum_parser;
@@ -300,7 +300,8 @@ async fn run_to_the_end(
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
     let factors = FactorPlan::of(&args.factors, server, deployed).await?;
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
-    let of_cluster = OfCluster { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
+    let of_cluster =
+        ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
     let model = Arc::new(ScoredBy::open(args.model_to_open(), of_cluster, equipment, threads).await?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
@@ -354,7 +355,7 @@ async fn run_to_the_end(
         )
         .await;
     };
-    let progress = Progress::new(
+    let progress = RunProgress::new(
         source.known_rows().map(known_rows),
         Box::new(source.share_read()),
         Arc::clone(&quarantine),
@@ -460,7 +461,7 @@ async fn answers(server: &str, args: &RunArgs) -> Result<MessageAnswers, CliErro
         true => {
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
             let equipment = equipment(args.device)?;
-            let of_file = OfCluster { max_batch: args.max_batch, ..OfCluster::NONE };
+            let of_file = ClusterModelOptions { max_batch: args.max_batch, ..ClusterModelOptions::NONE };
             let model = ScoredBy::open(args.model_to_open(), of_file, equipment, threads).await?;
             model.remark_on_batching();
             ModelLocation::Here(Arc::new(model))
@@ -576,7 +577,7 @@ fn beside(answers: &Path) -> PathBuf {
 struct Answers {
     target: SinkTarget,
     sink: Option<Sink>,
-    progress: Progress,
+    progress: RunProgress,
     rows: u64,
 }
 

@@ -9,14 +9,14 @@ use starling_rows::quarantine::Quarantine;
 /// Length of the progress bar. It cannot count rows, because files tell only which share of them was read.
 const STEPS: u64 = 10_000;
 
-pub(super) struct Progress {
+pub(super) struct RunProgress {
     bar: ProgressBar,
     known_rows: Option<u64>,
     share_read: Box<dyn Fn() -> Option<f64> + Send>,
     quarantine: Arc<Quarantine>,
 }
 
-impl Progress {
+impl RunProgress {
     pub(super) fn new(
         known_rows: Option<u64>,
         share_read: Box<dyn Fn() -> Option<f64> + Send>,

@@ -1,9 +1,10 @@
 //! Loads the model that scores: a file on this machine, or a version from the cluster.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec as DeclaredTensor};
 use starling_domain::rollouts::first_difference;
 use starling_proto::admin::AnswerFactors;
@@ -25,7 +26,7 @@ use super::super::{CliError, output, pull, table_request};
 const PULLED: &str = "pulled";
 
 /// Says how to get a model that is no file from the cluster.
-pub struct OfCluster<'a> {
+pub struct ClusterModelOptions<'a> {
     pub server: &'a str,
     /// Label or ordinal; empty for the version with the most traffic.
     pub version: &'a str,
@@ -35,7 +36,7 @@ pub struct OfCluster<'a> {
     pub max_batch: Option<u32>,
 }
 
-impl OfCluster<'_> {
+impl ClusterModelOptions<'_> {
     /// For models that are files.
     pub const NONE: Self = Self { server: "", version: "", trusts_code: false, max_batch: None };
 }
@@ -59,7 +60,7 @@ impl ScoredBy {
     /// Opens `model` as a file if it looks like one. Otherwise downloads it from the cluster.
     pub async fn open(
         model: &str,
-        of_cluster: OfCluster<'_>,
+        of_cluster: ClusterModelOptions<'_>,
         equipment: OrtOptions,
         threads: usize,
     ) -> Result<Self, CliError> {
@@ -82,11 +83,11 @@ impl ScoredBy {
     /// Downloads a version of the cluster, also if a file here is called like the model.
     pub(super) async fn downloaded(
         model: &str,
-        of_cluster: OfCluster<'_>,
+        of_cluster: ClusterModelOptions<'_>,
         mut equipment: OrtOptions,
         threads: usize,
     ) -> Result<Self, CliError> {
-        let OfCluster { server, version, trusts_code, max_batch } = of_cluster;
+        let ClusterModelOptions { server, version, trusts_code, max_batch } = of_cluster;
         let (pulled, header) = pulled_to_folder(server, model, version).await?;
         // An older node does not send the signature.
         equipment.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
@@ -157,7 +158,7 @@ impl ScoredBy {
 
     /// Nearly all answers of a model have the same classes, so the text is read only when it differs.
     fn class_names(&self, classes: &Arc<str>) -> Arc<[String]> {
-        let mut known = self.classes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.classes.lock();
         if known.0 != *classes {
             *known = (Arc::clone(classes), table_request::class_names(classes));
         }

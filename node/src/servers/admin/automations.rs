@@ -17,7 +17,7 @@ use starling_domain::{Command, LogIndex, Resource, ResourceCommand};
 use starling_proto::admin::{
     SteerAutomationRequest, SteerAutomationResponse, steer_automation_request::Action,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 use super::writes::{self, AdminWrite};
 use super::{AdminService, Caller, lists, resource_permissions, resources};
@@ -93,7 +93,7 @@ impl AdminService {
                 _ => Ok(Ok(id)),
             }
         });
-        started.await.map(Response::into_inner)
+        started.await
     }
 }
 

@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
 use starling_proto::admin::BackupResponse;
 use starling_proto::admin::backup_response::{Header, Part};
 use starling_raft::cluster_node::backup::{Backup, BackupFile, END_NAME};
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
 
-use super::streams;
+use super::{ResponseStream, streams};
 use crate::servers::Node;
-use crate::servers::node::Starting;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
@@ -23,33 +21,28 @@ const MODE: u32 = 0o600;
 
 type ChunkResult = Result<BackupResponse, Status>;
 
-pub(super) fn stream(
-    node: &Arc<Node>,
-    timeout: Duration,
-) -> Result<impl Stream<Item = ChunkResult> + use<>, Starting> {
+pub(super) fn stream(node: &Arc<Node>, timeout: Duration) -> Result<ResponseStream<BackupResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        send(&node, timeout, sender).await
+        let running = node.running()?;
+        let source = running.cluster.read().await.as_ref().map(|cluster| cluster.backups());
+        let source = source.ok_or_else(|| Status::unavailable("this node is stopping; ask another one"))?;
+        let backup = source.collect(timeout).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let Backup { log_index, files, missing } = backup;
+        let size_bytes = files.iter().map(|file| file.size_bytes).sum();
+        let header = Header { log_index: log_index.get(), size_bytes, missing };
+        // Sending fails if the client has disconnected.
+        if sender.send(Ok(BackupResponse { part: Some(Part::Header(header)) })).await.is_err() {
+            return Ok(());
+        }
+        let written = tokio::task::spawn_blocking(move || write(files, &sender)).await;
+        let written = written.map_err(|panic| Status::internal(panic.to_string()))?;
+        match written {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                Err(Status::data_loss(error.to_string()))
+            }
+            _ => Ok(()),
+        }
     })
-}
-
-async fn send(node: &Node, timeout: Duration, sender: Sender<ChunkResult>) -> Result<(), Status> {
-    let running = node.running()?;
-    let source = running.cluster.read().await.as_ref().map(|cluster| cluster.backups());
-    let source = source.ok_or_else(|| Status::unavailable("this node is stopping; ask another one"))?;
-    let backup = source.collect(timeout).await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let Backup { log_index, files, missing } = backup;
-    let size_bytes = files.iter().map(|file| file.size_bytes).sum();
-    let header = Header { log_index: log_index.get(), size_bytes, missing };
-    // Sending fails if the client has disconnected.
-    if sender.send(Ok(BackupResponse { part: Some(Part::Header(header)) })).await.is_err() {
-        return Ok(());
-    }
-    let written = tokio::task::spawn_blocking(move || write(files, &sender)).await;
-    let written = written.map_err(|panic| Status::internal(panic.to_string()))?;
-    match written {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Status::data_loss(error.to_string())),
-        _ => Ok(()),
-    }
 }
 
 /// Blocks.

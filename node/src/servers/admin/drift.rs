@@ -14,7 +14,7 @@ use starling_proto::admin::{DriftRequest, DriftResponse};
 use tonic::Status;
 
 use super::factors::{named, version_of};
-use super::{invalid, lists, query};
+use super::{invalid, lists};
 use crate::servers::Node;
 
 /// Time limit of the call, which is the longest that a query may have.
@@ -59,7 +59,7 @@ pub(super) async fn compare(
     };
     let found = running.record.compare_drift(request.model, question).await.map_err(|error| match error {
         RecordError::NothingRecorded(why) => Status::failed_precondition(why),
-        other => query::status(other),
+        other => other.into(),
     })?;
     let (version, reference) =
         reference.map(|reference| (reference.version, reference.from)).unwrap_or_default();

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::Stream;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_proto::admin::{EventRecord, EventsRequest};
@@ -15,10 +14,10 @@ use tonic::Status;
 
 use super::event_text::{about, describe, model_of, new_weights};
 use super::pages::{EventFilter, page, page_back};
-use super::{route_out, streams, visible};
+use super::{ResponseStream, route_out, streams, visible};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
-use crate::servers::node::{RunningNode, Starting};
+use crate::servers::node::RunningNode;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
@@ -34,7 +33,7 @@ pub(super) fn stream(
     request: EventsRequest,
     models: ModelPatterns,
     timeout: Duration,
-) -> Result<impl Stream<Item = Result<EventRecord, Status>> + use<>, Starting> {
+) -> Result<ResponseStream<EventRecord>, Status> {
     streams::stream(node, WAITING_MAX, move |node, sender| async move {
         check_about(&request.about)?;
         match request.newest {

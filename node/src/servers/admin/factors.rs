@@ -24,7 +24,6 @@ use starling_serving::explaining::seed_of;
 use starling_serving::factors::FactorOptions;
 use tonic::Status;
 
-use super::query::status;
 use super::{Caller, invalid};
 use crate::servers::Node;
 use crate::servers::errors::artefact_status;
@@ -50,8 +49,8 @@ pub(super) async fn of_decision(
         "SELECT * FROM \"{}\" WHERE decision = '{decision}' AND outcome = 'OK' ORDER BY \"row\"",
         model.name
     );
-    let rows = running.record.rows(model.name.as_str(), sql).await.map_err(status)?;
-    let answered_by = rows.cases(Vec::new()).await.map_err(status)?.versions.into_iter().next();
+    let rows = running.record.rows(model.name.as_str(), sql).await?;
+    let answered_by = rows.cases(Vec::new()).await?.versions.into_iter().next();
     let label = answered_by.ok_or_else(|| {
         Status::not_found(
             "this prediction is not in the inference log; only the predictions of a model with `capture` are logged",
@@ -100,7 +99,7 @@ pub(super) async fn of_model(
         "SELECT * FROM (SELECT * FROM \"{}\" WHERE outcome = 'OK' ORDER BY time DESC LIMIT {NEWEST_ROWS}) ORDER BY random() LIMIT {SAMPLE_ROWS}",
         model.name
     );
-    let rows = running.record.rows(model.name.as_str(), sql).await.map_err(status)?;
+    let rows = running.record.rows(model.name.as_str(), sql).await?;
     let mut answer = ModelFactorsResponse::default();
     for (version, background) in compared {
         let (asked, count) = asked_again(&rows, &state, model, &version).await?;
@@ -175,7 +174,7 @@ async fn asked_again(
             "the model needs the input '{lost}', and `capture` keeps it out of the inference log; request `factors` with the prediction"
         )));
     }
-    let cases = rows.cases(inputs).await.map_err(status)?;
+    let cases = rows.cases(inputs).await?;
     match cases.inputs {
         Some(request) if !cases.decisions.is_empty() => Ok((request, cases.decisions.len() as u32)),
         _ => Err(Status::failed_precondition(match cases.unfit.as_str() {

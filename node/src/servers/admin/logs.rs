@@ -13,19 +13,15 @@ use tonic::Status;
 use tracing::Level;
 
 use super::other_nodes::{NODE_TIMEOUT, another, client, others, silent_node};
-use super::streams;
+use super::{ResponseStream, streams};
 use crate::servers::Node;
-use crate::servers::node::Starting;
 use crate::telemetry::{BufferedLine, level_of, newest_lines};
 
 const LINES_WAITING_MAX: usize = 256;
 
 type Lines = Pin<Box<dyn Stream<Item = LogsResponse> + Send>>;
 
-pub(super) fn stream(
-    node: &Arc<Node>,
-    request: LogsRequest,
-) -> Result<impl Stream<Item = Result<LogsResponse, Status>> + use<>, Starting> {
+pub(super) fn stream(node: &Arc<Node>, request: LogsRequest) -> Result<ResponseStream<LogsResponse>, Status> {
     streams::stream(node, LINES_WAITING_MAX, move |node, sender| async move {
         wanted_level(&request.level)?;
         let running = node.running()?;
@@ -44,7 +40,7 @@ pub(super) fn own(
     node: &Arc<Node>,
     request: LogsRequest,
     marks_end: bool,
-) -> Result<impl Stream<Item = Result<LogsResponse, Status>> + use<>, Starting> {
+) -> Result<ResponseStream<LogsResponse>, Status> {
     let this = node.running()?.consensus.node_id();
     streams::stream(node, LINES_WAITING_MAX, move |_, sender| async move {
         send(this, &request, marks_end, &sender).await

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use starling_control::lookups::{Inputs, Lookup, ReadError, models_using};
+use starling_control::lookups::{Inputs, Lookup, LookupReadError, models_using};
 use starling_control::resources::document::spec_of;
 use starling_control::resources::{Kind, all_of};
 use starling_control::suggestions::did_you_mean;
@@ -43,9 +43,9 @@ pub(super) async fn read(
     let mut stored = store.read_all(&id).await.map_err(|error| {
         let text = format!("lookup '{name}': {error}");
         match error {
-            ReadError::InvalidId(_) => Status::invalid_argument(text),
+            LookupReadError::InvalidId(_) => Status::invalid_argument(text),
             // UNAVAILABLE would mean that this node is, and the command line would try again.
-            ReadError::Failed(_) => Status::failed_precondition(text),
+            LookupReadError::Failed(_) => Status::failed_precondition(text),
         }
     })?;
     stored.sort_by(|(one, _), (other, _)| one.cmp(other));

@@ -48,19 +48,18 @@ mod visible;
 mod writes;
 
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
 use starling_control::quality::response::Confidence;
 use starling_control::tokens::Role;
 use starling_domain::{Principal, RequestId};
 use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::*;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Result, Status, Streaming};
 use uuid::Uuid;
 
+use self::streams::ResponseStream;
 use super::auth_context::{AuthContext, ModelPatterns};
 use super::code_permission::CodePermission;
 use super::errors::infer_status;
@@ -100,7 +99,7 @@ impl AdminService {
         Self { node }
     }
 
-    fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+    fn caller<T>(&self, request: &Request<T>) -> Result<Caller> {
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let ours = self.node.settings.admin_timeout;
@@ -113,14 +112,14 @@ impl AdminService {
     async fn on_control<T: Send + 'static>(
         &self,
         timeout: Duration,
-        call: impl Future<Output = Result<T, Status>> + Send + 'static,
-    ) -> Result<Response<T>, Status> {
+        call: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
         use tracing::Instrument;
         let call = tokio::time::timeout(timeout, call).in_current_span();
         // Dropping this future drops the handle, which aborts the task.
         let task = tokio_util::task::AbortOnDropHandle::new(self.node.control.spawn(call));
         match task.await {
-            Ok(Ok(outcome)) => outcome.map(Response::new),
+            Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(Status::deadline_exceeded(format!("no answer within {timeout:?}"))),
             Err(failed) => {
                 tracing::error!(%failed, "an administrative call has panicked");
@@ -131,7 +130,7 @@ impl AdminService {
 }
 
 /// Parses the client's id, so that a retry gets the first answer. Without one, makes a new id.
-fn request_id(text: &str) -> Result<RequestId, Status> {
+fn request_id(text: &str) -> Result<RequestId> {
     if text.is_empty() {
         return Ok(RequestId::new(Uuid::now_v7()));
     }
@@ -143,22 +142,21 @@ fn invalid(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-type EventStream = Pin<Box<dyn Stream<Item = Result<EventRecord, Status>> + Send>>;
-type LogStream = Pin<Box<dyn Stream<Item = Result<LogsResponse, Status>> + Send>>;
-type BackupStream = Pin<Box<dyn Stream<Item = Result<BackupResponse, Status>> + Send>>;
-type QueryStream = Pin<Box<dyn Stream<Item = Result<QueryResponse, Status>> + Send>>;
-type PullStream = Pin<Box<dyn Stream<Item = Result<PullVersionResponse, Status>> + Send>>;
-
 grpc_calls! {
     impl Admin for AdminService {
-        type EventsStream = EventStream;
-        type PullVersionStream = PullStream;
-        type BackupStream = BackupStream;
-        type QueryStream = QueryStream;
-        type LogsStream = LogStream;
+        type EventsStream = ResponseStream<EventRecord>;
+        type PullVersionStream = ResponseStream<PullVersionResponse>;
+        type BackupStream = ResponseStream<BackupResponse>;
+        type QueryStream = ResponseStream<QueryResponse>;
+        type LogsStream = ResponseStream<LogsResponse>;
 
+        fn query(QueryRequest) -> ResponseStream<QueryResponse>;
+        fn quality(QualityRequest) -> QualityResponse;
+        fn open_page(OpenPageRequest) -> OpenPageResponse;
+
+        with caller:
         fn push_version(Streaming<PushVersionRequest>) -> PushVersionResponse;
-        fn pull_version(PullVersionRequest) -> PullStream;
+        fn pull_version(PullVersionRequest) -> ResponseStream<PullVersionResponse>;
         fn delete_model(DeleteModelRequest) -> WriteResponse;
         fn delete_version(DeleteVersionRequest) -> WriteResponse;
         fn set_route(SetRouteRequest) -> WriteResponse;
@@ -184,57 +182,44 @@ grpc_calls! {
         fn cluster_status(ClusterStatusRequest) -> ClusterStatusResponse;
         fn overview(OverviewRequest) -> OverviewResponse;
         fn signals(SignalsRequest) -> SignalsResponse;
-        fn logs(LogsRequest) -> LogStream;
+        fn logs(LogsRequest) -> ResponseStream<LogsResponse>;
         fn cluster_verify(ClusterVerifyRequest) -> ClusterVerifyResponse;
-        fn backup(BackupRequest) -> BackupStream;
-        fn query(QueryRequest) -> QueryStream;
+        fn backup(BackupRequest) -> ResponseStream<BackupResponse>;
         fn drift(DriftRequest) -> DriftResponse;
-        fn quality(QualityRequest) -> QualityResponse;
         fn forget(ForgetRequest) -> ForgetResponse;
-        fn events(EventsRequest) -> EventStream;
+        fn events(EventsRequest) -> ResponseStream<EventRecord>;
         fn series(SeriesRequest) -> SeriesResponse;
-        fn open_page(OpenPageRequest) -> OpenPageResponse;
     }
 }
 
 impl AdminService {
     async fn push_version(
         &self,
-        request: Request<Streaming<PushVersionRequest>>,
-    ) -> Result<Response<PushVersionResponse>, Status> {
-        let mut caller = self.caller(&request)?;
+        mut caller: Caller,
+        request: Streaming<PushVersionRequest>,
+    ) -> Result<PushVersionResponse> {
         // Uploads may be large, so they may take as long as loading.
         caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
         let node = self.node.clone();
-        let timeout = caller.timeout;
-        self.on_control(timeout, push::push(node, caller, request.into_inner())).await
+        self.on_control(caller.timeout, push::push(node, caller, request)).await
     }
 
     async fn pull_version(
         &self,
-        request: Request<PullVersionRequest>,
-    ) -> Result<Response<PullStream>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        models.check(&request.get_ref().model)?;
-        let stream = pull::stream(&self.node, request.into_inner(), timeout)?;
-        Ok(Response::new(Box::pin(stream)))
+        caller: Caller,
+        request: PullVersionRequest,
+    ) -> Result<ResponseStream<PullVersionResponse>> {
+        caller.models.check(&request.model)?;
+        pull::stream(&self.node, request, caller.timeout)
     }
 
-    async fn delete_model(
-        &self,
-        request: Request<DeleteModelRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = writes::delete_model(request.into_inner())?;
+    async fn delete_model(&self, caller: Caller, request: DeleteModelRequest) -> Result<WriteResponse> {
+        let write = writes::delete_model(request)?;
         self.write(caller, write).await
     }
 
-    async fn delete_version(
-        &self,
-        request: Request<DeleteVersionRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, write) = (self.node.clone(), writes::delete_version(request.into_inner())?);
+    async fn delete_version(&self, caller: Caller, request: DeleteVersionRequest) -> Result<WriteResponse> {
+        let (node, write) = (self.node.clone(), writes::delete_version(request)?);
         self.on_control(self.time_to_write(&caller), async move {
             new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
             Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
@@ -242,280 +227,209 @@ impl AdminService {
         .await
     }
 
-    async fn set_route(&self, request: Request<SetRouteRequest>) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let force = request.get_ref().force;
-        let write = writes::set_route(request.into_inner())?;
+    async fn set_route(&self, caller: Caller, request: SetRouteRequest) -> Result<WriteResponse> {
+        let force = request.force;
+        let write = writes::set_route(request)?;
         self.write_route(caller, write, force).await
     }
 
-    async fn set_fence(&self, request: Request<SetFenceRequest>) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = fences::set_fence(request.get_ref())?;
+    async fn set_fence(&self, caller: Caller, request: SetFenceRequest) -> Result<WriteResponse> {
+        let write = fences::set_fence(&request)?;
         self.write_route(caller, write, false).await
     }
 
-    async fn configure_route(
-        &self,
-        request: Request<ConfigureRouteRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = writes::configure_route(request.get_ref())?;
+    async fn configure_route(&self, caller: Caller, request: ConfigureRouteRequest) -> Result<WriteResponse> {
+        let write = writes::configure_route(&request)?;
         self.write_route(caller, write, false).await
     }
 
-    async fn set_placement(
-        &self,
-        request: Request<SetPlacementRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = writes::set_placement(request.into_inner())?;
+    async fn set_placement(&self, caller: Caller, request: SetPlacementRequest) -> Result<WriteResponse> {
+        let write = writes::set_placement(request)?;
         self.write(caller, write).await
     }
 
-    async fn drain_node(
-        &self,
-        request: Request<DrainNodeRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = writes::drain_node(request.into_inner())?;
+    async fn drain_node(&self, caller: Caller, request: DrainNodeRequest) -> Result<WriteResponse> {
+        let write = writes::drain_node(request)?;
         self.write(caller, write).await
     }
 
-    async fn undrain_node(
-        &self,
-        request: Request<UndrainNodeRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = writes::undrain_node(request.into_inner())?;
+    async fn undrain_node(&self, caller: Caller, request: UndrainNodeRequest) -> Result<WriteResponse> {
+        let write = writes::undrain_node(request)?;
         self.write(caller, write).await
     }
 
-    async fn remove_node(
-        &self,
-        request: Request<RemoveNodeRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let write = writes::remove_node(request.into_inner())?;
+    async fn remove_node(&self, caller: Caller, request: RemoveNodeRequest) -> Result<WriteResponse> {
+        let write = writes::remove_node(request)?;
         self.write(caller, write).await
     }
 
-    async fn list_models(
-        &self,
-        request: Request<ListRequest>,
-    ) -> Result<Response<ListModelsResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, lists::models(self.node.clone(), request.into_inner(), caller)).await
+    async fn list_models(&self, caller: Caller, request: ListRequest) -> Result<ListModelsResponse> {
+        self.on_control(caller.timeout, lists::models(self.node.clone(), request, caller)).await
     }
 
-    async fn list_versions(
-        &self,
-        request: Request<ListRequest>,
-    ) -> Result<Response<ListVersionsResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, lists::versions(self.node.clone(), request.into_inner(), caller)).await
+    async fn list_versions(&self, caller: Caller, request: ListRequest) -> Result<ListVersionsResponse> {
+        self.on_control(caller.timeout, lists::versions(self.node.clone(), request, caller)).await
     }
 
-    async fn list_nodes(&self, request: Request<ListRequest>) -> Result<Response<ListNodesResponse>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
-        self.on_control(timeout, lists::nodes(self.node.clone(), request.into_inner(), timeout)).await
+    async fn list_nodes(&self, caller: Caller, request: ListRequest) -> Result<ListNodesResponse> {
+        self.on_control(caller.timeout, lists::nodes(self.node.clone(), request, caller.timeout)).await
     }
 
-    async fn list_routes(
-        &self,
-        request: Request<ListRequest>,
-    ) -> Result<Response<ListRoutesResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, lists::routes(self.node.clone(), request.into_inner(), caller)).await
+    async fn list_routes(&self, caller: Caller, request: ListRequest) -> Result<ListRoutesResponse> {
+        self.on_control(caller.timeout, lists::routes(self.node.clone(), request, caller)).await
     }
 
     async fn list_decisions(
         &self,
-        request: Request<ListDecisionsRequest>,
-    ) -> Result<Response<ListDecisionsResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        if request.get_ref().model.is_empty() && !models.are_all() {
+        caller: Caller,
+        request: ListDecisionsRequest,
+    ) -> Result<ListDecisionsResponse> {
+        if request.model.is_empty() && !caller.models.are_all() {
             return Err(Status::invalid_argument("name a model: your token is for some of them"));
         }
-        models.check(&request.get_ref().model)?;
-        self.on_control(timeout, decisions::list(self.node.clone(), request.into_inner(), timeout)).await
+        caller.models.check(&request.model)?;
+        self.on_control(caller.timeout, decisions::list(self.node.clone(), request, caller.timeout)).await
     }
 
     async fn shadow_examples(
         &self,
-        request: Request<ShadowExamplesRequest>,
-    ) -> Result<Response<ShadowExamplesResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        let examples = shadows::examples(self.node.clone(), request.into_inner(), models, timeout);
-        self.on_control(timeout, examples).await
+        caller: Caller,
+        request: ShadowExamplesRequest,
+    ) -> Result<ShadowExamplesResponse> {
+        let examples = shadows::examples(self.node.clone(), request, caller.models, caller.timeout);
+        self.on_control(caller.timeout, examples).await
     }
 
-    async fn model_sample(
-        &self,
-        request: Request<ModelSampleRequest>,
-    ) -> Result<Response<ModelSampleResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, model_sample::get(self.node.clone(), request.into_inner(), caller)).await
+    async fn model_sample(&self, caller: Caller, request: ModelSampleRequest) -> Result<ModelSampleResponse> {
+        self.on_control(caller.timeout, model_sample::get(self.node.clone(), request, caller)).await
     }
 
     async fn request_schema(
         &self,
-        request: Request<RequestSchemaRequest>,
-    ) -> Result<Response<RequestSchemaResponse>, Status> {
-        let RequestSchemaRequest { model, version } = request.get_ref();
-        self.caller(&request)?.models.check(model)?;
+        caller: Caller,
+        request: RequestSchemaRequest,
+    ) -> Result<RequestSchemaResponse> {
+        let RequestSchemaRequest { model, version } = &request;
+        caller.models.check(model)?;
         let schema = self.node.running()?.inference.request_schema(model, version);
-        Ok(Response::new(schema.map_err(|error| infer_status(&error))?.to_wire()))
+        Ok(schema.map_err(|error| infer_status(&error))?.to_wire())
     }
 
-    async fn list_errors(
-        &self,
-        request: Request<ListErrorsRequest>,
-    ) -> Result<Response<ListErrorsResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, request_errors::list(self.node.clone(), request.into_inner(), caller)).await
+    async fn list_errors(&self, caller: Caller, request: ListErrorsRequest) -> Result<ListErrorsResponse> {
+        self.on_control(caller.timeout, request_errors::list(self.node.clone(), request, caller)).await
     }
 
-    async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<Explanation>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        let explained =
-            self.on_control(timeout, explain::explain(self.node.clone(), request.into_inner())).await?;
-        models.check(&explained.get_ref().model)?;
+    async fn explain(&self, caller: Caller, request: ExplainRequest) -> Result<Explanation> {
+        let explained = self.on_control(caller.timeout, explain::explain(self.node.clone(), request)).await?;
+        caller.models.check(&explained.model)?;
         Ok(explained)
     }
 
     async fn decision_factors(
         &self,
-        request: Request<DecisionFactorsRequest>,
-    ) -> Result<Response<DecisionFactorsResponse>, Status> {
-        let caller = self.caller(&request)?;
+        caller: Caller,
+        request: DecisionFactorsRequest,
+    ) -> Result<DecisionFactorsResponse> {
         // The record is read, and the version is loaded.
         let timeout = self.node.settings.load_timeout;
-        self.on_control(timeout, factors::of_decision(self.node.clone(), request.into_inner(), caller)).await
+        self.on_control(timeout, factors::of_decision(self.node.clone(), request, caller)).await
     }
 
     async fn model_factors(
         &self,
-        request: Request<ModelFactorsRequest>,
-    ) -> Result<Response<ModelFactorsResponse>, Status> {
-        self.caller(&request)?.models.check(&request.get_ref().model)?;
+        caller: Caller,
+        request: ModelFactorsRequest,
+    ) -> Result<ModelFactorsResponse> {
+        caller.models.check(&request.model)?;
         let timeout = self.node.settings.load_timeout;
-        self.on_control(timeout, factors::of_model(self.node.clone(), request.into_inner())).await
+        self.on_control(timeout, factors::of_model(self.node.clone(), request)).await
     }
 
     async fn factor_background(
         &self,
-        request: Request<FactorBackgroundRequest>,
-    ) -> Result<Response<FactorBackgroundResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        models.check(&request.get_ref().model)?;
-        self.on_control(timeout, factors::background(self.node.clone(), request.into_inner())).await
+        caller: Caller,
+        request: FactorBackgroundRequest,
+    ) -> Result<FactorBackgroundResponse> {
+        caller.models.check(&request.model)?;
+        self.on_control(caller.timeout, factors::background(self.node.clone(), request)).await
     }
 
-    async fn cluster_status(
-        &self,
-        request: Request<ClusterStatusRequest>,
-    ) -> Result<Response<ClusterStatusResponse>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
-        self.on_control(timeout, cluster::status(self.node.clone())).await
+    async fn cluster_status(&self, caller: Caller, _: ClusterStatusRequest) -> Result<ClusterStatusResponse> {
+        self.on_control(caller.timeout, cluster::status(self.node.clone())).await
     }
 
-    async fn overview(
-        &self,
-        request: Request<OverviewRequest>,
-    ) -> Result<Response<OverviewResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        self.on_control(timeout, overview::overview(self.node.clone(), models, timeout)).await
+    async fn overview(&self, caller: Caller, _: OverviewRequest) -> Result<OverviewResponse> {
+        self.on_control(caller.timeout, overview::overview(self.node.clone(), caller.models, caller.timeout))
+            .await
     }
 
-    async fn signals(&self, request: Request<SignalsRequest>) -> Result<Response<SignalsResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, overview::signals(self.node.clone(), request.into_inner(), caller)).await
+    async fn signals(&self, caller: Caller, request: SignalsRequest) -> Result<SignalsResponse> {
+        self.on_control(caller.timeout, overview::signals(self.node.clone(), request, caller)).await
     }
 
-    async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<LogStream>, Status> {
-        if !self.caller(&request)?.models.are_all() {
+    async fn logs(&self, caller: Caller, request: LogsRequest) -> Result<ResponseStream<LogsResponse>> {
+        if !caller.models.are_all() {
             return Err(Status::permission_denied(
                 "the log of a node is about all models, and your token is not",
             ));
         }
-        let stream = logs::stream(&self.node, request.into_inner())?;
-        Ok(Response::new(Box::pin(stream)))
+        logs::stream(&self.node, request)
     }
 
     async fn cluster_verify(
         &self,
-        request: Request<ClusterVerifyRequest>,
-    ) -> Result<Response<ClusterVerifyResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let deep = request.get_ref().deep;
+        caller: Caller,
+        request: ClusterVerifyRequest,
+    ) -> Result<ClusterVerifyResponse> {
+        let deep = request.deep;
         let timeout = if deep { caller.timeout + DEEP_CHECK_MAX } else { caller.timeout };
         self.on_control(timeout, cluster::verify(self.node.clone(), caller, deep)).await
     }
 
-    async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<BackupStream>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
+    async fn backup(&self, caller: Caller, _: BackupRequest) -> Result<ResponseStream<BackupResponse>> {
         // Model files may have to be fetched from other nodes first.
-        let stream = backup::stream(&self.node, timeout + self.node.settings.load_timeout)?;
-        Ok(Response::new(Box::pin(stream)))
+        backup::stream(&self.node, caller.timeout + self.node.settings.load_timeout)
     }
 
-    async fn query(&self, request: Request<QueryRequest>) -> Result<Response<QueryStream>, Status> {
+    async fn query(&self, request: Request<QueryRequest>) -> Result<Response<ResponseStream<QueryResponse>>> {
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let models = self.caller(&request)?.models;
-        let stream = query::stream(&self.node, request.into_inner(), models, asked)?;
-        Ok(Response::new(Box::pin(stream)))
+        query::stream(&self.node, request.into_inner(), models, asked).map(Response::new)
     }
 
-    async fn drift(&self, request: Request<DriftRequest>) -> Result<Response<DriftResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        models.check(&request.get_ref().model)?;
-        self.on_control(drift::TIMEOUT, drift::compare(self.node.clone(), request.into_inner(), timeout))
-            .await
+    async fn drift(&self, caller: Caller, request: DriftRequest) -> Result<DriftResponse> {
+        caller.models.check(&request.model)?;
+        self.on_control(drift::TIMEOUT, drift::compare(self.node.clone(), request, caller.timeout)).await
     }
 
-    async fn quality(&self, request: Request<QualityRequest>) -> Result<Response<QualityResponse>, Status> {
+    async fn quality(&self, request: Request<QualityRequest>) -> Result<Response<QualityResponse>> {
         self.caller(&request)?.models.check(&request.get_ref().model)?;
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
         let (node, request) = (self.node.clone(), request.into_inner());
-        self.on_control(timeout, async move { quality::measure(&node, request, Confidence::Report).await })
-            .await
+        let measure = async move { quality::measure(&node, request, Confidence::Report).await };
+        self.on_control(timeout, measure).await.map(Response::new)
     }
 
-    async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetResponse>, Status> {
-        let caller = self.caller(&request)?;
-        caller.models.check(&request.get_ref().model)?;
+    async fn forget(&self, caller: Caller, request: ForgetRequest) -> Result<ForgetResponse> {
+        caller.models.check(&request.model)?;
         // The call rewrites files, so it gets more time.
         let timeout = self.node.settings.load_timeout;
-        self.on_control(timeout, query::forget(self.node.clone(), request.into_inner(), caller)).await
+        self.on_control(timeout, query::forget(self.node.clone(), request, caller)).await
     }
 
-    async fn events(&self, request: Request<EventsRequest>) -> Result<Response<EventStream>, Status> {
+    async fn events(&self, caller: Caller, request: EventsRequest) -> Result<ResponseStream<EventRecord>> {
         // Only a search backwards has a deadline, since a stream that follows has no end.
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        let stream = events::stream(&self.node, request.into_inner(), models, timeout)?;
-        Ok(Response::new(Box::pin(stream)))
+        events::stream(&self.node, request, caller.models, caller.timeout)
     }
 
-    async fn series(&self, request: Request<SeriesRequest>) -> Result<Response<SeriesResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let timeout = caller.timeout;
-        self.on_control(timeout, series::series(self.node.clone(), request.into_inner(), caller)).await
+    async fn series(&self, caller: Caller, request: SeriesRequest) -> Result<SeriesResponse> {
+        self.on_control(caller.timeout, series::series(self.node.clone(), request, caller)).await
     }
 
-    async fn open_page(
-        &self,
-        request: Request<OpenPageRequest>,
-    ) -> Result<Response<OpenPageResponse>, Status> {
+    async fn open_page(&self, request: Request<OpenPageRequest>) -> Result<Response<OpenPageResponse>> {
         open_page::open_page(&self.node, &request).map(Response::new)
     }
 }

@@ -10,7 +10,7 @@ use starling_serving::request_schema::{Presence, RequestSchema};
 use tonic::Status;
 
 use super::Caller;
-use super::recent_fields::{self, RecentFields, WINDOW_TEXT};
+use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
 use crate::servers::node::RunningNode;
 
 /// Most fields that a message names.
@@ -56,7 +56,7 @@ impl<'a> CallerChanges<'a> {
     }
 
     /// Describes the recent requests that the version could not answer; `None` if there were none.
-    pub(super) fn obstacle(&self, recent: &RecentFields) -> Option<String> {
+    pub(super) fn obstacle(&self, recent: &ClusterFieldCounts) -> Option<String> {
         let (label, all) = (&self.version.label, recent.drawn.requests);
         let lacking = self.sent.iter().chain(&self.keys).map(|name| (name, recent.drawn_without(name)));
         let lacking: Vec<String> = lacking

@@ -9,7 +9,8 @@ use starling_domain::NodeId;
 use starling_proto::admin::QualityResponse;
 use starling_proto::admin::{
     ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, LogsRequest,
-    ModelSampleRequest, ModelSampleResponse, ShadowExamplesRequest, ShadowExamplesResponse, SilentNode,
+    LogsResponse, ModelSampleRequest, ModelSampleResponse, ShadowExamplesRequest, ShadowExamplesResponse,
+    SilentNode,
 };
 use starling_proto::peer::MeasureQualityRequest;
 use starling_proto::peer::peer_admin_client::PeerAdminClient;
@@ -21,7 +22,8 @@ use starling_raft::peers::PeerChannel;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    LogStream, decisions, logs, model_sample, quality, recent_fields, request_errors, shadows, stream_schemas,
+    ResponseStream, decisions, logs, model_sample, quality, recent_fields, request_errors, shadows,
+    stream_schemas,
 };
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -146,13 +148,13 @@ impl PeerAdminService {
 
 grpc_calls! {
     impl PeerAdmin for PeerAdminService {
-        type LogsStream = LogStream;
+        type LogsStream = ResponseStream<LogsResponse>;
 
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
         fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
         fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
-        fn logs(LogsRequest) -> LogStream;
+        fn logs(LogsRequest) -> ResponseStream<LogsResponse>;
         fn check_stream_schemas(CheckStreamSchemasRequest) -> CheckStreamSchemasResponse;
         fn measure_quality(MeasureQualityRequest) -> QualityResponse;
         fn recent_fields(RecentFieldsRequest) -> RecentFieldsResponse;
@@ -210,8 +212,10 @@ impl PeerAdminService {
         quality::measure_here(&self.node, request.into_inner()).await.map(Response::new)
     }
 
-    async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<LogStream>, Status> {
-        let lines = logs::own(&self.node, request.into_inner(), true)?;
-        Ok(Response::new(Box::pin(lines)))
+    async fn logs(
+        &self,
+        request: Request<LogsRequest>,
+    ) -> Result<Response<ResponseStream<LogsResponse>>, Status> {
+        logs::own(&self.node, request.into_inner(), true).map(Response::new)
     }
 }

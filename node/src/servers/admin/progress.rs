@@ -19,7 +19,7 @@ pub(super) async fn add(running: &RunningNode, job: u64, details: &mut [Resource
     if !has_assignment {
         return;
     }
-    let reports = running.inference.reports().ask_leader(LEADER_TIMEOUT.min(timeout / 2)).await;
+    let reports = running.inference.reports().fetch_from_leader(LEADER_TIMEOUT.min(timeout / 2)).await;
     for progress in jobs::progress(reports.iter().flatten()) {
         let is_meant = |detail: &&mut ResourceDetail| progress.uid == job && detail.about == progress.about;
         let Some(detail) = details.iter_mut().find(is_meant) else { continue };

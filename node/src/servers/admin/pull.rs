@@ -5,73 +5,60 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::Stream;
 use starling_domain::{Rejection, State, Version, VersionRef};
 use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{PullVersionRequest, PullVersionResponse};
 use starling_serving::engine::declared_batching::declared_rows;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
-use tokio::sync::mpsc::Sender;
 use tonic::Status;
 
-use super::{invalid, lists, streams};
+use super::{ResponseStream, invalid, lists, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::{artefact_status, propose_status};
-use crate::servers::node::Starting;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
-
-type ChunkResult = Result<PullVersionResponse, Status>;
 
 pub(super) fn stream(
     node: &Arc<Node>,
     request: PullVersionRequest,
     timeout: Duration,
-) -> Result<impl Stream<Item = ChunkResult> + use<>, Starting> {
+) -> Result<ResponseStream<PullVersionResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        send(&node, &request, timeout, &sender).await
-    })
-}
-
-async fn send(
-    node: &Node,
-    request: &PullVersionRequest,
-    timeout: Duration,
-    sender: &Sender<ChunkResult>,
-) -> Result<(), Status> {
-    let running = node.running()?;
-    let applied = lists::state(running, false, timeout).await?;
-    let version = version(&applied.state, &request.model, &request.version)?;
-    let path = running
-        .artefacts
-        .ensure_local(version.digest, version.size_bytes, node.settings.load_timeout)
-        .await
-        .map_err(|error| artefact_status(&error))?;
-    let header = Header {
-        ordinal: version.ordinal.get(),
-        label: version.label.to_string(),
-        sha256: version.digest.to_string(),
-        size_bytes: version.size_bytes,
-        max_memory_bytes: version.settings.max_memory_bytes.unwrap_or_default(),
-        declared_rows: declared_rows(&version.settings).unwrap_or_default(),
-        signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
-    };
-    let gone =
-        |error: std::io::Error| Status::unavailable(format!("the file cannot be read: {error}; try again"));
-    let mut file = File::open(path).await.map_err(gone)?;
-    let mut part = Part::Header(header);
-    // Sending fails if the client has disconnected.
-    while sender.send(Ok(PullVersionResponse { part: Some(part) })).await.is_ok() {
-        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-        if file.read_buf(&mut chunk).await.map_err(gone)? == 0 {
-            break;
+        let running = node.running()?;
+        let applied = lists::state(running, false, timeout).await?;
+        let version = version(&applied.state, &request.model, &request.version)?;
+        let path = running
+            .artefacts
+            .ensure_local(version.digest, version.size_bytes, node.settings.load_timeout)
+            .await
+            .map_err(|error| artefact_status(&error))?;
+        let header = Header {
+            ordinal: version.ordinal.get(),
+            label: version.label.to_string(),
+            sha256: version.digest.to_string(),
+            size_bytes: version.size_bytes,
+            max_memory_bytes: version.settings.max_memory_bytes.unwrap_or_default(),
+            declared_rows: declared_rows(&version.settings).unwrap_or_default(),
+            signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
+        };
+        let gone = |error: std::io::Error| {
+            Status::unavailable(format!("the file cannot be read: {error}; try again"))
+        };
+        let mut file = File::open(path).await.map_err(gone)?;
+        let mut part = Part::Header(header);
+        // Sending fails if the client has disconnected.
+        while sender.send(Ok(PullVersionResponse { part: Some(part) })).await.is_ok() {
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            if file.read_buf(&mut chunk).await.map_err(gone)? == 0 {
+                break;
+            }
+            part = Part::Chunk(Bytes::from(chunk));
         }
-        part = Part::Chunk(Bytes::from(chunk));
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 fn version(state: &State, model: &str, version: &str) -> Result<Arc<Version>, Status> {

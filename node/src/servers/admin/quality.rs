@@ -23,7 +23,6 @@ use starling_statistics::quality::{Period, QualityReport};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use super::query::status;
 use super::{factors, other_nodes, overview};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -234,7 +233,7 @@ async fn measure_with(
         Err(RecordError::NothingRecorded(_)) => QualityReport::default(),
         // The cause may be the label table, which the usual message about the inference log would hide.
         Err(RecordError::Failed(why)) => return Err(Status::unavailable(why)),
-        measured => measured.map_err(status)?,
+        measured => measured?,
     };
     let mut response = response::from_report(&name, range, &report, confidence);
     if report.groups.is_empty() && report.comparison.as_ref().is_none_or(|compared| compared.rows == 0) {

@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures::Stream;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_control::record::Capture;
-use starling_control::record::inference_log::RecordError;
 use starling_control::resources::all_of;
 use starling_domain::resources::StatusUpdate;
 use starling_domain::{Command, RequestId, Resource, ResourceCommand};
@@ -19,10 +17,10 @@ use tokio::sync::mpsc::Sender;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Caller, streams};
+use super::{Caller, ResponseStream, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
-use crate::servers::node::{RunningNode, Starting};
+use crate::servers::node::RunningNode;
 use crate::servers::record::{self, QueryFile};
 
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -35,11 +33,11 @@ pub(super) fn stream(
     request: QueryRequest,
     models: ModelPatterns,
     timeout: Option<Duration>,
-) -> Result<impl Stream<Item = ChunkResult> + use<>, Starting> {
+) -> Result<ResponseStream<QueryResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
         let format = request.format();
         let answered = record::query(node.running()?, &models, request.sql, format, timeout).await;
-        send(answered.map_err(status)?, &sender).await
+        send(answered?, &sender).await
     })
 }
 
@@ -66,7 +64,7 @@ pub(super) async fn forget(
     caller: Caller,
 ) -> Result<ForgetResponse, Status> {
     let (running, ForgetRequest { model, condition }) = (node.running()?, request);
-    let rows = running.record.forget(&model, condition).await.map_err(status)?;
+    let rows = running.record.forget(&model, condition).await?;
     // The condition is not logged, since it may name the person whose data is deleted.
     tracing::warn!(principal = caller.principal.as_str(), model, rows, "logged predictions were erased");
     note_forgotten(running, &caller, &model, rows).await;
@@ -89,14 +87,5 @@ async fn note_forgotten(running: &RunningNode, caller: &Caller, model: &str, row
         running.consensus.propose(&caller.principal, RequestId::new(Uuid::now_v7()), command, caller.timeout);
     if let Err(error) = proposed.await {
         tracing::warn!(%error, "the erasure of predictions was not added to the event history");
-    }
-}
-
-pub(super) fn status(error: RecordError) -> Status {
-    match error {
-        RecordError::Mistake(_) | RecordError::NothingRecorded(_) => {
-            Status::invalid_argument(error.to_string())
-        }
-        RecordError::Failed(_) | RecordError::Died(_) => Status::unavailable(error.to_string()),
     }
 }

@@ -1,9 +1,10 @@
 //! Finds the latest change of a thing before something went wrong with it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent, State, WallTime};
 use starling_proto::admin::{Change, Finding};
@@ -29,12 +30,6 @@ const KNOWN_MAX: usize = 1_000;
 #[derive(Default)]
 pub(in crate::servers) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Change>>>);
 
-impl ChangeCache {
-    fn lock(&self) -> MutexGuard<'_, HashMap<(String, u64), Option<Change>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Adds to findings what changed before, and to rollouts since when they wait.
 pub(super) async fn add(
     known: &ChangeCache,
@@ -52,12 +47,12 @@ pub(super) async fn add(
         }
         let Some(since) = finding.since_unix_us else { continue };
         let key = (thing(&finding.kind, &finding.name), since);
-        let found = known.lock().get(&key).cloned();
+        let found = known.0.lock().get(&key).cloned();
         finding.change = match found {
             Some(change) => change,
             None => match change_before(running, state, &key.0, since).await {
                 Ok(change) => {
-                    let mut known = known.lock();
+                    let mut known = known.0.lock();
                     if known.len() >= KNOWN_MAX {
                         known.clear();
                     }

@@ -15,14 +15,14 @@ pub(super) const WINDOW_TEXT: &str = "the last minute";
 
 /// The sums of all nodes. Only answered requests count, so malformed ones hold nothing up.
 #[derive(Debug, Default)]
-pub(super) struct RecentFields {
+pub(super) struct ClusterFieldCounts {
     /// Requests whose version the weights or a rollout chose.
     pub(super) drawn: FieldCounts,
     /// Requests that named their version, or for which a rule chose it.
     pub(super) directed: FieldCounts,
 }
 
-impl RecentFields {
+impl ClusterFieldCounts {
     pub(super) fn requests(&self) -> u64 {
         self.drawn.requests + self.directed.requests
     }
@@ -52,7 +52,7 @@ pub(super) async fn gather(
     running: &RunningNode,
     model: &str,
     timeout: Duration,
-) -> Result<RecentFields, Status> {
+) -> Result<ClusterFieldCounts, Status> {
     let within_ms = (RECENT_FIELDS_WINDOW / speedup().get()).as_millis() as u64;
     let request = RecentFieldsRequest { model: model.to_owned(), within_ms };
     let ask = |mut other: OtherNode| {
@@ -67,7 +67,7 @@ pub(super) async fn gather(
             node.node_id, node.why
         )));
     }
-    let mut sums = RecentFields::default();
+    let mut sums = ClusterFieldCounts::default();
     for RecentFieldsResponse { drawn, directed } in answers {
         add(&mut sums.drawn, drawn.unwrap_or_default());
         add(&mut sums.directed, directed.unwrap_or_default());

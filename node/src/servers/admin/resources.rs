@@ -1,10 +1,8 @@
 //! The service `Resources` checks documents before they enter the log, which only stores them.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::Stream;
 use jiff::Timestamp;
 use starling_control::alerts::readings::EvaluationContext;
 use starling_control::alerts::{self, Alert, CurrentValues};
@@ -24,14 +22,14 @@ use starling_proto::admin::test_alert_response::Reading;
 use starling_proto::admin::*;
 use starling_raft::log::history::HistoryRecord;
 use tokio::sync::mpsc::Sender;
-use tonic::{Request, Response, Status};
+use tonic::{Result, Status};
 
 use super::pages::{EventFilter, page, page_back};
 use super::visible::{is_foreign_segment, is_readable, is_visible, without_foreign_segments};
 use super::writes::{self, AdminWrite};
 use super::{
-    AdminService, Caller, automations, invalid, jobs, lists, lookups, overview, progress, quality,
-    resource_permissions, streams,
+    AdminService, Caller, ResponseStream, automations, invalid, jobs, lists, lookups, overview, progress,
+    quality, resource_permissions, streams,
 };
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -47,17 +45,16 @@ const COUNTED_WITHIN: Duration = Duration::from_secs(10);
 /// Number of events that are read at a time, and of changes that wait for a slow client.
 const EVENTS_PAGE: usize = 256;
 
-type ChangeStream = Pin<Box<dyn Stream<Item = Result<ResourceChange, Status>> + Send>>;
-
 grpc_calls! {
     impl Resources for AdminService {
-        type WatchResourcesStream = ChangeStream;
+        type WatchResourcesStream = ResponseStream<ResourceChange>;
 
+        with caller:
         fn put_resource(PutResourceRequest) -> PutResourceResponse;
         fn get_resource(GetResourceRequest) -> Resource;
         fn list_resources(ListResourcesRequest) -> ListResourcesResponse;
         fn delete_resource(DeleteResourceRequest) -> WriteResponse;
-        fn watch_resources(WatchResourcesRequest) -> ChangeStream;
+        fn watch_resources(WatchResourcesRequest) -> ResponseStream<ResourceChange>;
         fn test_contact(TestContactRequest) -> TestContactResponse;
         fn test_alert(TestAlertRequest) -> TestAlertResponse;
         fn steer_job(SteerJobRequest) -> SteerJobResponse;
@@ -67,18 +64,14 @@ grpc_calls! {
 }
 
 impl AdminService {
-    async fn put_resource(
-        &self,
-        request: Request<PutResourceRequest>,
-    ) -> Result<Response<PutResourceResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+    async fn put_resource(&self, caller: Caller, request: PutResourceRequest) -> Result<PutResourceResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move { put(&node, caller, request).await }).await
     }
 
-    async fn get_resource(&self, request: Request<GetResourceRequest>) -> Result<Response<Resource>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        let (node, GetResourceRequest { kind, name, stale }) = (self.node.clone(), request.into_inner());
+    async fn get_resource(&self, caller: Caller, request: GetResourceRequest) -> Result<Resource> {
+        let Caller { timeout, models, .. } = caller;
+        let (node, GetResourceRequest { kind, name, stale }) = (self.node.clone(), request);
         self.on_control(timeout, async move {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
@@ -102,10 +95,11 @@ impl AdminService {
 
     async fn list_resources(
         &self,
-        request: Request<ListResourcesRequest>,
-    ) -> Result<Response<ListResourcesResponse>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+        caller: Caller,
+        request: ListResourcesRequest,
+    ) -> Result<ListResourcesResponse> {
+        let Caller { timeout, models, .. } = caller;
+        let node = self.node.clone();
         self.on_control(timeout, async move {
             let kind = kind(&request.kind)?;
             let applied = lists::state(node.running()?, request.stale, timeout).await?;
@@ -115,12 +109,8 @@ impl AdminService {
         .await
     }
 
-    async fn delete_resource(
-        &self,
-        request: Request<DeleteResourceRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+    async fn delete_resource(&self, caller: Caller, request: DeleteResourceRequest) -> Result<WriteResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move {
             let key = key(&request.kind, &request.name)?;
             let state = node.running()?.consensus.applied().state;
@@ -142,12 +132,12 @@ impl AdminService {
 
     async fn watch_resources(
         &self,
-        request: Request<WatchResourcesRequest>,
-    ) -> Result<Response<ChangeStream>, Status> {
-        let Caller { timeout, models, .. } = self.caller(&request)?;
-        let request = request.into_inner();
+        caller: Caller,
+        request: WatchResourcesRequest,
+    ) -> Result<ResponseStream<ResourceChange>> {
+        let Caller { timeout, models, .. } = caller;
         let kind = (!request.kind.is_empty()).then(|| kind(&request.kind)).transpose()?;
-        let stream = streams::stream(&self.node, EVENTS_PAGE, move |node, sender| async move {
+        streams::stream(&self.node, EVENTS_PAGE, move |node, sender| async move {
             let (name, consensus) = (request.name.clone(), node.running()?.consensus.clone());
             let readable = models.clone();
             let is_wanted = move |key: &ResourceKey| {
@@ -159,16 +149,12 @@ impl AdminService {
                 0 => send_changes(&node, &request, &models, is_wanted, &sender).await,
                 _ => send_newest(&node, &request, &models, timeout, is_wanted, &sender).await,
             }
-        });
-        Ok(Response::new(Box::pin(stream?)))
+        })
     }
 
-    async fn test_contact(
-        &self,
-        request: Request<TestContactRequest>,
-    ) -> Result<Response<TestContactResponse>, Status> {
-        let Caller { timeout, .. } = self.caller(&request)?;
-        let (node, name) = (self.node.clone(), request.into_inner().name);
+    async fn test_contact(&self, caller: Caller, request: TestContactRequest) -> Result<TestContactResponse> {
+        let Caller { timeout, .. } = caller;
+        let (node, name) = (self.node.clone(), request.name);
         self.on_control(timeout, async move {
             let running = node.running()?;
             let applied = lists::state(running, false, timeout).await?;
@@ -180,29 +166,22 @@ impl AdminService {
         .await
     }
 
-    async fn read_lookup(
-        &self,
-        request: Request<ReadLookupRequest>,
-    ) -> Result<Response<ReadLookupResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+    async fn read_lookup(&self, caller: Caller, request: ReadLookupRequest) -> Result<ReadLookupResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move { lookups::read(node.running()?, &caller, request).await })
             .await
     }
 
-    async fn test_alert(
-        &self,
-        request: Request<TestAlertRequest>,
-    ) -> Result<Response<TestAlertResponse>, Status> {
-        let Caller { timeout, models, role, .. } = self.caller(&request)?;
-        let (node, document) = (self.node.clone(), request.into_inner().document);
+    async fn test_alert(&self, caller: Caller, request: TestAlertRequest) -> Result<TestAlertResponse> {
+        let Caller { timeout, models, role, .. } = caller;
+        let (node, document) = (self.node.clone(), request.document);
         self.on_control(timeout, async move {
             let Document { text, .. } = Document::read(json(&document)?, KINDS).map_err(invalid)?;
             let condition = alerts::condition_of(&text).map_err(invalid)?;
             let running = node.running()?;
             let state = lists::state(running, false, timeout / 2).await?.state;
             let within = COUNTED_WITHIN.min(timeout / 2);
-            let reports = running.inference.reports().ask_for_windows(&condition.windows(), within).await;
+            let reports = running.inference.reports().fetch_with_windows(&condition.windows(), within).await;
             let mut reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
             // A measurement reads the inference log, which viewers may not query. They get the leader's results.
             if security::check(role, Role::Deployer).is_ok() {
@@ -220,12 +199,8 @@ impl AdminService {
         .await
     }
 
-    async fn steer_job(
-        &self,
-        request: Request<SteerJobRequest>,
-    ) -> Result<Response<SteerJobResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+    async fn steer_job(&self, caller: Caller, request: SteerJobRequest) -> Result<SteerJobResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move {
             let key = key(Job::NAME, &request.name)?;
             jobs::steer(&node, caller, &key, request).await
@@ -235,19 +210,15 @@ impl AdminService {
 
     async fn steer_automation(
         &self,
-        request: Request<SteerAutomationRequest>,
-    ) -> Result<Response<SteerAutomationResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+        caller: Caller,
+        request: SteerAutomationRequest,
+    ) -> Result<SteerAutomationResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move { automations::steer(&node, caller, request).await }).await
     }
 }
 
-async fn put(
-    node: &Arc<Node>,
-    caller: Caller,
-    request: PutResourceRequest,
-) -> Result<PutResourceResponse, Status> {
+async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> Result<PutResourceResponse> {
     let Document { key, text, needs, .. } =
         Document::read(json(&request.document)?, KINDS).map_err(invalid)?;
     let expected = match request.expected_revision {
@@ -312,7 +283,7 @@ fn json(document: &str) -> Result<serde_json::Value, Status> {
 }
 
 /// Returns the events that the command would cause now. Refuses what a proposal would.
-async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<Vec<Event>, Status> {
+async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<Vec<Event>> {
     let (running, timeout) = (node.running()?, caller.timeout / 2);
     let readable = running.consensus.require_feature_level(command, timeout).await;
     readable.map_err(|error| propose_status(&error))?;
@@ -327,7 +298,7 @@ async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<
     state.decide(&context, command).map_err(|rejection| propose_status(&rejection.into()))
 }
 
-fn kind(name: &str) -> Result<KindName, Status> {
+fn kind(name: &str) -> Result<KindName> {
     let known = find_kind(name).ok_or_else(|| {
         let known: Vec<&str> = KINDS.iter().map(|kind| kind.plural).collect();
         let meant = did_you_mean(name, known.iter().copied());
@@ -336,7 +307,7 @@ fn kind(name: &str) -> Result<KindName, Status> {
     known.key().map_err(invalid)
 }
 
-pub(super) fn key(kind_name: &str, name: &str) -> Result<ResourceKey, Status> {
+pub(super) fn key(kind_name: &str, name: &str) -> Result<ResourceKey> {
     Ok(ResourceKey { kind: kind(kind_name)?, name: name.parse().map_err(invalid)? })
 }
 
@@ -408,8 +379,8 @@ async fn send_changes(
     request: &WatchResourcesRequest,
     models: &ModelPatterns,
     is_wanted: impl Fn(&ResourceKey) -> bool,
-    sender: &Sender<Result<ResourceChange, Status>>,
-) -> Result<(), Status> {
+    sender: &Sender<Result<ResourceChange>>,
+) -> Result<()> {
     let running = node.running()?;
     let (mut applied, mut from) = (running.consensus.watch_applied(), request.after_index + 1);
     loop {
@@ -440,8 +411,8 @@ async fn send_newest(
     models: &ModelPatterns,
     timeout: Duration,
     is_wanted: impl Fn(&ResourceKey) -> bool + Clone + Send + 'static,
-    sender: &Sender<Result<ResourceChange, Status>>,
-) -> Result<(), Status> {
+    sender: &Sender<Result<ResourceChange>>,
+) -> Result<()> {
     let (running, began) = (node.running()?, Instant::now());
     let (mut left, mut next) = (request.newest as usize, Some(LogIndex::new(u64::MAX)));
     while let Some(before) = next.filter(|before| left > 0 && before.get() > request.after_index + 1) {

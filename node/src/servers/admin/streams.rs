@@ -3,20 +3,21 @@
 
 use std::sync::Arc;
 
-use futures::Stream;
+use futures::stream::BoxStream;
 use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::servers::Node;
-use crate::servers::node::Starting;
+
+pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns a stream of the answers that `send` produces. `send` waits once `waiting_max` answers are unread.
 pub(super) fn stream<T, S, F>(
     node: &Arc<Node>,
     waiting_max: usize,
     send: S,
-) -> Result<impl Stream<Item = Result<T, Status>> + use<T, S, F>, Starting>
+) -> Result<ResponseStream<T>, Status>
 where
     S: FnOnce(Arc<Node>, Sender<Result<T, Status>>) -> F,
     T: Send + 'static,
@@ -36,5 +37,5 @@ where
             let _ = sender.send(Err(status)).await;
         }
     });
-    Ok(ReceiverStream::new(receiver))
+    Ok(Box::pin(ReceiverStream::new(receiver)))
 }

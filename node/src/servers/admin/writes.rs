@@ -11,7 +11,7 @@ use starling_proto::admin::{
     ConfigureRouteRequest, DeleteModelRequest, DeleteVersionRequest, DrainNodeRequest, RemoveNodeRequest,
     SetPlacementRequest, SetRouteRequest, UndrainNodeRequest, WriteResponse,
 };
-use tonic::{Response, Status};
+use tonic::Status;
 
 use super::fences::write_route;
 use super::recall::load_retired;
@@ -34,11 +34,7 @@ impl AdminWrite {
 }
 
 impl AdminService {
-    pub(super) async fn write(
-        &self,
-        caller: Caller,
-        write: AdminWrite,
-    ) -> Result<Response<WriteResponse>, Status> {
+    pub(super) async fn write(&self, caller: Caller, write: AdminWrite) -> Result<WriteResponse, Status> {
         let node = self.node.clone();
         let timeout = self.time_to_write(&caller);
         let call = async move { Ok(answer(&propose(&node, &caller, write).await?)) };
@@ -50,7 +46,7 @@ impl AdminService {
         caller: Caller,
         write: AdminWrite,
         force: bool,
-    ) -> Result<Response<WriteResponse>, Status> {
+    ) -> Result<WriteResponse, Status> {
         let node = self.node.clone();
         // Deciding the write and bringing it into force may each take the caller's time.
         let timeout = self.time_to_write(&caller) + caller.timeout;

@@ -11,7 +11,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
-use starling_control::feedback::label::Submission;
+use starling_control::feedback::label::ParsedFeedback;
 use starling_proto::feedback::FeedbackItem;
 use starling_serving::python_json;
 
@@ -36,8 +36,8 @@ pub(super) struct FeedbackParams {
 
 /// Content of a body.
 enum Sent {
-    One(Box<Result<Submission, Receipt>>),
-    Many(Vec<Result<Submission, Receipt>>),
+    One(Box<Result<ParsedFeedback, Receipt>>),
+    Many(Vec<Result<ParsedFeedback, Receipt>>),
 }
 
 /// Answers each piece in order. For several pieces the status is 200, and the verdicts say which ones were
@@ -88,7 +88,7 @@ fn has_lines(headers: &HeaderMap) -> bool {
     LINES.iter().any(|lines| kind.eq_ignore_ascii_case(lines))
 }
 
-fn of_lines(body: &[u8]) -> Result<Vec<Result<Submission, Receipt>>, RestError> {
+fn of_lines(body: &[u8]) -> Result<Vec<Result<ParsedFeedback, Receipt>>, RestError> {
     let text = std::str::from_utf8(body)
         .map_err(|error| RestError::bad_request(format!("the body is not UTF-8: {error}")))?;
     let lines = text.lines().filter(|line| !line.trim().is_empty());
@@ -107,8 +107,8 @@ fn of_document(body: &[u8]) -> Result<Sent, RestError> {
     }
 }
 
-fn parsed(item: Result<FeedbackItem, String>) -> Result<Submission, Receipt> {
-    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason)).and_then(Submission::from_wire)
+fn parsed(item: Result<FeedbackItem, String>) -> Result<ParsedFeedback, Receipt> {
+    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason)).and_then(ParsedFeedback::from_wire)
 }
 
 fn shown(answer: &Receipt) -> Value {

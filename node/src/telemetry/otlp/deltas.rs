@@ -93,7 +93,7 @@ fn key(metric: &str, attributes: &[KeyValue]) -> String {
 mod tests {
     use prometheus::{Counter, Histogram, HistogramOpts, Registry};
 
-    use super::super::metrics::{Period, totals};
+    use super::super::metrics::{ExportPeriod, totals};
     use super::*;
 
     /// Returns the sum, and the counts of the histogram.
@@ -122,7 +122,7 @@ mod tests {
         let seconds = Histogram::with_opts(options).unwrap();
         registry.register(Box::new(requests.clone())).unwrap();
         registry.register(Box::new(seconds.clone())).unwrap();
-        let gather = || totals(&registry.gather(), Period { began: 1, ended: 20 });
+        let gather = || totals(&registry.gather(), ExportPeriod { began: 1, ended: 20 });
 
         requests.inc_by(5.0);
         seconds.observe(0.5);

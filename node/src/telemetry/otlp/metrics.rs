@@ -16,7 +16,7 @@ use super::attributes::{scope, text};
 
 /// The period that values cover, in nanoseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Period {
+pub(super) struct ExportPeriod {
     pub(super) began: u64,
     pub(super) ended: u64,
 }
@@ -30,7 +30,7 @@ pub(super) fn message(metrics: Vec<Metric>, resource: &Resource) -> ExportMetric
 }
 
 /// Counts in the result are totals since the beginning of the period.
-pub(super) fn totals(families: &[MetricFamily], period: Period) -> Vec<Metric> {
+pub(super) fn totals(families: &[MetricFamily], period: ExportPeriod) -> Vec<Metric> {
     let described = |family: &MetricFamily| {
         let points = family.get_metric().iter();
         let temporality = AggregationTemporality::Cumulative.into();
@@ -59,7 +59,7 @@ pub(super) fn totals(families: &[MetricFamily], period: Period) -> Vec<Metric> {
 /// JSON has no form for values that are not finite.
 fn numbers<'a>(
     values: impl Iterator<Item = (&'a proto::Metric, f64)>,
-    period: Period,
+    period: ExportPeriod,
 ) -> Vec<NumberDataPoint> {
     let point = |(metric, value): (&proto::Metric, f64)| NumberDataPoint {
         attributes: attributes(metric),
@@ -72,7 +72,7 @@ fn numbers<'a>(
 }
 
 /// Prometheus counts the values up to each bound, OpenTelemetry those between two bounds.
-fn histogram(metric: &proto::Metric, period: Period) -> HistogramDataPoint {
+fn histogram(metric: &proto::Metric, period: ExportPeriod) -> HistogramDataPoint {
     let histogram = metric.get_histogram();
     let buckets = histogram.get_bucket().iter().filter(|bucket| bucket.upper_bound().is_finite());
     let mut counted = 0;
@@ -153,7 +153,7 @@ mod tests {
                 }
             }
         ]"#;
-        let period = Period { began: 1_797_840_000_000_000_000, ended: 1_797_840_060_000_000_000 };
+        let period = ExportPeriod { began: 1_797_840_000_000_000_000, ended: 1_797_840_060_000_000_000 };
         let expected: Vec<Metric> = serde_json::from_str(recorded).unwrap();
         assert_eq!(totals(&registry.gather(), period), expected);
     }
@@ -164,7 +164,7 @@ mod tests {
         let share = Gauge::new("share", "share").unwrap();
         registry.register(Box::new(share.clone())).unwrap();
         share.set(f64::NAN);
-        let metrics = totals(&registry.gather(), Period { began: 1, ended: 2 });
+        let metrics = totals(&registry.gather(), ExportPeriod { began: 1, ended: 2 });
         assert!(matches!(&metrics[0].data, Some(Data::Gauge(gauge)) if gauge.data_points.is_empty()));
     }
 }

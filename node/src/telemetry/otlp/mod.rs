@@ -33,7 +33,7 @@ use clock::Clock;
 use delivery::OtlpSender;
 use deltas::ExportedTotals;
 pub(crate) use logs::LogExportLayer;
-use metrics::Period;
+use metrics::ExportPeriod;
 pub(crate) use sampler::Tracer;
 use settings::{Batching, ExportTarget, OtlpSettings, TelemetrySignal};
 use splitting::{split, split_metrics};
@@ -230,7 +230,7 @@ impl Totals {
             let (previous_at, now) = (exported_at, Clock::read().unix_nanos);
             servers::observe(&self.node);
             let families = self.node.metrics.registry.gather();
-            let totals = metrics::totals(&families, Period { began: self.began, ended: now });
+            let totals = metrics::totals(&families, ExportPeriod { began: self.began, ended: now });
             let (mut arrived, mut is_complete) = (ExportedTotals::default(), true);
             for mut part in split_metrics(totals) {
                 let newest =

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::Path;
 use http::HeaderMap;
 use jiff::Timestamp;
@@ -13,7 +12,7 @@ use starling_control::resources::Kind;
 use starling_proto::admin::{ColumnDrift, DriftRequest, DriftResponse, DriftShare, Model, Resource};
 use tonic::{Code, Status};
 
-use super::super::background::Progress;
+use super::super::background::CallProgress;
 use super::super::formatting::{count, percent, several};
 use super::super::frame::{Page, PageRequest};
 use super::super::parts::{Tone, bar, command, state};
@@ -102,7 +101,7 @@ impl<'a> Question<'a> {
 fn show(
     question: &Question<'_>,
     is_recorded: bool,
-    found: &Progress<DriftResponse>,
+    found: &CallProgress<DriftResponse>,
     view: &PageContext,
 ) -> Markup {
     let Question { model, version, uses_reference, .. } = *question;
@@ -253,11 +252,7 @@ fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
     }
 }
 
-pub(crate) async fn page(
-    Extension(visit): Extension<PageRequest>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
-) -> Page {
+pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let PageRequest { api, view } = &visit;
     let (model, stored, is_recorded) =
         tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
@@ -271,7 +266,7 @@ pub(crate) async fn page(
             api.leader.drifts.renew_on_reload(&key, &headers);
             api.leader.drifts.progress(key, async move { caller.drift(request).await }).await
         }
-        false => Progress::NotStarted,
+        false => CallProgress::NotStarted,
     };
     Ok(layout::page(view, &format!("Drift of {name}"), false, &show(&question, is_recorded, &found, view)))
 }

@@ -1,7 +1,6 @@
 //! `/ui/models/{model}/factors`: which inputs matter most to the newest version, beside the one before. The record is
 //! read only when somebody asks.
 
-use axum::Extension;
 use axum::extract::Path;
 use http::HeaderMap;
 use maud::{Markup, html};
@@ -84,11 +83,7 @@ fn table(versions: &[OfVersion]) -> Markup {
     }
 }
 
-pub(crate) async fn page(
-    Extension(visit): Extension<PageRequest>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
-) -> Page {
+pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let versions = newest(&find(&visit.api, &name).await?);
     // A link from another site reads nothing by itself.
     let answer = match query::is_own(&headers) {

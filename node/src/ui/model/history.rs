@@ -1,7 +1,7 @@
 //! Reads the history of a model: when its weights changed, and who pushed its versions.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -12,6 +12,7 @@ use starling_proto::admin::{EventRecord, EventsRequest, Model, Version, Weighted
 use tonic::{Code, Status};
 
 use super::super::admin_client::{AdminApi, with_caller};
+use super::super::cache::BoundedCache;
 use crate::route_text;
 
 /// Approximate number of events of a model that are read at a time.
@@ -22,14 +23,12 @@ const SEARCH_MAX: Duration = Duration::from_secs(2);
 const SPLITS_WANTED: usize = 3;
 /// Changes after which the search ends in any case. A bandit makes many.
 const CHANGES_MAX: usize = 2_000;
-/// Models whose past is remembered.
-const KNOWN_MAX: usize = 1_000;
 /// Names weights that are not in force yet.
 const PREPARED: &str = "RoutePrepared";
 const PUSHED: &str = "VersionRegistered";
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct ModelHistory {
+pub(in crate::ui) struct ModelHistory {
     /// Weights that were in force, the newest first.
     pub(super) changes: Vec<RouteChange>,
     /// By ordinal.
@@ -136,31 +135,16 @@ pub(super) fn labelled(weights: &[(u64, u32)], model: &Model) -> Option<Vec<Weig
 }
 
 /// The pasts that were read last, so that the history is searched only after a change.
-#[derive(Default)]
-pub(crate) struct ModelHistoryCache(Mutex<HashMap<String, (Age, Arc<ModelHistory>)>>);
+pub(in crate::ui) type ModelHistoryCache = BoundedCache<String, (Age, Arc<ModelHistory>), 1_000>;
 
 /// Log index of the model, epoch of its route, and its newest version. The past changes with them only.
 type Age = [u64; 3];
-
-impl ModelHistoryCache {
-    fn find(&self, model: &str) -> Option<(Age, Arc<ModelHistory>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(model).cloned()
-    }
-
-    fn remember(&self, model: &str, age: Age, past: &Arc<ModelHistory>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= KNOWN_MAX {
-            known.clear();
-        }
-        known.insert(model.to_owned(), (age, Arc::clone(past)));
-    }
-}
 
 pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHistory>, Status> {
     let epoch = model.route.as_ref().map_or(0, |route| route.epoch);
     let age = [model.created_at_index, epoch, model.versions.last().map_or(0, |version| version.ordinal)];
     // A push stays known after a change.
-    let pushes = match api.leader.model_histories.find(&model.name) {
+    let pushes = match api.leader.model_histories.get(&model.name) {
         Some((of, past)) if of == age => return Ok(past),
         Some((_, older)) => older.pushes.clone(),
         None => BTreeMap::new(),
@@ -181,7 +165,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
     let past = Arc::new(past);
     // The history of this node may be a moment behind its state.
     if newest >= epoch {
-        api.leader.model_histories.remember(&model.name, age, &past);
+        api.leader.model_histories.insert(model.name.clone(), (age, Arc::clone(&past)));
     }
     Ok(past)
 }
@@ -284,13 +268,5 @@ mod tests {
         ]);
         let steps: Vec<bool> = past.changes.iter().map(|change| change.is_rollout_step).collect();
         assert_eq!(steps, [false, true, false]);
-    }
-
-    #[test]
-    fn a_past_is_known_with_its_age() {
-        let (model_histories, past) = (ModelHistoryCache::default(), Arc::new(ModelHistory::default()));
-        model_histories.remember("eta", [1, 7, 2], &past);
-        assert_eq!(model_histories.find("eta"), Some(([1, 7, 2], past)));
-        assert_eq!(model_histories.find("fraud"), None);
     }
 }

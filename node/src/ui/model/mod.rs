@@ -14,7 +14,6 @@ mod versions;
 
 use std::sync::Arc;
 
-use axum::Extension;
 use axum::extract::Path;
 use axum::response::IntoResponse;
 use http::header;
@@ -44,7 +43,7 @@ use plots::AlertLimit;
 pub(super) use drift::page as drift_page;
 pub(super) use factors::page as factors_page;
 pub(super) use history::ModelHistoryCache;
-pub(super) use quality::{QualityReport, page as quality_page};
+pub(super) use quality::{QualityPanel, page as quality_page};
 pub(super) use route::set as set_route;
 pub(super) use try_it::{page as trial_page, submit as try_out};
 
@@ -267,7 +266,7 @@ fn reasons(errors: &ListErrorsResponse, page: &Model, view: &PageContext) -> Mar
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
     let span = TimeRange::of(&visit.view);
     let model = gather(&visit.api, &name, span, &visit.view).await?;
     visit.page(&name, &show(&model, span, &visit.view))
@@ -275,7 +274,7 @@ pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): P
 
 /// The numbers of the plots as a file.
 pub(super) async fn numbers(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
 ) -> Result<impl IntoResponse, PageError> {
     let series = visit.api.series(plots::question(&name, TimeRange::of(&visit.view))).await?;

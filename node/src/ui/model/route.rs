@@ -1,6 +1,5 @@
 //! Shows the route of a model: its weights with the form that changes them, its rules and its shadows.
 
-use axum::Extension;
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
@@ -268,7 +267,7 @@ fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> M
 
 /// Takes the weights from the address, where the button "Roll back" has them, or from the form.
 pub(crate) async fn set(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     Query(mut fields): Query<Vec<(String, String)>>,
     Form(sent): Form<Vec<(String, String)>>,

@@ -11,7 +11,7 @@ use starling_serving::request_schema::{RequestField, RequestSchema};
 use super::super::admin_client::AdminApi;
 use super::super::view::PageContext;
 use super::try_it::{INPUT, elements, shape};
-use crate::example_request::{Example, Snippets, Target, is_needed, offered_fields, tensor};
+use crate::example_request::{Example, SnippetTarget, Snippets, is_needed, offered_fields, tensor};
 use crate::input_tensors::to_json_with_names;
 
 /// The page does not wait longer for another node.
@@ -42,8 +42,13 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
         |field: &&RequestField| !is_needed(field) || sample.iter().any(|input| input.name == field.name);
     let filled: Vec<Tensor> = offered_fields(&schema).filter(is_filled).map(tensor).collect();
     let needs_token = ![Principal::local(), Principal::anonymous()].contains(&api.auth.principal);
-    let target =
-        Target { origin: &view.origin, model: &model.name, version: None, needs_token, takes_rows: true };
+    let target = SnippetTarget {
+        origin: &view.origin,
+        model: &model.name,
+        version: None,
+        needs_token,
+        takes_rows: true,
+    };
     Trial {
         inputs: offered_fields(&schema).map(tensor).collect(),
         fields: if sample.is_empty() { Vec::new() } else { fields(&filled, sample) },

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::Extension;
 use axum::extract::{Form, Path, State};
 use bytes::Bytes;
 use http::Extensions;
@@ -337,7 +336,7 @@ fn show(model: &Model, inputs: &[Tensor], fields: &Fields, answers: &Markup, vie
     }
 }
 
-pub(crate) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
     let model = find(&visit.api, &name).await?;
     let trial = sample::gather(&visit.api, &model, &visit.view).await;
     let content = show(&model, &trial.inputs, &trial.fields, &Markup::default(), &visit.view);
@@ -346,7 +345,7 @@ pub(crate) async fn page(Extension(visit): Extension<PageRequest>, Path(name): P
 
 pub(crate) async fn submit(
     State(node): State<Arc<Node>>,
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     extensions: Extensions,
     Form(fields): Form<Vec<(String, String)>>,

@@ -7,7 +7,6 @@ mod tables;
 
 use std::time::{Duration, Instant};
 
-use axum::Extension;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -183,7 +182,7 @@ fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, headers: HeaderMap) -> Page {
+pub(super) async fn page(visit: PageRequest, headers: HeaderMap) -> Page {
     let PageRequest { view, api } = &visit;
     let sql = view.parameter("sql");
     let answered = async {
@@ -205,7 +204,7 @@ pub(super) async fn page(Extension(visit): Extension<PageRequest>, headers: Head
 
 /// The whole answer as a file. It is passed on in pieces, since it may be larger than the memory.
 pub(super) async fn file(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, PageError> {

@@ -1,15 +1,15 @@
 //! Shows the events of a rollout, the newest first.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::TryStreamExt;
 use maud::{Markup, html};
 use starling_proto::admin::{Rollout, RolloutHappening, RolloutHistoryRequest, WeightedVersion};
-use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::super::admin_client::AdminApi;
+use super::super::cache::BoundedCache;
 use super::super::formatting::{moment, weight};
 use super::super::parts::heading;
 use super::super::view::PageContext;
@@ -17,18 +17,14 @@ use crate::rollout_text::{event, measure};
 
 /// Most events that are shown.
 const SHOWN_MAX: usize = 50;
-/// Most rollouts whose events are kept.
-const KEPT_MAX: usize = 100;
 
 /// Events of rollouts by revision, which changes with each event. So the files are read once for each, and not
 /// whenever somebody looks.
-#[derive(Default)]
-pub(in crate::ui) struct RolloutHistoryCache(Mutex<BTreeMap<u64, Arc<Vec<RolloutHappening>>>>);
+pub(in crate::ui) type RolloutHistoryCache = BoundedCache<u64, Arc<Vec<RolloutHappening>>, 100>;
 
 pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {
-    let (RolloutHistoryCache(kept), revision) = (&api.leader.rollout_histories, rollout.revision);
-    let known = kept.lock().await.get(&revision).cloned();
-    if let Some(known) = known {
+    let (kept, revision) = (&api.leader.rollout_histories, rollout.revision);
+    if let Some(known) = kept.get(&revision) {
         return Ok(known);
     }
     let asked = RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false };
@@ -40,10 +36,6 @@ pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<
     }
     let newest = Arc::new(Vec::from(newest));
     if newest.first().is_some_and(|last| last.log_index == revision) {
-        let mut kept = kept.lock().await;
-        if kept.len() >= KEPT_MAX {
-            kept.pop_first();
-        }
         kept.insert(revision, Arc::clone(&newest));
     }
     Ok(newest)

@@ -11,7 +11,6 @@ mod versions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::Path;
 use maud::{Markup, html};
 use starling_proto::admin::rollout_spec::Strategy;
@@ -172,7 +171,7 @@ fn next(rollout: &Rollout) -> Markup {
     }
 }
 
-pub(super) async fn page(Extension(visit): Extension<PageRequest>, Path(name): Path<String>) -> Page {
+pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
     let known = gather(&visit.api, &name).await?;
     visit.page(&name, &show(&known, &visit.view))
 }

@@ -1,7 +1,6 @@
 //! Offers the actions on a rollout. Each form names the revision that they saw, so that nobody changes what
 //! somebody else has changed meanwhile.
 
-use axum::Extension;
 use axum::extract::{Form, Path};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -186,7 +185,7 @@ async fn done(visit: &PageRequest, name: &str, answer: WriteResponse) -> ActionR
 }
 
 pub(in crate::ui) async fn pause(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
@@ -195,7 +194,7 @@ pub(in crate::ui) async fn pause(
 }
 
 pub(in crate::ui) async fn resume(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
@@ -204,7 +203,7 @@ pub(in crate::ui) async fn resume(
 }
 
 pub(in crate::ui) async fn undo(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
@@ -213,7 +212,7 @@ pub(in crate::ui) async fn undo(
 }
 
 pub(in crate::ui) async fn abort(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
@@ -224,7 +223,7 @@ pub(in crate::ui) async fn abort(
 }
 
 pub(in crate::ui) async fn promote(
-    visit: Extension<PageRequest>,
+    visit: PageRequest,
     Path(name): Path<String>,
     confirmed: Form<RolloutActionForm>,
 ) -> ActionResult {
@@ -232,7 +231,7 @@ pub(in crate::ui) async fn promote(
 }
 
 pub(in crate::ui) async fn promote_winner(
-    Extension(visit): Extension<PageRequest>,
+    visit: PageRequest,
     Path((name, winner)): Path<(String, String)>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {

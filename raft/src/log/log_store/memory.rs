@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskReader, ScanCallback, WriteBatch};
 use super::high_water::SLOTS;
@@ -41,33 +43,33 @@ impl MemoryDisk {
     }
 
     pub fn fail_next_write(&self) {
-        self.contents().fail_next_write = true;
+        self.contents.lock().fail_next_write = true;
     }
 
     /// Makes the next sync fail. The batches since the last sync are then not durable.
     pub fn fail_next_sync(&self) {
-        self.contents().fail_next_sync = true;
+        self.contents.lock().fail_next_sync = true;
     }
 
     /// Makes the next write of the high-water record fail.
     pub fn fail_next_high_water(&self) {
-        self.contents().fail_next_high_water = true;
+        self.contents.lock().fail_next_high_water = true;
     }
 
     /// Makes every read fail from now on, or work again.
     pub fn set_failing_reads(&self, failing: bool) {
-        self.contents().failing_reads = failing;
+        self.contents.lock().failing_reads = failing;
     }
 
     /// Makes every sync only claim success from now on, like a disk whose cache lies, or work again. The
     /// high-water record is not affected.
     pub fn set_lying_syncs(&self, lying: bool) {
-        self.contents().lying_syncs = lying;
+        self.contents.lock().lying_syncs = lying;
     }
 
     /// Simulates a power cut. Of the batches that were not synced, only the first `kept` survive.
     pub fn cut_power(&self, kept: usize) {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         let batches = std::mem::take(&mut contents.unsynced);
         for batch in batches.into_iter().take(kept) {
             apply(&mut contents.synced, batch);
@@ -78,7 +80,7 @@ impl MemoryDisk {
     /// Changes the value of the key at `position` among the keys that start with `prefix`. Returns whether
     /// there is such a key.
     pub fn corrupt(&self, prefix: &[u8], position: usize, change: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         let key = contents.current.keys().filter(|key| key.starts_with(prefix)).nth(position).cloned();
         let Some(key) = key else { return false };
         if let Some(value) = contents.current.get_mut(&key) {
@@ -91,7 +93,7 @@ impl MemoryDisk {
     /// Removes the key at `position` among the keys that start with `prefix`. Returns whether there was such
     /// a key.
     pub fn lose(&self, prefix: &[u8], position: usize) -> bool {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         let key = contents.current.keys().filter(|key| key.starts_with(prefix)).nth(position).cloned();
         let Some(key) = key else { return false };
         contents.current.remove(&key);
@@ -101,13 +103,9 @@ impl MemoryDisk {
 
     /// Changes the bytes of one slot of the high-water record.
     pub fn damage_high_water(&self, slot: usize, change: impl FnOnce(&mut Vec<u8>)) {
-        if let Some(bytes) = self.contents().high_water.get_mut(slot) {
+        if let Some(bytes) = self.contents.lock().high_water.get_mut(slot) {
             change(bytes);
         }
-    }
-
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -126,7 +124,7 @@ fn injected(what: &str) -> io::Error {
 
 impl Disk for MemoryDisk {
     fn write(&mut self, batch: WriteBatch) -> io::Result<()> {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         if std::mem::take(&mut contents.fail_next_write) {
             return Err(injected("the write"));
         }
@@ -136,7 +134,7 @@ impl Disk for MemoryDisk {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         if std::mem::take(&mut contents.fail_next_sync) {
             return Err(injected("the sync"));
         }
@@ -148,11 +146,11 @@ impl Disk for MemoryDisk {
     }
 
     fn read_high_water(&mut self) -> io::Result<Vec<Vec<u8>>> {
-        Ok(self.contents().high_water.to_vec())
+        Ok(self.contents.lock().high_water.to_vec())
     }
 
     fn write_high_water(&mut self, slot: usize, record: &[u8]) -> io::Result<()> {
-        let mut contents = self.contents();
+        let mut contents = self.contents.lock();
         if std::mem::take(&mut contents.fail_next_high_water) {
             return Err(injected("the write of the high-water record"));
         }
@@ -169,7 +167,7 @@ impl Disk for MemoryDisk {
 
 impl DiskReader for MemoryDisk {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let contents = self.contents();
+        let contents = self.contents.lock();
         if contents.failing_reads {
             return Err(injected("the read"));
         }
@@ -177,7 +175,7 @@ impl DiskReader for MemoryDisk {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanCallback<'_>) -> io::Result<()> {
-        let contents = self.contents();
+        let contents = self.contents.lock();
         if contents.failing_reads {
             return Err(injected("the read"));
         }

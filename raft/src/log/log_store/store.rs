@@ -3,13 +3,14 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::{Stream, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use uuid::Uuid;
 
@@ -104,7 +105,7 @@ impl LogStore {
 
     /// Writes all queued operations and releases the directory. Later operations fail, on every clone.
     pub async fn close(&self) -> io::Result<()> {
-        self.inner.reader.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.inner.reader.lock().take();
         let permit = self.space_for(0).await?;
         let answer = {
             let mut tail = self.inner.known.tail();
@@ -162,7 +163,7 @@ impl LogStore {
     }
 
     async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
-        let reader = self.inner.reader.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let reader = self.inner.reader.lock().clone();
         let reader = reader.ok_or_else(gone)?;
         let read = tokio::task::spawn_blocking(move || read_entries(reader.as_ref(), range, bytes_max));
         read.await.map_err(|panic| io::Error::other(format!("reading the log panicked: {panic}")))?

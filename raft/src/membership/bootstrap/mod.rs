@@ -25,7 +25,7 @@ use uuid::Uuid;
 use self::decision::{BootstrapConfig, BootstrapStep, SeedReply, next_step};
 use self::unanswered::UnreachableSeeds;
 use super::identity::{Candidacy, Identity, IdentityError, IdentityStore};
-use super::join::{Admitted, Introduction, JoinError, ask_to_join};
+use super::join::{Admitted, Introduction, JoinError, request_join};
 use crate::cluster_node::StartError;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
@@ -204,7 +204,7 @@ impl<'a> Bootstrap<'a> {
         let request = introduction.newcomer(self.identity.current().node_uuid);
         let mut last = JoinError::Unavailable("no member answered".to_owned());
         for client in addresses.iter().filter_map(|address| self.seeds.get(address)) {
-            match ask_to_join(client.clone(), request.clone()).await {
+            match request_join(client.clone(), request.clone()).await {
                 Ok(admitted) if admitted.cluster_id == cluster_id => return Ok(admitted),
                 Ok(admitted) => {
                     last = JoinError::Unavailable(format!("it answered for cluster {}", admitted.cluster_id));

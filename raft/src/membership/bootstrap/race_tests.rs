@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_proto::peer::{JoinRequest, JoinResponse};
@@ -39,10 +40,10 @@ struct Doors {
 
 impl JoinPolicy for Doors {
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinResponse, Status>> {
-        let mut ids = self.ids.lock().unwrap();
+        let mut ids = self.ids.lock();
         let next = 1001 + ids.len() as u64;
         let node_id = *ids.entry(request.node_uuid).or_insert(next);
-        let cluster_id = self.cluster_id.lock().unwrap().unwrap().to_string();
+        let cluster_id = self.cluster_id.lock().unwrap().to_string();
         async move { Ok(JoinResponse { cluster_id, node_id, members: Default::default() }) }.boxed()
     }
 }
@@ -101,7 +102,7 @@ async fn run(
     };
     identity.enter(cluster_id, node_id)?;
     if node_id == FOUNDER_NODE_ID {
-        *doors.cluster_id.lock().unwrap() = Some(cluster_id);
+        *doors.cluster_id.lock() = Some(cluster_id);
         let current = identity.current();
         let gossip = Gossip::start(GossipConfig {
             cluster_id,

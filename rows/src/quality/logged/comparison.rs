@@ -2,18 +2,18 @@
 //! the request or ran as its shadow, and otherwise from a replay.
 
 use std::cmp::Reverse;
-use std::sync::{Mutex, PoisonError};
 
-use starling_statistics::quality::{ComparedVersion, Comparison, QualityReport};
+use parking_lot::Mutex;
+use starling_statistics::quality::{ComparedVersion, PairedComparison, QualityReport};
 
 use super::codes::{Codes, NONE};
-use super::join::{Joined, LabelledRow, Origin, prediction_ids};
+use super::join::{JoinedRows, LabelledRow, LogPosition, prediction_ids};
 use super::keys::FastMap;
-use super::labels::Labels;
+use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, Predictions};
-use super::reading::Reader;
+use super::reading::QueryReader;
 use super::replay::{ReplayedModel, replay};
-use super::{Measurement, NO_LABELS, integers, unusable_note};
+use super::{NO_LABELS, QualityMeasurement, integers, unusable_note};
 use crate::RowsError;
 use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 
@@ -42,7 +42,7 @@ enum Source {
 /// A labelled row, with the source and the index of each version's prediction.
 struct Case {
     row: LabelledRow,
-    origin: Origin,
+    origin: LogPosition,
     predictions: [Option<(Source, u32)>; 2],
 }
 
@@ -54,10 +54,10 @@ impl Case {
 
 pub(super) async fn add_to(
     report: &mut QualityReport,
-    measurement: &Measurement<'_>,
+    measurement: &QualityMeasurement<'_>,
     pair: &Pair<impl ModelLoader>,
-    (labels, outputs, groups): (&Labels, &ChosenOutputs, &[RowGroup]),
-    mut joined: Joined,
+    (labels, outputs, groups): (&LabelIndex, &ChosenOutputs, &[RowGroup]),
+    mut joined: JoinedRows,
 ) -> Result<(), RowsError> {
     let (mut cases, mut found) = served(&mut joined, &pair.versions);
     add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
@@ -77,7 +77,7 @@ pub(super) async fn add_to(
             continue;
         }
         wanted.sort_unstable_by_key(|case| (case.origin.group, case.origin.position));
-        let origins: Vec<Origin> = wanted.iter().map(|case| case.origin).collect();
+        let origins: Vec<LogPosition> = wanted.iter().map(|case| case.origin).collect();
         let replayed = async {
             let model = pair.loader.load(side).await?;
             let keep = |at: usize, score: (&str, &[f64]), class: u16| {
@@ -105,12 +105,12 @@ pub(super) async fn add_to(
     let total = joined.total();
     let [baseline, candidate] =
         pair.versions.clone().map(|version| ComparedVersion { version, ..Default::default() });
-    let mut comparison = Comparison {
+    let mut comparison = PairedComparison {
         baseline,
         candidate,
         rows: total.rows,
         labelled_rows: total.labelled,
-        ..Comparison::default()
+        ..PairedComparison::default()
     };
     if cases.is_empty() {
         let metrics = report.task.iter().flat_map(|task| task.metrics());
@@ -120,7 +120,7 @@ pub(super) async fn add_to(
     } else {
         let (setting, values) =
             ((outputs.column, measurement.names), cases.iter().map(|case| case.row.label));
-        let reader = Reader::new(measurement.query, setting, &labels.values, &joined.classes, values);
+        let reader = QueryReader::new(measurement.query, setting, &labels.values, &joined.classes, values);
         measure(report, &mut comparison, &reader, cases, &found).map_err(RowsError::Refused)?;
     }
     report.comparison = Some(comparison);
@@ -128,7 +128,7 @@ pub(super) async fn add_to(
 }
 
 /// All labelled rows, with the predictions that the two versions have served.
-fn served(joined: &mut Joined, versions: &[String; 2]) -> (Vec<Case>, [Predictions; 2]) {
+fn served(joined: &mut JoinedRows, versions: &[String; 2]) -> (Vec<Case>, [Predictions; 2]) {
     let (mut cases, mut found) = (Vec::new(), [Predictions::default(), Predictions::default()]);
     for (rows, name) in std::mem::take(&mut joined.labelled).into_iter().zip(joined.versions.texts()) {
         for row in &rows.rows {
@@ -143,11 +143,11 @@ fn served(joined: &mut Joined, versions: &[String; 2]) -> (Vec<Case>, [Predictio
 }
 
 async fn add_shadows(
-    measurement: &Measurement<'_>,
+    measurement: &QualityMeasurement<'_>,
     pair: &Pair<impl ModelLoader>,
     cases: &mut [Case],
     found: &mut [Predictions; 2],
-    joined: &mut Joined,
+    joined: &mut JoinedRows,
 ) -> Result<(), RowsError> {
     // The table has the shadows of all models. Without these outputs, it has none of this model.
     let outputs =
@@ -174,7 +174,7 @@ async fn add_shadows(
             let rows = (0..batch.rows).filter(|row| is_of_model[*row] && is_of_version[*row]);
             let (rows, matches): (Vec<u32>, Vec<u32>) =
                 rows.filter_map(|row| Some((row as u32, *by_id.get(&ids[row])?))).unzip();
-            let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shared = shared.lock();
             let (cases, found, classes) = &mut *shared;
             for ((row, case), class) in rows.iter().zip(matches).zip(classes.numbers(&outputs.classes, &rows))
             {
@@ -192,8 +192,8 @@ async fn add_shadows(
 
 fn measure(
     report: &mut QualityReport,
-    comparison: &mut Comparison,
-    reader: &Reader<'_>,
+    comparison: &mut PairedComparison,
+    reader: &QueryReader<'_>,
     mut cases: Vec<Case>,
     found: &[Predictions; 2],
 ) -> Result<(), String> {

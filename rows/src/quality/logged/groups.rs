@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use starling_statistics::quality::{
-    ClassCoverage, Estimate, Group, Metric, QualityQuery, QualityReport, Sample, Segment, Task,
+    ClassCoverage, Estimate, Group, LabelledSample, Metric, QualityQuery, QualityReport, Segment, Task,
 };
 
 use super::codes::{NONE, VALUES_MAX};
-use super::join::{BY_CLASS, Count, GroupKey, Joined, LabelledRow, VersionRows};
+use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
-use super::reading::{Reader, Reading};
+use super::reading::{QueryReader, VersionReader};
 use super::{NO_LABELS, Periods, unusable_note};
 use crate::{RowsError, cores};
 
@@ -20,8 +20,8 @@ pub(super) fn add_to(
     report: &mut QualityReport,
     query: &QualityQuery,
     periods: Periods,
-    reader: &Reader<'_>,
-    mut joined: Joined,
+    reader: &QueryReader<'_>,
+    mut joined: JoinedRows,
 ) -> Result<(), RowsError> {
     let segments = joined.segments.len();
     let versions = std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
@@ -53,7 +53,7 @@ pub(super) fn add_to(
     }
 
     let task = report.task;
-    let measure = |(key, count): (GroupKey, Count)| {
+    let measure = |(key, count): (GroupKey, JoinCounts)| {
         let [version, period, field, value] = key.parts();
         let version = &versions[usize::from(version)];
         let segment = |field: usize| Segment {
@@ -89,8 +89,8 @@ pub(super) fn add_to(
 }
 
 /// Adds up the counters of the join for each group of the report.
-fn group_counts(joined: &Joined) -> FastMap<GroupKey, Count> {
-    let mut groups: FastMap<GroupKey, Count> = FastMap::default();
+fn group_counts(joined: &JoinedRows) -> FastMap<GroupKey, JoinCounts> {
+    let mut groups: FastMap<GroupKey, JoinCounts> = FastMap::default();
     for (key, count) in &joined.counts {
         let (version, period, field, value) = match key.parts() {
             [NONE, ..] => continue,
@@ -110,7 +110,7 @@ struct Version {
     number: u16,
     rows: VersionRows,
     /// `None` if no row has a label.
-    reading: Option<Result<Reading, String>>,
+    reading: Option<Result<VersionReader, String>>,
     /// Number of labelled rows that are left out.
     unusable: usize,
     /// The indexes of each group's rows.
@@ -121,7 +121,7 @@ impl Version {
     fn new(
         number: u16,
         mut rows: VersionRows,
-        reader: &Reader<'_>,
+        reader: &QueryReader<'_>,
         periods: Periods,
         segments: usize,
         has_segments_by_period: bool,
@@ -158,13 +158,13 @@ impl Version {
         Self { number, unusable: before - rows.rows.len(), rows, reading, members }
     }
 
-    fn measure(&self, key: GroupKey, reader: &Reader<'_>, task: Option<Task>, group: &mut Group) {
+    fn measure(&self, key: GroupKey, reader: &QueryReader<'_>, task: Option<Task>, group: &mut Group) {
         if let Some(Ok(reading)) = &self.reading {
             let members = self.members.get(&key).map_or(&[][..], Vec::as_slice);
             let rows = members.iter().map(|index| &self.rows.rows[*index as usize]);
             let sample = reader.sample(reading, &self.rows.predictions, rows);
             (group.measured_rows, group.metrics) = (members.len() as u64, sample.metrics());
-            if let (Sample::Classes(sample), None, None) = (&sample, group.period, &group.segment) {
+            if let (LabelledSample::Classes(sample), None, None) = (&sample, group.period, &group.segment) {
                 (group.confusion, group.calibration) = (sample.confusion(), sample.calibration_bins());
             }
         }
@@ -180,8 +180,8 @@ impl Version {
     }
 }
 
-fn coverage_by_class(joined: &Joined, version: u16, reading: &Reading) -> Vec<ClassCoverage> {
-    let mut by_class: BTreeMap<&str, Count> = BTreeMap::new();
+fn coverage_by_class(joined: &JoinedRows, version: u16, reading: &VersionReader) -> Vec<ClassCoverage> {
+    let mut by_class: BTreeMap<&str, JoinCounts> = BTreeMap::new();
     for (key, count) in &joined.counts {
         if let [of, _, BY_CLASS, number] = key.parts()
             && of == version
@@ -190,7 +190,7 @@ fn coverage_by_class(joined: &Joined, version: u16, reading: &Reading) -> Vec<Cl
             by_class.entry(class).or_default().add(*count);
         }
     }
-    let coverage = |(class, count): (&str, Count)| ClassCoverage {
+    let coverage = |(class, count): (&str, JoinCounts)| ClassCoverage {
         predicted: class.to_owned(),
         rows: count.rows,
         labelled_rows: count.labelled,

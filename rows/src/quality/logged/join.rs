@@ -1,13 +1,12 @@
 //! Streams the logged predictions past the labels. It counts all rows, and keeps only those with a label.
 
-use std::sync::{Mutex, PoisonError};
-
 use datafusion::arrow::array::{ArrayRef, Int64Array};
+use parking_lot::Mutex;
 use starling_statistics::quality::QualityQuery;
 
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
-use super::keys::{FastMap, Key, for_each_key, is_hash, with_row};
-use super::labels::{Found, Labels};
+use super::keys::{FastMap, JoinKey, for_each_key, is_hash, with_row};
+use super::labels::{LabelIndex, LabelMatch};
 use super::outputs::{ChosenOutputs, Predictions};
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
@@ -39,12 +38,12 @@ impl GroupKey {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Count {
+pub(super) struct JoinCounts {
     pub rows: u64,
     pub labelled: u64,
 }
 
-impl Count {
+impl JoinCounts {
     pub(super) fn add(&mut self, other: Self) {
         self.rows += other.rows;
         self.labelled += other.labelled;
@@ -64,7 +63,7 @@ pub(super) struct LabelledRow {
 
 /// The place of a row in the inference log.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Origin {
+pub(super) struct LogPosition {
     /// Fingerprint of the prediction id and the row in its request.
     pub id: u64,
     pub group: u32,
@@ -78,7 +77,7 @@ pub(super) struct VersionRows {
     /// For each row, the number of its value in each segment field.
     pub segments: Vec<u16>,
     /// Kept only for a comparison.
-    pub origins: Vec<Origin>,
+    pub origins: Vec<LogPosition>,
 }
 
 impl VersionRows {
@@ -87,7 +86,7 @@ impl VersionRows {
         self.rows.len() * (size_of::<LabelledRow>() + WORKING_BYTES)
             + self.predictions.bytes() * 3 / 2
             + self.segments.len() * (size_of::<u16>() + 2 * size_of::<u32>())
-            + self.origins.len() * (size_of::<Origin>() + WORKING_BYTES)
+            + self.origins.len() * (size_of::<LogPosition>() + WORKING_BYTES)
     }
 }
 
@@ -102,20 +101,20 @@ pub(super) struct Unlabelled {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Joined {
+pub(super) struct JoinedRows {
     pub versions: Dictionary,
     pub classes: Dictionary,
     pub segments: Vec<Dictionary>,
     /// By the number of the version.
     pub labelled: Vec<VersionRows>,
     /// Each row is counted once [`BY_CLASS`], and once for each segment field.
-    pub counts: FastMap<GroupKey, Count>,
+    pub counts: FastMap<GroupKey, JoinCounts>,
     pub unlabelled: Unlabelled,
 }
 
-impl Joined {
-    pub(super) fn total(&self) -> Count {
-        let mut total = Count::default();
+impl JoinedRows {
+    pub(super) fn total(&self) -> JoinCounts {
+        let mut total = JoinCounts::default();
         self.counts
             .iter()
             .filter(|(key, _)| key.parts()[2] == BY_CLASS)
@@ -132,7 +131,7 @@ pub(super) struct Join<'a> {
     pub key: LogField,
     pub segments: Vec<LogField>,
     pub outputs: &'a ChosenOutputs,
-    pub labels: &'a Labels,
+    pub labels: &'a LabelIndex,
     /// The value of predictions without a label.
     pub missing: Option<u32>,
     pub hash: &'a HashFunction,
@@ -144,7 +143,7 @@ pub(super) struct Join<'a> {
 const FIXED_FIELDS: usize = 5;
 
 impl Join<'_> {
-    pub(super) fn run(&self, groups: &[RowGroup]) -> Result<Joined, RowsError> {
+    pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
         // A field that the log does not have costs nothing to read.
         let only_if = |is_needed: bool, name: &str| LogField::column(if is_needed { name } else { "" });
         let fixed: [LogField; FIXED_FIELDS] = [
@@ -162,13 +161,13 @@ impl Join<'_> {
             .chain(self.outputs.fields())
             .collect();
         let segments = self.segments.iter().map(|_| Dictionary::default()).collect();
-        let joined = Mutex::new(Joined { segments, ..Joined::default() });
+        let joined = Mutex::new(JoinedRows { segments, ..JoinedRows::default() });
         for_each_batch(groups, &fields, |group, batch| self.add(group, &batch, &joined))?;
-        Ok(joined.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Ok(joined.into_inner())
     }
 
-    fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<Joined>) -> Result<(), RowsError> {
-        let lock = || joined.lock().unwrap_or_else(PoisonError::into_inner);
+    fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
+        let lock = || joined.lock();
         let [time, outcome, version, row, decision, key, others @ ..] = &batch.fields[..] else {
             return Ok(());
         };
@@ -195,18 +194,18 @@ impl Join<'_> {
         require_few(&shared)?;
         drop(shared);
 
-        let (mut counts, mut kept) = (FastMap::<GroupKey, Count>::default(), Vec::new());
+        let (mut counts, mut kept) = (FastMap::<GroupKey, JoinCounts>::default(), Vec::new());
         let threshold = self.query.threshold.unwrap_or(0.5);
         for (at, (&row, &found)) in rows.iter().zip(&found).enumerate() {
             let row = row as usize;
             let label = match found {
-                Some(Found::Label(label)) => Some(label),
-                Some(Found::Nothing | Found::OtherTime) => self.missing,
-                Some(Found::Conflict) | None => None,
+                Some(LabelMatch::Label(label)) => Some(label),
+                Some(LabelMatch::Nothing | LabelMatch::OtherTime) => self.missing,
+                Some(LabelMatch::Conflict) | None => None,
             };
             unlabelled.without_key += u64::from(found.is_none());
-            unlabelled.other_time += u64::from(found == Some(Found::OtherTime));
-            unlabelled.conflict += u64::from(found == Some(Found::Conflict));
+            unlabelled.other_time += u64::from(found == Some(LabelMatch::OtherTime));
+            unlabelled.conflict += u64::from(found == Some(LabelMatch::Conflict));
             kept.extend(label.map(|label| (at, row, label)));
             let class = match classes[at] {
                 NONE => match outputs.score(row).1 {
@@ -215,7 +214,8 @@ impl Join<'_> {
                 },
                 class => class,
             };
-            let one = Count { rows: 1, labelled: u64::from(matches!(found, Some(Found::Label(_)))) };
+            let one =
+                JoinCounts { rows: 1, labelled: u64::from(matches!(found, Some(LabelMatch::Label(_)))) };
             let period = self.periods.number(times[row]);
             counts.entry(GroupKey::new(versions[at], period, BY_CLASS, class)).or_default().add(one);
             let period = if self.query.has_segments_by_period { period } else { NONE };
@@ -237,7 +237,7 @@ impl Join<'_> {
         shared.unlabelled.conflict += unlabelled.conflict;
         let known = shared.versions.texts().count();
         shared.labelled.resize_with(known, VersionRows::default);
-        let bytes = |shared: &Joined| shared.labelled.iter().map(VersionRows::bytes).sum::<usize>();
+        let bytes = |shared: &JoinedRows| shared.labelled.iter().map(VersionRows::bytes).sum::<usize>();
         let before = bytes(&shared);
         for (at, row, label) in kept {
             let Some(version) = shared.labelled.get_mut(usize::from(versions[at])) else { continue };
@@ -250,7 +250,7 @@ impl Join<'_> {
             });
             version.segments.extend(segments.iter().map(|values| values[at]));
             let (group, position) = (group as u32, (batch.position + row) as u32);
-            version.origins.extend(ids.as_ref().map(|ids| Origin { id: ids[row], group, position }));
+            version.origins.extend(ids.as_ref().map(|ids| LogPosition { id: ids[row], group, position }));
         }
         self.budget.take(bytes(&shared) - before)
     }
@@ -284,14 +284,14 @@ impl Join<'_> {
         in_request: Option<&Int64Array>,
         times: &[i64],
         rows: &[u32],
-    ) -> Result<(Vec<Option<u64>>, Vec<Option<Found>>), RowsError> {
+    ) -> Result<(Vec<Option<u64>>, Vec<Option<LabelMatch>>), RowsError> {
         let (labels, mut keys) = (self.labels, vec![None; times.len()]);
         // Prediction ids and request ids are never hashed.
         let may_be_hashed = !labels.rules.is_per_request;
         for values in types.iter().rev().filter(|values| values.null_count() < values.len()) {
             for_each_key(values, labels.rules.is_numeric, |row, key, _| {
                 let own = key.fingerprint();
-                let is_hashed = may_be_hashed && matches!(key, Key::Text(text) if is_hash(text));
+                let is_hashed = may_be_hashed && matches!(key, JoinKey::Text(text) if is_hash(text));
                 keys[row] =
                     Some(if is_hashed { labels.unhashed(own, self.hash).unwrap_or(own) } else { own });
             })?;
@@ -309,7 +309,7 @@ impl Join<'_> {
     }
 }
 
-fn require_few(joined: &Joined) -> Result<(), RowsError> {
+fn require_few(joined: &JoinedRows) -> Result<(), RowsError> {
     let reason = if joined.versions.is_full {
         format!("more than {VALUES_MAX} versions made predictions in this time; choose a shorter time")
     } else if joined.classes.is_full {

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::RowsError;
 
-pub(super) type FastMap<Key, Value> = HashMap<Key, Value, BuildHasherDefault<FastHasher>>;
+pub(super) type FastMap<JoinKey, Value> = HashMap<JoinKey, Value, BuildHasherDefault<FastHasher>>;
 
 /// A hasher for keys that are a single `u64`.
 #[derive(Default)]
@@ -52,12 +52,12 @@ pub(super) fn is_hash(text: &[u8]) -> bool {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Key<'a> {
+pub(super) enum JoinKey<'a> {
     Whole(i64),
     Text(&'a [u8]),
 }
 
-impl<'a> Key<'a> {
+impl<'a> JoinKey<'a> {
     /// `007` is the number 7 only if `is_numeric`, because the other side of the join has lost such zeros.
     pub(super) fn of_text(text: &'a [u8], is_numeric: bool) -> Self {
         let whole = || {
@@ -89,11 +89,11 @@ impl<'a> Key<'a> {
 pub(super) fn for_each_key(
     keys: &ArrayRef,
     is_numeric: bool,
-    mut take: impl FnMut(usize, Key<'_>, Option<&[u8]>),
+    mut take: impl FnMut(usize, JoinKey<'_>, Option<&[u8]>),
 ) -> Result<(), RowsError> {
     let mut take_text = |row: usize, text: &[u8]| {
         if !text.is_empty() {
-            take(row, Key::of_text(text, is_numeric), Some(text));
+            take(row, JoinKey::of_text(text, is_numeric), Some(text));
         }
     };
     match keys.data_type() {
@@ -114,8 +114,8 @@ pub(super) fn for_each_key(
                     )));
                 }
                 match number.fract() == 0.0 {
-                    true => take(row, Key::Whole(number as i64), None),
-                    false => take(row, Key::Text(number.to_string().as_bytes()), None),
+                    true => take(row, JoinKey::Whole(number as i64), None),
+                    false => take(row, JoinKey::Text(number.to_string().as_bytes()), None),
                 }
             }
         }
@@ -123,7 +123,7 @@ pub(super) fn for_each_key(
             let numbers = cast(keys, &DataType::Int64)?;
             for (row, number) in numbers.as_primitive::<Int64Type>().iter().enumerate() {
                 if let Some(number) = number {
-                    take(row, Key::Whole(number), None);
+                    take(row, JoinKey::Whole(number), None);
                 }
             }
         }
@@ -165,8 +165,8 @@ mod tests {
             (".", true, None),
             ("99999999999999999999", true, None),
         ] {
-            let expected = expected.map_or(Key::Text(text.as_bytes()), Key::Whole);
-            assert_eq!(Key::of_text(text.as_bytes(), is_numeric), expected, "{text}");
+            let expected = expected.map_or(JoinKey::Text(text.as_bytes()), JoinKey::Whole);
+            assert_eq!(JoinKey::of_text(text.as_bytes(), is_numeric), expected, "{text}");
         }
     }
 }

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use starling_statistics::quality::LabelTable;
 
 use super::codes::Codes;
-use super::keys::{FastMap, Key, for_each_key, with_row};
+use super::keys::{FastMap, JoinKey, for_each_key, with_row};
 use super::{Budget, HashFunction, integers};
 use crate::RowsError;
 use crate::mapping::UsedColumn;
@@ -64,7 +64,7 @@ struct Entry {
 
 /// The result of looking for a prediction's label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum LabelMatch {
     /// Index into the values.
     Label(u32),
     Nothing,
@@ -87,7 +87,7 @@ pub(super) struct JoinRules {
 }
 
 #[derive(Default)]
-pub(super) struct Labels {
+pub(super) struct LabelIndex {
     pub rules: JoinRules,
     pub values: Vec<Value>,
     pub notes: Vec<String>,
@@ -108,7 +108,7 @@ pub(super) struct Labels {
     incomplete: u64,
 }
 
-impl Labels {
+impl LabelIndex {
     pub(super) async fn of_table(
         table: &LabelTable,
         rules: JoinRules,
@@ -283,8 +283,8 @@ impl Labels {
     }
 
     /// Finds the newest label of the key in the time after the prediction.
-    pub(super) fn find(&self, key: u64, predicted_at: i64) -> Found {
-        let Some(range) = self.by_key.get(&key) else { return Found::Nothing };
+    pub(super) fn find(&self, key: u64, predicted_at: i64) -> LabelMatch {
+        let Some(range) = self.by_key.get(&key) else { return LabelMatch::Nothing };
         let mut entries = &self.entries[range.start as usize..range.end as usize];
         if self.has_times {
             let end = predicted_at.saturating_add(self.rules.after);
@@ -295,9 +295,9 @@ impl Labels {
                 || entry.time.saturating_add(if entry.is_date { DAY_US } else { 0 }) > predicted_at
         };
         match entries.last().filter(is_later) {
-            None => Found::OtherTime,
-            Some(Entry { value: CONFLICT, .. }) => Found::Conflict,
-            Some(entry) => Found::Label(entry.value),
+            None => LabelMatch::OtherTime,
+            Some(Entry { value: CONFLICT, .. }) => LabelMatch::Conflict,
+            Some(entry) => LabelMatch::Label(entry.value),
         }
     }
 
@@ -305,14 +305,14 @@ impl Labels {
     pub(super) fn unhashed(&self, hashed: u64, hash: &HashFunction) -> Option<u64> {
         let by_hash = self.by_hash.get_or_init(|| {
             let mut by_hash = FastMap::default();
-            let mut add = |text: &[u8], key: Key<'_>| {
-                by_hash.insert(Key::Text(hash(text).as_bytes()).fingerprint(), key.fingerprint());
+            let mut add = |text: &[u8], key: JoinKey<'_>| {
+                by_hash.insert(JoinKey::Text(hash(text).as_bytes()).fingerprint(), key.fingerprint());
             };
             for keys in &self.keys {
                 // These keys were read before, so they cause no error.
                 let _ = for_each_key(keys, self.rules.is_numeric, |_, key, written| match key {
-                    Key::Text(text) => add(text, key),
-                    Key::Whole(number) => {
+                    JoinKey::Text(text) => add(text, key),
+                    JoinKey::Whole(number) => {
                         let digits = number.to_string();
                         add(digits.as_bytes(), key);
                         written

@@ -31,10 +31,10 @@ use tokio::task::block_in_place;
 
 use self::codes::NONE;
 pub use self::comparison::{ModelLoader, Pair};
-use self::join::{Join, Joined};
-use self::labels::{JoinRules, Labels};
+use self::join::{Join, JoinedRows};
+use self::labels::{JoinRules, LabelIndex};
 use self::outputs::ChosenOutputs;
-use self::reading::Reader;
+use self::reading::QueryReader;
 pub use self::replay::ReplayedModel;
 use crate::record::query::Recording;
 use crate::record::scan::{LogField, LogFiles};
@@ -55,7 +55,7 @@ pub struct OutputNames {
 }
 
 /// One quality query on one model.
-pub struct Measurement<'a> {
+pub struct QualityMeasurement<'a> {
     pub query: &'a QualityQuery,
     pub recording: &'a Recording,
     /// The files of the recording.
@@ -64,7 +64,7 @@ pub struct Measurement<'a> {
     pub names: OutputNames,
 }
 
-impl Measurement<'_> {
+impl QualityMeasurement<'_> {
     /// Reports each version on its own, or compares the two of `pair`. Needs a runtime with several threads.
     pub async fn report(&self, pair: Option<&Pair<impl ModelLoader>>) -> Result<QualityReport, RowsError> {
         let (query, log) = (self.query, &self.log);
@@ -93,8 +93,8 @@ impl Measurement<'_> {
         };
         let budget = Budget { used: AtomicUsize::new(0), limit: memory::for_queries() };
         let mut labels = match &query.labels {
-            Some(table) => Box::pin(Labels::of_table(table, rules, &budget)).await?,
-            None => Box::pin(Labels::of_feedback(self.recording, rules, &budget)).await?,
+            Some(table) => Box::pin(LabelIndex::of_table(table, rules, &budget)).await?,
+            None => Box::pin(LabelIndex::of_feedback(self.recording, rules, &budget)).await?,
         };
         let missing = query.missing.as_ref().and_then(|missing| labels.intern(missing));
         let groups = log.row_groups(query.from_us..query.until_us).await?;
@@ -125,8 +125,13 @@ impl Measurement<'_> {
                 .await?;
         } else {
             let values = joined.labelled.iter().flat_map(|version| &version.rows).map(|row| row.label);
-            let reader =
-                Reader::new(query, (outputs.column, self.names), &labels.values, &joined.classes, values);
+            let reader = QueryReader::new(
+                query,
+                (outputs.column, self.names),
+                &labels.values,
+                &joined.classes,
+                values,
+            );
             block_in_place(|| groups::add_to(&mut report, query, periods, &reader, joined))?;
         }
         let mut seen = HashSet::new();
@@ -135,7 +140,7 @@ impl Measurement<'_> {
     }
 
     /// The task as far as the outputs show it. It names the unknown metrics as long as there are no labels.
-    fn likely_task(&self, outputs: &ChosenOutputs, joined: &Joined) -> Task {
+    fn likely_task(&self, outputs: &ChosenOutputs, joined: &JoinedRows) -> Task {
         let classes = joined.classes.texts().count();
         let is_classifier = classes > 0 || outputs.names().any(self.names.is_probability);
         match self.query.task.map_or(is_classifier, |task| task != Task::Regression) {
@@ -147,7 +152,12 @@ impl Measurement<'_> {
 }
 
 /// Explains predictions that have no label for another reason than that none has arrived.
-fn join_notes(query: &QualityQuery, labels: &Labels, joined: &Joined, is_log_numeric: bool) -> Vec<String> {
+fn join_notes(
+    query: &QualityQuery,
+    labels: &LabelIndex,
+    joined: &JoinedRows,
+    is_log_numeric: bool,
+) -> Vec<String> {
     let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
     let by = query.labels.as_ref().map_or("decision", |table| table.by.as_str());
     if unlabelled.without_key > 0 {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use starling_statistics::quality::{ClassSample, QualityQuery, Sample, Task};
+use starling_statistics::quality::{ClassSample, LabelledSample, QualityQuery, Task};
 
 use super::OutputNames;
 use super::classes::{ModelClasses, are_indexes, respelled, sorted};
@@ -18,7 +18,7 @@ use crate::quality::score_range::{ScoreRange, largest};
 const NAMED_MAX: usize = 5;
 
 /// Everything about the query and the labels that is the same for all versions.
-pub(super) struct Reader<'a> {
+pub(super) struct QueryReader<'a> {
     query: &'a QualityQuery,
     /// The column of the score that the query names.
     column: Option<usize>,
@@ -63,7 +63,7 @@ enum Predicted {
 }
 
 /// How the rows of one version are read.
-pub(super) struct Reading {
+pub(super) struct VersionReader {
     pub notes: Vec<String>,
     /// The score of the positive class, or the predicted number. `None` if there are more than two classes.
     score: Option<Score>,
@@ -92,7 +92,7 @@ fn index_in(classes: &[String], class: &str) -> u16 {
     classes.iter().position(|known| known == class).map_or(NONE, |index| index as u16)
 }
 
-impl<'a> Reader<'a> {
+impl<'a> QueryReader<'a> {
     /// `joined` has the value of each joined row.
     pub(super) fn new(
         query: &'a QualityQuery,
@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails if the labels do not fit the outputs. The message says which setting helps.
-    pub(super) fn reading(&self, predictions: &Predictions) -> Result<Reading, String> {
+    pub(super) fn reading(&self, predictions: &Predictions) -> Result<VersionReader, String> {
         let (query, name, width) = (self.query, &predictions.score_name, predictions.width);
         if let Some(column) = self.column.filter(|column| *column >= width) {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
                 ));
             }
             let score = Some(Score::Column(self.column.unwrap_or(0)));
-            return Ok(Reading { notes: Vec::new(), score, classifier: None });
+            return Ok(VersionReader { notes: Vec::new(), score, classifier: None });
         }
         let Some(labels) = &self.labels else {
             return Err(format!(
@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
         Ok(reading)
     }
 
-    fn multiclass(&self, version: &Version<'_>) -> Result<Reading, String> {
+    fn multiclass(&self, version: &Version<'_>) -> Result<VersionReader, String> {
         let Version { predictions, model, labels, range, .. } = version;
         if self.query.threshold.is_some() {
             return Err("threshold: the model has more than two classes; name one with `positive`".to_owned());
@@ -218,11 +218,11 @@ impl<'a> Reader<'a> {
             not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
             classes: classes.into(),
         };
-        Ok(Reading { notes, score: None, classifier: Some(classifier) })
+        Ok(VersionReader { notes, score: None, classifier: Some(classifier) })
     }
 
     /// With more than two classes, the positive class is measured against all others.
-    fn binary(&self, version: &Version<'_>) -> Result<Reading, String> {
+    fn binary(&self, version: &Version<'_>) -> Result<VersionReader, String> {
         let Version { predictions, model, labels, range, has_many, .. } = version;
         let (mut notes, mut frequent) = (Vec::new(), Vec::new());
         for label in labels {
@@ -323,11 +323,16 @@ impl<'a> Reader<'a> {
             not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
             classes: classes.into(),
         };
-        Ok(Reading { notes, score, classifier: Some(classifier) })
+        Ok(VersionReader { notes, score, classifier: Some(classifier) })
     }
 
     /// Whether the row has finite scores and a label that fits.
-    pub(super) fn is_usable(&self, reading: &Reading, predictions: &Predictions, row: &LabelledRow) -> bool {
+    pub(super) fn is_usable(
+        &self,
+        reading: &VersionReader,
+        predictions: &Predictions,
+        row: &LabelledRow,
+    ) -> bool {
         let fits = match &reading.classifier {
             None => matches!(self.values[row.label as usize], Value::Number(_)),
             Some(classifier) => {
@@ -346,10 +351,10 @@ impl<'a> Reader<'a> {
     /// All `rows` must be usable.
     pub(super) fn sample<'row>(
         &self,
-        reading: &Reading,
+        reading: &VersionReader,
         predictions: &Predictions,
         rows: impl Iterator<Item = &'row LabelledRow> + Clone,
-    ) -> Sample {
+    ) -> LabelledSample {
         let score =
             |row: &LabelledRow| reading.score.map_or(0.0, |score| score.of(predictions.scores(row.index)));
         let Some(classifier) = &reading.classifier else {
@@ -357,7 +362,7 @@ impl<'a> Reader<'a> {
                 Value::Number(label) => score(row) - label,
                 Value::Text(_) => f64::NAN,
             };
-            return Sample::Errors(rows.map(error).collect());
+            return LabelledSample::Errors(rows.map(error).collect());
         };
         let by_class = |row: &LabelledRow, all: &mut Vec<f64>| {
             let start = all.len();
@@ -383,7 +388,7 @@ impl<'a> Reader<'a> {
             Predicted::AboveZero => u16::from(score(row) > 0.0),
             Predicted::Largest => classifier.of_column[largest(predictions.scores(row.index))],
         };
-        Sample::Classes(ClassSample {
+        LabelledSample::Classes(ClassSample {
             classes: Arc::clone(&classifier.classes),
             predicted: classifier
                 .predicted
@@ -431,7 +436,7 @@ impl Version<'_> {
     }
 }
 
-impl Reading {
+impl VersionReader {
     /// `None` for regression.
     pub(super) fn classes(&self) -> Option<&[String]> {
         self.classifier.as_ref().map(|classifier| &classifier.classes[..])

@@ -12,9 +12,9 @@ use datafusion::parquet::arrow::ArrowWriter;
 use datafusion::parquet::errors::ParquetError;
 use indexmap::IndexSet;
 
-use super::Measurement;
+use super::QualityMeasurement;
 use super::codes::Dictionary;
-use super::join::Origin;
+use super::join::LogPosition;
 use super::outputs::ChosenOutputs;
 use crate::mapping::plan::{alike, plan};
 use crate::mapping::{MapOptions, RowSource};
@@ -39,10 +39,10 @@ pub struct ReplayedModel {
 /// Calls `keep` with the index into `origins`, the score and the class of each row. `origins` are sorted by their
 /// place in the log. If some rows were skipped, returns the rest of a sentence about the version that says why.
 pub(super) async fn replay(
-    measurement: &Measurement<'_>,
+    measurement: &QualityMeasurement<'_>,
     replayed: &ReplayedModel,
     groups: &[RowGroup],
-    origins: &[Origin],
+    origins: &[LogPosition],
     classes: &mut Dictionary,
     keep: impl FnMut(usize, (&str, &[f64]), u16),
 ) -> Result<Option<String>, RowsError> {
@@ -215,7 +215,7 @@ async fn score_batch(
 }
 
 struct Receiver<'a, Keep> {
-    measurement: &'a Measurement<'a>,
+    measurement: &'a QualityMeasurement<'a>,
     /// Names of the model's outputs, which are the last columns of a batch.
     outputs: Vec<String>,
     classes: &'a mut Dictionary,

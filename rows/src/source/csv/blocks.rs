@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read};
 use memchr::{memchr_iter, memrchr_iter, memrchr2};
 
 use super::super::text::opened::ByteSource;
-use super::dialect::Dialect;
+use super::dialect::CsvDialect;
 use super::lone_quotes::{self, End};
 use super::rewritten::Rewritten;
 use crate::RowsError;
@@ -38,7 +38,7 @@ pub(in crate::source) struct CsvBlocks {
 }
 
 impl CsvBlocks {
-    pub(in crate::source) fn new(source: ByteSource, dialect: &Dialect) -> Self {
+    pub(in crate::source) fn new(source: ByteSource, dialect: &CsvDialect) -> Self {
         let (delimiter, style) = (dialect.delimiter, dialect.style);
         let source: ByteSource = match style.is_plain() {
             true => source,
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     fn blocks(text: &str) -> CsvBlocks {
-        let dialect = Dialect::of("id,text\n1,a\n2,b\n", &[], &CsvForm::default()).unwrap();
+        let dialect = CsvDialect::of("id,text\n1,a\n2,b\n", &[], &CsvForm::default()).unwrap();
         CsvBlocks::new(Box::new(Cursor::new(text.to_owned())), &dialect)
     }
 

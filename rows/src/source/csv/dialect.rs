@@ -20,7 +20,7 @@ const IDENTIFIER_BYTES_MIN: usize = 11;
 const TOTALS: [&str; 6] = ["total", "totals", "grand total", "sum", "summe", "gesamt"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::source) struct Dialect {
+pub(in crate::source) struct CsvDialect {
     pub delimiter: u8,
     pub style: Style,
     /// Number of records before the first row: the column names and the lines above them.
@@ -44,7 +44,7 @@ pub(in crate::source) struct CsvColumn {
     pub traits: Traits,
 }
 
-impl Dialect {
+impl CsvDialect {
     /// Recognises the dialect from complete lines: `lines` from the beginning of the file, `further` from all
     /// over it.
     pub(in crate::source) fn of(lines: &str, further: &[String], form: &CsvForm) -> Result<Self, String> {
@@ -206,8 +206,8 @@ pub(super) fn is_total<'a>(mut record: impl Iterator<Item = &'a str>) -> bool {
 mod tests {
     use super::*;
 
-    fn of(lines: &str) -> Dialect {
-        Dialect::of(lines, &[], &CsvForm::default()).unwrap()
+    fn of(lines: &str) -> CsvDialect {
+        CsvDialect::of(lines, &[], &CsvForm::default()).unwrap()
     }
 
     fn told(lines: &str) -> (char, Vec<String>, Vec<ColumnType>) {
@@ -268,7 +268,7 @@ mod tests {
             );
         }
         assert_eq!(told("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
-        let refused = Dialect::of("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
+        let refused = CsvDialect::of("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
         assert!(refused.starts_with("its header has 2 names and its rows have 3 values"), "{refused}");
     }
 
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn fractions_further_on_are_noticed_and_nothing_else() {
         let kinds = |further: &str| {
-            let told = Dialect::of("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
+            let told = CsvDialect::of("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
             told.columns.into_iter().map(|column| column.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds("2,2.5\nx,3\n"), [ColumnType::Integer, ColumnType::Number]);
@@ -331,10 +331,10 @@ mod tests {
         assert_eq!(of("1,2.5\n3,4\n").records_before_rows, 0);
         assert_eq!(told("0,1,2\n5,6,7\n").1, ["0", "1", "2"]);
         assert_eq!(told(",a,a\n0,1,2\n").1, ["column_1", "a", "a_2"]);
-        let unclear = Dialect::of("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
+        let unclear = CsvDialect::of("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
         assert!(unclear.contains("'A', '5', '7'; --csv names=yes or --csv names=no says"), "{unclear}");
         let said = CsvForm { names: Some(false), ..CsvForm::default() };
-        assert_eq!(Dialect::of("A,5,7\nB,6,8\n", &[], &said).unwrap().records_before_rows, 0);
+        assert_eq!(CsvDialect::of("A,5,7\nB,6,8\n", &[], &said).unwrap().records_before_rows, 0);
     }
 
     #[test]

@@ -22,6 +22,6 @@ mod text_lines;
 
 pub(super) use self::blocks::{Block, CsvBlocks};
 pub(super) use self::decimal_mark::only as agreed_mark;
-pub(super) use self::dialect::Dialect;
+pub(super) use self::dialect::CsvDialect;
 pub use self::form::CsvForm;
 pub(super) use self::reader::{ColumnSelection, CsvReader};

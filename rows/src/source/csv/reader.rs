@@ -8,10 +8,10 @@ use serde_json::{Map, Value};
 
 use super::super::text::table::{RawRows, RowReader};
 use super::blocks::Block;
-use super::dialect::{Dialect, is_total};
+use super::dialect::{CsvDialect, is_total};
 use super::record::{RecordBuffer, RecordValues};
 use crate::RowsError;
-use crate::quarantine::Oddities;
+use crate::quarantine::RowWarnings;
 
 /// The columns to read, and how to treat each row.
 pub(in crate::source) struct ColumnSelection {
@@ -23,7 +23,7 @@ pub(in crate::source) struct ColumnSelection {
     /// Words for a missing value.
     pub missing: Vec<String>,
     /// Counts empty and short rows.
-    pub passed: Arc<Oddities>,
+    pub passed: Arc<RowWarnings>,
 }
 
 /// Reads one block of the text.
@@ -31,7 +31,7 @@ pub(in crate::source) struct CsvReader<'a> {
     block: Block,
     next: RecordStart,
     record: RecordBuffer,
-    dialect: &'a Dialect,
+    dialect: &'a CsvDialect,
     wanted: &'a ColumnSelection,
 }
 
@@ -43,7 +43,7 @@ struct RecordStart {
 }
 
 impl<'a> CsvReader<'a> {
-    pub(in crate::source) fn new(block: Block, dialect: &'a Dialect, wanted: &'a ColumnSelection) -> Self {
+    pub(in crate::source) fn new(block: Block, dialect: &'a CsvDialect, wanted: &'a ColumnSelection) -> Self {
         let next = RecordStart { byte: 0, line: block.line };
         let passed_over = if block.is_first { dialect.records_before_rows } else { 0 };
         let mut reader = Self { block, next, record: RecordBuffer::default(), dialect, wanted };
@@ -170,7 +170,7 @@ mod tests {
         rows_max: usize,
         is_last: bool,
     ) -> (Vec<Vec<i64>>, Vec<u64>) {
-        let dialect = Dialect::of(text, &[], &CsvForm::default()).unwrap();
+        let dialect = CsvDialect::of(text, &[], &CsvForm::default()).unwrap();
         let block = Block { text: text.into(), line: 1, is_first: true, is_last };
         let mut reader = CsvReader::new(block, &dialect, wanted);
         let (mut lines, mut rejected) = (Vec::new(), Vec::new());

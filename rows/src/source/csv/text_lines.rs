@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::dialect::{CsvColumn, Dialect};
+use super::dialect::{CsvColumn, CsvDialect};
 use super::form::{CsvForm, NO_DELIMITER};
 use super::rewritten::Style;
 use crate::column::Traits;
@@ -11,7 +11,7 @@ use crate::typing::ColumnType;
 
 const LINES_LOOKED_AT: usize = 200;
 
-impl Dialect {
+impl CsvDialect {
     /// Returns the dialect of such a file, if `--csv delimiter=none` asks for it or a `.txt` file has sentences.
     pub(in crate::source) fn of_text_lines(lines: &str, name: &str, form: &CsvForm) -> Option<Self> {
         let is_txt = name.trim_end_matches(".gz").trim_end_matches(".zst").ends_with(".txt");

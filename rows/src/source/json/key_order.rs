@@ -6,7 +6,7 @@ use indexmap::IndexSet;
 
 /// A column. `is_open`: no row shows that it follows the one before it.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::source) struct Ordered {
+pub(in crate::source) struct OrderedColumn {
     pub name: String,
     pub is_open: bool,
 }
@@ -14,7 +14,7 @@ pub(in crate::source) struct Ordered {
 /// `rows` yields the field names of each object, in their order.
 pub(in crate::source) fn of<'a, Names: Iterator<Item = &'a str>>(
     rows: impl Iterator<Item = Names>,
-) -> Vec<Ordered> {
+) -> Vec<OrderedColumn> {
     let (mut names, mut follows, mut last) = (IndexSet::new(), HashSet::new(), Vec::new());
     for row in rows {
         let row: Vec<usize> = row.map(|name| names.insert_full(name.to_owned()).0).collect();
@@ -47,7 +47,7 @@ pub(in crate::source) fn of<'a, Names: Iterator<Item = &'a str>>(
     let is_open = |place: usize| {
         place > 0 && (place >= certain || !follows.contains(&(order[place - 1], order[place])))
     };
-    let ordered = |place: usize| Ordered { name: names[order[place]].clone(), is_open: is_open(place) };
+    let ordered = |place: usize| OrderedColumn { name: names[order[place]].clone(), is_open: is_open(place) };
     (0..order.len()).map(ordered).collect()
 }
 

@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use crate::RowsError;
 use crate::column::Traits;
-use crate::source::json::key_order::{self, Ordered};
+use crate::source::json::key_order::{self, OrderedColumn};
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 use crate::source::text::table::{RawRows, RowReader};
@@ -42,7 +42,7 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
     for (name, value) in objects.into_iter().flatten() {
         values.entry(name).or_default().push(value);
     }
-    let column = |Ordered { name, is_open }: Ordered| {
+    let column = |OrderedColumn { name, is_open }: OrderedColumn| {
         let values = values.remove(&name)?;
         let mut seen = Seen::default();
         values.iter().for_each(|value| seen.add(value));

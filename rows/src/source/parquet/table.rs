@@ -67,7 +67,7 @@ pub(in crate::source) struct ParquetTable {
 }
 
 /// Reads the metadata at the end of each file.
-pub(in crate::source) async fn look(files: &[InputFile]) -> Result<TableSummary, RowsError> {
+pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSummary, RowsError> {
     let ends = files.iter().map(|file| async move {
         let (bucket, one) = in_store(file)?;
         let read = DFParquetMetadata::new(&*bucket.store, &one.object_meta).fetch_metadata().await;
@@ -307,7 +307,7 @@ mod tests {
         // From the first file, only the number of rows is read.
         assert_eq!(read(folder.path(), &["plan"]).await.1, ["", "a"]);
         let files = [first.clone(), second].map(|path| InputFile::local(path).unwrap());
-        let found = look(&files).await.unwrap().schema;
+        let found = inspect(&files).await.unwrap().schema;
         let absent = found.fields().iter().filter_map(|field| crate::column::Traits::of(field).absent_in);
         assert_eq!(absent.collect::<Vec<_>>(), vec![first.display().to_string(); 2]);
     }

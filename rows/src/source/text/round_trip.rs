@@ -13,7 +13,7 @@ use datafusion::physical_plan::collect;
 
 use super::hidden_columns;
 use super::opened::OpenedText;
-use super::table::{TextFormat, TextOptions, TextTable, look_at_one};
+use super::table::{TextFormat, TextOptions, TextTable, infer_schema};
 use crate::RowsError;
 use crate::quarantine::Quarantine;
 use crate::source::format::{self, InputFormat};
@@ -423,7 +423,7 @@ impl Case {
             format::of(Box::new(Cursor::new(bytes)), &options.form).map_err(RowsError::Refused)?;
         assert_eq!(recognised.format, InputFormat::Csv);
         let text = OpenedText::of(recognised.source, &options.form)?;
-        let schema = look_at_one(&text, TextFormat::Csv, "file", &options, &mut Vec::new())?;
+        let schema = infer_schema(&text, TextFormat::Csv, "file", &options, &mut Vec::new())?;
         let found: Vec<&str> = schema.fields().iter().map(|field| field.name().as_str()).collect();
         if found.len() != self.width() || found[self.width() - self.names.len()..] != self.names {
             return Err(RowsError::Refused(format!("misread as the columns {found:?}")));

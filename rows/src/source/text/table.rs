@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use datafusion::arrow::array::{
@@ -20,12 +20,13 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::stream::RecordBatchReceiverStream;
 use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use datafusion::scalar::ScalarValue;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use crate::column::{self, Traits};
 use crate::number_format::{DecimalMark, NumberFormat};
 use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
-use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvForm, CsvReader, Dialect, agreed_mark};
+use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvDialect, CsvForm, CsvReader, agreed_mark};
 use crate::source::files::InputFile;
 use crate::source::json;
 use crate::source::json::keys::{self, KeyPaths, LateKeys};
@@ -122,7 +123,7 @@ impl std::fmt::Debug for Inner {
 }
 
 /// Samples the first files for the columns of all files together and the average size of a row.
-pub(in crate::source) fn look(
+pub(in crate::source) fn inspect(
     files: &[InputFile],
     format: TextFormat,
     said: &TextOptions,
@@ -154,7 +155,7 @@ pub(in crate::source) fn look(
 }
 
 /// Recognises the columns of a single text.
-pub(in crate::source) fn look_at_one(
+pub(in crate::source) fn infer_schema(
     text: &OpenedText,
     format: TextFormat,
     name: &str,
@@ -267,7 +268,12 @@ fn look_at(
     }
 }
 
-fn dialect(text: &OpenedText, further: &[String], form: &CsvForm, name: &str) -> Result<Dialect, RowsError> {
+fn dialect(
+    text: &OpenedText,
+    further: &[String],
+    form: &CsvForm,
+    name: &str,
+) -> Result<CsvDialect, RowsError> {
     let lines = text.sampled_lines();
     let lines = std::str::from_utf8(lines).map_err(|error| {
         let line = lines[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -276,12 +282,12 @@ fn dialect(text: &OpenedText, further: &[String], form: &CsvForm, name: &str) ->
         );
         RowsError::file(name, reason)
     })?;
-    if let Some(dialect) = Dialect::of_text_lines(lines, name, form) {
+    if let Some(dialect) = CsvDialect::of_text_lines(lines, name, form) {
         return Ok(dialect);
     }
     // The cause may be the sheet or the encoding that was chosen.
     let note = text.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
-    Dialect::of(lines, further, form).map_err(|reason| RowsError::file(name, format!("{reason}{note}")))
+    CsvDialect::of(lines, further, form).map_err(|reason| RowsError::file(name, format!("{reason}{note}")))
 }
 
 #[async_trait]
@@ -371,7 +377,7 @@ impl Scan {
     fn read(&self, rows_max: usize, give: &mut dyn FnMut(RecordBatch) -> bool) -> Result<(), RowsError> {
         let inner = &*self.inner;
         if let Some(stdin) = &inner.stdin {
-            let text = stdin.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let text = stdin.lock().take();
             let once = "it can be read only once; save it to a file first";
             let text = text.ok_or_else(|| RowsError::file("standard input", once))?;
             return self.read_one(0, None, text, rows_max, give).map(drop);
@@ -484,7 +490,7 @@ impl Scan {
     /// numbers if they are needed as numbers.
     fn number_formats<'a>(
         &self,
-        dialect: &Dialect,
+        dialect: &CsvDialect,
         columns: impl Iterator<Item = (usize, &'a Option<usize>)>,
         name: &str,
     ) -> Result<BTreeMap<usize, NumberFormat>, RowsError> {
@@ -593,7 +599,7 @@ impl Inner {
     /// Finds the columns in a CSV file.
     fn wanted_of(
         &self,
-        dialect: &Dialect,
+        dialect: &CsvDialect,
         wanted: &BTreeMap<usize, bool>,
         name: &str,
     ) -> Result<ColumnSelection, RowsError> {

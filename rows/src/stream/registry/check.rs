@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::client::{Registry, RegistryClient, RegistryError};
 use super::frame::{self, SchemaId};
 use super::input_schemas::InputSchemas;
-use super::output_schemas::{OutputError, OutputSchemas, Submission};
+use super::output_schemas::{OutputError, OutputSchemas, SchemaSubmission};
 use super::outputs::output_fields;
 use super::selection::RowParts;
 use super::settings::RegistrySettings;
@@ -33,7 +33,7 @@ pub(in crate::stream) fn check_versions(
     stable: &RowOutputs,
     candidates: &[RowOutputs],
 ) -> Result<SchemaCheck, String> {
-    let submission = if settings.registers { Submission::DryRun } else { Submission::LookUp };
+    let submission = if settings.registers { SchemaSubmission::DryRun } else { SchemaSubmission::LookUp };
     let mut outputs = OutputSchemas::new(to, settings.subject_names, submission);
     let registry = RegistryClient::new(settings, from).map_err(|error| error.to_string())?;
     let (mut inputs, mut check) = (InputSchemas::new(parts), SchemaCheck::default());

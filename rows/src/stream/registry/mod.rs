@@ -30,7 +30,7 @@ use self::client::{Registry, RegistryClient};
 use self::frame::SchemaId;
 pub(super) use self::frame::{with_id_in_value, without_id_in_headers};
 use self::input_schemas::{Decoded, InputSchemas};
-use self::output_schemas::{OutputError, OutputSchemas, Submission};
+use self::output_schemas::{OutputError, OutputSchemas, SchemaSubmission};
 pub use self::outputs::OutputRanks;
 pub use self::selection::RowParts;
 pub(super) use self::settings::{RegistrySettings, check_name, is_of_registry};
@@ -59,7 +59,8 @@ impl<'a> Translator<'a> {
         parts: &RowParts,
     ) -> Result<Self, RowsError> {
         let (from, to) = topics;
-        let submission = if settings.registers { Submission::Register } else { Submission::LookUp };
+        let submission =
+            if settings.registers { SchemaSubmission::Register } else { SchemaSubmission::LookUp };
         let outputs = OutputSchemas::new(to, settings.subject_names, submission);
         let registry = Box::new(RegistryClient::new(settings, from)?);
         Ok(Self { scorer, registry, inputs: InputSchemas::new(parts), outputs, refusal: None })

@@ -22,7 +22,7 @@ const SCHEMA_SHOWN_BYTES_MAX: usize = 16 << 10;
 
 /// How a schema is submitted to the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Submission {
+pub(super) enum SchemaSubmission {
     Register,
     /// The schema must be registered already.
     LookUp,
@@ -76,13 +76,13 @@ type Key = (SchemaId, usize, Vec<OutputField>);
 pub(super) struct OutputSchemas {
     topic: String,
     subject_names: SubjectNames,
-    submission: Submission,
+    submission: SchemaSubmission,
     accepted: HashMap<Key, Rc<AcceptedSchema>>,
     refused: HashMap<Key, (OutputError, Instant)>,
 }
 
 impl OutputSchemas {
-    pub(super) fn new(topic: &str, subject_names: SubjectNames, submission: Submission) -> Self {
+    pub(super) fn new(topic: &str, subject_names: SubjectNames, submission: SchemaSubmission) -> Self {
         let (accepted, refused) = (HashMap::new(), HashMap::new());
         Self { topic: topic.to_owned(), subject_names, submission, accepted, refused }
     }
@@ -195,9 +195,9 @@ impl OutputSchemas {
     /// Returns the id of the schema, or 0 in a dry run.
     fn submit(&self, registry: &dyn Registry, subject: &str, schema: &NewSchema) -> Result<u32, OutputError> {
         let submitted = match self.submission {
-            Submission::Register => registry.register(subject, schema),
-            Submission::LookUp => registry.look_up(subject, schema),
-            Submission::DryRun => match registry.test_compatibility(subject, schema) {
+            SchemaSubmission::Register => registry.register(subject, schema),
+            SchemaSubmission::LookUp => registry.look_up(subject, schema),
+            SchemaSubmission::DryRun => match registry.test_compatibility(subject, schema) {
                 // A schema that was registered earlier keeps its id, whatever has followed it.
                 Err(rejected @ RegistryError::Rejected(_)) => {
                     registry.look_up(subject, schema).or(Err(rejected))
@@ -206,10 +206,12 @@ impl OutputSchemas {
             },
         };
         submitted.map_err(|error| match error {
-            RegistryError::Missing(_) if self.submission == Submission::LookUp => OutputError::Unregistered {
-                subject: subject.to_owned(),
-                schema: schema.request().to_string(),
-            },
+            RegistryError::Missing(_) if self.submission == SchemaSubmission::LookUp => {
+                OutputError::Unregistered {
+                    subject: subject.to_owned(),
+                    schema: schema.request().to_string(),
+                }
+            }
             RegistryError::Rejected(why) => OutputError::Refused(format!(
                 "the schema registry rejects the output schema for the subject {subject}: {why}"
             )),

@@ -200,7 +200,7 @@ struct Scene {
     model: Versions,
     parts: RowParts,
     subject_names: SubjectNames,
-    submission: Submission,
+    submission: SchemaSubmission,
     warning: Option<String>,
 }
 
@@ -214,7 +214,7 @@ impl Scene {
             model: Versions { outputs, inputs: vec!["amount".to_owned()], ..Versions::default() },
             parts: RowParts::default(),
             subject_names: SubjectNames::Topic,
-            submission: Submission::Register,
+            submission: SchemaSubmission::Register,
             warning: None,
         }
     }
@@ -322,7 +322,7 @@ fn each_kind_of_record_gets_a_subject_of_its_own() {
 #[test]
 fn a_stream_of_the_last_release_continues_with_its_schemas_and_its_bytes() {
     for case in serde_json::from_str::<Vec<Value>>(RELEASED).unwrap() {
-        let mut scene = Scene { submission: Submission::LookUp, ..Scene::new(None) };
+        let mut scene = Scene { submission: SchemaSubmission::LookUp, ..Scene::new(None) };
         scene.parts.keep = serde_json::from_value(case["keep"].clone()).unwrap();
         scene.subject_names = match case["strategy"].as_str().unwrap() {
             "TopicNameStrategy" => SubjectNames::Topic,
@@ -383,7 +383,7 @@ fn a_refused_schema_costs_only_its_own_messages() {
     assert!(scene.warning.take().unwrap().ends_with(why));
 
     // If users register the schemas, the stream waits for them as long as that holds up no other version.
-    scene.submission = Submission::LookUp;
+    scene.submission = SchemaSubmission::LookUp;
     assert!(scene.run(&[("v2", &message)]).unwrap_err().contains("Register it under the subject"));
     let results = scene.run(&[("v2", &message), ("v1", &message)]).unwrap();
     assert_eq!(results.iter().map(Result::is_ok).collect::<Vec<_>>(), [false, true]);

@@ -9,13 +9,7 @@ use crate::feedback::item::RewardInput;
 use crate::test_states::{TestState, ab_test, bandit, canary};
 
 fn two_versions() -> TestState {
-    let mut cluster = TestState::default();
-    for _ in 0..2 {
-        let ordinal = cluster.register("m");
-        cluster.ready("m", ordinal);
-    }
-    cluster.route("m", &[("v1", 1_000_000)]);
-    cluster
+    TestState::with_ready_versions("m", 2)
 }
 
 fn ledger(cluster: &TestState) -> StateLedger {

@@ -21,13 +21,7 @@ fn rule(name: &str, when: Vec<Condition>, portion: u32, version: &str) -> Rule<V
 }
 
 fn with_versions(count: usize) -> TestState {
-    let mut cluster = TestState::default();
-    for _ in 0..count {
-        let ordinal = cluster.register("digits");
-        cluster.ready("digits", ordinal);
-    }
-    cluster.route("digits", &[("v1", 1_000_000)]);
-    cluster
+    TestState::with_ready_versions("digits", count)
 }
 
 fn model(cluster: &TestState) -> Arc<RoutedModel> {

@@ -15,7 +15,7 @@ const DEFAULT_MATRIX: &str = "input";
 pub(in crate::engine) const METADATA_KEYS: [&str; 2] = ["feature_names", "feature_names_in_"];
 
 #[derive(Debug, Default, PartialEq)]
-pub(in crate::engine) struct Naming {
+pub(in crate::engine) struct ColumnNaming {
     pub matrix: Option<NamedMatrix>,
     /// Explains why the names in the model's file are not used.
     pub notice: Option<String>,
@@ -43,7 +43,7 @@ pub(in crate::engine) fn find(
     declared: &Signature,
     option: Option<Vec<String>>,
     in_file: &[String],
-) -> Result<Naming, String> {
+) -> Result<ColumnNaming, String> {
     let required: Vec<&TensorSpec> = declared.inputs.iter().filter(|spec| !spec.optional).collect();
     let named = |input: &TensorSpec, columns: &[String], is_renamed| {
         check(declared, input, columns)?;
@@ -56,12 +56,12 @@ pub(in crate::engine) fn find(
             if check(declared, input, in_file).is_ok() {
                 require_same(&columns, in_file).map_err(refused)?;
             }
-            Ok(Naming { matrix: Some(matrix), notice: None })
+            Ok(ColumnNaming { matrix: Some(matrix), notice: None })
         }
-        (_, None) if in_file.is_empty() => Ok(Naming::default()),
+        (_, None) if in_file.is_empty() => Ok(ColumnNaming::default()),
         ([input], None) if input.shape.len() == 2 => Ok(match named(input, in_file, false) {
-            Ok(matrix) => Naming { matrix: Some(matrix), notice: None },
-            Err(reason) => Naming {
+            Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
+            Err(reason) => ColumnNaming {
                 matrix: None,
                 notice: Some(format!("the file's feature names are not used: {reason}")),
             },
@@ -76,7 +76,7 @@ pub(in crate::engine) fn find(
         }
         (_, option) => {
             option.map_or(Ok(()), |columns| require_same(&columns, in_file)).map_err(refused)?;
-            Ok(Naming { matrix: matrix_of_table(declared, in_file), notice: None })
+            Ok(ColumnNaming { matrix: matrix_of_table(declared, in_file), notice: None })
         }
     }
 }

@@ -3,10 +3,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::dispatcher;
 use tracing::subscriber::NoSubscriber;
 
@@ -50,7 +51,7 @@ impl ModelLog {
                     }
                     say(about.as_ref(), &line);
                 }
-                let mut last = kept.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut last = kept.lock();
                 last.push_back(line);
                 if last.len() > LAST_LINES {
                     last.pop_front();
@@ -61,9 +62,9 @@ impl ModelLog {
     }
 
     /// Returns what the last lines say about the end of the process; empty if there are none.
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn last_error_lines(&self) -> String {
         let _ = self.output.recv_timeout(END_TIME_MAX);
-        words(&self.last.lock().unwrap_or_else(PoisonError::into_inner))
+        words(&self.last.lock())
     }
 }
 

@@ -7,10 +7,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::io::retry_on_intr;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
@@ -75,7 +76,7 @@ impl ModelProcess {
 
     /// Kills the process and its children.
     pub(in crate::engine) fn kill(&self) {
-        let mut state = self.fate.lock();
+        let mut state = self.fate.state.lock();
         if !state.is_reaped {
             state.is_killed_here = true;
             let _ = kill_process_group(self.group, Signal::KILL);
@@ -85,15 +86,14 @@ impl ModelProcess {
     /// Kills the process, if it still lives, and returns the reason for its end.
     pub(super) fn end(&self) -> String {
         self.kill();
-        let has_not_ended = |state: &mut State| state.ending.is_none();
-        let waited = self.fate.ended.wait_timeout_while(self.fate.lock(), ENDING_TIME_MAX, has_not_ended);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.fate.state.lock();
+        self.fate.ended.wait_while_for(&mut state, |state| state.ending.is_none(), ENDING_TIME_MAX);
         state.ending.clone().unwrap_or_else(|| "its process was killed, and does not end".to_owned())
     }
 
     /// Reason why the process has ended; `None` while it lives.
     pub(super) fn ending(&self) -> Option<String> {
-        self.fate.lock().ending.clone()
+        self.fate.state.lock().ending.clone()
     }
 
     /// Memory of the process without that of its children; 0 if it has ended.
@@ -103,7 +103,7 @@ impl ModelProcess {
 
     /// Has `act` called with the reason if the process ends before this is dropped.
     pub(super) fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
-        let mut state = self.fate.lock();
+        let mut state = self.fate.state.lock();
         match state.ending.clone() {
             Some(reason) => {
                 drop(state);
@@ -116,7 +116,7 @@ impl ModelProcess {
 
 impl Drop for ModelProcess {
     fn drop(&mut self) {
-        self.fate.lock().when_lost = None;
+        self.fate.state.lock().when_lost = None;
         self.end();
     }
 }
@@ -127,19 +127,19 @@ impl Fate {
         let group = Pid::from_child(&child);
         let _ = retry_on_intr(|| waitid(WaitId::Pid(group), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT));
         let (status, is_killed_here) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             // Its children remain. No other group has this number before the process is reaped.
             let _ = kill_process_group(group, Signal::KILL);
             state.is_reaped = true;
             (child.wait(), state.is_killed_here)
         };
         let ending = match status {
-            Ok(status) => describe(status, is_killed_here, &log.last_words()),
+            Ok(status) => describe(status, is_killed_here, &log.last_error_lines()),
             Err(error) => format!("nothing is known about its process: {error}"),
         };
         drop(folder);
         let when_lost = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.ending = Some(ending.clone());
             state.when_lost.take()
         };
@@ -147,10 +147,6 @@ impl Fate {
         if let Some(act) = when_lost {
             act(ending);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -169,13 +165,13 @@ fn send_files(socket: &UnixStream, files: &[BorrowedFd<'_>; 2]) -> io::Result<()
     Ok(())
 }
 
-fn describe(status: ExitStatus, is_killed_here: bool, last_words: &str) -> String {
+fn describe(status: ExitStatus, is_killed_here: bool, last_error_lines: &str) -> String {
     let reason = match status.signal() {
         Some(9) if is_killed_here => "it was ended".to_owned(),
         Some(9) => "something has killed it, perhaps because the machine has no memory left".to_owned(),
         _ => status.to_string(),
     };
-    match last_words {
+    match last_error_lines {
         "" => format!("its process has ended: {reason}"),
         words => format!("its process has ended: {reason}: {words}"),
     }

@@ -16,7 +16,7 @@ use starling_domain::models::{DataType, TensorSpec};
 use super::command::command;
 use super::run_folder::RunFolder;
 use super::shared_memory::SharedMemory;
-use super::wire::{self, Placed, Reply, RunExtras};
+use super::wire::{self, Reply, RunExtras, TensorLocation};
 use super::{ModelProcess, sample_file};
 use crate::engine::bundle::PythonForm;
 use crate::engine::input_lengths::uneven_columns;
@@ -340,10 +340,10 @@ impl PythonSession {
         &self,
         specs: &[TensorSpec],
         contents: &[u8],
-    ) -> Result<(Vec<OutputColumn>, Vec<Placed>), String> {
+    ) -> Result<(Vec<OutputColumn>, Vec<TensorLocation>), String> {
         let tensors = wire::placed(contents).filter(|tensors| tensors.len() == specs.len());
         let tensors = tensors.ok_or_else(|| "the answer of its process is damaged".to_owned())?;
-        let read = |(spec, tensor): (&TensorSpec, &Placed)| {
+        let read = |(spec, tensor): (&TensorSpec, &TensorLocation)| {
             let damaged =
                 |reason: String| format!("'{}' in the answer of its process is damaged: {reason}", spec.name);
             let raw = self.memory.read(tensor).map_err(|error| damaged(error.to_string()))?;

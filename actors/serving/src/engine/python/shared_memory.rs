@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
-use super::wire::Placed;
+use super::wire::TensorLocation;
 
 /// Size of each half, and so of the largest request or answer. Only what was written takes memory.
 const HALF_BYTES: u64 = 4 << 30;
@@ -35,7 +35,7 @@ impl SharedMemory {
     pub(super) fn write<'a>(
         &mut self,
         inputs: impl Iterator<Item = (&'a [Bytes], &'a [i64])>,
-    ) -> io::Result<Vec<Placed>> {
+    ) -> io::Result<Vec<TensorLocation>> {
         self.requests.rewind()?;
         let mut placed = Vec::with_capacity(inputs.size_hint().0);
         let mut offset = 0;
@@ -45,7 +45,7 @@ impl SharedMemory {
                 return Err(io::Error::other(format!("the request has more than {HALF_BYTES} bytes")));
             }
             pieces.iter().try_for_each(|piece| self.requests.write_all(piece))?;
-            placed.push(Placed { offset, bytes, shape: shape.to_vec() });
+            placed.push(TensorLocation { offset, bytes, shape: shape.to_vec() });
             offset += bytes;
         }
         self.requests.flush()?;
@@ -53,7 +53,7 @@ impl SharedMemory {
     }
 
     /// Copies a tensor of an answer.
-    pub(super) fn read(&self, tensor: &Placed) -> io::Result<Bytes> {
+    pub(super) fn read(&self, tensor: &TensorLocation) -> io::Result<Bytes> {
         if tensor.bytes > HALF_BYTES {
             return Err(io::Error::other("it is larger than the memory"));
         }
@@ -63,7 +63,7 @@ impl SharedMemory {
     }
 
     /// Gives back what a large run has taken. Must not be called while a run lasts.
-    pub(super) fn shrink(&self, requests: &[Placed], answers: &[Placed]) -> io::Result<()> {
+    pub(super) fn shrink(&self, requests: &[TensorLocation], answers: &[TensorLocation]) -> io::Result<()> {
         for (half, tensors) in [(0, requests), (HALF_BYTES, answers)] {
             if tensors.iter().any(|tensor| tensor.offset + tensor.bytes > half + KEPT_BYTES_MAX) {
                 let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -95,7 +95,7 @@ mod tests {
         let pieces = [Bytes::from_static(b"ab"), piece.clone()];
         let placed = memory.write([(&pieces[..], &[1, 2][..]), (&pieces[..1], &[2])].into_iter()).unwrap();
         let end = (20 << 20) + 2;
-        assert_eq!(placed[1], Placed { offset: end, bytes: 2, shape: vec![2] });
+        assert_eq!(placed[1], TensorLocation { offset: end, bytes: 2, shape: vec![2] });
         assert_eq!(memory.read(&placed[1]).unwrap(), "ab");
         assert_eq!(memory.read(&placed[0]).unwrap()[2..], piece);
         let in_memory = || memory.answers.metadata().unwrap().blocks() * 512;

@@ -17,7 +17,7 @@ const FRAME_BYTES_MAX: u32 = 64 << 20;
 
 /// Where a tensor lies in the shared memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Placed {
+pub(super) struct TensorLocation {
     pub offset: u64,
     pub bytes: u64,
     pub shape: Vec<i64>,
@@ -57,9 +57,9 @@ impl RunExtras {
     }
 }
 
-pub(super) fn run_frame(inputs: &[Placed], extras: &RunExtras) -> Vec<u8> {
+pub(super) fn run_frame(inputs: &[TensorLocation], extras: &RunExtras) -> Vec<u8> {
     let mut frame = vec![0; 8];
-    for Placed { offset, bytes, shape } in inputs {
+    for TensorLocation { offset, bytes, shape } in inputs {
         frame.extend(offset.to_le_bytes());
         frame.extend(bytes.to_le_bytes());
         frame.extend((shape.len() as u32).to_le_bytes());
@@ -98,14 +98,14 @@ fn read_u32(socket: &mut impl Read) -> io::Result<u32> {
 }
 
 /// Reads the contents of an answer. Returns `None` if they are damaged.
-pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<Placed>> {
+pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
     let mut tensors = Vec::new();
     while !contents.is_empty() {
         let offset = u64::from_le_bytes(take(&mut contents)?);
         let bytes = u64::from_le_bytes(take(&mut contents)?);
         let axes = u32::from_le_bytes(take(&mut contents)?);
         let shape = (0..axes).map(|_| take(&mut contents).map(i64::from_le_bytes)).collect::<Option<_>>()?;
-        tensors.push(Placed { offset, bytes, shape });
+        tensors.push(TensorLocation { offset, bytes, shape });
     }
     Some(tensors)
 }
@@ -124,8 +124,8 @@ mod tests {
     #[test]
     fn tensors_survive_the_wire_and_damaged_ones_are_none() {
         let tensors = [
-            Placed { offset: 0, bytes: 24, shape: vec![2, 3] },
-            Placed { offset: 64, bytes: 0, shape: vec![] },
+            TensorLocation { offset: 0, bytes: 24, shape: vec![2, 3] },
+            TensorLocation { offset: 64, bytes: 0, shape: vec![] },
         ];
         let frame = run_frame(&tensors, &RunExtras::default());
         assert_eq!(frame[..8], [56, 0, 0, 0, 1, 0, 0, 0]);

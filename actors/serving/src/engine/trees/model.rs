@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::DataType;
-use starling_trees::{Column, Link, Scorer, best_class};
+use starling_trees::{FeatureBytes, Link, Scorer, best_class};
 
 use super::CategoryCodes;
 use crate::engine::output_kind::OutputKind;
@@ -91,7 +91,7 @@ impl TreeModel {
 
     pub(super) fn predict_columns(
         &self,
-        columns: &[Column<'_>],
+        columns: &[FeatureBytes<'_>],
         rows: usize,
         threads: usize,
         stop: &RunStop,
@@ -128,7 +128,7 @@ impl TreeModel {
     /// Returns `None` if the run was stopped.
     fn scores(
         &self,
-        columns: &[Column<'_>],
+        columns: &[FeatureBytes<'_>],
         rows: usize,
         threads: usize,
         stop: &RunStop,
@@ -187,10 +187,10 @@ impl TreeModel {
 }
 
 /// Reads every `stride`-th element of raw FP32 or FP64 contents, from the element `first` on.
-pub(super) fn float_column(data_type: DataType, raw: &[u8], first: usize, stride: usize) -> Column<'_> {
+pub(super) fn float_column(data_type: DataType, raw: &[u8], first: usize, stride: usize) -> FeatureBytes<'_> {
     match data_type {
-        DataType::Fp32 => Column::Single { values: &raw.as_chunks().0[first..], stride },
-        _ => Column::Double { values: &raw.as_chunks().0[first..], stride },
+        DataType::Fp32 => FeatureBytes::Single { values: &raw.as_chunks().0[first..], stride },
+        _ => FeatureBytes::Double { values: &raw.as_chunks().0[first..], stride },
     }
 }
 

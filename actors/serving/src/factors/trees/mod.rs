@@ -15,10 +15,10 @@ use starling_trees::formats::Booster;
 use starling_trees::{Ensemble, Link, Precision, Score, Split};
 
 use super::Scale;
-use super::coalitions::{Random, SharedOut};
+use super::coalitions::{Random, ShapValues};
 use super::columns::Columns;
-use super::shares::Shares;
-use super::table::Table;
+use super::shares::ShapleyWeights;
+use super::table::InputRows;
 use crate::OnnxRuntime;
 use crate::engine::named_columns::checked;
 use crate::engine::onnx_messages::graph_of;
@@ -27,10 +27,10 @@ use crate::engine::session::ModelSession;
 use crate::engine::session_options::SessionOptions;
 use crate::engine::tensor::elements::{Elements, float};
 use crate::engine::time_limit::with_time_limit;
-use crate::engine::trees::onnx::source::Features;
+use crate::engine::trees::onnx::source::EnsembleFeatures;
 use crate::engine::trees::onnx::{operator, source};
 use crate::engine::trees::{CategoryCodes, read_booster};
-use shapley::{Rows, Walk};
+use shapley::{Rows, ShapleyWalk};
 
 /// Rows on which the trees must answer what the model answers.
 const TRIED_ROWS: usize = 100;
@@ -44,10 +44,10 @@ type Categories = Vec<(usize, CategoryCodes)>;
 
 /// The trees of a model, prepared for one background.
 #[derive(Debug)]
-pub(super) struct TreesOfModel {
+pub(super) struct PreparedTrees {
     trees: Ensemble,
     categories: Categories,
-    shares: Shares,
+    shares: ShapleyWeights,
     /// The background rows that pass each split.
     passing: Vec<Rows>,
     /// Mean of each score over the background.
@@ -55,14 +55,14 @@ pub(super) struct TreesOfModel {
     background_rows: usize,
 }
 
-impl TreesOfModel {
+impl PreparedTrees {
     /// Reads the trees of an ONNX graph or of an XGBoost or LightGBM file, and compares them with the model's
     /// predictions. `None` if they do not explain this output. Blocking.
     pub(super) fn find(
         runtime: &OnnxRuntime,
         path: &Path,
         signature: &Signature,
-        background: &Table,
+        background: &InputRows,
         output: usize,
     ) -> Option<Self> {
         let (mut trees, categories) = match read_booster(path) {
@@ -77,7 +77,7 @@ impl TreesOfModel {
         found.try_on(runtime, path, signature, background, output).map(|()| found)
     }
 
-    fn new(trees: Ensemble, categories: Categories, background: &Table) -> Self {
+    fn new(trees: Ensemble, categories: Categories, background: &InputRows) -> Self {
         let rows: Vec<Vec<f64>> =
             (0..background.rows).map(|row| numbers(background, &trees, &categories, |_| row)).collect();
         let passing = |split: &Split| {
@@ -92,7 +92,7 @@ impl TreesOfModel {
         }
         Self {
             categories,
-            shares: Shares::up_to(trees.depth.min(background.columns())),
+            shares: ShapleyWeights::up_to(trees.depth.min(background.columns())),
             passing: trees.splits.iter().map(passing).collect(),
             bases,
             background_rows: background.rows,
@@ -109,7 +109,7 @@ impl TreesOfModel {
     }
 
     /// The columns of a row as the trees compare them. The row takes each from the row that `pick` returns.
-    pub(super) fn numbers(&self, rows: &Table, pick: impl Fn(usize) -> usize) -> Vec<f64> {
+    pub(super) fn numbers(&self, rows: &InputRows, pick: impl Fn(usize) -> usize) -> Vec<f64> {
         numbers(rows, &self.trees, &self.categories, pick)
     }
 
@@ -119,14 +119,14 @@ impl TreesOfModel {
     }
 
     /// Shares one score of a row out among the columns.
-    pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> SharedOut {
+    pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> ShapValues {
         let score = self.trees.scores[element];
         let (trees, shares, passing) = (&self.trees, &self.shares, &self.passing);
-        let walk = Walk { trees, shares, passing, row, players: &columns.factors, sum: score.sum };
+        let walk = ShapleyWalk { trees, shares, passing, row, players: &columns.factors, sum: score.sum };
         let all = Rows::MAX >> (Rows::BITS as usize - self.background_rows);
         let sums = walk.values(all).into_iter().take(columns.names.len());
         let values = sums.map(|sum| score.factor * sum / self.background_rows as f64).collect();
-        SharedOut { base: self.bases[element], values, error: None }
+        ShapValues { base: self.bases[element], values, error: None }
     }
 
     /// Returns `None` unless the trees predict the output as the model does, on rows that are mixed from those of the
@@ -136,7 +136,7 @@ impl TreesOfModel {
         runtime: &OnnxRuntime,
         path: &Path,
         signature: &Signature,
-        background: &Table,
+        background: &InputRows,
         output: usize,
     ) -> Option<()> {
         let like = background.first_row(signature)?;
@@ -158,14 +158,14 @@ impl TreesOfModel {
     }
 }
 
-fn of_graph(path: &Path, signature: &Signature, background: &Table) -> Option<Ensemble> {
+fn of_graph(path: &Path, signature: &Signature, background: &InputRows) -> Option<Ensemble> {
     let graph = graph_of(path)?;
     let mut inputs = columns_of_inputs(background);
     if let Some(matrix) = signature.matrix.as_ref().filter(|matrix| matrix.is_renamed) {
         // The graph knows only the matrix.
-        let parts = inputs.drain(..matrix.columns.len()).collect::<Option<Vec<Features>>>()?;
+        let parts = inputs.drain(..matrix.columns.len()).collect::<Option<Vec<EnsembleFeatures>>>()?;
         let columns = parts.into_iter().flat_map(|part| part.columns).collect();
-        inputs.insert(0, Some(Features { columns, data_type: matrix.input.data_type }));
+        inputs.insert(0, Some(EnsembleFeatures { columns, data_type: matrix.input.data_type }));
     }
     let (node, features) = source::find(&graph, &signature.native(), &inputs)?;
     let mut trees = operator::read(node, &features.columns)?;
@@ -174,9 +174,9 @@ fn of_graph(path: &Path, signature: &Signature, background: &Table) -> Option<En
     Some(trees)
 }
 
-fn columns_of_inputs(background: &Table) -> Vec<Option<Features>> {
+fn columns_of_inputs(background: &InputRows) -> Vec<Option<EnsembleFeatures>> {
     let inputs = background.inputs.iter().enumerate().map(|(place, cells)| {
-        Some(Features {
+        Some(EnsembleFeatures {
             columns: background.columns_of(place).collect(),
             data_type: cells.as_ref()?.data_type,
         })
@@ -185,7 +185,11 @@ fn columns_of_inputs(background: &Table) -> Vec<Option<Features>> {
 }
 
 /// Matches features with inputs by name, because a sample may have given the inputs another order.
-fn of_booster(booster: Booster, signature: &Signature, background: &Table) -> Option<(Ensemble, Categories)> {
+fn of_booster(
+    booster: Booster,
+    signature: &Signature,
+    background: &InputRows,
+) -> Option<(Ensemble, Categories)> {
     let Booster {
         ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, ..
     } = booster;
@@ -212,7 +216,7 @@ fn of_booster(booster: Booster, signature: &Signature, background: &Table) -> Op
 }
 
 fn numbers(
-    rows: &Table,
+    rows: &InputRows,
     trees: &Ensemble,
     categories: &Categories,
     pick: impl Fn(usize) -> usize,

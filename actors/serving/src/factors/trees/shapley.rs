@@ -2,13 +2,13 @@
 //!
 //! On the way to a leaf, a column decides nothing for as long as the row and a background row go the same way.
 //! Where they part, each branch is followed with the column of the one that takes it. So a leaf is reached by
-//! the coalitions that have some columns and lack some others, and [`Shares`] says what it counts for each.
+//! the coalitions that have some columns and lack some others, and [`ShapleyWeights`] says what it counts for each.
 
 use std::ops::Add;
 
-use starling_trees::{Ensemble, Next};
+use starling_trees::{Branch, Ensemble};
 
-use crate::factors::shares::Shares;
+use crate::factors::shares::ShapleyWeights;
 
 /// A set of background rows.
 pub(super) type Rows = u128;
@@ -21,9 +21,9 @@ enum Side {
     Background,
 }
 
-pub(super) struct Walk<'a> {
+pub(super) struct ShapleyWalk<'a> {
     pub trees: &'a Ensemble,
-    pub shares: &'a Shares,
+    pub shares: &'a ShapleyWeights,
     /// The background rows that pass each split.
     pub passing: &'a [Rows],
     pub row: &'a [f64],
@@ -59,7 +59,7 @@ impl Add for Below {
     }
 }
 
-impl Walk<'_> {
+impl ShapleyWalk<'_> {
     /// Returns the value of each player as the sum over these background rows.
     pub(super) fn values(&self, background: Rows) -> Vec<f64> {
         let columns = self.row.len();
@@ -75,13 +75,13 @@ impl Walk<'_> {
         way.values
     }
 
-    fn below(&self, next: Next, rows: Rows, way: &mut Way) -> Below {
+    fn below(&self, next: Branch, rows: Rows, way: &mut Way) -> Below {
         if rows == 0 {
             return Below::default();
         }
         let place = match next {
-            Next::Split(place) => place,
-            Next::Leaf(leaf) => {
+            Branch::Split(place) => place,
+            Branch::Leaf(leaf) => {
                 let weight = self.trees.weight(leaf, self.sum) * f64::from(rows.count_ones());
                 return Below {
                     for_row: weight * self.shares.of(way.from_row, way.from_background),

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use proptest::prelude::*;
 use starling_domain::models::TensorSpec;
-use starling_trees::{Next, Test, Weight};
+use starling_trees::{Branch, SplitTest, Weight};
 
 use super::*;
 use crate::engine::local_model::TableInput;
@@ -25,12 +25,12 @@ fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> En
     for tree in 0..count {
         let (first_split, first_leaf) = (tree * splits_of_tree, tree * (splits_of_tree + 1));
         let next = |place: usize| match place.checked_sub(splits_of_tree) {
-            None => Next::Split(first_split + place),
-            Some(leaf) => Next::Leaf(first_leaf + leaf),
+            None => Branch::Split(first_split + place),
+            Some(leaf) => Branch::Leaf(first_leaf + leaf),
         };
         for place in 0..splits_of_tree {
             splits.push(Split {
-                test: Test::AtMost(number(random)),
+                test: SplitTest::AtMost(number(random)),
                 column: random.below(columns),
                 missing_passes: random.below(2) == 1,
                 passed: next(2 * place + 1),
@@ -40,7 +40,7 @@ fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> En
         let leaves = first_leaf..=first_leaf + splits_of_tree;
         weights.extend(leaves.map(|leaf| Weight { leaf, sum: 0, value: number(random) - 0.5 }));
     }
-    let roots = (0..count).map(|tree| Next::Split(tree * splits_of_tree)).collect();
+    let roots = (0..count).map(|tree| Branch::Split(tree * splits_of_tree)).collect();
     let scores = vec![Score { base: 0.25, sum: 0, factor: -1.0 }];
     Ensemble::new(roots, splits, weights.len(), weights, scores, Link::Identity).unwrap()
 }
@@ -52,7 +52,7 @@ fn signature() -> Signature {
 }
 
 /// Rows of a single input, in which one of 10 numbers is missing.
-fn rows(random: &mut Random, rows: usize, columns: usize) -> (Table, Columns) {
+fn rows(random: &mut Random, rows: usize, columns: usize) -> (InputRows, Columns) {
     let mut cell = || if random.below(10) == 0 { f32::NAN } else { number(random) as f32 };
     let values: Vec<f32> = (0..rows * columns).map(|_| cell()).collect();
     let shape = vec![rows as i64, columns as i64];
@@ -71,7 +71,7 @@ proptest! {
         let trees = forest(&mut random, 3, depth, 4);
         let (background, columns) = rows(&mut random, 5, 4);
         let (explained, _) = rows(&mut random, 1, 4);
-        let trees = TreesOfModel::new(trees, Vec::new(), &background);
+        let trees = PreparedTrees::new(trees, Vec::new(), &background);
         let row = trees.numbers(&explained, |_| 0);
         let found = trees.share_out(&row, 0, &columns);
 
@@ -98,15 +98,15 @@ proptest! {
 
 #[test]
 fn a_branch_that_leads_in_a_circle_or_nowhere_is_refused() {
-    let trees = |failed: Next| {
-        let test = Test::AtMost(1.0);
-        let split = Split { test, column: 0, missing_passes: false, passed: Next::Leaf(0), failed };
+    let trees = |failed: Branch| {
+        let test = SplitTest::AtMost(1.0);
+        let split = Split { test, column: 0, missing_passes: false, passed: Branch::Leaf(0), failed };
         let weights = vec![Weight { leaf: 0, sum: 0, value: 1.0 }];
         let scores = vec![Score { base: 0.0, sum: 0, factor: 1.0 }];
-        Ensemble::new(vec![Next::Split(0)], vec![split], 1, weights, scores, Link::Identity)
+        Ensemble::new(vec![Branch::Split(0)], vec![split], 1, weights, scores, Link::Identity)
     };
-    assert_eq!(trees(Next::Leaf(0)).unwrap().depth, 1);
-    for failed in [Next::Split(0), Next::Split(1), Next::Leaf(1)] {
+    assert_eq!(trees(Branch::Leaf(0)).unwrap().depth, 1);
+    for failed in [Branch::Split(0), Branch::Split(1), Branch::Leaf(1)] {
         assert!(trees(failed).is_err(), "{failed:?}");
     }
 }
@@ -143,7 +143,7 @@ fn factors_of_a_hundred_trees_add_up_to_the_score() {
     let trees = forest(&mut random, 100, 6, 30);
     let (background, columns) = rows(&mut random, 20, 30);
     let (explained, _) = rows(&mut random, 50, 30);
-    let trees = TreesOfModel::new(trees, Vec::new(), &background);
+    let trees = PreparedTrees::new(trees, Vec::new(), &background);
     for explained_row in 0..explained.rows {
         let row = trees.numbers(&explained, |_| explained_row);
         let found = trees.share_out(&row, 0, &columns);

@@ -1,10 +1,11 @@
 //! The asking end of a connection: sends requests and passes each answer to its caller.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
+use parking_lot::Mutex;
 use prost::Message;
 use starling_domain::NodeId;
 use starling_proto::inference::ModelInferResponse;
@@ -85,14 +86,14 @@ impl DirectClient {
 
     /// Fails all waiting requests, because no more answers will arrive.
     pub(super) fn end(&self, over: &CloseReason) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.over.get_or_insert_with(|| over.to_string());
         state.waiting.clear();
     }
 
     /// Whether the connection takes no more requests, now or later.
     pub(super) fn is_over(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.is_leaving || state.over.is_some()
     }
 
@@ -119,7 +120,7 @@ impl DirectClient {
     }
 
     fn enter(&self, sender: oneshot::Sender<DirectFrame>) -> Option<u64> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_leaving || state.over.is_some() || state.waiting.len() >= REQUESTS_MAX {
             return None;
         }
@@ -131,7 +132,7 @@ impl DirectClient {
 
     /// Handles a frame. Returns the reason if the connection has to end.
     fn receive(&self, frame: DirectFrame) -> Option<CloseReason> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match frame.kind {
             FrameKind::Answer | FrameKind::Refusal => {
                 if let Some(waiting) = state.waiting.remove(&frame.id) {
@@ -148,18 +149,13 @@ impl DirectClient {
     }
 
     fn cancel(&self, id: u64) {
-        if self.lock().waiting.remove(&id).is_some() {
+        if self.state.lock().waiting.remove(&id).is_some() {
             let _ = self.outgoing.send(bare(FrameKind::Cancel, id));
         }
     }
 
     fn why_over(&self) -> String {
-        self.lock().over.clone().unwrap_or_else(|| CloseReason::Closed.to_string())
-    }
-
-    /// Ignores poisoning: every update is a single step, so a panic leaves the state consistent.
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().over.clone().unwrap_or_else(|| CloseReason::Closed.to_string())
     }
 }
 

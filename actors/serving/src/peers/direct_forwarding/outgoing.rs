@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
@@ -32,7 +32,7 @@ impl FrameWriter {
     /// Sends a frame. Bytes that cannot be written now are written by [`Self::flush`]. An error means that
     /// the connection has ended; its reader also sees it.
     pub(super) fn send(&self, mut frame: Bytes) -> io::Result<()> {
-        let mut queued = self.lock();
+        let mut queued = self.queued.lock();
         if queued.frames.is_empty() {
             let written = self.write_now(&frame)?;
             if written == frame.len() {
@@ -49,12 +49,12 @@ impl FrameWriter {
 
     /// Writes the queued frames, after waiting for one if there is none. May be dropped at any time.
     pub(super) async fn flush(&self) -> io::Result<()> {
-        while self.lock().frames.is_empty() {
+        while self.queued.lock().frames.is_empty() {
             self.has_queued.notified().await;
         }
         loop {
             self.half.writable().await?;
-            let mut queued = self.lock();
+            let mut queued = self.queued.lock();
             let Some(front) = queued.frames.front_mut() else { return Ok(()) };
             let written = self.write_now(front)?;
             let _ = front.split_to(written);
@@ -67,7 +67,7 @@ impl FrameWriter {
 
     /// Whether the peer reads more slowly than this node sends.
     pub(super) fn is_clogged(&self) -> bool {
-        self.lock().bytes > CLOGGED_BYTES
+        self.queued.lock().bytes > CLOGGED_BYTES
     }
 
     fn write_now(&self, bytes: &[u8]) -> io::Result<usize> {
@@ -75,11 +75,5 @@ impl FrameWriter {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
             written => written,
         }
-    }
-
-    /// Ignores poisoning: at worst, a panic leaves an incomplete frame, and the peer then closes the
-    /// connection.
-    fn lock(&self) -> std::sync::MutexGuard<'_, Queued> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

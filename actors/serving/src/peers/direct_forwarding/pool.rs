@@ -2,9 +2,10 @@
 //! opened in the background at the first request and kept until the peer leaves or cannot be reached.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_raft::peers::Peers;
 
@@ -49,7 +50,7 @@ impl DirectPool {
 
     fn open_way(self: &Arc<Self>, core: usize, peer: &Replica) -> Option<Arc<DirectClient>> {
         let node_id = peer.node_id;
-        let mut ways = lock(self.cores.get(core)?);
+        let mut ways = self.cores.get(core)?.lock();
         match ways.get(&node_id) {
             Some(PoolSlot::Open(asking)) if !asking.is_over() => return Some(Arc::clone(asking)),
             // The task that keeps the connection will close it in a moment.
@@ -69,8 +70,8 @@ impl DirectPool {
         tracing::debug!(peer = %node_id, %over, "requests are forwarded to it the ordinary way for now");
         let Some(ways) = self.cores.get(core) else { return };
         match peer.load.lost.is_cancelled() {
-            false => lock(ways).insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE }),
-            true => lock(ways).remove(&node_id),
+            false => ways.lock().insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE }),
+            true => ways.lock().remove(&node_id),
         };
     }
 
@@ -83,7 +84,7 @@ impl DirectPool {
             Err(over) => return over,
         };
         if let Some(ways) = self.cores.get(core) {
-            lock(ways).insert(node_id, PoolSlot::Open(Arc::clone(&asking)));
+            ways.lock().insert(node_id, PoolSlot::Open(Arc::clone(&asking)));
         }
         let over = tokio::select! {
             biased;
@@ -94,9 +95,4 @@ impl DirectPool {
         asking.end(&over);
         over
     }
-}
-
-/// Ignores poisoning: every update is a single insert, so a panic leaves the map consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -38,13 +38,7 @@ fn shadow(version: &str, when: Vec<Condition>, portion: u32) -> Shadow<VersionRe
 
 /// Three ready versions, of which the first gets all traffic.
 fn cluster() -> TestState {
-    let mut cluster = TestState::default();
-    for _ in 0..3 {
-        let ordinal = cluster.register("digits");
-        cluster.ready("digits", ordinal);
-    }
-    cluster.route("digits", &[("v1", 1_000_000)]);
-    cluster
+    TestState::with_ready_versions("digits", 3)
 }
 
 fn table_of(cluster: &TestState) -> RoutingTable {

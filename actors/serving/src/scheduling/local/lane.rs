@@ -6,8 +6,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError, TryLockError};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::core;
 use super::lanes::SlowRuns;
@@ -80,11 +81,7 @@ impl Lane {
     }
 
     fn run_next(&self, version: &ServedVersion, slow_runs: Option<&SlowRuns>) -> Turn {
-        let mut place = match self.session.try_lock() {
-            Ok(place) => place,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return Turn::Over,
-        };
+        let Some(mut place) = self.session.try_lock() else { return Turn::Over };
         let Some(session) = place.as_mut() else { return Turn::Over };
         let Some(jobs) = self.queue.try_take(version.batch_limits()) else { return Turn::Over };
         let began = Instant::now();
@@ -130,7 +127,7 @@ impl Lane {
 
     /// Whether the current run blocks the core for too long. Must be called regularly.
     pub(super) fn is_stalled(&self) -> bool {
-        let mut long_runs = self.long_runs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut long_runs = self.long_runs.lock();
         long_runs.evaluate(self.slot.running_since(), Instant::now())
     }
 

@@ -1,6 +1,5 @@
 //! The lanes of a version, one for each core of the data plane, and the reasons to close them for good.
 
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -133,7 +132,7 @@ impl Lanes {
             self.close(version, "its runs are far slower than those that were measured when it was loaded");
             return Vec::new();
         }
-        let without_session = |lane: &Lane| lane.session.try_lock().is_ok_and(|place| place.is_none());
+        let without_session = |lane: &Lane| lane.session.try_lock().is_some_and(|place| place.is_none());
         let broken: Vec<usize> =
             (0..self.cores).filter(|index| without_session(&self.lanes[*index])).collect();
         let ever_broken = self.broken_sessions.fetch_add(broken.len() as u32, SeqCst) + broken.len() as u32;
@@ -177,7 +176,7 @@ impl Lanes {
             return;
         }
         if let Some(lane) = self.lanes.get(index) {
-            *lane.session.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
+            *lane.session.lock() = Some(session);
         }
     }
 
@@ -194,7 +193,7 @@ impl Lanes {
             "a version is no longer run on the cores that receive its requests, but by its dedicated instance"
         );
         for lane in &self.lanes {
-            if let Ok(mut place) = lane.session.try_lock() {
+            if let Some(mut place) = lane.session.try_lock() {
                 *place = None;
             }
         }
@@ -225,7 +224,7 @@ impl Lanes {
 
     #[cfg(test)]
     pub(crate) fn sessions(&self) -> usize {
-        let has_session = |lane: &&Lane| lane.session.try_lock().is_ok_and(|place| place.is_some());
+        let has_session = |lane: &&Lane| lane.session.try_lock().is_some_and(|place| place.is_some());
         self.lanes.iter().take(self.cores).filter(has_session).count()
     }
 }

@@ -3,10 +3,10 @@
 //! would have only a row or two.
 
 use std::future::poll_fn;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::core;
@@ -42,12 +42,8 @@ impl ReplyQueue {
         Self { replies: Mutex::new(None), waker: AtomicWaker::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<Reply>>> {
-        self.replies.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn put(&self, new: impl Iterator<Item = Reply>) {
-        if let Some(replies) = &mut *self.lock() {
+        if let Some(replies) = &mut *self.replies.lock() {
             replies.extend(new);
         } else {
             return new.for_each(Reply::send);
@@ -56,7 +52,7 @@ impl ReplyQueue {
     }
 
     fn send_all(&self) {
-        let replies = self.lock().as_mut().map(std::mem::take);
+        let replies = self.replies.lock().as_mut().map(std::mem::take);
         replies.into_iter().flatten().for_each(Reply::send);
     }
 }
@@ -66,14 +62,14 @@ struct Served(&'static ReplyQueue);
 
 impl Served {
     fn open(queue: &'static ReplyQueue) -> Self {
-        queue.lock().get_or_insert_default();
+        queue.replies.lock().get_or_insert_default();
         Self(queue)
     }
 }
 
 impl Drop for Served {
     fn drop(&mut self) {
-        let left = self.0.lock().take();
+        let left = self.0.replies.lock().take();
         left.into_iter().flatten().for_each(Reply::send);
     }
 }

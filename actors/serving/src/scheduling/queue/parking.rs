@@ -3,7 +3,9 @@
 //! An instance parks under the lock of the queue, and only if no request waits. A request therefore finds
 //! either a thread that will look at the queue again, or a parked instance to wake.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
 
 use super::{Open, RequestQueue, State, refuse_all};
 
@@ -17,7 +19,7 @@ impl RequestQueue {
     /// Keeps an instance until there is work for it. Returns false if the instance needs a thread now, because
     /// a request waits, the queue is closed, or `stopped` returns true.
     pub(crate) fn park(&self, instance: Arc<dyn Parked>, stopped: impl Fn() -> bool) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let may_park = state.waiting.is_empty() && matches!(state.open, Open::Yes) && !stopped();
         if may_park {
             state.parked.push(instance);
@@ -33,7 +35,7 @@ impl RequestQueue {
         reason: &str,
         stopped: impl Fn() -> bool,
     ) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_open = matches!(state.open, Open::Yes);
         let may_park = is_open && !stopped();
         if may_park {
@@ -48,7 +50,7 @@ impl RequestQueue {
 
     /// Makes every instance look at the queue, and check whether it is stopped.
     pub(crate) fn wake_all(&self) {
-        let parked = std::mem::take(&mut self.lock().parked);
+        let parked = std::mem::take(&mut self.state.lock().parked);
         self.arrived.notify_all();
         parked.into_iter().for_each(Parked::wake);
     }
@@ -56,7 +58,7 @@ impl RequestQueue {
     /// Number of instances without a thread.
     #[cfg(test)]
     pub(crate) fn parked_instances(&self) -> usize {
-        self.lock().parked.len()
+        self.state.lock().parked.len()
     }
 }
 

@@ -2,15 +2,14 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use prost::Message;
 use starling_proto::peer::{NodeReport, Piece, PiecesFile, PiecesRequest};
 use starling_raft::atomic_file;
 
 use super::TrafficHistory;
-use crate::traffic::sharded::lock;
 use crate::traffic::windows::ByVersion;
 
 #[derive(Debug)]
@@ -32,23 +31,23 @@ impl TrafficStore {
 
     /// Adds the requests of the time that has just passed.
     pub(crate) fn add(&self, passed: Duration, came: &ByVersion) {
-        lock(&self.history).add(now_s(), passed, came);
+        self.history.lock().add(now_s(), passed, came);
     }
 
     /// Notes the state of the machine and of streams.
     pub(crate) fn record(&self, report: &NodeReport) {
-        lock(&self.history).record(report);
+        self.history.lock().record(report);
     }
 
     pub(crate) fn answer(&self, request: &PiecesRequest) -> Vec<Piece> {
-        lock(&self.history).answer(now_s(), request)
+        self.history.lock().answer(now_s(), request)
     }
 
     /// Writes the file. Blocks.
     pub(crate) fn save(&self) {
-        let file = lock(&self.file);
+        let file = self.file.lock();
         let pieces = {
-            let mut history = lock(&self.history);
+            let mut history = self.history.lock();
             history.close();
             history.to_file()
         };

@@ -25,19 +25,19 @@ const SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SI
 
 /// A version, in the form of its line in the file.
 #[derive(Clone, Copy)]
-pub(crate) struct Suspect {
+pub(crate) struct CrashSuspect {
     bytes: [u8; NAME_BYTES_MAX],
     length: usize,
 }
 
 thread_local! {
-    static AT_WORK: Cell<Suspect> = const { Cell::new(Suspect::NOBODY) };
+    static AT_WORK: Cell<CrashSuspect> = const { Cell::new(CrashSuspect::NOBODY) };
 }
 
 static FILE: OnceLock<File> = OnceLock::new();
 static FORMER_ACTIONS: OnceLock<[libc::sigaction; SIGNALS.len()]> = OnceLock::new();
 
-impl Suspect {
+impl CrashSuspect {
     const NOBODY: Self = Self { bytes: [0; NAME_BYTES_MAX], length: 0 };
 
     pub(crate) fn of(version: &VersionKey) -> Self {
@@ -58,7 +58,7 @@ impl Suspect {
 
 /// Marks work for one version on one thread.
 pub(crate) struct CrashGuard {
-    before: Suspect,
+    before: CrashSuspect,
 }
 
 impl Drop for CrashGuard {

@@ -8,7 +8,7 @@ mod marker;
 use std::path::Path;
 
 pub use history::CrashHistory;
-pub(crate) use marker::Suspect;
+pub(crate) use marker::CrashSuspect;
 
 /// Returns the crashes of earlier processes of this node, and lets this process write to the same file. If
 /// that is not possible, nothing is remembered. Blocks for a small file.

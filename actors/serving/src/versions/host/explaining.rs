@@ -1,8 +1,8 @@
 //! Explains answers of a loaded version behind all requests: on threads that run only while no other thread
 //! wants their core, and with runs that begin only while no request waits.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -126,7 +126,7 @@ fn unless_halted<T>(
     explainer: &Explainer,
     run: impl FnOnce() -> Result<T, InferError>,
 ) -> Result<T, InferError> {
-    let mut halted = explainer.halted.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut halted = explainer.halted.lock();
     if let Some(reason) = &*halted {
         return Err(InferError::Internal(reason.clone()));
     }

@@ -1,7 +1,7 @@
 //! Saturates all of three nodes. Heartbeats must still arrive in time.
 
 use anyhow::{Result, ensure};
-use starling_bench::figures::{Figure, Goal, LoadSeries, Sample};
+use starling_bench::figures::{Figure, Goal, LoadSeries, RoundFigures};
 use starling_bench::generator;
 use starling_bench::load::{LoadProtocol, LoadSpec};
 
@@ -27,7 +27,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     for (node, running) in all_running.into_iter().enumerate() {
         let outcome = running.finish()?;
         ensure!(outcome.answered > 0, "node {} answered nothing", node + 1);
-        let sample = Sample::of(&outcome);
+        let sample = RoundFigures::of(&outcome);
         measurements.push(LoadSeries {
             scenario: NAME.to_owned(),
             contestant: format!("tiny at node {} of 3, 64 clients", node + 1),

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
 use starling_bench::figures::{Figure, Goal};
 use starling_bench::load::LoadProtocol;
-use starling_bench::payload::{Inputs, random_request};
+use starling_bench::payload::{AxisLengths, random_request};
 use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, FeedbackVerdict, RecordRequest};
@@ -52,7 +52,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     starling.apply(&manifest)?;
     let served = starling.served(0, LoadProtocol::Grpc, "rewarded");
     let signature = bench.signature(&served)?;
-    let request = random_request(&signature, &Inputs { batch: 1, ..Inputs::default() }, 0)?;
+    let request = random_request(&signature, &AxisLengths { batch: 1, ..AxisLengths::default() }, 0)?;
     let server = format!("http://{}", served.server);
     let (predictions, feedback) = bench.runtime.block_on(async {
         let predictions = GrpcInferenceServiceClient::connect(server.clone()).await?;

@@ -104,7 +104,7 @@ fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Result<usize> 
 }
 
 /// Refused requests are expected in this measurement. It fails only if no request was answered.
-fn answered(turn: RoundSample) -> Result<starling_bench::figures::Sample> {
+fn answered(turn: RoundSample) -> Result<starling_bench::figures::RoundFigures> {
     if turn.outcome.answered == 0 {
         let examples: Vec<String> = turn
             .outcome

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use starling_bench::figures::{Figure, Goal, LoadSeries, Sample};
+use starling_bench::figures::{Figure, Goal, LoadSeries, RoundFigures};
 use starling_bench::generator;
 use starling_bench::load::{EndCondition, LoadProtocol, LoadSpec};
 
@@ -51,8 +51,8 @@ struct Rounds {
     failed: Vec<f64>,
     ratio: Vec<f64>,
     took_seconds: Vec<f64>,
-    before: Vec<Sample>,
-    during: Vec<Sample>,
+    before: Vec<RoundFigures>,
+    during: Vec<RoundFigures>,
 }
 
 fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
@@ -87,7 +87,7 @@ fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
     }
     rounds.failed.push(outcome.failed as f64);
     rounds.ratio.push(switch_p99 / steady_p99);
-    let sample = |window: starling_bench::outcome::SliceSum, length: Duration, p99_us| Sample {
+    let sample = |window: starling_bench::outcome::SliceSum, length: Duration, p99_us| RoundFigures {
         rate: window.answered as f64 / length.as_secs_f64(),
         p50_us: 0.0,
         p99_us,

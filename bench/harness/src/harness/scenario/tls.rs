@@ -5,7 +5,7 @@ use starling_bench::access::ServerAccess;
 use starling_bench::figures::{Figure, Goal, ratios};
 use starling_bench::load::LoadProtocol;
 use starling_bench::payload::Payload;
-use starling_bench::tls::Tls;
+use starling_bench::tls::ClientTls;
 
 use super::{Bench, ScenarioResult};
 use crate::harness::contest::BenchEntry;
@@ -25,7 +25,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     starling.serve(MODEL, &bench.models.tiny, by_default())?;
     let echo = starling.echo_with(MODEL, "echo under TLS", &pair)?;
     let pem = std::fs::read(&certificate)?;
-    let tls = || Tls::new(LoadProtocol::Grpc, Some((&certificate, &pem)));
+    let tls = || ClientTls::new(LoadProtocol::Grpc, Some((&certificate, &pem)));
     let mut entries = [echo.entry(bench, CLIENTS), starling.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?];
     reach(&mut entries[0], ServerAccess::new(&[], Some(tls()?))?)?;
     let token = format!("authorization=Bearer {}", starling.token("bench", "predictor")?);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use starling_bench::figures::{Figure, Goal};
 use starling_bench::load::LoadProtocol;
-use starling_bench::payload::{Inputs, random_request};
+use starling_bench::payload::{AxisLengths, random_request};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -26,7 +26,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let admin = starling.admin()?;
     let served = starling.served(0, LoadProtocol::Grpc, "tiny");
     let signature = bench.signature(&served)?;
-    let request = random_request(&signature, &Inputs { batch: 1, ..Inputs::default() }, 0)?;
+    let request = random_request(&signature, &AxisLengths { batch: 1, ..AxisLengths::default() }, 0)?;
     let mut nodes = Vec::new();
     for node in 0..NODES {
         let server = format!("http://{}", starling.served(node, LoadProtocol::Grpc, "tiny").server);

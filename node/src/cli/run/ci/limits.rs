@@ -1,7 +1,7 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
 use starling_domain::models::TensorSpec;
-use starling_rows::quality::{MeasuredOutputs, Measurement, Quality, QualityMetric};
+use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
 use starling_serving::factors::{OutputChoice, default_output, find_output, is_float, is_label};
 
 use super::report::Check;
@@ -39,7 +39,7 @@ fn parse(text: &str, is_better_if_larger: bool) -> Result<Limit, String> {
 
 impl Limit {
     /// `refused` is the first row that the model did not answer.
-    pub(super) fn check(&self, quality: &Quality, refused: Option<&str>) -> Check {
+    pub(super) fn check(&self, quality: &ScoreCollector, refused: Option<&str>) -> Check {
         let found = match refused {
             Some(first) => Err(format!("not all rows can be answered. The first: {first}")),
             None => quality.measure(self.measure),

@@ -16,7 +16,7 @@ use starling_control::duration;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::MapOptions;
 use starling_rows::model::{RowModel, Tensor};
-use starling_rows::quality::Quality;
+use starling_rows::quality::ScoreCollector;
 use starling_rows::single_request;
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::text_locale;
@@ -32,7 +32,7 @@ use super::super::interruption::unless_interrupted;
 use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
-use super::scored_by::{OfCluster, ScoredBy};
+use super::scored_by::{ClusterModelOptions, ScoredBy};
 use super::{CliError, LOCALE, equipment};
 use starling_node::percent::Percent;
 use starling_node::scratch;
@@ -197,7 +197,8 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let measured = measured.map_err(CliError::Local)?;
     let inspected = Arc::new(FiniteOutputs::new(candidate.clone()));
     let (server, name) = args.against.as_deref().map_or((server, ""), |against| place(server, against));
-    let of_cluster = OfCluster { server, version: "", trusts_code: args.trust_code, max_batch: None };
+    let of_cluster =
+        ClusterModelOptions { server, version: "", trusts_code: args.trust_code, max_batch: None };
     let live = match name {
         "" => None,
         name => live_version(
@@ -230,7 +231,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         report.add(beside(Arc::new(pair), rows.iter().chain(&labelled), threads).await?);
     }
     if let Some(Rows { file, options, .. }) = &labelled {
-        let (model, mut quality) = Quality::of(inspected.clone(), measured);
+        let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
         let refused = compare::score_file(model, file, options, threads, &mut quality).await;
         let refused = refused.map_err(|error| match error {
             CliError::Local(reason) => CliError::Local(about_labels(&reason)),
@@ -323,7 +324,7 @@ async fn open(
     report.digest.clone_from(&artefact.sha256);
     artefact.save(pushed)?;
     let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
-    let opened = ScoredBy::open(&pushed, OfCluster::NONE, equipment, threads).await;
+    let opened = ScoredBy::open(&pushed, ClusterModelOptions::NONE, equipment, threads).await;
     let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
     let samples = match artefact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),

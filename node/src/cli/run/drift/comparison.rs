@@ -9,7 +9,7 @@ use starling_control::record::drift_reference::{DriftReference, split_element};
 use starling_proto::admin::{ColumnDrift, DriftResponse, DriftShare};
 use starling_rows::features::{self, Feature, FeatureSet};
 use starling_statistics::InferenceError;
-use starling_statistics::drift::shares::Shares;
+use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
 use starling_statistics::drift::{ColumnValues, Drift, DriftMethod, drift};
 use tempfile::NamedTempFile;
@@ -27,7 +27,7 @@ pub const IS_MISSING: &str = " is missing";
 
 /// A time range, as an SQL condition and in words.
 #[derive(Debug, Clone)]
-pub struct Period {
+pub struct SqlPeriod {
     condition: String,
     words: String,
 }
@@ -40,7 +40,7 @@ fn words(time: Duration) -> String {
     duration::from_millis(time.as_secs().saturating_mul(1_000))
 }
 
-impl Period {
+impl SqlPeriod {
     pub fn last(length: Duration) -> Self {
         Self { condition: format!("time > {}", ago(length)), words: format!("of the last {}", words(length)) }
     }
@@ -62,7 +62,7 @@ pub struct ComparedColumn {
     pub name: String,
     pub drift: Drift,
     source: String,
-    shares: Option<Shares>,
+    shares: Option<BinShares>,
 }
 
 #[derive(Debug, Default)]
@@ -88,8 +88,8 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
     /// Compares the inputs and outputs that both periods have. `with_shares` adds the numbers for plots.
     pub async fn against_period(
         &self,
-        before: &Period,
-        now: &Period,
+        before: &SqlPeriod,
+        now: &SqlPeriod,
         with_shares: bool,
     ) -> Result<DriftReport, CliError> {
         let (before, baseline_rows) = self.read("inputs.*, outputs.*", before, None).await?;
@@ -100,7 +100,8 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
             let mut compare = |name: String, reference: &ColumnValues, current: &ColumnValues| {
                 if count(reference) > 0 && count(current) > 0 {
                     let drift = drift(reference, current).map_err(|error| failed(&name, &error))?;
-                    let shares = with_shares.then(|| Shares::of(&Summary::of(reference, BINS_MAX), current));
+                    let shares =
+                        with_shares.then(|| BinShares::of(&Summary::of(reference, BINS_MAX), current));
                     columns.push(ComparedColumn {
                         name,
                         drift,
@@ -125,7 +126,7 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
     pub async fn against_reference(
         &self,
         reference: &DriftReference,
-        now: &Period,
+        now: &SqlPeriod,
     ) -> Result<DriftReport, CliError> {
         let (now, rows) = self.read("inputs.*", now, Some(&reference.version)).await?;
         let (mut columns, mut left_out) = (Vec::new(), reference.left_out.clone());
@@ -138,7 +139,7 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
             };
             let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
                 let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
-                let (source, shares) = (column.source.clone(), Shares::of(summary, current));
+                let (source, shares) = (column.source.clone(), BinShares::of(summary, current));
                 columns.extend(found.map(|drift| ComparedColumn { name, drift, source, shares }));
                 Ok::<_, CliError>(found.is_some())
             };
@@ -170,7 +171,7 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
     async fn read(
         &self,
         columns: &str,
-        period: &Period,
+        period: &SqlPeriod,
         version: Option<&str>,
     ) -> Result<(FeatureSet, u64), CliError> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.condition);
@@ -268,11 +269,11 @@ impl ComparedColumn {
         let share = |category, [baseline, current]: [f64; 2]| DriftShare { category, baseline, current };
         match shares {
             None => {}
-            Some(Shares::Numbers { low, high, bins }) => {
+            Some(BinShares::Numbers { low, high, bins }) => {
                 (wire.low, wire.high) = (low, high);
                 wire.bins = bins.into_iter().map(|bin| share(None, bin)).collect();
             }
-            Some(Shares::Categories { named, other }) => {
+            Some(BinShares::Categories { named, other }) => {
                 wire.categories = named.into_iter().map(|(name, shares)| share(Some(name), shares)).collect();
                 wire.categories.extend((other != [0.0; 2]).then(|| share(None, other)));
             }

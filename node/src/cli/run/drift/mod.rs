@@ -12,7 +12,7 @@ use starling_control::record::drift_reference::DriftReference;
 use starling_proto::admin::{ColumnDrift, DriftRequest, DriftResponse};
 use tonic::Code;
 
-use self::comparison::{LoggedRows, Period};
+use self::comparison::{LoggedRows, SqlPeriod};
 use self::reference::TableArgs;
 use super::super::connection::admin;
 use super::super::interruption::unless_interrupted;
@@ -158,7 +158,7 @@ async fn with_earlier_period(
     }
     let ask = async |sql| recorded(server, sql).await;
     let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), ask };
-    let (before, now) = (Period::between(against, args.last), Period::last(args.last));
+    let (before, now) = (SqlPeriod::between(against, args.last), SqlPeriod::last(args.last));
     Ok(logged.against_period(&before, &now, false).await?.into_response())
 }
 

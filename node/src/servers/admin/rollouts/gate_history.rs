@@ -6,7 +6,7 @@ use starling_control::rollout::{GateRequirement, GateSeries};
 use starling_proto::admin::{self as wire, GateHistoryRequest, GateHistoryResponse};
 use tonic::Status;
 
-use super::to_wire::Labels;
+use super::to_wire::VersionLabels;
 use super::unknown;
 use crate::rollout_wire::{gate_to_wire, guardrail_to_wire};
 use crate::servers::Node;
@@ -26,7 +26,7 @@ pub(super) async fn history(
         true => Ok(()),
         false => seen.copy(rollout.started_at.get()).await,
     };
-    let labels = Labels::of(&state, rollout);
+    let labels = VersionLabels::of(&state, rollout);
     let series = |GateSeries { asked, version, points }: GateSeries| {
         let (gate, guardrail) = match &asked {
             GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),

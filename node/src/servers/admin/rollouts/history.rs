@@ -2,20 +2,17 @@
 
 use std::sync::Arc;
 
-use futures::Stream;
 use starling_domain::Event;
 use starling_domain::rollouts::RolloutEvent;
 use starling_proto::admin::{RolloutHappening, RolloutHistoryRequest};
 use starling_raft::log::history::HistoryRecord;
-use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::to_wire::{Labels, ending_wire};
+use super::to_wire::{VersionLabels, ending_wire};
 use super::unknown;
 use crate::servers::Node;
 use crate::servers::admin::pages::{EventFilter, page};
-use crate::servers::admin::{Caller, lists, streams};
-use crate::servers::node::Starting;
+use crate::servers::admin::{Caller, ResponseStream, lists, streams};
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
@@ -26,54 +23,45 @@ pub(super) fn stream(
     node: &Arc<Node>,
     request: RolloutHistoryRequest,
     caller: Caller,
-) -> Result<impl Stream<Item = Result<RolloutHappening, Status>> + use<>, Starting> {
+) -> Result<ResponseStream<RolloutHappening>, Status> {
     streams::stream(node, WAITING_MAX, move |node, sender| async move {
-        send(&node, &request, &caller, &sender).await
+        let running = node.running()?;
+        let applied = lists::state(running, false, caller.timeout).await?;
+        let known = applied.state.rollouts.get(&request.name);
+        // The history may contain a rollout that the state has dropped.
+        let first = known.filter(|_| !request.all_runs).map_or(0, |rollout| rollout.started_at.get());
+        let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
+        let (mut from, mut sent) = (first, 0_u64);
+        loop {
+            let page = page(running, EventFilter::Audit, from, PAGE).await?;
+            let is_end = page.is_empty();
+            for record in page {
+                from = record.log_index.get() + 1;
+                let Event::Rollout(event) = &record.event else { continue };
+                if event.rollout().is_none_or(|name| name.as_str() != request.name) {
+                    continue;
+                }
+                if let RolloutEvent::RolloutStarted { spec, .. } = event {
+                    model = spec.model.to_string();
+                }
+                if !caller.models.have(&model) {
+                    continue;
+                }
+                let labels = VersionLabels::of_model(&applied.state, &model);
+                if sender.send(Ok(happening(&record, event, labels))).await.is_err() {
+                    return Ok(());
+                }
+                sent += 1;
+            }
+            if is_end {
+                break;
+            }
+        }
+        if sent == 0 { Err(unknown(&request.name)) } else { Ok(()) }
     })
 }
 
-async fn send(
-    node: &Node,
-    request: &RolloutHistoryRequest,
-    caller: &Caller,
-    sender: &mpsc::Sender<Result<RolloutHappening, Status>>,
-) -> Result<(), Status> {
-    let running = node.running()?;
-    let applied = lists::state(running, false, caller.timeout).await?;
-    let known = applied.state.rollouts.get(&request.name);
-    // The history may contain a rollout that the state has dropped.
-    let first = known.filter(|_| !request.all_runs).map_or(0, |rollout| rollout.started_at.get());
-    let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
-    let (mut from, mut sent) = (first, 0_u64);
-    loop {
-        let page = page(running, EventFilter::Audit, from, PAGE).await?;
-        let is_end = page.is_empty();
-        for record in page {
-            from = record.log_index.get() + 1;
-            let Event::Rollout(event) = &record.event else { continue };
-            if event.rollout().is_none_or(|name| name.as_str() != request.name) {
-                continue;
-            }
-            if let RolloutEvent::RolloutStarted { spec, .. } = event {
-                model = spec.model.to_string();
-            }
-            if !caller.models.have(&model) {
-                continue;
-            }
-            let labels = Labels::of_model(&applied.state, &model);
-            if sender.send(Ok(happening(&record, event, labels))).await.is_err() {
-                return Ok(());
-            }
-            sent += 1;
-        }
-        if is_end {
-            break;
-        }
-    }
-    if sent == 0 { Err(unknown(&request.name)) } else { Ok(()) }
-}
-
-fn happening(record: &HistoryRecord, event: &RolloutEvent, labels: Labels<'_>) -> RolloutHappening {
+fn happening(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabels<'_>) -> RolloutHappening {
     let base = RolloutHappening {
         log_index: record.log_index.get(),
         log_time_us: record.log_time.as_micros(),

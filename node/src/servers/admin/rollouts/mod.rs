@@ -1,8 +1,8 @@
 //! The service `Rollouts`. Writes become commands of the log. The leader answers questions about counts and
 //! gates.
 
-mod ask_leader;
 mod commands;
+mod from_leader;
 mod gate_history;
 mod history;
 mod log_times;
@@ -11,29 +11,24 @@ mod soundness;
 mod to_wire;
 mod watch;
 
-use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::Stream;
 use starling_domain::rollouts::commands::Steering;
 use starling_domain::rollouts::{RolloutCommand, STEERING_SINCE};
 use starling_domain::{Command, LogIndex, Rejection};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::*;
-use tonic::{Request, Response, Status};
+use tonic::{Result, Status};
 
 use self::log_times::Window;
 use super::signature_compatibility::with_rollout_warning;
 use super::writes::{self, AdminWrite};
-use super::{AdminService, Caller, invalid, lists, stream_schemas};
+use super::{AdminService, Caller, ResponseStream, invalid, lists, stream_schemas};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
 
-pub(crate) use ask_leader::PeerRolloutService;
-
-type RolloutStream = Pin<Box<dyn Stream<Item = Result<Rollout, Status>> + Send>>;
-type HappeningStream = Pin<Box<dyn Stream<Item = Result<RolloutHappening, Status>> + Send>>;
+pub(crate) use from_leader::PeerRolloutService;
 
 impl AdminService {
     /// Proposes a command that is built from the message alone.
@@ -42,7 +37,7 @@ impl AdminService {
         caller: Caller,
         request_id: &str,
         command: RolloutCommand,
-    ) -> Result<Response<WriteResponse>, Status> {
+    ) -> Result<WriteResponse> {
         let write = AdminWrite::new(request_id, Command::Rollout(command))?;
         self.write(caller, write).await
     }
@@ -53,7 +48,7 @@ impl AdminService {
         caller: Caller,
         RolloutRequest { name, request_id, expected_revision }: RolloutRequest,
         act: Steering,
-    ) -> Result<Response<WriteResponse>, Status> {
+    ) -> Result<WriteResponse> {
         let name = name.parse().map_err(invalid)?;
         let feature_level = self.node.running()?.consensus.applied().state.cluster.feature_level;
         let command = match expected_revision {
@@ -68,19 +63,20 @@ impl AdminService {
 
 grpc_calls! {
     impl Rollouts for AdminService {
-        type WatchRolloutStream = RolloutStream;
-        type RolloutHistoryStream = HappeningStream;
+        type WatchRolloutStream = ResponseStream<Rollout>;
+        type RolloutHistoryStream = ResponseStream<RolloutHappening>;
 
+        with caller:
         fn start_rollout(StartRolloutRequest) -> WriteResponse;
         fn get_rollout(GetRolloutRequest) -> Rollout;
         fn list_rollouts(ListRolloutsRequest) -> ListRolloutsResponse;
-        fn watch_rollout(WatchRolloutRequest) -> RolloutStream;
+        fn watch_rollout(WatchRolloutRequest) -> ResponseStream<Rollout>;
         fn pause_rollout(RolloutRequest) -> WriteResponse;
         fn resume_rollout(RolloutRequest) -> WriteResponse;
         fn promote_rollout(PromoteRolloutRequest) -> WriteResponse;
         fn abort_rollout(AbortRolloutRequest) -> WriteResponse;
         fn undo_rollout(RolloutRequest) -> WriteResponse;
-        fn rollout_history(RolloutHistoryRequest) -> HappeningStream;
+        fn rollout_history(RolloutHistoryRequest) -> ResponseStream<RolloutHappening>;
         fn gate_history(GateHistoryRequest) -> GateHistoryResponse;
         fn set_rollout_arms(SetRolloutArmsRequest) -> WriteResponse;
         fn drop_rollout_learning(DropRolloutLearningRequest) -> DropRolloutLearningResponse;
@@ -89,12 +85,8 @@ grpc_calls! {
 }
 
 impl AdminService {
-    async fn start_rollout(
-        &self,
-        request: Request<StartRolloutRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+    async fn start_rollout(&self, caller: Caller, request: StartRolloutRequest) -> Result<WriteResponse> {
+        let node = self.node.clone();
         self.on_control(self.time_to_write(&caller), async move {
             let write = commands::start(&node, &caller, request).await?;
             propose_new_versions(&node, &caller, write).await
@@ -102,51 +94,36 @@ impl AdminService {
         .await
     }
 
-    async fn get_rollout(&self, request: Request<GetRolloutRequest>) -> Result<Response<Rollout>, Status> {
-        let caller = self.caller(&request)?;
-        self.on_control(caller.timeout, get(self.node.clone(), request.into_inner(), caller)).await
+    async fn get_rollout(&self, caller: Caller, request: GetRolloutRequest) -> Result<Rollout> {
+        self.on_control(caller.timeout, get(self.node.clone(), request, caller)).await
     }
 
     async fn list_rollouts(
         &self,
-        request: Request<ListRolloutsRequest>,
-    ) -> Result<Response<ListRolloutsResponse>, Status> {
-        let caller = self.caller(&request)?;
-        self.on_control(caller.timeout, list(self.node.clone(), request.into_inner(), caller)).await
+        caller: Caller,
+        request: ListRolloutsRequest,
+    ) -> Result<ListRolloutsResponse> {
+        self.on_control(caller.timeout, list(self.node.clone(), request, caller)).await
     }
 
     async fn watch_rollout(
         &self,
-        request: Request<WatchRolloutRequest>,
-    ) -> Result<Response<RolloutStream>, Status> {
-        let models = self.caller(&request)?.models;
-        let stream = watch::stream(&self.node, request.into_inner(), models)?;
-        Ok(Response::new(Box::pin(stream)))
+        caller: Caller,
+        request: WatchRolloutRequest,
+    ) -> Result<ResponseStream<Rollout>> {
+        watch::stream(&self.node, request, caller.models)
     }
 
-    async fn pause_rollout(
-        &self,
-        request: Request<RolloutRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        self.steer(caller, request.into_inner(), Steering::Pause).await
+    async fn pause_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {
+        self.steer(caller, request, Steering::Pause).await
     }
 
-    async fn resume_rollout(
-        &self,
-        request: Request<RolloutRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        self.steer(caller, request.into_inner(), Steering::Resume).await
+    async fn resume_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {
+        self.steer(caller, request, Steering::Resume).await
     }
 
-    async fn promote_rollout(
-        &self,
-        request: Request<PromoteRolloutRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let PromoteRolloutRequest { name, full, winner, request_id, expected_revision } =
-            request.into_inner();
+    async fn promote_rollout(&self, caller: Caller, request: PromoteRolloutRequest) -> Result<WriteResponse> {
+        let PromoteRolloutRequest { name, full, winner, request_id, expected_revision } = request;
         let winner = match winner.as_str() {
             "" => None,
             winner => Some(winner.parse().map_err(invalid)?),
@@ -155,48 +132,35 @@ impl AdminService {
         self.steer(caller, request, Steering::Promote { full, winner }).await
     }
 
-    async fn abort_rollout(
-        &self,
-        request: Request<AbortRolloutRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let AbortRolloutRequest { name, why, request_id, expected_revision } = request.into_inner();
+    async fn abort_rollout(&self, caller: Caller, request: AbortRolloutRequest) -> Result<WriteResponse> {
+        let AbortRolloutRequest { name, why, request_id, expected_revision } = request;
         let request = RolloutRequest { name, request_id, expected_revision };
         self.steer(caller, request, Steering::Abort { why }).await
     }
 
-    async fn undo_rollout(
-        &self,
-        request: Request<RolloutRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        self.steer(caller, request.into_inner(), Steering::Undo).await
+    async fn undo_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {
+        self.steer(caller, request, Steering::Undo).await
     }
 
     async fn rollout_history(
         &self,
-        request: Request<RolloutHistoryRequest>,
-    ) -> Result<Response<HappeningStream>, Status> {
-        let caller = self.caller(&request)?;
-        let stream = history::stream(&self.node, request.into_inner(), caller)?;
-        Ok(Response::new(Box::pin(stream)))
+        caller: Caller,
+        request: RolloutHistoryRequest,
+    ) -> Result<ResponseStream<RolloutHappening>> {
+        history::stream(&self.node, request, caller)
     }
 
-    async fn gate_history(
-        &self,
-        request: Request<GateHistoryRequest>,
-    ) -> Result<Response<GateHistoryResponse>, Status> {
-        let caller = self.caller(&request)?;
+    async fn gate_history(&self, caller: Caller, request: GateHistoryRequest) -> Result<GateHistoryResponse> {
         let node = self.node.clone();
-        self.on_control(caller.timeout, gate_history::history(node, request.into_inner(), caller)).await
+        self.on_control(caller.timeout, gate_history::history(node, request, caller)).await
     }
 
     async fn set_rollout_arms(
         &self,
-        request: Request<SetRolloutArmsRequest>,
-    ) -> Result<Response<WriteResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+        caller: Caller,
+        request: SetRolloutArmsRequest,
+    ) -> Result<WriteResponse> {
+        let node = self.node.clone();
         self.on_control(self.time_to_write(&caller), async move {
             let write = commands::set_arms(&node, &caller, request).await?;
             propose_new_versions(&node, &caller, write).await
@@ -206,10 +170,10 @@ impl AdminService {
 
     async fn drop_rollout_learning(
         &self,
-        request: Request<DropRolloutLearningRequest>,
-    ) -> Result<Response<DropRolloutLearningResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+        caller: Caller,
+        request: DropRolloutLearningRequest,
+    ) -> Result<DropRolloutLearningResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move {
             let Window { from, to, forgotten_unix_us } =
                 log_times::of_window(&node, &caller, &request).await?;
@@ -231,10 +195,10 @@ impl AdminService {
 
     async fn dry_run_rollout(
         &self,
-        request: Request<DryRunRolloutRequest>,
-    ) -> Result<Response<DryRunRolloutResponse>, Status> {
-        let caller = self.caller(&request)?;
-        let (node, request) = (self.node.clone(), request.into_inner());
+        caller: Caller,
+        request: DryRunRolloutRequest,
+    ) -> Result<DryRunRolloutResponse> {
+        let node = self.node.clone();
         self.on_control(caller.timeout, async move {
             // Makes the checks of a start on this node, because a leader of an earlier release may lack them.
             let DryRunRolloutRequest { name, spec, again } = request.clone();
@@ -247,7 +211,7 @@ impl AdminService {
             let notice = with_rollout_warning(notice, &running.consensus.applied().state, &command);
             Ok(DryRunRolloutResponse {
                 notice,
-                ..ask_leader::dry_run(running, request, caller.timeout).await?
+                ..from_leader::dry_run(running, request, caller.timeout).await?
             })
         })
         .await
@@ -255,11 +219,7 @@ impl AdminService {
 }
 
 /// Proposes a command that gives traffic to further versions, unless that would break a stream of the model.
-async fn propose_new_versions(
-    node: &Node,
-    caller: &Caller,
-    write: AdminWrite,
-) -> Result<WriteResponse, Status> {
+async fn propose_new_versions(node: &Node, caller: &Caller, write: AdminWrite) -> Result<WriteResponse> {
     let notice = stream_schemas::check(node, &write.command, caller.timeout).await?;
     let notice = with_rollout_warning(notice, &node.running()?.consensus.applied().state, &write.command);
     let accepted = writes::propose(node, caller, write).await?;
@@ -276,7 +236,7 @@ pub(super) fn unknown(name: &str) -> Status {
     }
 }
 
-async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Result<Rollout, Status> {
+async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Result<Rollout> {
     let (running, Caller { timeout, models, .. }) = (node.running()?, caller);
     let applied = lists::state(running, request.stale, timeout).await?;
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
@@ -285,7 +245,7 @@ async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Res
         return Ok(to_wire::rollout(&applied.state, rollout));
     }
     // The leader gets half of the time, so that the state from the log can still be returned.
-    let report = ask_leader::report(running, &request.name, timeout / 2).await;
+    let report = from_leader::report(running, &request.name, timeout / 2).await;
     Ok(report.unwrap_or_else(|problem| Rollout { problem, ..to_wire::rollout(&applied.state, rollout) }))
 }
 
@@ -293,7 +253,7 @@ async fn list(
     node: Arc<Node>,
     request: ListRolloutsRequest,
     Caller { timeout, models, .. }: Caller,
-) -> Result<ListRolloutsResponse, Status> {
+) -> Result<ListRolloutsResponse> {
     let applied = lists::state(node.running()?, request.stale, timeout).await?;
     let asked = |model: &str| (request.model.is_empty() || request.model == model) && models.have(model);
     let rollouts = applied.state.rollouts.iter().filter(|rollout| asked(rollout.spec.model.as_str()));

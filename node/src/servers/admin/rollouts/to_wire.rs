@@ -15,9 +15,9 @@ use super::super::route_out::label;
 use crate::rollout_wire::{gate_to_wire, guardrail_to_wire, spec_to_wire, stage_to_wire};
 
 #[derive(Clone, Copy)]
-pub(super) struct Labels<'a>(Option<&'a Arc<Model>>);
+pub(super) struct VersionLabels<'a>(Option<&'a Arc<Model>>);
 
-impl<'a> Labels<'a> {
+impl<'a> VersionLabels<'a> {
     pub(super) fn of(state: &'a State, rollout: &Rollout) -> Self {
         Self::of_model(state, rollout.spec.model.as_str())
     }
@@ -54,7 +54,7 @@ impl<'a> Labels<'a> {
 
 /// Converts what the log knows of a rollout.
 pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
-    let labels = Labels::of(state, rollout);
+    let labels = VersionLabels::of(state, rollout);
     let owns = state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);
     let route = state.routes.get(rollout.spec.model.as_str()).filter(|_| owns);
     let (phase, why) = match &rollout.phase {
@@ -89,13 +89,13 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     }
 }
 
-fn stages(labels: Labels<'_>, rollout: &Rollout) -> Vec<wire::RolloutStage> {
+fn stages(labels: VersionLabels<'_>, rollout: &Rollout) -> Vec<wire::RolloutStage> {
     rollout.spec.stages().iter().map(|stage| stage_to_wire(stage, |ordinal| labels.label(ordinal))).collect()
 }
 
 /// Converts a rollout with the leader's counts and conclusions.
 pub(super) fn report(state: &State, report: &RolloutReport) -> wire::Rollout {
-    let labels = Labels::of(state, &report.rollout);
+    let labels = VersionLabels::of(state, &report.rollout);
     wire::Rollout {
         versions: report.versions.iter().map(version).collect(),
         gates: report.gates.iter().map(|one| gate(labels, one)).collect(),
@@ -106,7 +106,7 @@ pub(super) fn report(state: &State, report: &RolloutReport) -> wire::Rollout {
 }
 
 pub(super) fn dry_run(state: &State, dry_run: &DryRun) -> wire::DryRunRolloutResponse {
-    let labels = Labels::of_model(state, dry_run.spec.model.as_str());
+    let labels = VersionLabels::of_model(state, dry_run.spec.model.as_str());
     let stages = dry_run.stages.iter();
     wire::DryRunRolloutResponse {
         spec: Some(spec_to_wire(&dry_run.spec, |ordinal| labels.label(*ordinal))),
@@ -167,7 +167,7 @@ fn copies(copies: CopiesReport) -> wire::RolloutCopies {
     }
 }
 
-fn gate(labels: Labels<'_>, report: &GateReport) -> wire::RolloutGateReport {
+fn gate(labels: VersionLabels<'_>, report: &GateReport) -> wire::RolloutGateReport {
     let GateNumbers { value, lower, upper, samples, samples_needed } = report.numbers;
     let (gate, guardrail) = match &report.asked {
         GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),

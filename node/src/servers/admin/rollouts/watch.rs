@@ -4,16 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
 use starling_proto::admin::{Rollout, WatchRolloutRequest};
-use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{ask_leader, to_wire, unknown};
+use super::{from_leader, to_wire, unknown};
 use crate::servers::Node;
-use crate::servers::admin::streams;
+use crate::servers::admin::{ResponseStream, streams};
 use crate::servers::auth_context::ModelPatterns;
-use crate::servers::node::Starting;
 
 const EVERY: Duration = Duration::from_secs(1);
 const EVERY_LEAST: Duration = Duration::from_millis(100);
@@ -24,40 +21,33 @@ pub(super) fn stream(
     node: &Arc<Node>,
     request: WatchRolloutRequest,
     models: ModelPatterns,
-) -> Result<impl Stream<Item = Result<Rollout, Status>> + use<>, Starting> {
+) -> Result<ResponseStream<Rollout>, Status> {
     // Only one report waits for a slow client, so that it gets a recent one next.
-    streams::stream(node, 1, move |node, sender| async move { send(&node, &request, &models, &sender).await })
-}
-
-async fn send(
-    node: &Node,
-    request: &WatchRolloutRequest,
-    models: &ModelPatterns,
-    sender: &mpsc::Sender<Result<Rollout, Status>>,
-) -> Result<(), Status> {
-    let running = node.running()?;
-    let every = match request.every_ms {
-        0 => EVERY,
-        millis => Duration::from_millis(millis).max(EVERY_LEAST),
-    };
-    loop {
-        let reported = ask_leader::report(running, &request.name, LEADER_LIMIT).await;
-        let state = running.consensus.applied().state;
-        let known = state.rollouts.get(&request.name);
-        models.check(known.map_or("", |rollout| rollout.spec.model.as_str()))?;
-        let (shown, over) = match (reported, known) {
-            (Ok(report), _) => {
-                let over = report.finished_unix_us > 0;
-                (report, over)
-            }
-            (Err(problem), Some(known)) => {
-                (Rollout { problem, ..to_wire::rollout(&state, known) }, known.is_over())
-            }
-            (Err(_), None) => return Err(unknown(&request.name)),
+    streams::stream(node, 1, move |node, sender| async move {
+        let running = node.running()?;
+        let every = match request.every_ms {
+            0 => EVERY,
+            millis => Duration::from_millis(millis).max(EVERY_LEAST),
         };
-        if sender.send(Ok(shown)).await.is_err() || over {
-            return Ok(());
+        loop {
+            let reported = from_leader::report(running, &request.name, LEADER_LIMIT).await;
+            let state = running.consensus.applied().state;
+            let known = state.rollouts.get(&request.name);
+            models.check(known.map_or("", |rollout| rollout.spec.model.as_str()))?;
+            let (shown, over) = match (reported, known) {
+                (Ok(report), _) => {
+                    let over = report.finished_unix_us > 0;
+                    (report, over)
+                }
+                (Err(problem), Some(known)) => {
+                    (Rollout { problem, ..to_wire::rollout(&state, known) }, known.is_over())
+                }
+                (Err(_), None) => return Err(unknown(&request.name)),
+            };
+            if sender.send(Ok(shown)).await.is_err() || over {
+                return Ok(());
+            }
+            tokio::time::sleep(every).await;
         }
-        tokio::time::sleep(every).await;
-    }
+    })
 }

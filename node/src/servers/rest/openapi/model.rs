@@ -65,7 +65,7 @@ pub(super) fn document(
 }
 
 fn row_schema(schema: &RequestSchema) -> Value {
-    let fields = || schema.fields.iter().filter(|field| field.is_asked_for() || may_override(field));
+    let fields = || schema.fields.iter().filter(|field| field.is_in_examples() || may_override(field));
     let property = |field: &RequestField| {
         let mut described = field_schema(field);
         if let Some(description) = description(field) {

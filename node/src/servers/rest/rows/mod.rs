@@ -27,7 +27,7 @@ pub(super) use self::path::RowsPath;
 pub(in crate::servers) use self::path::{Verb, split_verb};
 use super::error::RestError;
 use super::infer::{finish, read_body, run_inference};
-use super::texts::Sender;
+use super::texts::RestCaller;
 use super::{models, wrong_method};
 use crate::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
 use crate::servers::entry::Caller;
@@ -39,7 +39,7 @@ pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Re
     match RowsPath::parse(request.uri().path()) {
         Some(path) if method == Method::POST => {
             let (Extension(auth), Extension(peer), Extension(request_id)) =
-                match request.extract_parts::<Sender>().await {
+                match request.extract_parts::<RestCaller>().await {
                     Ok(sender) => sender,
                     Err(rejection) => return rejection,
                 };

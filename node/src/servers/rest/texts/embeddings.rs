@@ -20,7 +20,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMeta
 use starling_serving::engine::text::{PROMPT_NAME, input_type_prompt};
 
 use super::texts_json::Texts;
-use super::{Sender, add_texts, in_words, metadata, refuse_unsupported};
+use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
@@ -67,7 +67,7 @@ struct EmbeddingsForm {
 
 pub(in crate::servers::rest) async fn answer(
     State(node): State<Arc<Node>>,
-    sender: Sender,
+    sender: RestCaller,
     request: Request<Body>,
 ) -> Result<Response, RestError> {
     super::answer(&node, sender, request, read).await

@@ -27,14 +27,14 @@ use crate::servers::entry::{Caller, RequestId};
 use crate::servers::limits::BodyLimit;
 use crate::servers::{Node, Peer};
 
-pub(super) type Sender = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
+pub(super) type RestCaller = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
 /// Returns the request for a model, and the form of its answer, from a body.
 type Read<F> = fn(&Node, &ModelPatterns, &[u8]) -> Result<(ModelInferRequest, F), RestError>;
 
 /// Asks a model what `read` finds in the body.
 async fn answer<F: ResponseFormat>(
     node: &Node,
-    (Extension(auth), Extension(peer), Extension(request_id)): Sender,
+    (Extension(auth), Extension(peer), Extension(request_id)): RestCaller,
     request: Request<Body>,
     read: Read<F>,
 ) -> Result<Response, RestError> {

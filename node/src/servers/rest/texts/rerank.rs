@@ -13,7 +13,7 @@ use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
 
 use super::texts_json::Texts;
-use super::{Sender, add_texts, in_words, metadata, refuse_unsupported};
+use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
@@ -68,7 +68,7 @@ struct Document<'a> {
 
 pub(in crate::servers::rest) async fn answer(
     State(node): State<Arc<Node>>,
-    sender: Sender,
+    sender: RestCaller,
     request: Request<Body>,
 ) -> Result<Response, RestError> {
     super::answer(&node, sender, request, read).await

@@ -7,7 +7,6 @@ mod segments;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::Path;
 use http::HeaderMap;
 use jiff::Timestamp;
@@ -20,7 +19,7 @@ use starling_proto::admin::{
 use tonic::{Code, Status};
 
 use super::super::admin_client::AdminApi;
-use super::super::background::Progress;
+use super::super::background::CallProgress;
 use super::super::formatting::count;
 use super::super::frame::{Page, PageRequest};
 use super::super::parts::command;
@@ -53,7 +52,7 @@ const METRICS: [(&str, &str); 12] = [
 ];
 
 /// The result of the slow part of the page.
-pub(crate) struct QualityReport {
+pub(crate) struct QualityPanel {
     measured: QualityResponse,
     /// Changes of the traffic split, the newest first, with their words.
     changes: Vec<(Timestamp, String)>,
@@ -84,7 +83,7 @@ async fn declared(api: &AdminApi, model: &str) -> Option<u64> {
     api.get_resource(request).await.ok().map(|resource| resource.revision)
 }
 
-async fn gather(api: AdminApi, model: Model, range: Range) -> Result<QualityReport, Status> {
+async fn gather(api: AdminApi, model: Model, range: Range) -> Result<QualityPanel, Status> {
     let [last_ms, every_ms] = [range.last, range.every].map(|length| length.as_millis() as u64);
     let request =
         QualityRequest { model: model.name.clone(), last_ms, every_ms, ..QualityRequest::default() };
@@ -93,7 +92,7 @@ async fn gather(api: AdminApi, model: Model, range: Range) -> Result<QualityRepo
     if let Err(status) = &changes {
         measured.notes.push(format!("changes of the traffic split are not marked: {}", status.message()));
     }
-    Ok(QualityReport { measured, changes: changes.unwrap_or_default() })
+    Ok(QualityPanel { measured, changes: changes.unwrap_or_default() })
 }
 
 fn time(unix_us: i64) -> Timestamp {
@@ -149,7 +148,7 @@ fn cell(group: &QualityGroup, metric: &str) -> Markup {
 fn show(
     model: &str,
     range: &Result<Range, String>,
-    found: &Progress<QualityReport>,
+    found: &CallProgress<QualityPanel>,
     view: &PageContext,
 ) -> Markup {
     let shown = range.clone().unwrap_or_else(|_| Range::with_default_periods(LAST_DEFAULT));
@@ -199,7 +198,7 @@ fn set_up(model: &str, view: &PageContext) -> Markup {
     }
 }
 
-fn results(found: &QualityReport, every: Duration, view: &PageContext) -> Markup {
+fn results(found: &QualityPanel, every: Duration, view: &PageContext) -> Markup {
     let measured = &found.measured;
     let versions = &measured.versions;
     let has =
@@ -300,11 +299,7 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
     }
 }
 
-pub(crate) async fn page(
-    Extension(visit): Extension<PageRequest>,
-    Path(name): Path<String>,
-    headers: HeaderMap,
-) -> Page {
+pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let PageRequest { api, view } = &visit;
     let (model, title) = (find(api, &name).await?, format!("Quality of {name}"));
     let Some(revision) = declared(api, &name).await else {
@@ -318,7 +313,7 @@ pub(crate) async fn page(
             api.leader.qualities.renew_on_reload(&key, &headers);
             api.leader.qualities.progress(key, gather(api.clone(), model, range)).await
         }
-        _ => Progress::NotStarted,
+        _ => CallProgress::NotStarted,
     };
     Ok(layout::page(view, &title, false, &show(&name, &range, &found, view)))
 }

@@ -9,7 +9,7 @@ use starling_proto::admin::{QualityGroup, QualityResponse};
 
 use super::super::super::plot::{COLOURS, Plot, PlotLine, colour};
 use super::super::super::view::PageContext;
-use super::{COVERAGE, Estimate, QualityReport, estimate, number, time, title};
+use super::{COVERAGE, Estimate, QualityPanel, estimate, number, time, title};
 
 /// Most changes of the traffic split that are marked.
 const CHANGES_MAX: usize = 20;
@@ -43,7 +43,7 @@ impl Grid {
     }
 }
 
-pub(super) fn show(found: &QualityReport, metric: &str, every: Duration, view: &PageContext) -> Markup {
+pub(super) fn show(found: &QualityPanel, metric: &str, every: Duration, view: &PageContext) -> Markup {
     let (measured, grid) = (&found.measured, Grid::of(&found.measured, every));
     let newest = |version: &QualityGroup| {
         let periods =

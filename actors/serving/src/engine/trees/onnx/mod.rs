@@ -13,7 +13,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use starling_domain::Signature;
 use starling_domain::models::DataType;
-use starling_trees::{Ensemble, Precision, Scorer, Test, TreeError, unsupported};
+use starling_trees::{Ensemble, Precision, Scorer, SplitTest, TreeError, unsupported};
 
 use super::model::{Output, OutputContents, TreeModel, encode};
 use super::session::request;
@@ -99,7 +99,7 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
 }
 
 /// Returns the type and the columns of each input, if all are matrices of a fixed width.
-fn layout(signature: &Signature) -> Option<Vec<Option<source::Features>>> {
+fn layout(signature: &Signature) -> Option<Vec<Option<source::EnsembleFeatures>>> {
     let mut end = 0;
     let inputs = signature.inputs.iter().map(|spec| {
         let is_number =
@@ -107,7 +107,8 @@ fn layout(signature: &Signature) -> Option<Vec<Option<source::Features>>> {
         let [-1, width @ (1..)] = spec.shape[..] else { return None };
         let first = end;
         end += usize::try_from(width).ok().filter(|width| first + width <= COLUMNS_MAX)?;
-        let features = source::Features { columns: (first..end).collect(), data_type: spec.data_type };
+        let features =
+            source::EnsembleFeatures { columns: (first..end).collect(), data_type: spec.data_type };
         (is_number && !spec.optional).then_some(Some(features))
     });
     inputs.collect::<Option<Vec<_>>>().filter(|inputs| !inputs.is_empty())
@@ -118,12 +119,13 @@ fn rows_at_thresholds(signature: &Signature, ensemble: &Ensemble, rows: usize) -
     let mut thresholds = vec![vec![0.0]; signature.inputs.iter().map(|spec| spec.shape[1] as usize).sum()];
     for split in &ensemble.splits {
         thresholds[split.column].extend_from_slice(match &split.test {
-            Test::AtMost(limit) | Test::Below(limit) | Test::AtLeast(limit) | Test::Above(limit) => {
-                std::slice::from_ref(limit)
-            }
-            Test::NonZeroAtMost(limit) | Test::NotEqual(limit) => std::slice::from_ref(limit),
-            Test::OneOf(numbers) => numbers,
-            Test::Category(_) => &[],
+            SplitTest::AtMost(limit)
+            | SplitTest::Below(limit)
+            | SplitTest::AtLeast(limit)
+            | SplitTest::Above(limit) => std::slice::from_ref(limit),
+            SplitTest::NonZeroAtMost(limit) | SplitTest::NotEqual(limit) => std::slice::from_ref(limit),
+            SplitTest::OneOf(numbers) => numbers,
+            SplitTest::Category(_) => &[],
         });
     }
     let mut random = SmallRng::seed_from_u64(0);

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use starling_trees::{Ensemble, Link, Next, Score, Split, Test, Weight};
+use starling_trees::{Branch, Ensemble, Link, Score, Split, SplitTest, Weight};
 
 use crate::engine::onnx_messages::{AttributeProto, NodeProto, TensorProto};
 
@@ -44,7 +44,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
     for (index, mode) in modes.iter().enumerate() {
         let (tree, id) = (*trees.get(index)?, *ids.get(index)?);
         let count = if mode == LEAF { &mut leaves } else { &mut splits };
-        let place = if mode == LEAF { Next::Leaf(*count) } else { Next::Split(*count) };
+        let place = if mode == LEAF { Branch::Leaf(*count) } else { Branch::Split(*count) };
         *count += 1;
         // The first node of a tree is its root.
         if index == 0 || trees[index - 1] != tree {
@@ -95,7 +95,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
 fn weights_of_nodes(
     attributes: Attributes<'_>,
     added_to: &str,
-    places: &HashMap<(i64, i64), Next>,
+    places: &HashMap<(i64, i64), Branch>,
 ) -> Option<Vec<Weight>> {
     let of = |what: &str| format!("{added_to}_{what}");
     let (trees, ids) = (attributes.integers(&of("treeids")), attributes.integers(&of("nodeids")));
@@ -103,7 +103,7 @@ fn weights_of_nodes(
     let mut weights = Vec::with_capacity(values.len());
     for (index, sum) in attributes.integers(&of("ids")).iter().enumerate() {
         // Old exporters give weights to splits too, which the runtime ignores.
-        if let Next::Leaf(leaf) = *places.get(&(*trees.get(index)?, *ids.get(index)?))? {
+        if let Branch::Leaf(leaf) = *places.get(&(*trees.get(index)?, *ids.get(index)?))? {
             weights.push(Weight { leaf, sum: usize::try_from(*sum).ok()?, value: *values.get(index)? });
         }
     }
@@ -142,12 +142,12 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
         (attributes.integers("nodes_falsenodeids"), attributes.integers("nodes_falseleafs"));
     let next = |places: &[i64], are_leaves: &[i64], index: usize| {
         let place = usize::try_from(*places.get(index)?).ok()?;
-        Some(if *are_leaves.get(index)? == 0 { Next::Split(place) } else { Next::Leaf(place) })
+        Some(if *are_leaves.get(index)? == 0 { Branch::Split(place) } else { Branch::Leaf(place) })
     };
     let mut splits = Vec::with_capacity(modes.len());
     for (index, mode) in modes.iter().enumerate() {
         let test = match *mode as usize {
-            MEMBER => Test::OneOf(members.next()?.to_vec()),
+            MEMBER => SplitTest::OneOf(members.next()?.to_vec()),
             mode => test_of_mode(mode, *numbers.get(index)?)?,
         };
         splits.push(Split {
@@ -176,20 +176,20 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
         Some(2) => Link::Logistic,
         _ => return None,
     };
-    let root = |place: &i64| usize::try_from(*place).ok().map(Next::Split);
+    let root = |place: &i64| usize::try_from(*place).ok().map(Branch::Split);
     let roots = roots.iter().map(root).collect::<Option<Vec<_>>>()?;
     let scores = scores(attributes.integer("n_targets")?, &[])?;
     Ensemble::new(roots, splits, weights.len(), weights, scores, transform).ok()
 }
 
-fn test_of_mode(mode: usize, number: f64) -> Option<Test> {
+fn test_of_mode(mode: usize, number: f64) -> Option<SplitTest> {
     Some(match mode {
-        0 => Test::AtMost(number),
-        1 => Test::Below(number),
-        2 => Test::AtLeast(number),
-        3 => Test::Above(number),
-        4 => Test::OneOf(vec![number]),
-        5 => Test::NotEqual(number),
+        0 => SplitTest::AtMost(number),
+        1 => SplitTest::Below(number),
+        2 => SplitTest::AtLeast(number),
+        3 => SplitTest::Above(number),
+        4 => SplitTest::OneOf(vec![number]),
+        5 => SplitTest::NotEqual(number),
         _ => return None,
     })
 }

@@ -20,7 +20,7 @@ const FP32: i64 = 1;
 
 /// The features of an ensemble.
 #[derive(Clone)]
-pub(crate) struct Features {
+pub(crate) struct EnsembleFeatures {
     /// Column of each feature.
     pub columns: Vec<usize>,
     pub data_type: DataType,
@@ -31,8 +31,8 @@ pub(crate) struct Features {
 pub(crate) fn find<'a>(
     graph: &'a GraphProto,
     signature: &Signature,
-    inputs: &[Option<Features>],
-) -> Option<(&'a NodeProto, Features)> {
+    inputs: &[Option<EnsembleFeatures>],
+) -> Option<(&'a NodeProto, EnsembleFeatures)> {
     let mut ensembles =
         graph.node.iter().enumerate().filter(|(_, node)| node.op_type.starts_with("TreeEnsemble"));
     let (place, ensemble) = ensembles.next()?;
@@ -50,10 +50,10 @@ pub(crate) fn find<'a>(
 fn features(
     nodes: &[NodeProto],
     signature: &Signature,
-    inputs: &[Option<Features>],
+    inputs: &[Option<EnsembleFeatures>],
     value: &str,
     depth: usize,
-) -> Option<Features> {
+) -> Option<EnsembleFeatures> {
     if let Some(place) = signature.inputs.iter().position(|spec| spec.name == value) {
         return inputs[place]
             .clone()
@@ -67,13 +67,13 @@ fn features(
     match node.op_type.as_str() {
         "Identity" => operands.next()?,
         "Cast" if attribute("to")?.i == FP32 => {
-            Some(Features { data_type: DataType::Fp32, ..operands.next()?? })
+            Some(EnsembleFeatures { data_type: DataType::Fp32, ..operands.next()?? })
         }
         "Concat" if [1, -1].contains(&attribute("axis")?.i) => {
             let inputs = operands.collect::<Option<Vec<_>>>()?;
             let data_type = inputs.first()?.data_type;
             let columns: Vec<usize> = inputs.into_iter().flat_map(|input| input.columns).collect();
-            (columns.len() <= FEATURES_MAX).then_some(Features { columns, data_type })
+            (columns.len() <= FEATURES_MAX).then_some(EnsembleFeatures { columns, data_type })
         }
         _ => None,
     }

@@ -98,7 +98,7 @@ async fn the_most_urgent_of_those_who_wait_is_run_first() {
     let version = load(&host, "slow_loop", settings).await;
     let running = spawn_infer(&version, slow(HALF_A_SECOND));
     until_waiting(&version, 1, 0).await;
-    let order = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let mut waiting = Vec::new();
     for (priority, before) in [(3, 0), (2, 1), (0, 2), (1, 3)] {
         let (version, order) = (Arc::clone(&version), Arc::clone(&order));
@@ -107,14 +107,14 @@ async fn the_most_urgent_of_those_who_wait_is_run_first() {
             let version = Arc::clone(&version);
             async move {
                 version.infer(request, None).await.unwrap();
-                order.lock().unwrap().push(priority);
+                order.lock().push(priority);
             }
         }));
         until_waiting(&version, before + 2, before + 1).await;
     }
     running.await.unwrap().unwrap();
     futures::future::join_all(waiting).await;
-    assert_eq!(*order.lock().unwrap(), [1, 2, 3, 0]);
+    assert_eq!(*order.lock(), [1, 2, 3, 0]);
     let request = with_parameter(slow(1), "priority", ParameterChoice::Uint64Param(4));
     let error = version.infer(request, None).await.unwrap_err();
     assert!(error.to_string().contains("'priority' is 4, but model 'slow_loop' has 3"), "{error}");
