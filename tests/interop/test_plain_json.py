@@ -177,7 +177,7 @@ class LikeOtherEndpoints(unittest.TestCase):
     def test_rows_are_logged_with_their_kept_fields_and_explained(self):
         (folder / "rent").mkdir()
         (folder / "rent/model.py").write_text(RENT)
-        spec = {"versions": {"v1": {"artifact": "rent"}}, "capture": {}, "keep": ["flat", "fee"]}
+        spec = {"versions": {"v1": {"artifact": "rent"}}, "capture": {}, "keep": ["flat", "fee", "floor"]}
         apply("rent", **spec)
         body = (
             '[{"rooms": 1, "area": 20, "flat": "007", "fee": 1.10},'
@@ -197,6 +197,11 @@ class LikeOtherEndpoints(unittest.TestCase):
         rows = [{"rooms": None, "area": 1, "fee": None}, {"rooms": 1.5, "area": 1, "fee": 2**53 + 1}]
         expected = [{"rent": 210.0, "fee": None}, {"rent": 160.0, "fee": 2**53 + 1}]
         self.assertEqual(post("rent:predict", {"instances": rows})[2], {"predictions": expected})
+
+        sent = [{"flat": None, "floor": 7}, {"flat": "", "floor": None}, {"flat": "009", "floor": 0}]
+        self.assertEqual(post("rent:predict?id=nulls", [{"rooms": 1, "area": 1, **row} for row in sent])[0], 200)
+        sql = "SELECT kept.flat AS flat, kept.floor AS floor FROM rent WHERE request_id = 'nulls' ORDER BY row"
+        self.assertEqual(eventually("the nulls are logged", lambda: query(sql)), sent)
 
         background = [{"rooms": 2, "area": area, "flat": "x"} for area in range(20)]
         self.assertEqual(post("rent:predict", background)[0], 200)

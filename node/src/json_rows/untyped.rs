@@ -28,7 +28,8 @@ fn is_integer(value: Json<'_>) -> bool {
     value.text().bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
 }
 
-/// Returns `None` if every value is null. Values that no single type can hold exactly become strings.
+/// Returns `None` if every value is null. A null does not affect the type. Values that no single type can hold
+/// exactly become strings.
 pub(super) fn tensor(name: &str, values: &[Json<'_>]) -> Result<Option<(InferInputTensor, Vec<u8>)>, String> {
     let is_null = |position: &usize| values[*position].kind() == JsonKind::Null;
     let nulls: Vec<usize> = (0..values.len()).filter(is_null).collect();
@@ -63,7 +64,9 @@ fn converted<const BYTES: usize>(
     data_type: DataType,
     convert: impl Fn(Json<'_>) -> Option<[u8; BYTES]>,
 ) -> Option<(DataType, Vec<u8>)> {
-    let elements = values.iter().map(|value| convert(*value)).collect::<Option<Vec<_>>>()?;
+    let element =
+        |value: &Json<'_>| if value.kind() == JsonKind::Null { Some([0; BYTES]) } else { convert(*value) };
+    let elements = values.iter().map(element).collect::<Option<Vec<_>>>()?;
     Some((data_type, elements.into_flattened()))
 }
 

@@ -211,9 +211,16 @@ fn recorded(prediction: Prediction) -> LoggedRequest {
 }
 
 fn value(tensor: Tensor) -> Option<RecordedValue> {
-    let Tensor { name, datatype, shape, depth, raw } = tensor;
+    let Tensor { name, datatype, shape, depth, raw, missing } = tensor;
     let shape = shape.into_iter().map(|length| length as usize).collect();
-    Some(RecordedValue { name, element: Element::named(&datatype)?, depth: depth as usize, shape, raw })
+    Some(RecordedValue {
+        name,
+        element: Element::named(&datatype)?,
+        depth: depth as usize,
+        shape,
+        raw,
+        missing,
+    })
 }
 
 /// A parameter has one value for all rows of its request.
@@ -230,5 +237,5 @@ fn parameter(name: String, choice: ParameterChoice) -> Option<RecordedValue> {
             (Element::Bytes, [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat())
         }
     };
-    Some(RecordedValue { name, element, depth: 0, shape: Vec::new(), raw: raw.into() })
+    Some(RecordedValue { name, element, depth: 0, shape: Vec::new(), raw: raw.into(), missing: Vec::new() })
 }

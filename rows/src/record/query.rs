@@ -452,11 +452,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn nodes_that_were_told_another_type_first_are_asked_together() {
         let whole = |name: &str, shape: &[usize], number: i64| RecordedValue {
-            name: name.into(),
             element: Element::Int64,
-            depth: 0,
-            shape: shape.into(),
             raw: number.to_le_bytes().to_vec().into(),
+            ..singles(name, 0, shape, &[])
         };
         let mut first = one("A", 1, vec![singles("age", 0, &[1], &[41.5])]);
         first.parameters = vec![whole("account", &[], 17)];

@@ -66,6 +66,8 @@ pub struct RecordedValue {
     pub shape: Vec<usize>,
     /// The elements, in the same format as in a [`Tensor`].
     pub raw: Bytes,
+    /// Positions of the plain values that are null, in ascending order.
+    pub missing: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -384,9 +386,11 @@ impl Gathered {
         self.raw.extend_from_slice(&value.raw);
         self.places.resize(before, None);
         let stands_once = value.raw.len().saturating_mul(rows) > REPEATED_BYTES_MAX;
-        let place = |row: usize| match is_of_all {
-            true => (row == 0 || !stands_once).then_some(self.values),
-            false => Some(self.values + row as u32),
+        let place = |row: usize| {
+            let position = if is_of_all { 0 } else { row as u32 };
+            let is_null = value.missing.binary_search(&position.into()).is_ok();
+            let is_left_out = is_of_all && row > 0 && stands_once;
+            (!is_null && !is_left_out).then_some(self.values + position)
         };
         self.places.extend((0..rows).map(place));
         self.values += own;
@@ -422,12 +426,19 @@ pub(super) mod tests {
 
     pub fn singles(name: &str, depth: usize, shape: &[usize], values: &[f32]) -> RecordedValue {
         let raw = values.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>().into();
-        RecordedValue { name: name.into(), element: Element::Fp32, depth, shape: shape.into(), raw }
+        RecordedValue {
+            name: name.into(),
+            element: Element::Fp32,
+            depth,
+            shape: shape.into(),
+            raw,
+            missing: vec![],
+        }
     }
 
     pub fn text(name: &str, shape: &[usize], text: &str) -> RecordedValue {
         let raw = [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat().into();
-        RecordedValue { name: name.into(), element: Element::Bytes, depth: 0, shape: shape.into(), raw }
+        RecordedValue { element: Element::Bytes, raw, ..singles(name, 0, shape, &[]) }
     }
 
     pub fn one(decision: &str, rows: usize, inputs: Vec<RecordedValue>) -> LoggedRequest {

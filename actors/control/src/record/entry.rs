@@ -13,6 +13,7 @@ use sha2::Sha256;
 use starling_domain::models::{DataType, Signature, TensorSpec};
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 
@@ -21,6 +22,7 @@ use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, Captured
 use starling_serving::engine::named_columns::to_listed_form;
 use starling_serving::engine::tensor::bytes_elements;
 use starling_serving::engine::tensor::data_type::element_bytes;
+use starling_serving::engine::tensor::input_rules::{MISSING_PARAMETER, missing_positions};
 use starling_serving::error::bounded;
 use starling_serving::message_tensors::{MessageTensor, inputs, outputs};
 use starling_serving::request_schema::RequestSchema;
@@ -109,7 +111,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
         .extend(of_others.into_iter().filter_map(|(name, tensor)| kept.other_input(schema, name, tensor)));
     let is_extra = |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
     let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
-    let extra = extra.into_iter().filter(|(name, _)| is_extra(name));
+    let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
     let parameters = request.parameters.iter().filter(|(name, _)| !OF_THE_PROTOCOL.contains(&name.as_str()));
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {
@@ -137,7 +139,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
         parameters: parameters.filter_map(|(name, value)| kept.parameter(name, value)).collect(),
         inputs: logged_inputs,
         outputs: kept.all(answered, &signature.outputs),
-        kept: extra.filter_map(|(name, tensor)| kept.pass_through(name, tensor)).collect(),
+        kept: extra.filter_map(|((_, tensor), input)| kept.pass_through(input, tensor)).collect(),
     }
 }
 
@@ -210,7 +212,8 @@ impl Redactor<'_> {
 
     /// Redacts a pass-through field or a lookup key. Whole numbers become INT64, so that they share a column whichever
     /// type each client sends.
-    pub(super) fn pass_through(&self, name: &str, tensor: MessageTensor<'_>) -> Option<WireTensor> {
+    fn pass_through(&self, input: &InferInputTensor, tensor: MessageTensor<'_>) -> Option<WireTensor> {
+        let name = &input.name;
         if names::is_match(&self.rules.drop, name) {
             return None;
         }
@@ -225,7 +228,10 @@ impl Redactor<'_> {
         } else if let Some(widened) = as_int64(datatype, &raw) {
             (datatype, raw) = (DataType::Int64, widened);
         }
-        Some(WireTensor { name: name.to_owned(), datatype: datatype.name().to_owned(), shape, depth: 0, raw })
+        let missing = input.parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default();
+        let missing = missing.into_iter().map(|position| position as u64).collect();
+        let datatype = datatype.name().to_owned();
+        Some(WireTensor { name: name.clone(), datatype, shape, depth: 0, raw, missing })
     }
 
     fn hashed(&self, datatype: DataType, raw: &Bytes) -> Bytes {
@@ -271,7 +277,8 @@ impl Redactor<'_> {
             whole => depth(whole),
         };
         let shape = tensor.shape.iter().map(|length| length.unsigned_abs()).collect();
-        Some(WireTensor { name: name.to_owned(), datatype: datatype.name().to_owned(), shape, depth, raw })
+        let datatype = datatype.name().to_owned();
+        Some(WireTensor { name: name.to_owned(), datatype, shape, depth, raw, missing: Vec::new() })
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{InferError, message_tensors};
 /// The element that stands for a missing string on its way to the model. It is not UTF-8, so no string equals it.
 pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
 /// Parameter of a BYTES input with the positions of its missing elements, such as `0,7`. A model without missing
-/// values ignores it, and gets the elements as they are.
+/// values ignores it, and gets the elements as they are. A pass-through field of any type may have it too.
 pub const MISSING_PARAMETER: &str = "starling_missing";
 /// Parameter of an input whose JSON had a null. A model without missing values refuses it. Its value is true or, for
 /// rows of plain JSON, the number of the first row with a null.
@@ -193,10 +193,14 @@ pub fn without_missing_texts(raw: &Bytes) -> (Bytes, Vec<usize>) {
     (replaced.freeze(), positions)
 }
 
-fn with_missing_texts(input: &InferInputTensor, raw: &Bytes, missing: &InferParameter) -> Option<Bytes> {
+/// Reads the value of [`MISSING_PARAMETER`]; `None` if it is malformed.
+pub fn missing_positions(missing: &InferParameter) -> Option<BTreeSet<usize>> {
     let Some(ParameterChoice::StringParam(listed)) = &missing.parameter_choice else { return None };
-    let positions = listed.split(',').map(|position| position.trim().parse().ok());
-    let mut positions = positions.collect::<Option<BTreeSet<usize>>>()?;
+    listed.split(',').map(|position| position.trim().parse().ok()).collect()
+}
+
+fn with_missing_texts(input: &InferInputTensor, raw: &Bytes, missing: &InferParameter) -> Option<Bytes> {
+    let mut positions = missing_positions(missing)?;
     if input.datatype != DataType::Bytes.name() {
         return None;
     }
