@@ -98,6 +98,11 @@ impl Quality {
             let is_known = match split(path) {
                 // Any caller may add a parameter.
                 ("parameters", _) => true,
+                (_, name) if path.ends_with(']') && !fields.iter().any(|field| path.ends_with(field)) => {
+                    let problem =
+                        format!("names an element of '{name}'; it must name a field with one value per row");
+                    return Err(wrong(field, problem));
+                }
                 ("", _) if is_among(fields, path) || is_among(outputs, path) => true,
                 ("", "key") if !logs_key => {
                     return Err(wrong(
@@ -196,6 +201,7 @@ mod tests {
         }
         for (by, score, expected) in [
             ("order", "probabilities", "add `keep: [order]` to the model"),
+            ("age[3]", "probabilities", "names an element of 'age'"),
             ("key", "probabilities", "logged only with `capture.key`"),
             ("customer_id", "probabilites", "its outputs are probabilities; did you mean 'probabilities'?"),
         ] {
