@@ -122,6 +122,17 @@ class NamedColumns(unittest.TestCase):
         self.assertEqual(predict("rivals/versions/v3", BY_NAME)["y"], [3, 2, 1])
         self.assertEqual(predict("rivals", {"x": [1, 2, 3]}), {"y": [1, 2, 3]})
 
+    def test_only_callers_that_send_the_matrix_hold_up_a_rollout_that_reorders_it(self):
+        file = saved("echo.onnx", ECHO)
+        for model, body in (("by-name", BY_NAME), ("by-position", {"instances": [[1, 2, 3]]})):
+            node.serve(model, "v1", file, *COLUMNS)
+            predict(model, body)
+            apply("Model", model, versions={"v2": {"artifact": file.name, "columns": NAMES[::-1]}})
+        plan = {"to": "v2", "strategy": {"canary": {"steps": [{"weight": "100%", "pause": "0s"}]}}, "gates": []}
+        apply("Rollout", "reordered", model="by-name", **plan)
+        with self.assertRaisesRegex(AssertionError, "1 of 1 requests"):
+            apply("Rollout", "refused", model="by-position", **plan)
+
     def test_a_rule_for_the_matrix_hides_its_columns(self):
         versions = {"v1": {"artifact": saved("echo.onnx", ECHO).name, "columns": NAMES}}
         apply("Model", "hidden", versions=versions, route={"v1": 100}, capture={"drop": ["x"]})

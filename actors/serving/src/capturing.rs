@@ -352,6 +352,7 @@ mod tests {
             arrived: Instant::now(),
             metadata: None,
             traced: None,
+            has_joined_columns: false,
         };
         let (capturing, sink) = (CaptureRecorder::default(), Arc::new(Sink::default()));
         let rules = CaptureRules {

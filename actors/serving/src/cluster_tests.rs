@@ -277,6 +277,7 @@ fn context() -> RequestContext<'static> {
         arrived: Instant::now(),
         metadata: None,
         traced: None,
+        has_joined_columns: false,
     }
 }
 

@@ -63,6 +63,8 @@ pub struct RowsRequest {
     pub form: AnswerForm,
     pub rows: usize,
     pub kept: Vec<KeptField>,
+    /// Whether the request has one matrix for fields that the body names.
+    pub has_joined_columns: bool,
 }
 
 /// A pass-through field with the JSON text of each row's value, so that the answer repeats it exactly.
@@ -122,8 +124,9 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
             return Err(format!("the body must be an object or a list, and is {}", other.in_words()));
         }
     };
+    let has_joined_columns = table.has_joined_columns;
     let (rows, kept) = table.finish(&mut request)?;
-    Ok(RowsRequest { request, form, rows, kept })
+    Ok(RowsRequest { request, form, rows, kept, has_joined_columns })
 }
 
 /// Reads the rows under `rows_key`, and the options beside them.

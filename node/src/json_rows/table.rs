@@ -26,6 +26,8 @@ pub(super) struct JsonTable<'s, 'j> {
     /// Number of complete rows, and of the values that the next one has so far.
     rows: usize,
     values_in_row: usize,
+    /// Whether `add_as_matrix` took the rows.
+    pub(super) has_joined_columns: bool,
 }
 
 struct SentField<'s, 'j> {
@@ -44,7 +46,7 @@ struct SentField<'s, 'j> {
 impl<'s, 'j> JsonTable<'s, 'j> {
     pub(super) fn new(schema: &'s RequestSchema, dialect: Dialect) -> Self {
         let fields = (0..schema.fields.len() + schema.matrices.len()).map(|_| None).collect();
-        Self { schema, dialect, fields, width: 0, rows: 0, values_in_row: 0 }
+        Self { schema, dialect, fields, width: 0, rows: 0, values_in_row: 0, has_joined_columns: false }
     }
 
     /// Adds a list of rows. Either all are objects with fields, or all are values for the only input.
@@ -111,7 +113,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         let field = self.field_at(width);
         (field.column, field.shape) = (Some(column), Some(vec![count as i64, width as i64]));
-        self.rows = count;
+        (self.rows, self.has_joined_columns) = (count, true);
         Some(())
     }
 

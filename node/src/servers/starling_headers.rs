@@ -52,6 +52,7 @@ pub(super) fn request_context<'a>(
         arrived: now,
         metadata: Some(headers),
         traced: None,
+        has_joined_columns: false,
         quiet: parameters.quiet || text(headers, &QUIET)?.is_some_and(|quiet| quiet == "true"),
     })
 }

@@ -397,6 +397,7 @@ mod tests {
                 arrived: Instant::now(),
                 metadata: None,
                 traced: None,
+                has_joined_columns: false,
             },
         }
     }

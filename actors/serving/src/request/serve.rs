@@ -283,7 +283,8 @@ impl Inference {
         let refused = |error: &InferError| inner.metrics.refused(error);
         let (_admitted, routed) = found.inspect_err(refused)?;
         let schema = &routed.model.schema;
-        let sent = SentFields::of(schema, &request);
+        let sent =
+            if context.has_joined_columns { SentFields::All } else { SentFields::of(schema, &request) };
         let is_directed = !request.model_version.is_empty() || routed.decision.rule.is_some();
         // The node's own trial requests bring every input. A failed lookup counts against no version.
         let mut filled = None;

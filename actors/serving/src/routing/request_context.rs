@@ -42,4 +42,6 @@ pub struct RequestContext<'a> {
     pub metadata: Option<&'a HeaderMap>,
     /// The span of this request; `None` if it is not traced.
     pub traced: Option<&'a OpenSpan>,
+    /// Whether the caller sent all fields by name, and the node joined them into the request's matrix.
+    pub has_joined_columns: bool,
 }

@@ -251,6 +251,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
         arrived,
         metadata: None,
         traced: None,
+        has_joined_columns: false,
     };
     let predicted = Box::pin(running.inference.predict(Box::new(request), &context));
     Some(tokio::time::timeout(TRIAL_TIMEOUT, predicted).await.ok()?.ok()?.into_response())

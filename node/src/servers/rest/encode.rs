@@ -25,6 +25,11 @@ pub struct Encoded {
 pub(crate) type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
 
 pub(super) trait ResponseFormat: Send + 'static {
+    /// Whether the caller named the columns that the request has as one matrix.
+    fn has_joined_columns(&self) -> bool {
+        false
+    }
+
     /// Number of raw bytes in the outputs that are written as JSON.
     fn json_contents(&self, answer: &ModelInferResponse) -> usize;
 

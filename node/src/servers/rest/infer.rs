@@ -159,7 +159,8 @@ pub(super) async fn run_inference(
 ) -> Result<Response<Bytes>, RestError> {
     let inference = &node.running()?.inference;
     let context = starling_headers::request_context(headers, &request, &caller.auth)?;
-    let context = RequestContext { traced: caller.traced.map(Arc::as_ref), ..context };
+    let has_joined_columns = form.has_joined_columns();
+    let context = RequestContext { traced: caller.traced.map(Arc::as_ref), has_joined_columns, ..context };
     let Prediction { response: answer, decided, mut account, copies } =
         inference.predict(request, &context).await?;
     RequestTimer::stop_clock(&mut account);

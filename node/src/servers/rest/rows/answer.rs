@@ -31,6 +31,7 @@ pub(super) struct RowsAnswer {
     pub(super) dialect: Dialect,
     pub(super) rows: usize,
     pub(super) kept: Vec<KeptField>,
+    pub(super) has_joined_columns: bool,
 }
 
 /// The arrangement of the predictions in an envelope.
@@ -49,6 +50,10 @@ enum Layout {
 }
 
 impl ResponseFormat for RowsAnswer {
+    fn has_joined_columns(&self) -> bool {
+        self.has_joined_columns
+    }
+
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         let names: usize = answer.outputs.iter().map(|output| output.name.len()).sum();
         answer.raw_output_contents.iter().map(Bytes::len).sum::<usize>() + names * self.rows

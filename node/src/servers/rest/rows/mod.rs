@@ -76,7 +76,7 @@ where
     let min_epoch = starling_headers::min_epoch(&head.headers)?;
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
-    let RowsRequest { request, form, rows, mut kept } =
+    let RowsRequest { request, form, rows, mut kept, has_joined_columns } =
         json_rows::read(&body, &schema, dialect).map_err(|problem| refusal(problem, &head.headers))?;
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
@@ -89,7 +89,8 @@ where
         let all = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
         request.parameters.entry(WANTED.to_owned()).or_insert(all);
     }
-    run_inference(node, request, caller, &head.headers, RowsAnswer { form, dialect, rows, kept }).await
+    let answer = RowsAnswer { form, dialect, rows, kept, has_joined_columns };
+    run_inference(node, request, caller, &head.headers, answer).await
 }
 
 /// The content type is not required to be JSON, because `curl -d` sends that of a form. MLflow's server also takes
