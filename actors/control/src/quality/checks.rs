@@ -98,7 +98,10 @@ impl Quality {
             let is_known = match split(path) {
                 // Any caller may add a parameter.
                 ("parameters", _) => true,
-                (_, name) if path.ends_with(']') && !fields.iter().any(|field| path.ends_with(field)) => {
+                (_, name)
+                    if path.ends_with(']')
+                        && !fields.iter().chain(outputs).any(|one| path.ends_with(one)) =>
+                {
                     let problem =
                         format!("names an element of '{name}'; it must name a field with one value per row");
                     return Err(wrong(field, problem));
