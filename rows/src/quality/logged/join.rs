@@ -167,7 +167,6 @@ impl Join<'_> {
     }
 
     fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
-        let lock = || joined.lock();
         let [time, outcome, version, row, decision, key, others @ ..] = &batch.fields[..] else {
             return Ok(());
         };
@@ -186,7 +185,7 @@ impl Join<'_> {
         let in_request = row.first().map(integers).transpose()?;
         let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
 
-        let mut shared = lock();
+        let mut shared = joined.lock();
         let versions = shared.versions.numbers(&[versions], &rows);
         let classes = shared.classes.numbers(&outputs.classes, &rows);
         let numbers = |(values, codes): (&mut Dictionary, &Vec<Codes>)| values.numbers(codes, &rows);
@@ -229,7 +228,7 @@ impl Join<'_> {
         let ids =
             decision.first().map(|decision| prediction_ids(decision, in_request.as_ref())).transpose()?;
 
-        let mut shared = lock();
+        let mut shared = joined.lock();
         counts.into_iter().for_each(|(key, count)| shared.counts.entry(key).or_default().add(count));
         shared.unlabelled.pending += unlabelled.pending;
         shared.unlabelled.without_key += unlabelled.without_key;
