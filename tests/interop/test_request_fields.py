@@ -244,6 +244,19 @@ class PassThrough(unittest.TestCase):
         first.run("delete", "passthrough", "echo")
         eventually("the field is unknown again", lambda: predict(second, "echo", {**OLD, "id": "a"})[0] == 400)
 
+    def test_a_null_comes_back_as_null_and_wrong_positions_are_refused(self):
+        create("gaps", {"v1": OLD}, keep=["id"])
+        with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
+            json.dump([{"age": 1, "income": 2, "id": value} for value in (0, None)], file)
+            file.flush()
+            shown = json.loads(first.run("predict", "gaps", "--input", file.name, "-o", "json"))
+        self.assertEqual(shown["outputs"]["id"], [0, None])
+        for positions in ("1", "first"):
+            field = {**tensor("id", ["a"]), "parameters": {"starling_missing": positions}}
+            status, answer = first.infer("gaps", {"inputs": [*(tensor(*one) for one in OLD.items()), field]})
+            self.assertEqual(status, 400, answer)
+            self.assertIn("needs positions below 1 in 'starling_missing'", answer["error"])
+
     def test_fields_are_logged_apart_from_the_inputs_under_the_same_rules(self):
         capture = {"drop": ["SSN"], "hash": ["email"]}
         said = create("logged", {"v1": OLD, "v2": OLD}, keep=["id", "email", "ssn", "shop"], capture=capture)

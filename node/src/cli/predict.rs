@@ -12,6 +12,7 @@ use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
 };
+use starling_serving::engine::tensor::input_rules::{MISSING_PARAMETER, missing_positions};
 use starling_serving::request_schema::RequestSchema;
 use tonic::metadata::MetadataValue;
 
@@ -147,8 +148,12 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
     let mut outputs = Map::new();
     let mut output_parameters = Map::new();
     for (output, raw) in response.outputs.iter().zip(&response.raw_output_contents) {
-        let value = input_tensors::to_json(raw, &output.datatype, &output.shape)
+        let mut value = input_tensors::to_json(raw, &output.datatype, &output.shape)
             .map_err(|reason| format!("output '{}': {reason}", output.name))?;
+        let missing = output.parameters.get(MISSING_PARAMETER).filter(|_| output.shape.len() == 1);
+        for position in missing.and_then(missing_positions).into_iter().flatten() {
+            value.get_mut(position).map(Value::take);
+        }
         outputs.insert(output.name.clone(), value);
         if !output.parameters.is_empty() {
             output_parameters.insert(output.name.clone(), by_name(&output.parameters));

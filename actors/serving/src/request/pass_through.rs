@@ -9,7 +9,7 @@ use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 
 use crate::InferError;
-use crate::engine::tensor::input_rules::NULL_PARAMETER;
+use crate::engine::tensor::input_rules::{MISSING_PARAMETER, NULL_PARAMETER, missing_positions};
 use crate::engine::tensor::respond::typed;
 use crate::message_tensors;
 use crate::request_schema::{Presence, RequestSchema};
@@ -27,6 +27,8 @@ struct KeptField {
     data_type: DataType,
     shape: Vec<i64>,
     raw: Bytes,
+    /// Names the elements that only stand in for a null.
+    missing: Option<InferParameter>,
 }
 
 impl KeptFields {
@@ -61,7 +63,14 @@ impl KeptFields {
             if !field.is_input() {
                 check_values(input, rows).map_err(refuse)?;
             }
-            kept.push(KeptField { name: field.name.clone(), data_type, shape: input.shape.clone(), raw });
+            let missing = input.parameters.get(MISSING_PARAMETER).cloned();
+            kept.push(KeptField {
+                name: field.name.clone(),
+                data_type,
+                shape: input.shape.clone(),
+                raw,
+                missing,
+            });
         }
         let is_output = |name: &str| outputs.iter().any(|output| output.name == name);
         let is_kept = |name: &str| schema.field(name).is_some_and(|field| field.is_kept);
@@ -71,7 +80,7 @@ impl KeptFields {
 
     /// Adds the fields after the outputs. An output of the model wins over a field of the same name.
     pub(crate) fn add_to(self, outputs: &[TensorSpec], response: &mut ModelInferResponse) {
-        for KeptField { name, data_type, shape, raw } in self.0 {
+        for KeptField { name, data_type, shape, raw, missing } in self.0 {
             if outputs.iter().any(|output| output.name == name) {
                 continue;
             }
@@ -79,6 +88,7 @@ impl KeptFields {
             let mut output = InferOutputTensor { name, datatype, shape, ..InferOutputTensor::default() };
             let parameter_choice = Some(ParameterChoice::BoolParam(true));
             output.parameters.insert(KEPT_PARAMETER.to_owned(), InferParameter { parameter_choice });
+            output.parameters.extend(missing.map(|missing| (MISSING_PARAMETER.to_owned(), missing)));
             match response.raw_output_contents.is_empty() {
                 true => output.contents = Some(typed(data_type, &raw)),
                 false => response.raw_output_contents.push(raw),
@@ -104,6 +114,12 @@ fn rows_of(schema: &RequestSchema, request: &ModelInferRequest) -> Option<i64> {
 fn check_values(input: &InferInputTensor, rows: Option<i64>) -> Result<(), String> {
     if input.parameters.contains_key(NULL_PARAMETER) {
         return Err("has a null; send a value in every row, or leave the field out".to_owned());
+    }
+    if let Some(missing) = input.parameters.get(MISSING_PARAMETER) {
+        let values = input.shape.first().map_or(1, |values| *values as usize);
+        if missing_positions(missing).is_none_or(|positions| positions.last() >= Some(&values)) {
+            return Err(format!("needs positions below {values} in '{MISSING_PARAMETER}', such as \"0,7\""));
+        }
     }
     match (&input.shape[..], rows) {
         ([] | [1] | [1, 1], _) | ([_] | [_, 1], None) => Ok(()),
