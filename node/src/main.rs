@@ -5,10 +5,11 @@ mod cli;
 #[cfg(feature = "tables")]
 mod worker;
 
-use std::process::ExitCode;
+use starling_node::exit;
 
-fn main() -> ExitCode {
+fn main() {
     #[cfg(feature = "tables")]
     starling_serving::set_sample_reader(starling_rows::sample::columns);
-    cli::Cli::typed().run()
+    let code = std::panic::catch_unwind(|| cli::Cli::typed().run());
+    exit::end(code.unwrap_or(exit::PANICKED))
 }

@@ -6,32 +6,28 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use tempfile::TempDir;
+use parking_lot::Mutex;
 
 const VARIABLE: &str = "TMPDIR";
 /// Name of the folder in the data directory of a node.
 const FOLDER: &str = "tmp";
-const OF_NODE: &str = "node-";
-#[cfg(feature = "tables")]
-const OF_COMMAND: &str = "starling-";
+/// Subfolder in which a command or worker creates the locale for text models.
+pub const LOCALE: &str = "locale";
+/// Prefixes of a process's own folder, in a data directory and elsewhere.
+const IN_DATA_DIR: &str = "node-";
+const ELSEWHERE: &str = "starling-";
 
-/// The folder for a node's temporary files, which is removed when this value is dropped.
-#[derive(Debug, Default)]
-pub struct Scratch {
-    /// None if the user's folder is used.
-    _own: Option<TempDir>,
-    /// Reason why the user's folder is not used.
-    pub unusable: Option<String>,
-}
+/// The folder that this process has created. [`crate::exit::end`] removes it.
+static OWN: Mutex<Option<PathBuf>> = Mutex::new(None);
 
-/// Chooses the folder for a node. `TMPDIR` takes precedence if it can be written to. Otherwise the folder
+/// Creates the folder for a node. `TMPDIR` takes precedence if it can be written to. Otherwise the folder
 /// lies in the data directory, which a node can always write to and which has the space that it was given.
-/// Call this while the process has one thread.
-pub fn of_node(data_dir: &Path) -> io::Result<Scratch> {
+/// Returns the reason if `TMPDIR` is set and not used. Call this while the process has one thread.
+pub fn of_node(data_dir: &Path) -> io::Result<Option<String>> {
     let mut unusable = None;
     if let Some(given) = env::var_os(VARIABLE).filter(|given| !given.is_empty()) {
-        match try_to_write(Path::new(&given)) {
-            Ok(()) => return Ok(Scratch::default()),
+        match try_to_write(Path::new(&given)).and_then(|()| of_command()) {
+            Ok(_) => return Ok(None),
             Err(error) => unusable = Some(format!("{VARIABLE}={}: {error}", given.display())),
         }
     }
@@ -40,33 +36,23 @@ pub fn of_node(data_dir: &Path) -> io::Result<Scratch> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    let own = tempfile::Builder::new().prefix(OF_NODE).tempdir_in(all)?;
-    point_to(own.path());
-    Ok(Scratch { _own: Some(own), unusable })
+    create(&all, IN_DATA_DIR)?;
+    Ok(unusable)
 }
 
-/// Creates a folder for all temporary files of this command, including its threads and child processes.
-/// Dropping the value removes it. Call this while the process has one thread.
-#[cfg(feature = "tables")]
-pub fn of_command() -> io::Result<TempDir> {
-    let own = tempfile::Builder::new().prefix(OF_COMMAND).tempdir()?;
-    point_to(own.path());
-    Ok(own)
+/// Creates a folder for all temporary files of this command or worker, including its threads and child
+/// processes. Call this while the process has one thread.
+pub fn of_command() -> io::Result<PathBuf> {
+    create(&env::temp_dir(), ELSEWHERE)
 }
 
-/// Removes the folder of this command before another program replaces the process. Returns the parent folder.
-#[cfg(feature = "tables")]
-pub fn leave() -> PathBuf {
-    let own = env::temp_dir();
-    let is_own =
-        own.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(OF_COMMAND.as_bytes()));
-    match own.parent().filter(|_| is_own) {
-        Some(parent) => {
-            let _ = fs::remove_dir_all(&own);
-            parent.to_owned()
-        }
-        None => own,
-    }
+/// Removes the folder of this process before the process ends, or another program replaces it. Returns the
+/// parent folder.
+pub fn remove() -> PathBuf {
+    let Some(mut own) = OWN.lock().take() else { return env::temp_dir() };
+    let _ = fs::remove_dir_all(&own);
+    own.pop();
+    own
 }
 
 /// Removes the folders of nodes that were killed. Only the node that holds the lock of the data directory may
@@ -93,16 +79,19 @@ fn leftovers(all: &Path, own: Option<&OsStr>) -> io::Result<Vec<PathBuf>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        if name.as_encoded_bytes().starts_with(OF_NODE.as_bytes()) && Some(name.as_os_str()) != own {
+        if name.as_encoded_bytes().starts_with(IN_DATA_DIR.as_bytes()) && Some(name.as_os_str()) != own {
             left.push(entry.path());
         }
     }
     Ok(left)
 }
 
-fn point_to(folder: &Path) {
+fn create(parent: &Path, prefix: &str) -> io::Result<PathBuf> {
+    let own = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?.keep();
     // SAFETY: no other thread runs yet that could read the environment at the same time.
-    unsafe { env::set_var(VARIABLE, folder) };
+    unsafe { env::set_var(VARIABLE, &own) };
+    *OWN.lock() = Some(own.clone());
+    Ok(own)
 }
 
 #[cfg(test)]

@@ -161,6 +161,9 @@ class Node:
     def is_running(self):
         return self._process.poll() is None
 
+    def exit_code(self):
+        return self._process.poll()
+
     def log(self):
         if not isinstance(self._log.name, str):
             return "its log is a pipe"

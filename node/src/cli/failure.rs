@@ -1,7 +1,6 @@
 //! Errors of commands, and their exit codes.
 
 use std::error::Error;
-use std::process::ExitCode;
 
 use tonic::Code;
 
@@ -54,11 +53,7 @@ pub enum CliError {
 }
 
 impl CliError {
-    /// The codes are documented in `starling --help`.
-    pub fn exit_code(&self) -> ExitCode {
-        ExitCode::from(self.code())
-    }
-
+    /// The exit codes are documented in `starling --help`.
     pub(crate) fn code(&self) -> u8 {
         match self {
             Self::No(_) => 1,

@@ -69,15 +69,13 @@ mod wait_ready;
 #[cfg(not(feature = "tables"))]
 mod without_tables;
 
-use std::process::ExitCode;
-
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use starling_control::duration;
 
 use crate::allocator;
 #[cfg(feature = "tables")]
 use crate::worker;
-use starling_node::{percent, route_text, serve, version_settings};
+use starling_node::{exit, percent, route_text, serve, version_settings};
 
 #[cfg(not(feature = "tables"))]
 use without_tables::{run, table_request, worker};
@@ -223,12 +221,15 @@ impl Cli {
         let matches = help_groups::with_groups(Self::command()).try_get_matches_from(words);
         matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_else(|error| {
             let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-            other_tools::with_suggestion(error, &Self::command(), typed).exit()
+            let error = other_tools::with_suggestion(error, &Self::command(), typed);
+            let _ = error.print();
+            // `--help` and `--version` are errors too.
+            exit::end(if error.use_stderr() { exit::CANNOT_START } else { exit::SUCCESS })
         })
     }
 
-    /// Runs the command. Errors go to stderr and determine the exit code.
-    pub fn run(self) -> ExitCode {
+    /// Runs the command. Errors go to stderr and determine the exit code, which is returned.
+    pub fn run(self) -> u8 {
         let server = self.server.unwrap_or_else(credentials::default_server);
         let outcome = match self.command {
             CliCommand::Serve(args) => {
@@ -276,12 +277,12 @@ impl Cli {
             CliCommand::Apply(args) => on_runtime(apply::run(&server, args)),
         };
         match outcome {
-            Ok(()) => ExitCode::SUCCESS,
+            Ok(()) => exit::SUCCESS,
             Err(error) => {
                 if !matches!(error, CliError::NobodyReads) {
                     output::remark(&format!("error: {error}"));
                 }
-                error.exit_code()
+                error.code()
             }
         }
     }

@@ -16,7 +16,7 @@ pub mod tls;
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::time::Duration;
 
 pub use args::ServeArgs;
@@ -25,7 +25,7 @@ use starling_serving::engine::text_locale;
 
 use crate::config::Settings;
 use crate::telemetry::{self, Exporter, Gpus};
-use crate::{data_plane, scratch, servers};
+use crate::{data_plane, exit, scratch, servers};
 use listen::Listeners;
 use runtime_setup::{LoadedRuntime, load};
 use tls::NodeTls;
@@ -48,23 +48,23 @@ pub(crate) enum StartupError {
 
 impl StartupError {
     /// Tells a service manager, such as systemd, whether another start makes sense.
-    fn exit_code(&self) -> ExitCode {
-        ExitCode::from(match self {
-            Self::AsItIsSet(_) => crate::exit::CANNOT_START,
-            Self::AsThingsAre(_) => crate::exit::FAILED,
-        })
+    fn exit_code(&self) -> u8 {
+        match self {
+            Self::AsItIsSet(_) => exit::CANNOT_START,
+            Self::AsThingsAre(_) => exit::FAILED,
+        }
     }
 }
 
 /// What the process does after its node has stopped.
 enum Ending {
-    Exit(ExitCode),
+    Exit(u8),
     /// Start again with the same flags. This is for a non-voting node that was removed while it was away.
     Rejoin,
 }
 
-/// Runs a node until it receives a signal.
-pub fn run(args: ServeArgs) -> ExitCode {
+/// Runs a node until it receives a signal. Returns the exit code.
+pub fn run(args: ServeArgs) -> u8 {
     // The start adds variables that name temporary folders.
     let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     let outcome = start(args).and_then(|ending| match ending {
@@ -83,6 +83,7 @@ pub fn run(args: ServeArgs) -> ExitCode {
 
 /// Runs the same command line again under the same process id. Returns only if that fails.
 fn replace_process(environment: Vec<(OsString, OsString)>) -> StartupError {
+    scratch::remove();
     let error = match std::env::current_exe() {
         Ok(program) => {
             Command::new(program).args(std::env::args_os().skip(1)).env_clear().envs(environment).exec()
@@ -124,11 +125,8 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
         tracing::warn!(%error, "this machine lacks the locale en_US.UTF-8; models that split text cannot be loaded");
     }
     match &scratch {
-        Ok(scratch) => {
-            if let Some(reason) = &scratch.unusable {
-                tracing::warn!(reason, "temporary files are kept in the data directory");
-            }
-        }
+        Ok(None) => {}
+        Ok(Some(reason)) => tracing::warn!(reason, "temporary files are kept in the data directory"),
         Err(error) => tracing::warn!(%error, "the data directory has no place for temporary files"),
     }
     tracing::info!(
@@ -170,7 +168,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
         Ok(outcome) => outcome,
         Err(panic) => {
             tracing::error!(%panic, "the node has panicked");
-            Ok(Ending::Exit(ExitCode::from(crate::exit::FAILED)))
+            Ok(Ending::Exit(exit::FAILED))
         }
     };
     runtime.block_on(exports.finish());

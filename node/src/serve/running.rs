@@ -1,7 +1,7 @@
 //! Runs a node from its open ports to its end.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,9 +30,9 @@ use super::{Ending, StartupError, grace, job_places, non_voting, non_voting_dir}
 use crate::config::Settings;
 use crate::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
 use crate::ready_file::{self, ReadyFile};
-use crate::scratch;
 use crate::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
-use crate::telemetry::{self, Exporter, Gpus, Metrics};
+use crate::telemetry::{self, ExportTasks, Exporter, Gpus, Metrics};
+use crate::{exit, scratch};
 
 /// Number of connections for forwarded predictions that may wait until the data plane has started. Beyond it,
 /// peers forward by gRPC calls.
@@ -67,6 +67,7 @@ pub(super) async fn run(
     }
     let (control, tracer) = (Handle::current(), exporter.tracer());
     let node = Node::new(settings, metrics, onnx, security, control, large_messages, tracer);
+    let exports = exporter.tasks.clone();
     exporter.start(&node, &addresses.metrics);
 
     let (health, health_service) = servers::health_service().await;
@@ -89,7 +90,7 @@ pub(super) async fn run(
         joined = join(&node, cluster_node_config, &service, &announcer, runner, (gpus, tls.health.clone())) => joined,
         _ = stop_signal.recv() => {
             tracing::info!("told to stop before this node has joined a cluster");
-            return Ok(Ending::Exit(ExitCode::SUCCESS));
+            return Ok(Ending::Exit(exit::SUCCESS));
         }
     };
     if let Err(failure) = joined {
@@ -116,7 +117,7 @@ pub(super) async fn run(
         refusal = non_voting::unsupported(&node) => Reason::Unsupported(refusal),
         fatal = failure(&node, &mut plane, &mut sayers) => match non_voting::rejoins_after(&node, &fatal) {
             true => Reason::Removed,
-            false => end(&fatal),
+            false => match end(&node, &fatal, &exports).await {},
         },
     };
     node.leave();
@@ -132,7 +133,7 @@ pub(super) async fn run(
         tokio::select! {
             () = hand_over(&node, delay) => {}
             _ = stop_signal.recv() => tracing::info!("told to stop again; the ports close now"),
-            fatal = failure(&node, &mut plane, &mut sayers) => end(&fatal),
+            fatal = failure(&node, &mut plane, &mut sayers) => match end(&node, &fatal, &exports).await {},
         }
         deadline = deadline.min(Instant::now() + grace);
     }
@@ -143,11 +144,11 @@ pub(super) async fn run(
         () = Box::pin(stop(&node, plane, beside, health, deadline, leaves)) => {}
         _ = stop_signal.recv() => {
             tracing::warn!("told to stop again; ending at once");
-            return Ok(Ending::Exit(ExitCode::from(crate::exit::FAILED)));
+            return Ok(Ending::Exit(exit::FAILED));
         }
     }
     match reason {
-        Reason::Told(_) => Ok(Ending::Exit(ExitCode::SUCCESS)),
+        Reason::Told(_) => Ok(Ending::Exit(exit::SUCCESS)),
         Reason::Unsupported(refusal) => Err(StartupError::AsItIsSet(refusal)),
         Reason::Removed => Ok(Ending::Rejoin),
     }
@@ -170,7 +171,7 @@ async fn join(
     announcer: &Announcer,
     runner: JobsConfig,
     (gpus, certificate): (Option<Gpus>, CertificateHealth),
-) -> Result<(), Result<ExitCode, StartupError>> {
+) -> Result<(), Result<u8, StartupError>> {
     let on_listening = || announcer.announce(false, None);
     let log = log_store_options(&node.settings, &config);
     let feedback_service = PeerFeedbackService::default();
@@ -216,7 +217,7 @@ async fn join(
         Err(error) => {
             tracing::error!(%error, "inference cannot be started");
             cluster.shutdown(grace(&node.settings)).await;
-            return Err(Ok(ExitCode::from(crate::exit::FAILED)));
+            return Err(Ok(exit::FAILED));
         }
     };
     if let Some(gpus) = gpus {
@@ -250,7 +251,7 @@ async fn join(
             tracing::error!(error, "resources, rollouts, feedback or the record cannot be looked after");
             inference.shutdown(grace(&node.settings)).await;
             cluster.shutdown(grace(&node.settings)).await;
-            Err(Ok(ExitCode::from(crate::exit::FAILED)))
+            Err(Ok(exit::FAILED))
         }
     }
 }
@@ -286,11 +287,12 @@ async fn fatal(node: &Node) -> Fatal {
 
 /// Ends the process, so that a node with a dead core does not look alive. It recovers from disk at the next
 /// start. If the cluster has refused the node, the exit code prevents a restart.
-fn end(Fatal { reason, kind }: &Fatal) -> ! {
+async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks) -> Infallible {
+    node.leave();
     let is_final = *kind != FatalKind::Transient;
     let code = match is_final {
-        true => crate::exit::CANNOT_START,
-        false => crate::exit::FAILED,
+        true => exit::CANNOT_START,
+        false => exit::FAILED,
     };
     match is_final {
         true => tracing::error!(reason, "this node ends, and would end again if it was started as it is"),
@@ -302,7 +304,11 @@ fn end(Fatal { reason, kind }: &Fatal) -> ! {
         }
     }
     telemetry::write_stderr(&format!("starling: {reason}"));
-    std::process::exit(i32::from(code));
+    if let Ok(running) = node.running() {
+        running.record.stop().await;
+    }
+    exports.clone().finish().await;
+    exit::end(code)
 }
 
 async fn follow_tokens(node: Arc<Node>) {

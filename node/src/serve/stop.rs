@@ -105,7 +105,7 @@ pub(super) async fn stop(
         non_voting::leave(node, time_left(Duration::ZERO)).await;
     }
     running.feedback.shutdown().await;
-    running.record.stop();
+    running.record.stop().await;
     // Streams of the event history hold this lock for short moments only.
     let cluster = running.cluster.write().await.take();
     if let Some(cluster) = cluster {

@@ -12,4 +12,4 @@ pub(crate) use log_buffer::{BufferedLine, level_of, newest_lines};
 pub(crate) use log_lines::write_stderr;
 pub(crate) use logs::start_logs;
 pub(crate) use metrics::Metrics;
-pub(crate) use otlp::{Exporter, Tracer};
+pub(crate) use otlp::{ExportTasks, Exporter, Tracer};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use starling_control::factors::worker_protocol::{ExplainReply, ExplainTask};
+use starling_node::scratch;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::engine::devices::Device;
 use starling_serving::engine::local_model::LocalModel;
@@ -20,8 +21,8 @@ use crate::cli::CliError;
 /// Reads an order, carries it out and reports the result.
 pub fn run() -> Result<(), CliError> {
     // `ensure` must be called while the process has a single thread.
-    let locale = tempfile::tempdir().map_err(|error| CliError::Local(error.to_string()))?;
-    let _ = text_locale::ensure(locale.path());
+    let scratch = scratch::of_command().map_err(|error| CliError::Local(error.to_string()))?;
+    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
     let order: ExplainTask = read_request(|_| false)?;
     emit(&match execute(order) {
         Ok(()) => ExplainReply::Explained,

@@ -12,6 +12,7 @@ use starling_control::jobs::protocol::{
 };
 use starling_control::jobs::run::PARTITIONS_MAX;
 use starling_control::jobs::{Delivery, Job, dead_letters};
+use starling_node::{exit, scratch};
 use starling_rows::mapping::{self, MapOptions, Mapping, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
@@ -46,8 +47,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 pub fn run() -> Result<(), CliError> {
     let wrong = |error: &dyn std::fmt::Display| CliError::Local(error.to_string());
     // This must be called while the process has a single thread.
-    let locale = tempfile::tempdir().map_err(|error| wrong(&error))?;
-    let _ = text_locale::ensure(locale.path());
+    let scratch = scratch::of_command().map_err(|error| wrong(&error))?;
+    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
     let request = read_request(|request: &WorkerRequest| matches!(request.task, WorkerTask::Consume { .. }))?;
     let folders = request.config.places.iter().filter(|place| place.starts_with('/'));
     storage::allow_only(&folders.map(PathBuf::from).collect::<Vec<_>>());
@@ -171,7 +172,7 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
 /// Ends this process. The node starts another one, which continues.
 fn give_up() -> ! {
     emit(&WorkerEvent::Finished(Err(Transient("the broker's client did not answer".to_owned()))));
-    std::process::exit(i32::from(starling_node::exit::FAILED))
+    exit::end(exit::FAILED)
 }
 
 async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<ScoredBy>, Failure> {

@@ -16,6 +16,7 @@ use std::io::{BufRead, Read, Write};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_node::exit;
 
 use crate::cli::CliError;
 
@@ -38,7 +39,7 @@ pub fn read_request<Request: DeserializeOwned>(
     std::thread::spawn(|| {
         let _ = std::io::stdin().lock().read_to_end(&mut Vec::new());
         // The node has gone, and nobody else reads the result.
-        std::process::exit(i32::from(starling_node::exit::FAILED));
+        exit::end(exit::FAILED);
     });
     Ok(request)
 }

@@ -8,6 +8,7 @@ use starling_control::record::journal;
 use starling_control::record::worker_protocol::{
     REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
 };
+use starling_node::scratch;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry;
@@ -29,8 +30,8 @@ use crate::cli::CliError;
 /// Reads an order, carries it out and reports the result.
 pub fn run() -> Result<(), CliError> {
     // A replay may run a model that needs the locale. `ensure` must be called while the process has a single thread.
-    let locale = tempfile::tempdir();
-    let _ = locale.as_ref().map(|locale| text_locale::ensure(locale.path()));
+    let scratch = scratch::of_command();
+    let _ = scratch.map(|scratch| text_locale::ensure(&scratch.join(scratch::LOCALE)));
     let order: RecordRequest = read_request(|order| {
         if let RecordRequest::Quality(task) = order {
             return task.request.is_waited_for;

@@ -37,6 +37,8 @@ use starling_serving::task_supervisor::TaskSupervisor;
 /// Argument that starts this program as the process that works on the record.
 pub const COMMAND: &str = "record-work";
 const SILENT_MAX: Duration = Duration::from_mins(10);
+/// Longest time that the end of a node waits for its journal.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Subfolders of the record: the node's own tables, and copies of other nodes' tables.
 const TABLES: &str = "tables";
 const COPIES: &str = "copies";
@@ -197,10 +199,14 @@ impl InferenceLog {
         self.record.write().await
     }
 
-    /// Writes what is in the queue, and takes nothing more.
-    pub fn stop(&self) {
+    /// Writes the queued predictions to the journal, and takes no more.
+    pub async fn stop(&self) {
         self.tasks.stop();
-        self.record.journal.close();
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.record.journal.close()).await.is_err() {
+            tracing::warn!(
+                "the disk does not respond, so the newest predictions may be missing in the inference log"
+            );
+        }
     }
 }
 

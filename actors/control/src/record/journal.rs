@@ -201,10 +201,11 @@ impl Journal {
         Ok(())
     }
 
-    /// After this, the journal writes what is in the queue, and takes nothing more.
-    pub(super) fn close(&self) {
+    /// Takes nothing more, and returns once everything in the queue is written.
+    pub(super) async fn close(&self) {
         self.waiting.lock().is_closed = true;
-        self.something_came.notify_one();
+        // The writer ends only when its queue is empty, so a refusal also means that everything is written.
+        self.seal().await;
     }
 
     /// Number of predictions that are missing in the record since this node started.
@@ -473,11 +474,22 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let hasher = Hasher::new(b"key").unwrap();
         let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
-        journal.close();
+        journal.close().await;
         while !journal.waiting.lock().has_ended {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::timeout(Duration::from_secs(10), journal.seal()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn queued_entries_are_written_when_close_returns() {
+        let folder = tempfile::tempdir().unwrap();
+        let hasher = Hasher::new(b"key").unwrap();
+        let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
+        let entry = Entry { entry: Some(OneOf::Reward(Reward::default())) };
+        journal.put(Queued::Built(vec![entry; 10_000]), None);
+        journal.close().await;
+        assert_eq!(journal.recorded.get(), 10_000);
     }
 
     #[test]

@@ -418,12 +418,11 @@ mod tests {
 
     #[test]
     fn errors_have_the_exit_codes_of_the_other_commands() {
-        let code = |error: BenchError| format!("{:?}", CliError::from(error).exit_code());
-        let exit = |code: u8| format!("{:?}", std::process::ExitCode::from(code));
+        let code = |error: BenchError| CliError::from(error).code();
         let refused = |code| BenchError::Refused { code, message: String::new() };
-        assert_eq!(code(BenchError::Unreachable { server: "s".into(), reason: "r".into() }), exit(3));
-        assert_eq!(code(BenchError::NotReady { model: "m".into(), server: "s".into() }), exit(3));
-        assert_eq!(code(refused(tonic::Code::NotFound)), exit(4));
-        assert_eq!(code(BenchError::Address("x".into())), exit(2));
+        assert_eq!(code(BenchError::Unreachable { server: "s".into(), reason: "r".into() }), 3);
+        assert_eq!(code(BenchError::NotReady { model: "m".into(), server: "s".into() }), 3);
+        assert_eq!(code(refused(tonic::Code::NotFound)), 4);
+        assert_eq!(code(BenchError::Address("x".into())), 2);
     }
 }

@@ -26,7 +26,7 @@ use super::super::interruption::unless_interrupted;
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
 use super::scored_by::{ClusterModelOptions, ScoredBy};
-use super::{LOCALE, equipment, logged_forms};
+use super::{equipment, logged_forms};
 use starling_node::scratch;
 
 /// Column with the id under which a request was recorded.
@@ -64,7 +64,7 @@ pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
     // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(cannot)?;
-    let _ = text_locale::ensure(&scratch.path().join(LOCALE));
+    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(cannot)?;
     let outcome = runtime.block_on(unless_interrupted("nothing was changed", compare(server, args)));

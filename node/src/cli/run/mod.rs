@@ -50,10 +50,8 @@ use super::interruption::unless_interrupted;
 use super::{CliError, output};
 use crate::worker::idle_priority;
 use starling_node::version_settings::ModelOptions;
-use starling_node::{python, scratch};
+use starling_node::{exit, python, scratch};
 
-/// Name of a folder in the temporary folder of a command.
-const LOCALE: &str = "locale";
 /// Most rows that a dry run scores and shows.
 const ROWS_SHOWN: usize = 5;
 
@@ -186,7 +184,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     }
     // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
-    if let Err(reason) = text_locale::ensure(&scratch.path().join(LOCALE)) {
+    if let Err(reason) = text_locale::ensure(&scratch.join(scratch::LOCALE)) {
         output::remark(&format!("models that take texts apart may not run: {reason}"));
     }
     database::configure(databases()?);
@@ -198,7 +196,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     }
     if !args.options.is_empty() {
         let model = Path::new(&args.model);
-        let bundle = scratch.path().join("model.tar");
+        let bundle = scratch.join("model.tar");
         LocalArtefact::read_with_options(model, &[], None, &args.options)?.save(&bundle)?;
         args.bundle = Some(bundle.display().to_string());
     }
@@ -509,9 +507,9 @@ async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
 fn begin_again() -> ! {
     output::remark("the broker's client does not answer; all begins again");
     let mut command = std::process::Command::new("/proc/self/exe");
-    let failed = command.args(std::env::args_os().skip(1)).env("TMPDIR", scratch::leave()).exec();
+    let failed = command.args(std::env::args_os().skip(1)).env("TMPDIR", scratch::remove()).exec();
     output::remark(&failed.to_string());
-    std::process::exit(i32::from(starling_node::exit::FAILED))
+    exit::end(exit::FAILED)
 }
 
 fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {

@@ -33,7 +33,7 @@ use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
 use super::scored_by::{ClusterModelOptions, ScoredBy};
-use super::{CliError, LOCALE, equipment};
+use super::{CliError, equipment};
 use starling_node::percent::Percent;
 use starling_node::scratch;
 use starling_node::signature_diff::incompatibility;
@@ -146,7 +146,7 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
     let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
     // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(cannot)?;
-    let _ = text_locale::ensure(&scratch.path().join(LOCALE));
+    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(cannot)?;
     let outcome = runtime.block_on(unless_interrupted("nothing was changed", judge(server, args)));
