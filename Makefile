@@ -216,7 +216,7 @@ programs:
 	@tools/require-programs.sh
 
 # The newest commit that counts as released.
-RELEASED := 4f25d02
+RELEASED := 2d7ea6c
 RELEASED_BIN := $(SHARED)/released/$(RELEASED)-with-tables/starling
 
 .PHONY: test-upgrade
@@ -241,6 +241,12 @@ FOR ?= 2m
 .PHONY: prove
 prove: build ## Run random faults against five nodes and check the histories: SEEDS=1-30 PARALLEL=2 FOR=2m
 	target/debug/starling-chaos prove --seeds $(SEEDS) --parallel $(PARALLEL) --for $(FOR) --report target/prove
+
+MINUTES ?= 20
+
+.PHONY: soak
+soak: build packages-interop $(REDIS) ## Check that memory, threads, files and journals level off under a steady load (MINUTES=20)
+	$(TEST_ENVIRONMENT) python3 tests/interop/soak.py --minutes $(MINUTES)
 
 .PHONY: interop
 interop: ## Run only the Python suites: official clients, browsers, brokers, bad input

@@ -15,6 +15,7 @@ pub mod members;
 pub mod models;
 pub mod ownership;
 pub mod placement;
+pub mod predecessors;
 pub mod rejection;
 pub mod requests;
 pub mod resources;

@@ -6,9 +6,6 @@ use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
 use starling_serving::python_json;
 
-/// Most characters of a wrong text that an error message repeats.
-const SHOWN_CHARACTERS_MAX: usize = 100;
-
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Item {
@@ -44,14 +41,13 @@ pub struct ItemDefaults {
 impl ItemDefaults {
     /// Reads one object. An error describes the mistake.
     pub fn item_of_text(&self, text: &str) -> Result<FeedbackItem, String> {
-        let item =
-            python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| in_words(&error, text))?;
+        let item = python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| in_words(&error))?;
         item_of(item, self)
     }
 
     /// Reads one object that is parsed already.
     pub fn item_of_value(&self, value: Value) -> Result<FeedbackItem, String> {
-        item_of(Item::deserialize(value).map_err(|error| error.to_string())?, self)
+        item_of(Item::deserialize(value).map_err(|error| in_words(&error))?, self)
     }
 }
 
@@ -91,14 +87,10 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
         None | Some(Value::Null) => {}
         Some(Value::Bool(flag)) => saids.push(Said::Flag(flag)),
         Some(Value::Number(number)) => {
-            let number = number.as_f64().ok_or_else(|| format!("'value' is {number}, which is too large"))?;
+            let number = number.as_f64().ok_or("'value' is too large")?;
             saids.push(Said::Value(number));
         }
-        Some(other) => {
-            let shown = python_json::marked_value(&other)
-                .map_or_else(|| other.to_string(), |number| number.to_string());
-            return Err(format!("'value' is {shown}, must be a number, true or false"));
-        }
+        Some(_) => return Err("'value' must be a finite number, true or false".to_owned()),
     }
     saids.extend(item.label.map(Said::Label));
     saids.extend(item.flag.map(Said::Flag));
@@ -108,9 +100,8 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
     let observed_unix_us = match item.observed_at {
         None => 0,
         Some(text) => {
-            let time: jiff::Timestamp = text.parse().map_err(|_| {
-                format!("'observed_at' is '{}', must be a time as in 2026-11-25T12:00:00Z", shown(&text))
-            })?;
+            let time: jiff::Timestamp =
+                text.parse().map_err(|_| "'observed_at' must be a time as in 2026-11-25T12:00:00Z")?;
             u64::try_from(time.as_microsecond()).unwrap_or_default()
         }
     };
@@ -125,15 +116,11 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
     Ok(addressed(feedback, target, item.label_only.unwrap_or(defaults.label_only)))
 }
 
-fn in_words(error: &serde_json::Error, text: &str) -> String {
+fn in_words(error: &serde_json::Error) -> String {
     match error.classify() {
-        serde_json::error::Category::Data => error.to_string(),
-        _ => format!("'{}' is no JSON object: {error}", shown(text)),
+        serde_json::error::Category::Data => python_json::without_value(error),
+        _ => format!("it is no JSON object: {error}"),
     }
-}
-
-fn shown(text: &str) -> String {
-    text.chars().take(SHOWN_CHARACTERS_MAX).collect()
 }
 
 #[cfg(test)]

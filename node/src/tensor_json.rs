@@ -163,7 +163,7 @@ impl TensorJson {
         let mut raw = Vec::with_capacity(self.count * BYTES);
         let mut push = |value: i128| {
             if value < min || value > max {
-                return Err(format!("{value} is out of the range of {datatype}"));
+                return Err(format!("a number is out of the range of {datatype}"));
             }
             raw.extend_from_slice(&value.to_le_bytes()[..BYTES]);
             Ok(())
@@ -176,11 +176,11 @@ impl TensorJson {
             Elements::Floats(values) => {
                 for value in values {
                     if value.fract() != 0.0 {
-                        return Err(format!("{value} is no whole number, {datatype} needs one"));
+                        return Err(format!("a number has a fraction, and {datatype} needs whole numbers"));
                     }
                     if value.abs() >= EXACT_BELOW {
                         return Err(format!(
-                            "{value} is out of the range of {datatype}, or has lost digits beside numbers with a point; write all of them without"
+                            "a number is out of the range of {datatype}, or has lost digits beside numbers with a point; write all of them without"
                         ));
                     }
                     push(value as i128)?;
@@ -198,7 +198,7 @@ impl TensorJson {
     ) -> Result<Vec<u8>, String> {
         let mut raw = Vec::with_capacity(self.count * BYTES);
         let mut push = |value: f64| {
-            let bytes = narrow(value).ok_or_else(|| format!("{value} is out of the range of {datatype}"))?;
+            let bytes = narrow(value).ok_or_else(|| format!("a number is out of the range of {datatype}"))?;
             raw.extend_from_slice(&bytes);
             Ok::<_, String>(())
         };

@@ -131,6 +131,12 @@ impl Consensus {
         self.core.identity.cluster_id
     }
 
+    /// The id that the cluster had at this log entry. It differs from the present one if the entry came from a backup.
+    pub fn cluster_id_at(&self, index: LogIndex) -> ClusterId {
+        starling_domain::predecessors::writer_of(&self.applied().state, index)
+            .unwrap_or_else(|| self.cluster_id())
+    }
+
     /// Number that rises with every start of this node under its identity.
     pub fn boot(&self) -> u32 {
         self.core.boot

@@ -10,3 +10,4 @@ pub mod health;
 pub mod log;
 pub mod membership;
 pub mod peers;
+pub mod test_speedup;

@@ -20,10 +20,11 @@ use tonic::transport::Channel;
 use crate::consensus::AppliedState;
 use crate::gossip::LivePeers;
 use crate::health::ClusterHealth;
+use crate::health::clock::ClockReading;
 use crate::health::links::Links;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
-use starling_domain::{ClusterId, NodeId};
+use starling_domain::{ClusterId, NodeId, WallTime};
 
 /// Metadata key for the cluster of the caller.
 pub const CLUSTER_ID_KEY: &str = "x-starling-cluster-id";
@@ -95,6 +96,7 @@ struct Inner {
     contacts: Mutex<HashMap<NodeId, Instant>>,
     links: Mutex<Links>,
     health: watch::Sender<ClusterHealth>,
+    agreed_time: Mutex<Option<ClockReading>>,
 }
 
 /// The channels to all other nodes. Cheap to clone.
@@ -120,6 +122,7 @@ impl Peers {
             channels: Mutex::default(),
             contacts: Mutex::default(),
             links: Mutex::default(),
+            agreed_time: Mutex::default(),
             health: watch::Sender::new(ClusterHealth {
                 healthy: [identity.node_id].into(),
                 ..ClusterHealth::default()
@@ -156,6 +159,16 @@ impl Peers {
     /// for.
     pub fn health(&self) -> watch::Receiver<ClusterHealth> {
         self.inner.health.subscribe()
+    }
+
+    /// This node's time, if a majority of the members has confirmed it in the last seconds. Otherwise nothing may be
+    /// deleted by its age.
+    pub fn trusted_time(&self) -> Option<WallTime> {
+        (*self.inner.agreed_time.lock())?.confirm_own()
+    }
+
+    pub(crate) fn set_agreed_time(&self, time: Option<ClockReading>) {
+        *self.inner.agreed_time.lock() = time;
     }
 
     pub(crate) fn set_health(&self, health: &ClusterHealth) {

@@ -6,6 +6,7 @@ use std::io;
 use datafusion::arrow::error::ArrowError;
 use datafusion::error::DataFusionError;
 use object_store::client::HttpError;
+use starling_reason::Reason;
 
 use crate::unknown_names;
 
@@ -14,27 +15,52 @@ const FILES: &str = "the files";
 /// Parts of the object store's messages when a bucket is overloaded or restarting.
 const BUSY: [&str; 4] = ["status code: 408", "status code: 429", "status code: 5", "returned error response"];
 
+/// Causes that a description names if a store's reply has these words, in any case.
+const CAUSES: [(&str, &str); 16] = [
+    ("status code: 401", "access is denied (401)"),
+    ("status code: 403", "access is denied (403)"),
+    ("status code: 404", "it does not exist (404)"),
+    ("status code: 429", "the store is overloaded (429)"),
+    ("status code: 5", "the store has answered with a server error"),
+    ("connection refused", "the connection is refused"),
+    ("authentication failed", "the authentication has failed"),
+    ("permission denied", "access is denied"),
+    ("no space left", "the disk is full"),
+    ("timed out", "the store has not answered in time"),
+    ("error sending request", "the store cannot be reached"),
+    ("does not exist", "a table, column or file does not exist"),
+    ("no such", "a table, column or file does not exist"),
+    ("violates", "a row violates a constraint"),
+    ("constraint failed", "a row violates a constraint"),
+    ("syntax error", "the SQL has a syntax error"),
+];
+
 /// A failure that ends the whole run. Problems with a single row go to the [quarantine](crate::quarantine).
+///
+/// `Display` includes quotations, for the terminal. Use [`RowsError::reason`] for everything else.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
-    /// The request does not fit the rows, the model or the target.
+    /// The request does not fit the rows, the model or the target. The text has no value of a row.
     #[error("{0}")]
     Refused(String),
+    /// Like `Refused`, with a message that quotes the rows or a library.
+    #[error("{}", .0.with_quotation())]
+    Unusable(Reason),
     /// A file or address cannot be used.
-    #[error("{path}: {reason}")]
+    #[error("{path}: {}", .reason.with_quotation())]
     File {
         /// Path or address as the user wrote it.
         path: String,
         /// The problem, and what helps.
-        reason: String,
+        reason: Reason,
     },
     /// A disk, a bucket, a database or the connection to it failed. Another attempt may succeed.
-    #[error("{path}: {reason}")]
+    #[error("{path}: {}", .reason.with_quotation())]
     Storage {
         /// Path or address as the user wrote it.
         path: String,
         /// Message of the storage.
-        reason: String,
+        reason: Reason,
     },
     /// No file matches the address.
     #[error("{path}: no file matches")]
@@ -49,10 +75,10 @@ pub enum RowsError {
         path: String,
     },
     /// More rows were bad than the user allows.
-    #[error("{said}")]
+    #[error("{}", .said.with_quotation())]
     TooManyBadRows {
         /// Number of bad rows allowed, and the problem with the last one.
-        said: String,
+        said: Reason,
     },
     /// The model fails for all rows.
     #[error("the model failed: {0}")]
@@ -66,17 +92,44 @@ pub enum RowsError {
 }
 
 impl RowsError {
-    pub(crate) fn file(path: impl ToString, reason: impl ToString) -> Self {
-        Self::File { path: path.to_string(), reason: reason.to_string() }
+    /// Keeps the description apart from what the message quotes.
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::Unusable(reason) | Self::TooManyBadRows { said: reason } => reason.clone(),
+            Self::File { path, reason } | Self::Storage { path, reason } => {
+                reason.clone().map(|text| format!("{path}: {text}"))
+            }
+            Self::Model(_) => Reason::quoting("the model failed", self),
+            Self::Refused(_)
+            | Self::NoFile { .. }
+            | Self::Changed { .. }
+            | Self::NothingRecorded
+            | Self::NobodyReads => self.to_string().into(),
+        }
     }
 
-    pub(crate) fn storage(path: impl ToString, reason: impl ToString) -> Self {
-        let reason = reason.to_string();
+    pub(crate) fn file(path: impl ToString, reason: impl Into<Reason>) -> Self {
+        Self::File { path: path.to_string(), reason: reason.into() }
+    }
+
+    /// A library or a store refuses a file or an address, with this message.
+    pub(crate) fn rejected(path: impl ToString, message: impl ToString) -> Self {
+        Self::file(path, quoting("it cannot be read or written", message.to_string()))
+    }
+
+    /// `message` is the reply of a store or a library.
+    pub(crate) fn storage(path: impl ToString, message: impl ToString) -> Self {
+        let message = message.to_string();
         // S3 and Google use the first code, Azure the second.
-        if ["<Code>NoSuchBucket<", "<Code>ContainerNotFound<"].iter().any(|code| reason.contains(code)) {
+        if ["<Code>NoSuchBucket<", "<Code>ContainerNotFound<"].iter().any(|code| message.contains(code)) {
             return Self::file(path, "there is no such bucket");
         }
-        Self::Storage { path: path.to_string(), reason }
+        Self::Storage { path: path.to_string(), reason: quoting("the storage has failed", message) }
+    }
+
+    /// A library cannot process the rows, and its message may quote them.
+    pub(crate) fn unusable(message: impl ToString) -> Self {
+        Self::Unusable(quoting("the rows cannot be read, converted or written", message.to_string()))
     }
 
     /// Recovers an error of this crate that the engine has wrapped.
@@ -84,9 +137,16 @@ impl RowsError {
         match error.downcast::<Self>() {
             Ok(ours) => *ours,
             Err(other) if is_transient(other.as_ref()) => Self::storage(FILES, other),
-            Err(other) => Self::Refused(other.to_string()),
+            Err(other) => Self::unusable(other),
         }
     }
+}
+
+/// `otherwise` is the description if the message names no known cause.
+fn quoting(otherwise: &str, message: String) -> Reason {
+    let lower = message.to_lowercase();
+    let cause = CAUSES.iter().find(|(words, _)| lower.contains(words));
+    Reason::quoting(cause.map_or(otherwise, |(_, cause)| cause), message)
 }
 
 /// Whether another attempt may help, because a bucket, a disk or the network failed. Errors inside other
@@ -125,7 +185,7 @@ impl From<io::Error> for RowsError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::NobodyReads,
-            _ => Self::storage("this machine", error),
+            _ => Self::Storage { path: "this machine".to_owned(), reason: error.into() },
         }
     }
 }
@@ -135,7 +195,7 @@ impl From<ArrowError> for RowsError {
         match error {
             ArrowError::IoError(_, error) => error.into(),
             ArrowError::ExternalError(inner) => Self::unwrapped(inner),
-            other => Self::Refused(other.to_string()),
+            other => Self::unusable(other),
         }
     }
 }
@@ -151,7 +211,11 @@ impl From<DataFusionError> for RowsError {
             DataFusionError::Context(_, inner) | DataFusionError::Diagnostic(_, inner) => (*inner).into(),
             DataFusionError::SchemaError(error, _) => Self::Refused(unknown_names::describe(&error)),
             other if is_transient(&other) => Self::storage(FILES, other.strip_backtrace()),
-            other => Self::Refused(other.strip_backtrace()),
+            // No row has been read yet.
+            other @ (DataFusionError::SQL(..)
+            | DataFusionError::Plan(_)
+            | DataFusionError::NotImplemented(_)) => Self::Refused(other.strip_backtrace()),
+            other => Self::unusable(other.strip_backtrace()),
         }
     }
 }
@@ -197,6 +261,25 @@ mod tests {
             let error = RowsError::from(read.context("part 3"));
             assert_eq!(matches!(error, RowsError::Storage { .. }), is_transient, "{said}");
             assert!(error.to_string().contains(&said), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_description_names_the_cause_and_quotes_nothing() {
+        let cast = ArrowError::CastError("Cannot cast string 'ada' to value of Int64 type".to_owned());
+        for (error, expected) in [
+            (RowsError::from(DataFusionError::from(cast)), "the rows cannot be read, converted or written"),
+            (RowsError::Model("KeyError: 'ada'".to_owned()), "the model failed"),
+            (RowsError::storage("s3://lake/", "status code: 403: ada"), "s3://lake/: access is denied (403)"),
+            (
+                RowsError::rejected("db://a/b", "key (ada) violates it"),
+                "db://a/b: a row violates a constraint",
+            ),
+            (RowsError::rejected("a.avro", "bad union at 'ada'"), "a.avro: it cannot be read or written"),
+        ] {
+            assert_eq!(error.reason().to_string(), expected);
+            assert_eq!(error.reason().with_quotation(), error.to_string());
+            assert!(error.to_string().contains("ada"), "{error}");
         }
     }
 

@@ -57,7 +57,7 @@ pub async fn read(
 fn opened(address: &str, overrides: &[(String, String)]) -> Result<(ObjectBucket, StorePath), RowsError> {
     let (bucket, path) = ObjectBucket::with_overrides(address, overrides)?;
     let path = StorePath::parse(path.trim_end_matches('/'));
-    Ok((bucket, path.map_err(|error| RowsError::file(address, error))?))
+    Ok((bucket, path.map_err(|error| RowsError::file(address, error.to_string()))?))
 }
 
 #[cfg(test)]

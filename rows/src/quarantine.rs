@@ -12,6 +12,7 @@ use datafusion::arrow::json::writer::{JsonArray, WriterBuilder};
 use datafusion::arrow::record_batch::RecordBatch;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
+use starling_reason::Reason;
 use tempfile::NamedTempFile;
 
 use crate::RowsError;
@@ -173,10 +174,16 @@ impl Quarantine {
             written.map_err(|error| RowsError::file(path.display(), error))?;
         }
         if taken.count > self.max {
-            let said = match self.max {
+            let description = match &row.column {
+                Some(column) => {
+                    format!("{}, column '{column}': the value does not fit the model's input", row.origin)
+                }
+                None => format!("{}: the row cannot be read, or the model refuses it", row.origin),
+            };
+            let said = Reason::quoting(description, said).map(|said| match self.max {
                 0 => said,
                 max => format!("more than {max} rows could not be scored; the last one: {said}"),
-            };
+            });
             return Err(RowsError::TooManyBadRows { said });
         }
         // Several threads read and score the rows of a file.

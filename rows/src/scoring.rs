@@ -84,7 +84,7 @@ pub async fn score(
     }
     // If a task has panicked, the rows have not come to their end.
     while let Some(ended) = tasks.join_next().await {
-        ended.map_err(|error| RowsError::Refused(error.to_string()))?;
+        ended.map_err(RowsError::unusable)?;
     }
     if is_empty {
         // An empty batch shows readers of the output which columns it has.

@@ -77,6 +77,28 @@ class Node:
             raise AssertionError(f"{' '.join(command)} ended with {done.returncode}: {done.stderr}\n{self.log()}")
         return done.stdout
 
+    def attempt(self, *arguments, token=None, text=None):
+        """Runs a command that may fail, with this token and this standard input."""
+        command = [str(BINARY), "--server", self.server, *map(str, arguments)]
+        environment = {**os.environ, "STARLING_TOKEN": token} if token else None
+        return subprocess.run(
+            command, input=text, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, env=environment
+        )
+
+    def apply(self, kind, name, spec):
+        manifest = {"apiVersion": "starling/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+        done = self.attempt("apply", "-f", "-", text=json.dumps(manifest, default=str))
+        if done.returncode != 0:
+            raise AssertionError(f"{kind} {name} was not applied: {done.stderr}")
+
+    def query(self, sql):
+        return json.loads(self.run("query", sql, "-o", "json") or "[]")
+
+    def post(self, path, body, headers=None):
+        """Sends JSON; returns the status, the headers and the text of the response."""
+        status, headers, text = self.ask("POST", path, json.dumps(body).encode(), headers)
+        return status, headers, text.decode()
+
     def serve(self, model, label, file, *settings):
         """Pushes a version (a path, or the bytes of a model) and routes to it as soon as it is ready."""
         if isinstance(file, bytes):
@@ -146,6 +168,9 @@ class Node:
         """The process that it started last."""
         said = subprocess.run(["pgrep", "--newest", "--parent", str(self._process.pid)], capture_output=True, text=True)
         return int(said.stdout)
+
+    def process_id(self):
+        return self._process.pid
 
     def node_id(self):
         return json.loads(self._ready_file.read_text())["node_id"]

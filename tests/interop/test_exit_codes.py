@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 from collector import LOGS, Collector
+
 from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, MODELS, Node, eventually
 
 DIGITS = MODELS / "digits-v1.onnx"
@@ -64,7 +65,7 @@ class ExitCodes(unittest.TestCase):
     def test_starling_run_is_interrupted(self):
         self.hold_loads()
         environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ, **self.variables}
-        command = [BINARY, "run", DIGITS, "--from", "-"]
+        command = [BINARY, "run", DIGITS, "--from", "-", "--to", self.folder / "scores.csv"]
         with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             self.addCleanup(process.kill)
             self.wait_for_a_load()
@@ -74,7 +75,9 @@ class ExitCodes(unittest.TestCase):
 
     def test_a_node_is_stopped(self):
         first = self.start_node()
-        second = self.start_node("--join", first.peer, "--non-voting", "--shutdown-grace", "2s", variables=self.variables)
+        second = self.start_node(
+            "--join", first.peer, "--non-voting", "--shutdown-grace", "2s", variables=self.variables
+        )
         self.hold_loads()
         first.run("model", "push", "digits", DIGITS, "--no-wait")
         self.wait_for_a_load()

@@ -43,7 +43,7 @@ METHODS = {
     "viewer": {
         "grpc.reflection.v1.ServerReflection": "ServerReflectionInfo",
         INFERENCE: "ServerMetadata ModelReady ModelMetadata ModelConfig ModelStatistics RepositoryIndex",
-        ADMIN: "ListModels ListVersions ListNodes ListRoutes RequestSchema Explain ClusterStatus Overview Signals ClusterVerify Events Series",
+        ADMIN: "ListModels ListVersions ListNodes ListRoutes RequestSchema Explain ClusterStatus Overview Signals ClusterVerify Events Series ListErrors",
         RESOURCES: "GetResource ListResources WatchResources TestAlert",
         ROLLOUTS: "GetRollout ListRollouts WatchRollout RolloutHistory GateHistory DryRunRollout",
     },
@@ -56,7 +56,7 @@ METHODS = {
     "deployer": {
         INFERENCE: "RepositoryModelLoad RepositoryModelUnload",
         ADMIN: "PushVersion PullVersion DeleteModel DeleteVersion SetRoute SetFence ConfigureRoute SetPlacement"
-        " ListDecisions ListErrors Logs ShadowExamples",
+        " ListDecisions Logs ShadowExamples",
         ROLLOUTS: "StartRollout PauseRollout ResumeRollout PromoteRollout AbortRollout UndoRollout SetRolloutArms"
         " DropRolloutLearning",
         # Of silences; other kinds take an administrator.

@@ -18,6 +18,7 @@ ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
 OF_THE_MOMENT = {"loaded_on", "traffic", "reported_by", "shadow_traffic"}
 # Documents, where a release had them already.
 KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
+KINDS += ("lookups", "driftreferences")
 
 
 def setUpModule():
@@ -111,6 +112,16 @@ class Released(unittest.TestCase):
         self.assertEqual((status, answer["model_version"], answer["outputs"][0]["shape"]), (200, "1", [1, 8]))
         if "automations" in expected:
             self.python_texts_and_factors_answer(node)
+        if "labelled" in expected:
+            self.labels_and_their_documents_are_there(node, expected["labelled"])
+
+    def labels_and_their_documents_are_there(self, node, labelled):
+        """Stored since 2d7ea6c."""
+        self.assertEqual(json.loads(node.run("query", labelled["query"], "-o", "json")), json.loads(labelled["result"]))
+        for kind, name in [("passthrough", "churn"), ("quality", "churn"), ("inputs", "looked-up")]:
+            documents = listed(json.loads(node.run("get", kind, "-o", "json")))
+            self.assertEqual([document["metadata"]["name"] for document in documents], [name])
+        self.assertIn("200", node.run("quality", "churn", "--last", "3000d"))
 
     def python_texts_and_factors_answer(self, node):
         """Stored since 4f25d02."""

@@ -25,7 +25,6 @@ pub mod scaling;
 pub mod signals;
 pub mod sources;
 pub mod suggestions;
-pub mod test_speedup;
 pub mod tokens;
 pub mod units;
 pub mod worker_process;

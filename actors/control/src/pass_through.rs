@@ -4,10 +4,10 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::models::TENSOR_NAME_BYTES_MAX;
-use starling_domain::{FeatureLevel, Model};
+use starling_domain::{FeatureLevel, Model, State};
 use starling_serving::request_schema::declared::PASS_THROUGH_KIND;
 
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const PASS_THROUGH_SINCE: FeatureLevel = FeatureLevel::new(14);
@@ -63,6 +63,10 @@ impl Kind for PassThrough {
             return Err(FieldError::new(format!("spec.fields[{index}]"), problem));
         }
         Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
     }
 
     fn summary(&self) -> String {

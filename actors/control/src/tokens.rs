@@ -9,13 +9,13 @@ use rand::Rng;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use starling_domain::FeatureLevel;
 use starling_domain::models::OTHER_ENGINES_SINCE;
 use starling_domain::resources::RESOURCES_SINCE;
+use starling_domain::{FeatureLevel, State};
 use starling_raft::peers::secret::ClusterSecret;
 
 pub use self::expiry::token_status;
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 
 /// Begins every token.
 pub const PREFIX: &str = "stl_";
@@ -112,6 +112,10 @@ impl Kind for Token {
             let problem = format!("is '{expires}' and must be a time such as 2026-12-24T08:00:00Z");
             FieldError::new("spec.expires", problem)
         })
+    }
+
+    fn subject(_: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::Cluster
     }
 
     fn summary(&self) -> String {

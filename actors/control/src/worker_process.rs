@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use serde::Serialize;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{ChildStderr, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
 
 /// Path of this binary. It also works after the file was replaced.
 const PROGRAM: &str = "/proc/self/exe";
 const LINE_BYTES_MAX: usize = 8 << 20;
-/// Bytes that are kept from the end of a dead process's error output.
-const STDERR_BYTES_MAX: usize = 600;
+/// Longer lines of a process's error output are split.
+const STDERR_LINE_BYTES_MAX: u64 = 8 << 10;
 
 /// Reason why a process gave no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,9 +32,11 @@ pub enum ProcessError {
 }
 
 /// Runs a process until it ends. `command` is the subcommand of the binary, and `on_line` gets each line of
-/// output. The process is ended if it is silent for longer than `silent_max`, or if the future is dropped.
+/// output. The process is ended if it is silent for longer than `silent_max`, or if the future is dropped. Its error
+/// output may quote data, so it goes only to the node's log, as lines about `model`.
 pub async fn run(
     command: &str,
+    model: Option<&str>,
     request: &impl Serialize,
     secret_file: Option<&Path>,
     silent_max: Duration,
@@ -54,7 +56,9 @@ pub async fn run(
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| ProcessError::Spawn(error.to_string()))?;
-    let stderr = stderr_tail(&mut child);
+    if let Some(stderr) = child.stderr.take() {
+        tokio::spawn(log_lines(stderr, command.to_owned(), model.map(str::to_owned)));
+    }
     let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
         return Err(died(&"it has no input or output"));
     };
@@ -74,26 +78,13 @@ pub async fn run(
     let status = child.wait().await.map_err(|error| died(&error))?;
     // The input stays open until here, because a process ends itself when its input ends.
     drop(stdin);
-    match status.success() {
-        true => Ok(()),
-        false => {
-            let stderr = stderr.await.unwrap_or_default();
-            let stderr = stderr.trim();
-            Err(died(&if stderr.is_empty() { status.to_string() } else { format!("{status}: {stderr}") }))
-        }
-    }
+    if status.success() { Ok(()) } else { Err(died(&format!("{status}; `starling logs` has its output"))) }
 }
 
-fn stderr_tail(child: &mut Child) -> tokio::task::JoinHandle<String> {
-    let stderr = child.stderr.take();
-    tokio::spawn(async move {
-        let (mut last, mut read) = (Vec::new(), [0; 4096]);
-        if let Some(mut stderr) = stderr {
-            while let Ok(count @ 1..) = stderr.read(&mut read).await {
-                last.extend_from_slice(&read[..count]);
-                last.drain(..last.len().saturating_sub(STDERR_BYTES_MAX));
-            }
-        }
-        String::from_utf8_lossy(&last).into_owned()
-    })
+async fn log_lines(stderr: ChildStderr, worker: String, model: Option<String>) {
+    let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
+    while let Ok(1..) = (&mut stderr).take(STDERR_LINE_BYTES_MAX).read_until(b'\n', &mut line).await {
+        tracing::info!(worker, model, "{}", String::from_utf8_lossy(&line).trim_end());
+        line.clear();
+    }
 }

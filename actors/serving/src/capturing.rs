@@ -10,6 +10,7 @@ use starling_domain::bucket::Bucket;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, PartsPerMillion, Principal};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_reason::Reason;
 use tokio::sync::oneshot;
 
 use super::deferred_counts::DeferredCounts;
@@ -48,6 +49,12 @@ pub struct CaptureRules {
 }
 
 impl CaptureRules {
+    /// Whether a text that quotes values may be logged with a request of this many rows. It could quote a dropped or
+    /// hashed value, and it is repeated in every row, where erasing the row that it quotes would not reach it.
+    pub fn allows_quotation(&self, rows: u32) -> bool {
+        self.drop.is_empty() && self.hash.is_empty() && rows <= 1
+    }
+
     /// Whether the decision is in the sample. The result is the same on every node.
     pub fn is_sampled(&self, decision: &Decision) -> bool {
         let Decision { node, boot, sequence, .. } = *decision;
@@ -91,7 +98,7 @@ pub struct Captured {
     /// `OK` or the status code.
     pub outcome: &'static str,
     /// The error that the caller got instead of an answer.
-    pub error: String,
+    pub error: Option<Reason>,
     /// The node that ran the request.
     pub answered_by: Option<NodeId>,
 }
@@ -107,7 +114,7 @@ pub struct CapturedShadow {
     pub live: Arc<RoutedVersion>,
     pub response: ModelInferResponse,
     /// Description of the difference; empty if the answers agree.
-    pub difference: String,
+    pub difference: Reason,
     pub latency: Duration,
 }
 
@@ -288,7 +295,7 @@ impl PendingCapture<'_> {
             arrived: SystemTime::now().checked_sub(latency).unwrap_or(UNIX_EPOCH),
             latency,
             outcome: answer.err().map_or("OK", code_of),
-            error: answer.err().map(ToString::to_string).unwrap_or_default(),
+            error: answer.err().map(InferError::reason),
             answered_by: answered.map(|answered| answered.by),
         }))
     }

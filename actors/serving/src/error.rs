@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use starling_reason::Reason;
+
 /// Limit for the text of an error. Errors repeat input from the client, and a name of a megabyte does not fit
 /// into a gRPC trailer.
 const TEXT_BYTES_MAX: usize = 2_048;
@@ -17,7 +19,7 @@ pub fn bounded(mut text: String) -> String {
     text
 }
 
-/// A refusal or failure. The text names the value received and the one expected.
+/// A refusal or failure. The text says what was expected, and never repeats a value of the request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum InferError {
     /// The request is invalid, so repeating it is useless.
@@ -64,6 +66,64 @@ pub enum InferError {
     /// This part of the protocol is not supported. The text gives the reason.
     #[error("{0}")]
     Unimplemented(String),
+    /// A run has failed with a message that we did not write. Only [`InferError::into_quoting`] and
+    /// [`InferError::reason`] show that message.
+    #[error("{}", .1)]
+    Quoted(RunFault, Box<Reason>),
+}
+
+/// The ways in which a run can fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunFault {
+    /// Like [`InferError::InvalidArgument`].
+    WrongInput,
+    /// Like [`InferError::RefusedByModel`].
+    Refused,
+    /// Like [`InferError::Internal`].
+    Failed,
+}
+
+impl RunFault {
+    pub fn because(self, reason: Reason) -> InferError {
+        match reason.has_quotation() {
+            true => InferError::Quoted(self, Box::new(reason)),
+            false => self.with_text(reason.to_string()),
+        }
+    }
+
+    fn with_text(self, text: String) -> InferError {
+        match self {
+            Self::WrongInput => InferError::InvalidArgument(text),
+            Self::Refused => InferError::RefusedByModel(text),
+            Self::Failed => InferError::Internal(text),
+        }
+    }
+}
+
+impl InferError {
+    /// The text of the error, with its quotation if it has one.
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::Quoted(_, reason) => (**reason).clone(),
+            other => other.to_string().into(),
+        }
+    }
+
+    /// Makes the quotation part of the text. This is only for the caller whose rows alone were in the run.
+    pub fn into_quoting(self) -> Self {
+        match self {
+            Self::Quoted(fault, reason) => fault.with_text(reason.with_quotation().to_owned()),
+            other => other,
+        }
+    }
+
+    /// Drops the quotation.
+    pub fn into_described(self) -> Self {
+        match self {
+            Self::Quoted(fault, reason) => fault.with_text(reason.to_string()),
+            other => other,
+        }
+    }
 }
 
 /// The limit that made an overloaded node refuse a request.

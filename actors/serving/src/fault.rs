@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::InferError;
+use crate::error::RunFault;
 
 /// Classification of an unanswered request with regard to the version that should have answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +38,8 @@ impl Fault {
             InferError::InvalidArgument(_) | InferError::NotFound(_) | InferError::Unimplemented(_) => {
                 Self::Request
             }
+            InferError::Quoted(RunFault::WrongInput, _) => Self::Request,
+            InferError::Quoted(RunFault::Refused | RunFault::Failed, _) => Self::Version,
             InferError::Cancelled => Self::Caller,
         }
     }

@@ -13,6 +13,7 @@ mod cluster_tests;
 mod deferred_counts;
 pub mod duration_text;
 pub mod engine;
+pub mod erasure;
 pub mod error;
 pub mod explaining;
 pub mod factors;

@@ -23,6 +23,17 @@ pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     })
 }
 
+/// Describes an error without the value that serde repeats, as in `invalid type: string "a", expected u32`.
+pub fn without_value(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let without = || {
+        let (found, expected) = text.strip_prefix("invalid ")?.rsplit_once(", expected ")?;
+        let kind = found.split(['"', '`']).next()?.trim_end();
+        Some(format!("invalid {kind}, expected {expected}"))
+    };
+    without().unwrap_or(text)
+}
+
 /// Returns the number that a mark stands for. For any other object, reads the first entry and returns `None`.
 pub fn marked<'de, A: MapAccess<'de>>(mut object: A) -> Result<Option<f64>, A::Error> {
     match object.next_key::<String>()? {

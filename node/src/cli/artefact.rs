@@ -145,6 +145,14 @@ impl LocalArtefact {
         self.write_to(file)
     }
 
+    /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.
+    pub fn remarks(&self) -> Vec<String> {
+        match &self.source {
+            Source::Bundle(contents) => super::packed_files::remarks(contents.files()),
+            Source::File(_) => Vec::new(),
+        }
+    }
+
     /// Writes all bytes. Blocks the thread.
     pub fn write_to(&self, out: impl Write) -> Result<(), CliError> {
         self.source.write_to(out)

@@ -42,6 +42,7 @@ mod model;
 mod node;
 mod other_tools;
 mod output;
+mod packed_files;
 mod predict;
 mod private_file;
 mod pull;

@@ -255,6 +255,7 @@ pub async fn upload(
     if artefact.names_columns {
         require_named_columns(client).await?;
     }
+    artefact.remarks().iter().for_each(|line| output::remark(line));
     let header = push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),

@@ -7,7 +7,7 @@ use clap::Args;
 use clap::builder::PossibleValue;
 use starling_control::duration;
 use starling_proto::admin::query_response::Part;
-use starling_proto::admin::{AnswerFormat, ForgetRequest, QueryRequest};
+use starling_proto::admin::{AnswerFormat, ForgetRequest, ForgetResponse, QueryRequest};
 
 use super::connection::admin;
 use super::enum_arg::enum_parser;
@@ -85,7 +85,7 @@ Conditions of the form `NAME = VALUE` and `NAME IN (VALUE, …)`, also joined by
 AND and OR, match values that were logged as hashes or with another type too.
 
 Example: starling forget churn --where \"inputs.customer_id = 'c-17'\"";
-const OUT_OF_REACH: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, exports and topics";
+const OUT_OF_REACH: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, the logs of nodes, outputs and quarantine files of jobs, exports and topics";
 
 /// Whose rows.
 #[derive(Debug, Args)]
@@ -98,11 +98,14 @@ pub struct ForgetArgs {
     r#where: String,
 }
 
-/// Deletes rows from the record, and prints their number.
+/// Erases rows, and prints how much has gone from each store.
 pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     let request = ForgetRequest { model: args.model.clone(), condition: args.r#where };
-    let rows = admin(server).await?.forget(request).await?.into_inner().rows;
+    let ForgetResponse { rows, stores } = admin(server).await?.forget(request).await?.into_inner();
     output::print_done(&format!("inference log of {}: {rows} rows were erased", args.model))?;
+    for store in stores {
+        output::print_done(&format!("{}: {}", store.name, store.erased))?;
+    }
     output::remark(OUT_OF_REACH);
     Ok(())
 }

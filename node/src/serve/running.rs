@@ -235,12 +235,14 @@ async fn join(
     let resources = ResourceControllers::start(&cluster, &inference, registry, runner, deployer, url)
         .map_err(|error| error.to_string());
     let rollouts = RolloutTasks::start(&cluster, &inference, registry).map_err(|error| error.to_string());
-    let record =
-        InferenceLog::start(&cluster, &inference, &record_service, record_config(&node.settings), registry);
     let config = feedback_config(&node.settings);
-    let feedback = FeedbackHandle::start(&cluster, &feedback_service, counts, config, registry);
-    let (record, feedback) =
-        (record.map_err(|error| error.to_string()), feedback.map_err(|error| error.to_string()));
+    let feedback = FeedbackHandle::start(&cluster, &feedback_service, counts, config, registry)
+        .map_err(|error| error.to_string());
+    let record = feedback.clone().and_then(|feedback| {
+        let config = record_config(&node.settings);
+        InferenceLog::start(&cluster, &inference, &feedback, &record_service, config, registry)
+            .map_err(|error| error.to_string())
+    });
     match (resources, rollouts, feedback, record) {
         (Ok(resources), Ok(rollouts), Ok(feedback), Ok(record)) => {
             let running = node.set_running(cluster, inference, resources, rollouts, feedback, record);

@@ -8,6 +8,7 @@ use starling_domain::Rejection;
 use starling_raft::artefacts::ArtefactError;
 use starling_raft::consensus::{ProposeError, ReadError};
 use starling_serving::InferError;
+use starling_serving::error::RunFault;
 use starling_serving::error::bounded;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -21,6 +22,7 @@ pub(super) fn infer_status(error: &InferError) -> Status {
     let text = bounded(error.to_string());
     match error {
         InferError::InvalidArgument(_) | InferError::RefusedByModel(_) => Status::invalid_argument(text),
+        InferError::Quoted(..) => infer_status(&error.clone().into_described()),
         InferError::NotFound(_) => Status::not_found(text),
         InferError::Overloaded { retry_after, .. } => exhausted(text, *retry_after),
         InferError::DeadlineExceeded(_) => Status::deadline_exceeded(text),
@@ -62,7 +64,10 @@ pub(super) fn infer_http(error: &InferError) -> (StatusCode, Option<Duration>) {
             let closed = StatusCode::from_u16(CLIENT_CLOSED_REQUEST).unwrap_or(StatusCode::BAD_REQUEST);
             (closed, None)
         }
-        InferError::Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, None),
+        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => {
+            (StatusCode::INTERNAL_SERVER_ERROR, None)
+        }
+        InferError::Quoted(RunFault::WrongInput | RunFault::Refused, _) => (StatusCode::BAD_REQUEST, None),
         InferError::Unimplemented(_) => (StatusCode::NOT_IMPLEMENTED, None),
     }
 }

@@ -4,14 +4,16 @@ mod triton_names;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use http::{StatusCode, header};
 
 use super::Node;
+use super::auth_context::AuthContext;
 use super::health::{livez, readyz};
+use super::scope::Scope;
 
 pub(super) fn router(node: &Arc<Node>) -> Router {
     Router::new()
@@ -31,9 +33,11 @@ pub(crate) fn observe(node: &Node) {
     node.metrics.ready.set(i64::from(node.ready()));
 }
 
-async fn metrics(State(node): State<Arc<Node>>) -> Response {
+async fn metrics(State(node): State<Arc<Node>>, Extension(auth): Extension<AuthContext>) -> Response {
     observe(&node);
-    match node.metrics.render() {
+    let state = node.running().map(|running| running.consensus.applied().state).unwrap_or_default();
+    let scope = Scope { state: &state, models: &auth.models };
+    match node.metrics.render(|labels| scope.shows_series(labels)) {
         Ok(mut text) => {
             if let Ok(running) = node.running() {
                 triton_names::write(&running.inference.loaded_counts(), &mut text);

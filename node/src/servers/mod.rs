@@ -26,6 +26,7 @@ mod refusals;
 mod repository;
 mod request_ids;
 pub mod rest;
+mod scope;
 mod security;
 pub(crate) mod session;
 mod sign_in_codes;

@@ -53,7 +53,7 @@ pub(super) async fn query(
             write_events(running, &path).await?;
             events = Some(path);
         }
-        let question = RecordQuery { sql, format, out: out.clone(), sees_all, events };
+        let question = RecordQuery { sql, format, out: out.clone(), sees_all, may_quote: true, events };
         let may_see = |model: &str| models.have(model);
         let QueryInfo { rows, columns, notes } = running.record.query(question, may_see).await?;
         Ok(QueryFile { file: File::open(out).await?, rows, columns, notes, _folder: folder })

@@ -1,13 +1,17 @@
 //! Keeps the newest lines of the log in memory, so that a client can read them through another node. Bounded
 //! in lines and bytes.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::fmt::Debug;
 use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tracing::Level;
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
 
 const LINES_MAX: usize = 10_000;
 const BYTES_MAX: usize = 4 << 20;
@@ -26,6 +30,27 @@ const LEVELS: [(&str, Level); 5] = [
 
 static NEWEST: LazyLock<LogBuffer> = LazyLock::new(LogBuffer::default);
 
+thread_local! {
+    /// The field `model` of the event that this thread is about to write.
+    static MODEL_OF_LINE: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+/// Notes the model of each event, before any layer writes its line.
+pub(super) struct ModelOfLine;
+
+impl<S: Subscriber> Layer<S> for ModelOfLine {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let mut model = String::new();
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            if field.name() == "model" {
+                model = format!("{value:?}").trim_matches('"').to_owned();
+            }
+        });
+        MODEL_OF_LINE.set(model);
+        true
+    }
+}
+
 pub(crate) fn newest_lines() -> &'static LogBuffer {
     &NEWEST
 }
@@ -38,6 +63,8 @@ pub(crate) struct BufferedLine {
     pub(crate) unix_us: u64,
     /// Text without the line break.
     pub(crate) line: Arc<str>,
+    /// The model that the line is about; empty if it names none.
+    pub(crate) model: String,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +91,7 @@ impl LogBuffer {
         let number = ring.next;
         ring.next += 1;
         ring.bytes += line.len();
-        ring.lines.push_back(BufferedLine { number, unix_us, line });
+        ring.lines.push_back(BufferedLine { number, unix_us, line, model: MODEL_OF_LINE.take() });
         while ring.lines.len() > LINES_MAX || ring.bytes > BYTES_MAX {
             ring.bytes -= ring.lines.pop_front().map_or(0, |oldest| oldest.line.len());
         }

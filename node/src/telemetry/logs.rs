@@ -9,6 +9,7 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use super::log_buffer::ModelOfLine;
 use super::log_lines::LogLine;
 use super::otlp::LogExportLayer;
 
@@ -38,9 +39,14 @@ pub(crate) fn start_logs(format: &str, level: &str, exported: Option<LogExportLa
         tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false).with_writer(|| LogLine);
     let outcome = if json {
         let builder = builder.json().flatten_event(true).with_current_span(true).with_span_list(false);
-        builder.finish().with(exported).try_init()
+        builder.finish().with(ModelOfLine).with(exported).try_init()
     } else {
-        builder.with_ansi(std::io::stderr().is_terminal()).finish().with(exported).try_init()
+        builder
+            .with_ansi(std::io::stderr().is_terminal())
+            .finish()
+            .with(ModelOfLine)
+            .with(exported)
+            .try_init()
     };
     outcome.map_err(|error| format!("logs cannot be started: {error}"))?;
     std::panic::set_hook(Box::new(log_panic));

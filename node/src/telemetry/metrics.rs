@@ -2,6 +2,7 @@
 //! in the code that predicts.
 
 use prometheus::process_collector::ProcessCollector;
+use prometheus::proto::LabelPair;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 use starling_raft::consensus::RaftStatus;
 use starling_serving::register_metrics::RegisterMetrics;
@@ -111,9 +112,16 @@ impl Metrics {
     }
 
     /// Writes all metrics in Prometheus' text format.
-    pub(crate) fn render(&self) -> Result<String, prometheus::Error> {
-        let mut text = String::with_capacity(16 * 1024);
-        TextEncoder::new().encode_utf8(&self.registry.gather(), &mut text)?;
+    pub(crate) fn render(
+        &self,
+        is_shown: impl Fn(&[LabelPair]) -> bool,
+    ) -> Result<String, prometheus::Error> {
+        let (mut text, mut families) = (String::with_capacity(16 * 1024), self.registry.gather());
+        families.retain_mut(|family| {
+            family.mut_metric().retain(|series| is_shown(series.get_label()));
+            !family.get_metric().is_empty()
+        });
+        TextEncoder::new().encode_utf8(&families, &mut text)?;
         Ok(text)
     }
 }
@@ -171,7 +179,7 @@ mod tests {
         metrics.requests.with_label_values(&["grpc", "ModelInfer", "Ok"]).inc_by(3);
         let status = RaftStatus { term: 7, has_quorum: true, ..RaftStatus::default() };
         metrics.observe_cluster(&status, 2, 3);
-        let text = metrics.render().unwrap();
+        let text = metrics.render(|_| true).unwrap();
         for line in [
             r#"starling_requests_total{code="Ok",operation="ModelInfer",protocol="grpc"} 3"#,
             "starling_raft_term 7",

@@ -51,7 +51,7 @@ struct Line {
 impl From<Vec<LogsResponse>> for LogData {
     fn from(answers: Vec<LogsResponse>) -> Self {
         let mut log = Self::default();
-        for LogsResponse { unix_us, line, node_id, problem } in answers {
+        for LogsResponse { unix_us, line, node_id, problem, .. } in answers {
             if problem.is_empty() {
                 let at = Timestamp::from_microsecond(unix_us as i64).unwrap_or_default();
                 let (level, text) = read(&line);
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     fn answer(node_id: u64, unix_us: u64, line: &str) -> LogsResponse {
-        LogsResponse { node_id, unix_us, line: line.to_owned(), problem: String::new() }
+        LogsResponse { node_id, unix_us, line: line.to_owned(), ..LogsResponse::default() }
     }
 
     fn view(address: &str) -> PageContext {

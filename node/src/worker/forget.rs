@@ -2,17 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_control::record::worker_protocol::{
-    MatchedDecisions, REWARDS, RowFilter, SHADOWS, labels_table,
-};
+use starling_control::record::worker_protocol::{MatchedDecisions, MatchedRequest, RowFilter};
 use starling_control::record::{Hasher, journal};
-use starling_proto::record::Entry;
-use starling_proto::record::entry::Entry as OneOf;
 use starling_rows::RowsError;
 use starling_rows::record::table::RecordTable;
-use starling_rows::record::{RowCondition, find as find_rows};
+use starling_rows::record::{FoundRequest, RowCondition, SearchResult, find as find_rows, matches_in};
 
-use super::record::read;
+use super::record::{read, table_of};
 
 /// The condition also finds values that were recorded as hashes.
 pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
@@ -34,36 +30,40 @@ pub(super) async fn find(
     for piece in pieces {
         rows.extend(read(piece)?.remove(name));
     }
-    let found = find_rows(&tables, &rows, &condition(which)?).await?;
-    let count = found.decisions.len() as u64;
-    let found = MatchedDecisions {
-        is_recorded: found.is_recorded,
-        missing: found.missing,
-        decisions: found.decisions,
-        request_ids: found.request_ids,
+    let condition = condition(which)?;
+    let SearchResult { is_recorded, missing, requests } = find_rows(&tables, &rows, &condition).await?;
+    let count = requests.len() as u64;
+    let matched = |(decision, FoundRequest { request_id, time, rows, has_other_rows })| {
+        (decision, MatchedRequest { request_id, time, rows: has_other_rows.then_some(rows) })
     };
-    let found = serde_json::to_vec(&found).map_err(std::io::Error::from)?;
-    std::fs::write(out, found)?;
+    let requests = requests.into_iter().map(matched).collect();
+    let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids() };
+    std::fs::write(out, serde_json::to_vec(&found).map_err(std::io::Error::from)?)?;
     Ok(count)
 }
 
-/// Deletes requests from a file of the journal if any of their rows matches. Returns their number.
+/// Deletes matching entries from a file of the journal. Returns the number of their rows. An entry cannot be divided,
+/// so one with other rows has to reach its table first.
 pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
-    let rows: Vec<_> = read(piece)?.remove(name).into_iter().collect();
-    let meant = find_rows(&[], &rows, &condition(which)?).await?;
-    let is_meant = |entry: &Entry| {
-        let (table, decision) = match &entry.entry {
-            Some(OneOf::Prediction(one)) => (one.model.as_str(), &one.decision),
-            Some(OneOf::Shadow(one)) => (SHADOWS, &one.decision),
-            Some(OneOf::Reward(one)) => (REWARDS, &one.decision),
-            Some(OneOf::Label(one)) => {
-                let is_meant =
-                    meant.decisions.contains(&one.decision) || meant.request_ids.contains(&one.request_id);
-                return is_meant && labels_table(&one.model) == name;
-            }
-            None => return false,
-        };
-        table == name && meant.decisions.contains(decision)
+    let unreadable = |error| RowsError::Storage { path: "the journal".to_owned(), reason: error };
+    let matches = match read(piece)?.remove(name) {
+        Some(rows) => {
+            matches_in(&rows, &condition(which)?).await.map_err(|error| unreadable(error.reason()))?
+        }
+        None => Vec::new(),
     };
-    Ok(journal::erase(piece, is_meant)?)
+    let (mut matches, mut erased, mut waiting) = (matches.into_iter(), 0, 0);
+    journal::erase(piece, |entry| {
+        let Some((_, rows)) = table_of(entry).filter(|(table, _)| table == name) else { return false };
+        let matching = matches.by_ref().take(rows).filter(|matches| *matches).count();
+        let goes = matching > 0 && (matching == rows || journal::is_put_aside(piece));
+        *(if goes { &mut erased } else { &mut waiting }) += matching as u64;
+        goes
+    })?;
+    if waiting > 0 {
+        let why =
+            "share their requests with other rows, and can be erased only once the tables can be written";
+        return Err(RowsError::Refused(format!("{waiting} rows in the journal {why}")));
+    }
+    Ok(erased)
 }

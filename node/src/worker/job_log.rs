@@ -92,5 +92,5 @@ fn named(tensor: &Tensor) -> (&str, MessageTensor<'_>) {
 }
 
 fn failure(error: impl ToString) -> RowsError {
-    RowsError::Storage { path: "the inference log".to_owned(), reason: error.to_string() }
+    RowsError::Storage { path: "the inference log".to_owned(), reason: error.to_string().into() }
 }

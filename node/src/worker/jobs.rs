@@ -13,6 +13,7 @@ use starling_control::jobs::protocol::{
 use starling_control::jobs::run::PARTITIONS_MAX;
 use starling_control::jobs::{Delivery, Job, dead_letters};
 use starling_node::{exit, scratch};
+use starling_reason::Reason;
 use starling_rows::mapping::{self, MapOptions, Mapping, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
@@ -26,7 +27,7 @@ use starling_serving::engine::{preload, text_locale};
 use starling_serving::{OrtOptions, PythonSettings, machine};
 
 use super::job_log::JobLog;
-use super::{emit, read_request};
+use super::{emit, logged, read_request};
 use crate::cli::CliError;
 use crate::cli::run::answers::{MessageAnswers, ModelLocation};
 use crate::cli::run::scored_by::{ClusterModelOptions, ScoredBy};
@@ -73,7 +74,8 @@ impl From<RowsError> for Failure {
     fn from(error: RowsError) -> Self {
         // An error of storage or of the model may pass. An error in rows or columns does not.
         let is_transient = matches!(error, RowsError::Storage { .. } | RowsError::Model(_));
-        Self(if is_transient { Transient(error.to_string()) } else { Permanent(error.to_string()) })
+        let why = logged(&error.reason());
+        Self(if is_transient { Transient(why) } else { Permanent(why) })
     }
 }
 
@@ -161,7 +163,7 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
         is_exactly_once: job.delivery == Delivery::ExactlyOnce,
         start: stream::start(job.start.as_deref()),
         properties,
-        speedup: starling_control::test_speedup::speedup(),
+        speedup: starling_raft::test_speedup::speedup(),
     };
     let runtime = tokio::runtime::Handle::current();
     let answers = MessageAnswers { runtime, by, options, values: job.values, part: job.value };
@@ -196,7 +198,9 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<Score
         };
         match ScoredBy::open(&path, ClusterModelOptions::NONE, equipment, threads).await {
             Ok(model) => return Ok(Arc::new(model)),
-            Err(error) => refused = error.into(),
+            Err(error) => {
+                refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
+            }
         }
     }
     Err(refused)

@@ -17,6 +17,7 @@ use std::io::{BufRead, Read, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_node::exit;
+use starling_reason::Reason;
 
 use crate::cli::CliError;
 
@@ -42,6 +43,19 @@ pub fn read_request<Request: DeserializeOwned>(
         exit::end(exit::FAILED);
     });
     Ok(request)
+}
+
+/// The node passes stderr on to its log.
+fn log(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+/// Returns a description that may be stored. The quotation goes to the node's log.
+fn logged(reason: &Reason) -> String {
+    if reason.has_quotation() {
+        log(reason.with_quotation());
+    }
+    reason.pointing_to_log()
 }
 
 /// Prints an event for the node, as one line.

@@ -6,25 +6,26 @@ use std::path::Path;
 
 use starling_control::record::journal;
 use starling_control::record::worker_protocol::{
-    REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
+    ExpiredRows, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
 };
 use starling_node::scratch;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry;
 use starling_proto::record::{Prediction, Tensor};
+use starling_raft::test_speedup::speedup;
 use starling_rows::model::Element;
 use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
-use starling_rows::record::table::RecordTable;
+use starling_rows::record::table::{Expired, RecordTable, Writers};
 use starling_rows::record::{
-    LoggedRequest, RecordRows, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
+    LoggedRequest, RecordRows, RecordedLabel, RecordedReward, RecordedValue, RowCondition, ShadowOutput,
 };
 use starling_rows::sink::{self, RunKey};
 use starling_rows::{RowsError, memory};
 use starling_serving::engine::text_locale;
 use starling_serving::machine;
 
-use super::{cases, drift, emit, forget, quality, read_request};
+use super::{cases, drift, emit, forget, log, logged, quality, read_request};
 use crate::cli::CliError;
 
 /// Reads an order, carries it out and reports the result.
@@ -32,18 +33,8 @@ pub fn run() -> Result<(), CliError> {
     // A replay may run a model that needs the locale. `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command();
     let _ = scratch.map(|scratch| text_locale::ensure(&scratch.join(scratch::LOCALE)));
-    let order: RecordRequest = read_request(|order| {
-        if let RecordRequest::Quality(task) = order {
-            return task.request.is_waited_for;
-        }
-        matches!(
-            order,
-            RecordRequest::Query { .. }
-                | RecordRequest::Find { .. }
-                | RecordRequest::TakeCases { .. }
-                | RecordRequest::CompareDrift { .. }
-        )
-    })?;
+    let order: RecordRequest = read_request(RecordRequest::is_waited_for)?;
+    let may_quote = order.may_quote();
     if let Some(bytes) = machine::memory_bytes() {
         memory::set_limit(bytes);
     }
@@ -53,7 +44,7 @@ pub fn run() -> Result<(), CliError> {
         Ok(said) => said,
         Err(error @ RowsError::NothingRecorded) => RecordReply::NothingRecorded { why: error.to_string() },
         Err(error) => RecordReply::Failed {
-            why: error.to_string(),
+            why: if may_quote { error.to_string() } else { logged(&error.reason()) },
             is_mistake: !matches!(error, RowsError::Storage { .. }),
         },
     });
@@ -63,16 +54,16 @@ pub fn run() -> Result<(), CliError> {
 
 async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
     let rows = match order {
-        RecordRequest::Query { sql, tables, format, out } => {
+        RecordRequest::Query { sql, tables, format, out, .. } => {
             let format = match format {
                 AnswerFormat::Table => None,
                 AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
                 AnswerFormat::Csv => Some(sink::SinkFormat::Csv),
                 AnswerFormat::Parquet => Some(sink::SinkFormat::Parquet),
             };
-            let TablePaths { predictions, rewards, shadows, events } = tables;
+            let TablePaths { predictions, rewards, shadows, is_limited, events } = tables;
             let recordings = predictions.into_iter().map(|(model, tables)| Recording { model, tables });
-            let beside = ExtraTables { rewards, shadows, events };
+            let beside = ExtraTables { rewards: Some(rewards), shadows: Some(shadows), events, is_limited };
             let recordings: Vec<_> = recordings.collect();
             let QuerySummary { rows, columns } = answer(&sql, &recordings, &beside, format, &out).await?;
             return Ok(RecordReply::Done { rows, columns });
@@ -91,34 +82,61 @@ async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
         RecordRequest::TakeCases { rows, left_out, inputs, out } => {
             cases::take(&rows, left_out, &inputs, &out).await?
         }
-        RecordRequest::Forget { table, is_shared, which } => {
-            RecordTable::at(&table)?.forget(&forget::condition(which)?, is_shared).await?
+        RecordRequest::Forget { table, is_shared, is_clock_trusted, which } => {
+            let writers = if is_shared { Writers::AllNodes { is_clock_trusted } } else { Writers::ThisNode };
+            RecordTable::at(&table)?.forget(&forget::condition(which)?, writers).await?
         }
         RecordRequest::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
         RecordRequest::Write { pieces, writer, place } => {
-            let (place, mut rows) = (place.trim_end_matches('/'), 0);
+            let mut rows = 0;
             for piece in &pieces {
                 for (model, found) in read(piece)? {
                     let Some((boot, number)) = journal::number_of(piece) else { continue };
                     let piece = RunKey { job: format!("{writer}-{boot}"), number };
-                    RecordTable::at(&format!("{place}/{model}"))?.append(&piece, &found).await?;
+                    let left_out = table(&place, &model)?.append(&piece, found).await?;
+                    if left_out > 0 {
+                        log(&format!(
+                            "warning: {left_out} request parameters of model '{model}' are not logged: their names are too long, or its table has the most columns for parameters"
+                        ));
+                    }
                     rows += 1;
                 }
             }
             rows
         }
-        RecordRequest::Tidy { place, keep } => {
+        RecordRequest::Tidy { place, tables } => {
             let mut outcome = Ok(());
-            for (model, keep) in keep {
+            for (name, expired) in tables {
                 // A damaged table must not delay the deletion of old rows in the other tables.
-                let table = RecordTable::at(&format!("{}/{model}", place.trim_end_matches('/')));
-                outcome = outcome.and(async { table?.compact(keep).await }.await);
+                outcome = outcome.and(Box::pin(compact(&place, &name, expired)).await);
             }
             outcome?;
             0
         }
     };
     Ok(RecordReply::Done { rows, columns: Vec::new() })
+}
+
+fn table(place: &str, name: &str) -> Result<RecordTable, RowsError> {
+    Ok(RecordTable::at(&format!("{}/{name}", place.trim_end_matches('/')))?.with_speedup(speedup()))
+}
+
+async fn compact(place: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {
+    // The condition compares no hashed field.
+    let parse = |ExpiredRows { condition, before }| {
+        RowCondition::parse(&condition, |_| String::new()).map(|condition| Expired { condition, before })
+    };
+    table(place, name)?.compact(expired.map(parse).transpose()?.as_ref()).await
+}
+
+/// Returns the table of an entry, and the number of its rows there.
+pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String, usize)> {
+    Some(match entry.entry.as_ref()? {
+        Entry::Prediction(one) => (one.model.clone(), one.rows as usize),
+        Entry::Shadow(one) => (SHADOWS.to_owned(), one.rows as usize),
+        Entry::Reward(_) => (REWARDS.to_owned(), 1),
+        Entry::Label(one) => (labels_table(&one.model), 1),
+    })
 }
 
 /// Returns the rows in a piece of the journal, by table.

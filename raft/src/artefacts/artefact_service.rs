@@ -25,7 +25,7 @@ use starling_domain::{ArtefactDigest, NodeId};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const FETCHES_AT_ONCE: usize = 32;
-const DIGESTS_PER_QUESTION: usize = 1024;
+pub(super) const DIGESTS_PER_QUESTION: usize = 1024;
 const HOLDERS_MAX: usize = 64;
 /// More files would not fit into a message.
 const FILES_PER_CHECK: usize = 50_000;

@@ -13,7 +13,7 @@ mod transfer;
 mod unpacked;
 mod upload;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -291,6 +291,18 @@ impl ArtefactStore {
         }
     }
 
+    /// Returns those of the artefacts that neither this node nor a live peer holds. Takes a few seconds at most.
+    pub(crate) async fn unavailable(
+        &self,
+        digests: impl Iterator<Item = ArtefactDigest>,
+    ) -> BTreeSet<ArtefactDigest> {
+        let absent = digests.filter(|digest| self.path(*digest).is_none()).collect();
+        match self.inner.artefact_peers.get() {
+            Some(artefact_peers) => transfer::held_by_nobody(&**artefact_peers, absent).await,
+            None => absent,
+        }
+    }
+
     /// Returns the transfer of this artefact that is under way, or begins one.
     fn transfer(
         &self,
@@ -363,7 +375,9 @@ impl ArtefactStore {
     /// deleted artefacts. Every node should call this at intervals.
     pub async fn collect_garbage(&self) -> Result<usize, ArtefactError> {
         let shelf = self.inner.shelf.clone();
-        let deleted = blocking(move || shelf.delete_unneeded(VERSION_COMES_WITHIN)).await;
+        let deleted =
+            blocking(move || shelf.delete_unneeded(crate::test_speedup::shortened(VERSION_COMES_WITHIN)))
+                .await;
         Ok(deleted.map_err(|error| io_error(self.inner.shelf.folder(), error))?.len())
     }
 }

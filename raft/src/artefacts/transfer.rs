@@ -59,6 +59,28 @@ pub(super) async fn fetch(
     }
 }
 
+/// Asks all live peers at once, and returns the artefacts that none of them holds.
+pub(super) async fn held_by_nobody(
+    artefact_peers: &dyn ArtefactPeers,
+    mut digests: BTreeSet<ArtefactDigest>,
+) -> BTreeSet<ArtefactDigest> {
+    let all: Vec<_> = digests.iter().map(|digest| digest.bytes().to_vec().into()).collect();
+    let others = artefact_peers.live().into_iter().filter(|node| *node != artefact_peers.this_node());
+    let channels = others.filter_map(|node| artefact_peers.channel(node).ok());
+    let mut calls = Vec::new();
+    for channel in channels {
+        for some in all.chunks(super::artefact_service::DIGESTS_PER_QUESTION) {
+            let (mut client, request) =
+                (ArtefactsClient::new(channel.clone()), HoldsRequest { sha256: some.to_vec() });
+            calls.push(async move { timeout(HOLDS_DEADLINE, client.holds(request)).await.ok()?.ok() });
+        }
+    }
+    let held: BTreeSet<_> =
+        join_all(calls).await.into_iter().flatten().flat_map(|answer| answer.into_inner().sha256).collect();
+    digests.retain(|digest| !held.contains(&digest.bytes()[..]));
+    digests
+}
+
 async fn timeout_at<T>(deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout_at(deadline, future).await.ok()
 }

@@ -92,7 +92,13 @@ impl BackupSource {
             }
         }
         let mut missing = Vec::new();
+        // Fetching such a file would wait for a node to come back.
+        let unavailable = self.artefacts.unavailable(versions.keys().copied()).await;
         for (digest, (size_bytes, name)) in versions {
+            if unavailable.contains(&digest) {
+                missing.push(format!("{name}: push it again after a restore"));
+                continue;
+            }
             let left = deadline.saturating_duration_since(Instant::now());
             let found = self.artefacts.ensure_local(digest, size_bytes, left).await;
             let file = found.map_err(|error| error.to_string()).and_then(|path| {

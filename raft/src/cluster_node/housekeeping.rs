@@ -8,9 +8,12 @@ use tokio::task::spawn_blocking;
 
 use crate::artefacts::ArtefactStore;
 use crate::consensus::state_machine::{Applied, SharedHistory};
+use crate::peers::Peers;
+use crate::test_speedup::shortened;
 use starling_domain::{LogIndex, WallTime};
 
 const INTERVAL: Duration = Duration::from_secs(10 * 60);
+const UNTRUSTED_CLOCK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs until it is aborted. Begins once all entries up to `own_log_end` are applied, since an earlier state
 /// may lack versions that are needed. Logs a failure and tries again at the next interval.
@@ -19,20 +22,25 @@ pub(super) async fn run(
     own_log_end: LogIndex,
     history: SharedHistory,
     artefacts: ArtefactStore,
+    peers: Peers,
 ) {
     let mut newest = applied.watch();
     if newest.wait_for(|applied| applied.index >= own_log_end).await.is_err() {
         return;
     }
-    let mut clock = tokio::time::interval(INTERVAL);
+    let mut clock = tokio::time::interval(shortened(INTERVAL));
     loop {
         let state = newest.borrow_and_update().state.clone();
         artefacts.follow(&state.models);
         tokio::select! {
             changed = newest.changed() => if changed.is_err() { return },
             _ = clock.tick() => {
+                let Some(now) = peers.trusted_time() else {
+                    clock.reset_after(UNTRUSTED_CLOCK_PAUSE);
+                    continue;
+                };
                 // The panic is logged, and the next round begins afresh.
-                let cleaning = clean(state.cluster.wall_time, &history, &artefacts);
+                let cleaning = clean(now.min(state.cluster.wall_time), &history, &artefacts);
                 let _ = AssertUnwindSafe(cleaning).catch_unwind().await;
             }
         }

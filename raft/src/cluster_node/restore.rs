@@ -26,7 +26,7 @@ use crate::log::snapshots::{Snapshot, SnapshotDir};
 use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
 use starling_domain::{
     ArtefactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
-    Principal, Rejection, RequestId, State, WallTime,
+    Principal, Rejection, RequestId, State, WallTime, predecessors,
 };
 
 /// File in the data directory with the index of the last entry that webhooks were told about.
@@ -221,13 +221,14 @@ fn refound(
         principal: Principal::named("restore"),
         request_id: RequestId::new(Uuid::now_v7()),
     };
+    let remembering = predecessors::remember(&state);
     // This event is applied directly. The command would be refused, because the state already has a cluster.
     let founding = Event::Cluster(ClusterEvent::ClusterFounded { cluster_id });
     state.evolve(&context, &founding);
     let mut events = vec![HistoryRecord::new(&context, founding)];
     let removals = gone.into_iter().map(|node_id| MemberCommand::Remove { node_id });
     let mut node_id = None;
-    for command in [joining].into_iter().chain(removals).map(Command::Member) {
+    for command in [joining].into_iter().chain(removals).map(Command::Member).chain(remembering) {
         context.log_index = LogIndex::new(context.log_index.get() + 1);
         context.request_id = RequestId::new(Uuid::now_v7());
         let (happened, outcome) = state.apply(&context, &command);

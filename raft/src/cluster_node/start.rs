@@ -183,7 +183,7 @@ pub(super) async fn start(
             "what tells the others how this node is",
             report_condition(gossip.clone(), applied.clone(), condition.clone()),
         ),
-        tokio::spawn(run(applied, own_log_end, history.clone(), artefacts.clone())),
+        tokio::spawn(run(applied, own_log_end, history.clone(), artefacts.clone(), peers.clone())),
     ];
     Ok(ClusterNode {
         consensus,

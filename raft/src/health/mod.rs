@@ -8,6 +8,7 @@
 //! The leader sends its verdict and gets each report in one call, so both still work if nobody can connect to
 //! the leader. Health decides where work goes and who votes, and is never relied on for safety.
 
+pub(crate) mod clock;
 mod disk;
 mod judge;
 pub(crate) mod links;

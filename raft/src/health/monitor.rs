@@ -18,6 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Code, Status};
 
+use super::clock::{ClockReading, agreed_time, own_clock};
 use super::disk::DiskCheck;
 use super::judge::{HealthReport, HealthVerdict, LocalKnowledge, combine, judge};
 use super::observations::Observations;
@@ -79,8 +80,9 @@ impl HealthMonitor {
     pub(crate) fn answer(&self, request: &CheckHealthRequest) -> CheckHealthResponse {
         if request.term >= self.consensus.status().term {
             self.verdict.send_replace(Some((Instant::now(), wire::verdict_from_wire(request))));
+            self.peers().set_agreed_time(ClockReading::new(request.agreed_unix_us));
         }
-        wire::report_to_wire(&self.report())
+        CheckHealthResponse { unix_us: own_clock(), ..wire::report_to_wire(&self.report()) }
     }
 
     /// Lets these stopping members go.
@@ -207,7 +209,7 @@ impl HealthMonitor {
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut calls, mut calling, mut called) =
             (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
-        let mut last = HealthVerdict::default();
+        let (mut last, mut clocks) = (HealthVerdict::default(), BTreeMap::new());
         loop {
             tokio::select! {
                 _ = clock.tick() => called.clear(),
@@ -215,8 +217,9 @@ impl HealthMonitor {
                 () = sleep(CATCH_UP_INTERVAL), if last.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
                 Some((node, answer)) = calls.next() => {
                     calling.remove(&node);
-                    if let Some(report) = answer {
+                    if let Some((report, clock)) = answer {
                         observations.answered(node, report);
+                        clocks.insert(node, clock);
                     }
                 }
             }
@@ -225,10 +228,20 @@ impl HealthMonitor {
                 log_changes(&last.problems, &verdict.problems);
                 called.clear();
             }
+            clocks.retain(|node, _| verdict.members.contains(node));
+            let times = clocks
+                .values()
+                .filter_map(|clock: &Option<ClockReading>| (*clock)?.now())
+                .chain([own_clock()]);
+            let agreed_unix_us = agreed_time(times.collect(), verdict.members.len()).unwrap_or_default();
+            self.peers().set_agreed_time(ClockReading::new(agreed_unix_us));
             for node in verdict.members.iter().copied().filter(|node| *node != leader) {
                 if !calling.contains(&node) && called.insert(node) {
                     calling.insert(node);
-                    let request = wire::verdict_to_wire(&verdict, leader, term);
+                    let request = CheckHealthRequest {
+                        agreed_unix_us,
+                        ..wire::verdict_to_wire(&verdict, leader, term)
+                    };
                     calls.push(async move { (node, self.call(node, request).await.ok()) });
                 }
             }
@@ -254,14 +267,21 @@ impl HealthMonitor {
         })
     }
 
-    /// Returns the member's report, or `None` if it is of an older release.
+    /// Returns the member's report and its clock. An older release may tell neither.
     #[allow(clippy::result_large_err)]
-    async fn call(&self, node: NodeId, request: CheckHealthRequest) -> Result<Option<HealthReport>, Status> {
+    async fn call(
+        &self,
+        node: NodeId,
+        request: CheckHealthRequest,
+    ) -> Result<(Option<HealthReport>, Option<ClockReading>), Status> {
         let channel = self.peers().raft_channel(node).map_err(|error| Status::unavailable(error.reason))?;
         let answer = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
         match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {
-            Ok(answer) => Ok(Some(wire::report_from_wire(answer.get_ref(), self.consensus.node_id()))),
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Ok(answer) => {
+                let report = wire::report_from_wire(answer.get_ref(), self.consensus.node_id());
+                Ok((Some(report), ClockReading::new(answer.get_ref().unix_us)))
+            }
+            Err(status) if status.code() == Code::Unimplemented => Ok((None, None)),
             Err(status) => Err(status),
         }
     }

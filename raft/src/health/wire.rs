@@ -23,6 +23,7 @@ pub(super) fn verdict_to_wire(verdict: &HealthVerdict, leader: NodeId, term: u64
         stopping: numbers(&verdict.stopping),
         broken_links: verdict.broken_links.iter().map(link).collect(),
         may_stop: numbers(&verdict.may_stop),
+        agreed_unix_us: 0,
     }
 }
 
@@ -51,6 +52,7 @@ pub(super) fn report_to_wire(report: &HealthReport) -> CheckHealthResponse {
         cannot_connect_to: numbers(&report.cannot_connect_to),
         applied_index: report.applied_index,
         is_stopping: report.is_stopping,
+        unix_us: 0,
     }
 }
 

@@ -158,7 +158,7 @@ impl DatabaseAddress {
         let is_final = matches!(&*class, b"22" | b"42")
             || matches!(error.status, InvalidArguments | NotFound | NotImplemented);
         if is_final {
-            return RowsError::file(self, error.message.trim());
+            return RowsError::rejected(self, error.message.trim());
         }
         RowsError::storage(self, error.message.trim())
     }

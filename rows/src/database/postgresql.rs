@@ -9,6 +9,7 @@ use datafusion::arrow::array::{
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Int64Type, Schema, SchemaRef};
 use datafusion::arrow::error::ArrowError;
+use starling_reason::Reason;
 
 use super::sql;
 use crate::RowsError;
@@ -130,7 +131,8 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
         };
         let id = uuid_bytes(text).ok_or_else(|| {
             let name = to.name();
-            RowsError::Refused(format!("column '{name}' was read as UUIDs, and '{text}' is none"))
+            let said = |value: &str| format!("column '{name}' was read as UUIDs, and {value} is none");
+            RowsError::Unusable(Reason::quoting(said("a value"), said(&format!("'{text}'"))))
         })?;
         ids.append_value(id)?;
     }

@@ -63,7 +63,7 @@ impl DatabaseAddress {
         let Some(reason) = bad_vector.get() else { return Ok(()) };
         let statement = format!("DROP TABLE {}", session.name(&table));
         let _ = self.execute(&mut session, &statement);
-        Err(RowsError::file(self, reason))
+        Err(RowsError::file(self, reason.as_str()))
     }
 
     /// Name of a table for the run. In PostgreSQL it is in the schema of the target, where the role may

@@ -19,6 +19,7 @@ use datafusion::arrow::datatypes::{
 };
 use datafusion::arrow::util::display::array_value_to_string;
 use half::{bf16, f16};
+use starling_reason::Reason;
 
 use super::{InputColumns, from_text};
 use crate::RowsError;
@@ -102,8 +103,13 @@ fn input_values(
             .find(name)
             .ok_or_else(|| RowsError::Refused(format!("the rows have no column '{name}'")))?;
         let (column, kind) = (batch.column(place), written_as(field));
-        let (values, reasons) = column_values(column, kind, spec, names.len(), missing)
-            .map_err(|reason| RowsError::Refused(format!("column '{name}': {reason}")))?;
+        let (values, reasons) =
+            column_values(column, kind, spec, names.len(), missing).map_err(|reason| {
+                RowsError::Unusable(
+                    Reason::quoting("it cannot be converted to the model's input", reason)
+                        .map(|text| format!("column '{name}': {text}")),
+                )
+            })?;
         for (row, reason) in reasons {
             wrong.entry(row).or_insert_with(|| (name.clone(), reason));
         }

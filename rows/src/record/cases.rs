@@ -5,15 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
-use datafusion::arrow::compute::{cast, concat_batches, filter_record_batch};
+use datafusion::arrow::compute::{cast, concat_batches, filter_record_batch, not};
 use datafusion::arrow::datatypes::{DataType, Schema};
 use datafusion::parquet::arrow::ArrowWriter;
 use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use datafusion::parquet::errors::ParquetError;
-use datafusion::prelude::{SessionConfig, SessionContext};
 
 use super::condition::RowCondition;
-use super::search::SearchResult;
+use super::search::matches;
 use crate::RowsError;
 use crate::mapping::{self, MapOptions, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
@@ -72,7 +71,9 @@ pub async fn take(
                 return Ok(Cases { rows: as_parquet(&rows)?, decisions, versions, inputs, unfit });
             }
         };
-        let first = wrong.first_key_value().map(|(_, (column, reason))| format!("'{column}': {reason}"));
+        let first = wrong
+            .first_key_value()
+            .map(|(_, (column, _))| format!("a value of '{column}' has another type or shape"));
         unfit = unfit.or(first);
         let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!wrong.contains_key(&row))).collect();
         (rows, asked) = (filter_record_batch(&rows, &fits)?, filter_record_batch(&asked, &fits)?);
@@ -81,7 +82,7 @@ pub async fn take(
 }
 
 fn read(file: &Path) -> Result<RecordBatch, RowsError> {
-    let wrong = |error: ParquetError| RowsError::file(file.display(), error);
+    let wrong = |error: ParquetError| RowsError::rejected(file.display(), error);
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(file)?).map_err(wrong)?;
     let schema = Arc::clone(reader.schema());
     let batches = reader.build().map_err(wrong)?.collect::<Result<Vec<_>, _>>()?;
@@ -89,13 +90,7 @@ fn read(file: &Path) -> Result<RecordBatch, RowsError> {
 }
 
 async fn without(rows: &RecordBatch, condition: &RowCondition) -> Result<RecordBatch, RowsError> {
-    let mut config = SessionConfig::new();
-    config.options_mut().sql_parser.enable_ident_normalization = false;
-    let mut found = SearchResult::default();
-    found.add(&SessionContext::new_with_config(config).read_batch(rows.clone())?, condition).await?;
-    let decisions = texts(rows, "decision")?;
-    let stays = decisions.iter().map(|decision| Some(!found.decisions.contains(decision)));
-    Ok(filter_record_batch(rows, &stays.collect())?)
+    Ok(filter_record_batch(rows, &not(&matches(rows.clone(), condition).await?)?)?)
 }
 
 fn texts(rows: &RecordBatch, name: &str) -> Result<Vec<String>, RowsError> {
@@ -106,7 +101,7 @@ fn texts(rows: &RecordBatch, name: &str) -> Result<Vec<String>, RowsError> {
 }
 
 fn as_parquet(rows: &RecordBatch) -> Result<Vec<u8>, RowsError> {
-    let wrong = |error: ParquetError| RowsError::Refused(error.to_string());
+    let wrong = |error: ParquetError| RowsError::unusable(error);
     let mut parquet = Vec::new();
     let mut writer = ArrowWriter::try_new(&mut parquet, rows.schema(), None).map_err(wrong)?;
     writer.write(rows).map_err(wrong)?;
@@ -160,7 +155,7 @@ mod tests {
             (again.decisions, again.inputs[0].raw.to_vec()),
             (vec!["A".to_owned()], 41_i64.to_le_bytes().to_vec())
         );
-        assert_eq!(again.unfit.unwrap(), "'age': 7.5 does not fit INT64 without loss");
+        assert_eq!(again.unfit.unwrap(), "a value of 'age' has another type or shape");
 
         let unknown = [spec("income", Element::Fp32, &[-1, 1]), spec("x", Element::Fp32, &[-1, 1])];
         let refused = take(&file, None, &unknown);

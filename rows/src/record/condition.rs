@@ -62,6 +62,24 @@ impl RowCondition {
         Ok(Self { expr, hash: Box::new(hash) })
     }
 
+    /// The columns and values of `PATH = VALUE` and `PATH IN (VALUES)`, where such a part alone makes the condition true.
+    pub fn ids(&self) -> Vec<(String, Vec<String>)> {
+        let (mut parts, mut ids) = (vec![&self.expr], Vec::new());
+        while let Some(part) = parts.pop() {
+            match (part, equality(part)) {
+                (Expr::Nested(inner), _) => parts.push(inner),
+                (Expr::BinaryOp { left, op: BinaryOperator::Or, right }, _) => {
+                    parts.extend([&**right, &**left])
+                }
+                (_, Some((path, values))) => {
+                    ids.push((named(path), values.iter().flat_map(Literal::texts).collect()))
+                }
+                (_, None) => {}
+            }
+        }
+        ids
+    }
+
     /// Translates the condition for a table. Fails if it compares a column that has values of several types
     /// other than by `=` and IN.
     pub(super) fn of(&self, table: &Schema) -> Result<TableCondition, RowsError> {

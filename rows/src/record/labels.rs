@@ -79,10 +79,7 @@ async fn newest(
     let labels = context.read_table(labels)?;
     let feedback = Vec::from_iter(feedback);
     let feedback = joined_or_empty(context, &feedback, &RecordRows::Rewards(Vec::new()), &[]).await?;
-    let models = recordings.iter().map(|recording| lit(recording.model.as_str())).collect();
-    let feedback = context.read_table(feedback)?.filter(ident("model").in_list(models, false))?;
-    // The limit keeps a caller's conditions away from the rows of other models, which their errors could quote.
-    let feedback = feedback.limit(0, Some(ALL_ROWS))?;
+    let feedback = of_models(context.read_table(feedback)?, recordings)?;
 
     // Both steps scan the predictions, so they are left out if they would find nothing.
     let has_request_ids = has_any(&labels, ident("request_id").is_not_null()).await?;
@@ -98,6 +95,13 @@ async fn newest(
     }
     let plan = planner.state().create_logical_plan(&sql).await?;
     Ok(DataFrame::new(context.state(), plan))
+}
+
+/// Keeps the rows of these models, in a table that all models share.
+pub(super) fn of_models(rows: DataFrame, recordings: &[Recording]) -> Result<DataFrame, RowsError> {
+    let models = recordings.iter().map(|recording| lit(recording.model.as_str())).collect();
+    // The limit keeps a caller's conditions away from the rows of other models, which their errors could quote.
+    Ok(rows.filter(ident("model").in_list(models, false))?.limit(0, Some(ALL_ROWS))?)
 }
 
 async fn has_any(rows: &DataFrame, condition: Expr) -> Result<bool, RowsError> {

@@ -27,10 +27,11 @@ WITH sent AS (
   FROM sent
   WHERE retracted OR value IS NOT NULL OR label IS NOT NULL
 ), requests AS (
-  SELECT model, request_id, CAST(time AS BIGINT) AS made_at,
+  -- Any row stands for its request, because the first one may have been erased.
+  SELECT DISTINCT model, request_id, CAST(time AS BIGINT) AS made_at,
          concat(lpad(CAST(CAST(time AS BIGINT) AS VARCHAR), 20, '0'), decision) AS made
   FROM logged
-  WHERE request_id IS NOT NULL AND "row" = 0 AND outcome = 'OK'
+  WHERE request_id IS NOT NULL AND outcome = 'OK'
 ), resolved AS (
   SELECT model, decision, "row", packed FROM packed WHERE decision IS NOT NULL
   UNION ALL

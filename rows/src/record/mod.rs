@@ -19,16 +19,15 @@ mod wildcards;
 
 pub use condition::RowCondition;
 pub use requests::{LoggedRequest, RecordRows, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput};
-pub use search::{SearchResult, find};
+pub use search::{FoundRequest, SearchResult, find, matches_in};
 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
-    use std::time::Duration;
 
     use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
-    use super::table::RecordTable;
+    use super::table::{Expired, RecordTable, Writers};
     use super::{RecordRows, RowCondition, SearchResult, find};
     use crate::sink::{RunKey, SinkFormat};
 
@@ -55,14 +54,14 @@ mod tests {
         let old = |name: &str, age: f32| {
             one(name, 1, vec![singles("age", 0, &[1, 1], &[age]), text("customer", &[1], name)])
         };
-        table.append(&piece(1), &RecordRows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
-        table.append(&piece(1), &RecordRows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
+        table.append(&piece(1), RecordRows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
+        table.append(&piece(1), RecordRows::Predictions(vec![old("A", 41.0), old("B", 7.0)])).await.unwrap();
         // Another version takes a different input.
         let new = one("C", 1, vec![singles("income", 0, &[1], &[9.0]), text("customer", &[1], "C")]);
-        table.append(&piece(2), &RecordRows::Predictions(vec![new])).await.unwrap();
+        table.append(&piece(2), RecordRows::Predictions(vec![new])).await.unwrap();
         for number in 3..13 {
             table
-                .append(&piece(number), &RecordRows::Predictions(vec![old(&number.to_string(), 1.0)]))
+                .append(&piece(number), RecordRows::Predictions(vec![old(&number.to_string(), 1.0)]))
                 .await
                 .unwrap();
         }
@@ -79,13 +78,15 @@ mod tests {
         let found = asked(&folder, "SELECT model, count(*) AS count FROM predictions GROUP BY model").await;
         assert_eq!(found, "model,count\nchurn,13\n");
 
-        assert_eq!(table.forget(&condition("inputs.customer = 'B'"), false).await.unwrap(), 1);
+        assert_eq!(table.forget(&condition("inputs.customer = 'B'"), Writers::ThisNode).await.unwrap(), 1);
         let found = asked(&folder, "SELECT count(*) AS count FROM churn").await;
         assert_eq!(found, "count\n12\n");
         assert!(std::fs::read_dir(&folder).unwrap().count() < files);
 
         // All rows are from 1970.
-        table.compact(Some(Duration::from_hours(24))).await.unwrap();
+        let before = 86_400_000_000;
+        let condition = condition(&format!("CAST(\"time\" AS BIGINT) < {before}"));
+        table.compact(Some(&Expired { condition, before })).await.unwrap();
         assert_eq!(asked(&folder, "SELECT count(*) AS count FROM churn").await, "count\n0\n");
     }
 
@@ -96,11 +97,11 @@ mod tests {
         let table = RecordTable::at(folder.to_str().unwrap()).unwrap();
         let of = |decision: &str, customer| one(decision, 1, vec![customer]);
         let number = of("number", singles("customer", 0, &[1, 1], &[17.0]));
-        table.append(&piece(1), &RecordRows::Predictions(vec![number])).await.unwrap();
+        table.append(&piece(1), RecordRows::Predictions(vec![number])).await.unwrap();
         let (same, hash) = (text("customer", &[1], "17"), text("customer", &[1], &format!("{:A<22}", "17")));
         let other = of("other", text("customer", &[1], "18"));
         let rows = RecordRows::Predictions(vec![of("text", same), of("hash", hash), other]);
-        table.append(&piece(2), &rows).await.unwrap();
+        table.append(&piece(2), rows.clone()).await.unwrap();
         let parquet = || {
             let files = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
             files.filter(|path| path.is_file()).collect::<Vec<_>>()
@@ -125,9 +126,9 @@ mod tests {
         assert_eq!(misspelt, expected);
         let meant = condition("inputs.customer = 17");
         let found = find(&tables, &[rows], &meant).await.unwrap();
-        assert_eq!(found.decisions, names(&["hash", "number", "text"]));
+        assert_eq!(Vec::from_iter(found.requests.keys()), ["hash", "number", "text"]);
 
-        assert_eq!(table.forget(&meant, false).await.unwrap(), 3);
+        assert_eq!(table.forget(&meant, Writers::ThisNode).await.unwrap(), 3);
         assert_eq!(asked(&folder, "SELECT decision FROM churn").await, "decision\nother\n");
         assert_eq!(parquet().len(), 1);
     }
@@ -140,7 +141,7 @@ mod tests {
             .unwrap()
             .append(
                 &piece(1),
-                &RecordRows::Predictions(vec![one("A", 1, vec![singles("age", 0, &[1], &[41.0])])]),
+                RecordRows::Predictions(vec![one("A", 1, vec![singles("age", 0, &[1], &[41.0])])]),
             )
             .await
             .unwrap();

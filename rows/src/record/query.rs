@@ -75,7 +75,7 @@ pub struct Recording {
     pub tables: Vec<String>,
 }
 
-/// Further tables besides the predictions. `None` hides a table that the caller may not see.
+/// Further tables besides the predictions.
 #[derive(Debug, Clone, Default)]
 pub struct ExtraTables {
     /// Addresses of the tables with feedback, as `feedback`.
@@ -84,6 +84,8 @@ pub struct ExtraTables {
     pub shadows: Option<Vec<String>>,
     /// A file with the events of the cluster, one JSON object on each line, as `events`.
     pub events: Option<PathBuf>,
+    /// Whether `feedback` and `shadows` have only the rows of the models that have a [`Recording`].
+    pub is_limited: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,7 +111,10 @@ pub async fn answer(
     ];
     for (name, tables, nothing, named) in others {
         let Some(tables) = tables else { continue };
-        let table = joined_or_empty(&context, tables, &nothing, named).await?;
+        let mut table = joined_or_empty(&context, tables, &nothing, named).await?;
+        if beside.is_limited {
+            table = labels::of_models(context.read_table(table)?, recordings)?.into_view();
+        }
         schemas.insert(name.to_owned(), table.schema());
         add(&context, name, table)?;
     }
@@ -468,7 +473,7 @@ mod tests {
             let address = folder.path().join(&recorded.decision).display().to_string();
             let piece = RunKey { job: "node".to_owned(), number: 1 };
             let rows = RecordRows::Predictions(vec![recorded]);
-            RecordTable::at(&address).unwrap().append(&piece, &rows).await.unwrap();
+            RecordTable::at(&address).unwrap().append(&piece, rows).await.unwrap();
             tables.push(address);
         }
         let out = folder.path().join("out.csv");

@@ -1,5 +1,6 @@
 //! Converts requests and their answers to a table, with one row for each row that the model scored.
 
+use std::collections::HashSet;
 use std::iter::repeat_n;
 use std::sync::Arc;
 
@@ -21,6 +22,9 @@ use crate::sink::delta::storable;
 /// A value that belongs to a whole request is repeated in all its rows. If the copies would be larger than
 /// this, only the first row has it.
 const REPEATED_BYTES_MAX: usize = 1 << 20;
+/// Most fields of `parameters` in a table, and the longest name of one. Callers choose these names.
+const PARAMETERS_MAX: usize = 1_024;
+const PARAMETER_NAME_BYTES_MAX: usize = 256;
 /// Characters that are not allowed in column names of Delta tables.
 const NOT_IN_NAMES: &[char] = &[' ', ',', ';', '{', '}', '(', ')', '\n', '\t', '='];
 
@@ -127,6 +131,26 @@ pub enum RecordRows {
 }
 
 impl RecordRows {
+    /// Leaves out the parameters that would add columns beyond the limit. Returns their number.
+    pub(super) fn limit_parameters(&mut self, table: &Schema) -> usize {
+        let Self::Predictions(requests) = self else { return 0 };
+        let column = |name: &str| name.replace(NOT_IN_NAMES, "_").to_ascii_lowercase();
+        let mut known: HashSet<String> = match table.field_with_name("parameters").map(Field::data_type) {
+            Ok(DataType::Struct(fields)) => fields.iter().map(|field| column(field.name())).collect(),
+            _ => HashSet::new(),
+        };
+        let mut left_out = 0;
+        for request in requests {
+            request.parameters.retain(|RecordedValue { name, .. }| {
+                let has_room = known.len() < PARAMETERS_MAX && name.len() <= PARAMETER_NAME_BYTES_MAX;
+                let stays = known.contains(&column(name)) || has_room && known.insert(column(name));
+                left_out += usize::from(!stays);
+                stays
+            });
+        }
+        left_out
+    }
+
     /// Converts the rows for a table that already has these columns.
     pub(super) fn batch(&self, table: &Schema) -> Result<RecordBatch, RowsError> {
         match self {

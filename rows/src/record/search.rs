@@ -1,14 +1,15 @@
 //! Finds the rows that a condition matches, before they are forgotten.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use datafusion::arrow::array::AsArray;
-use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, Schema};
+use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
+use datafusion::arrow::compute::{cast, concat, prep_null_mask_filter};
+use datafusion::arrow::datatypes::{DataType, Int64Type, Schema};
+use datafusion::logical_expr::ident;
 use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use futures::StreamExt;
 
-use super::condition::{RowCondition, refusal};
+use super::condition::{RowCondition, TableCondition, refusal};
 use super::query::{context, files_table};
 use super::requests::RecordRows;
 use super::table::RecordTable;
@@ -20,10 +21,19 @@ pub struct SearchResult {
     pub is_recorded: bool,
     /// Columns in the condition that none of the tables has.
     pub missing: BTreeSet<String>,
-    /// Decisions with at least one matching row.
-    pub decisions: BTreeSet<String>,
-    /// The ids that clients gave the requests with a matching row.
-    pub request_ids: BTreeSet<String>,
+    /// The requests with at least one matching row, by decision.
+    pub requests: BTreeMap<String, FoundRequest>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct FoundRequest {
+    /// The id that the client gave the request.
+    pub request_id: Option<String>,
+    /// Microseconds since 1970.
+    pub time: i64,
+    /// The matching rows.
+    pub rows: BTreeSet<u32>,
+    pub has_other_rows: bool,
 }
 
 /// Searches the tables, and the rows that are not in a table yet. Fails if the condition would miss hashed
@@ -40,35 +50,90 @@ pub async fn find(
         found.add(&rows, condition).await?;
     }
     for piece in pieces {
-        // An error here is a fault of the journal, not of the condition.
-        let rows = piece.batch(&Schema::empty()).map_err(|error| RowsError::storage("the journal", error))?;
-        let mut config = SessionConfig::new();
-        config.options_mut().sql_parser.enable_ident_normalization = false;
-        found.add(&SessionContext::new_with_config(config).read_batch(rows)?, condition).await?;
+        found.add(&in_memory(batch_of(piece)?)?, condition).await?;
     }
     Ok(found)
 }
 
+/// Returns for each row of a piece of the journal whether it matches.
+pub async fn matches_in(piece: &RecordRows, condition: &RowCondition) -> Result<Vec<bool>, RowsError> {
+    Ok(matches(batch_of(piece)?, condition).await?.values().iter().collect())
+}
+
+/// Returns for each row whether it matches. The result has no nulls.
+pub(super) async fn matches(rows: RecordBatch, condition: &RowCondition) -> Result<BooleanArray, RowsError> {
+    if rows.num_rows() == 0 {
+        return Ok(BooleanArray::new_null(0));
+    }
+    let rows = in_memory(rows)?;
+    let meant = rows.parse_sql_expr(&checked(&rows, condition).await?.sql)?;
+    let parts = rows.select(vec![meant.alias("matches")])?.collect().await?;
+    let parts: Vec<&dyn Array> = parts.iter().map(|part| part.column(0).as_ref()).collect();
+    let all = cast(&concat(&parts)?, &DataType::Boolean)?;
+    Ok(if all.null_count() > 0 { prep_null_mask_filter(all.as_boolean()) } else { all.as_boolean().clone() })
+}
+
+fn batch_of(piece: &RecordRows) -> Result<RecordBatch, RowsError> {
+    // An error here is a fault of the journal, not of the condition.
+    piece.batch(&Schema::empty()).map_err(|error| RowsError::storage("the journal", error))
+}
+
+/// A single partition keeps the rows in their order.
+fn in_memory(rows: RecordBatch) -> Result<DataFrame, RowsError> {
+    let mut config = SessionConfig::new().with_target_partitions(1);
+    config.options_mut().sql_parser.enable_ident_normalization = false;
+    Ok(SessionContext::new_with_config(config).read_batch(rows)?)
+}
+
+/// Translates the condition for these rows. Fails if it would miss hashed values.
+async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCondition, RowsError> {
+    let meant = condition.of(rows.schema().inner())?;
+    for (column, is_hash) in &meant.hashes {
+        let hashes = rows.clone().filter(rows.parse_sql_expr(is_hash)?)?.limit(0, Some(1))?;
+        if hashes.count().await? > 0 {
+            return Err(refusal(column, "has hashed values"));
+        }
+    }
+    Ok(meant)
+}
+
 impl SearchResult {
-    pub(super) async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
-        let meant = condition.of(rows.schema().inner())?;
+    async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
+        let meant = checked(rows, condition).await?;
         let are_missing = |column: &String| !self.is_recorded || self.missing.contains(column);
         self.missing = meant.missing.into_iter().filter(are_missing).collect();
         self.is_recorded = true;
-        for (column, is_hash) in meant.hashes {
-            let hashes = rows.clone().filter(rows.parse_sql_expr(&is_hash)?)?.limit(0, Some(1))?;
-            if hashes.count().await? > 0 {
-                return Err(refusal(&column, "has hashed values"));
+        let meant = rows.parse_sql_expr(&meant.sql)?;
+        let columns = ["decision", "request_id", "time", "row"].map(ident);
+        let mut matching = rows.clone().filter(meant.clone())?.select(columns)?.execute_stream().await?;
+        let mut has_any = false;
+        while let Some(batch) = matching.next().await {
+            let batch = batch?;
+            let (decisions, ids) =
+                (cast(batch.column(0), &DataType::Utf8)?, cast(batch.column(1), &DataType::Utf8)?);
+            let (times, places) =
+                (cast(batch.column(2), &DataType::Int64)?, cast(batch.column(3), &DataType::Int64)?);
+            let texts = decisions.as_string::<i32>().iter().zip(ids.as_string::<i32>());
+            let numbers = times.as_primitive::<Int64Type>().iter().zip(places.as_primitive::<Int64Type>());
+            for ((decision, request_id), (time, row)) in texts.zip(numbers) {
+                let request = self.requests.entry(decision.unwrap_or_default().to_owned()).or_default();
+                (request.request_id, request.time) =
+                    (request_id.map(str::to_owned), time.unwrap_or_default());
+                request.rows.extend(row.and_then(|row| u32::try_from(row).ok()));
+                has_any = true;
             }
         }
-        let matching = rows.clone().filter(rows.parse_sql_expr(&meant.sql)?)?;
-        let has_request_ids = rows.schema().has_column_with_unqualified_name("request_id");
-        let columns: &[&str] = if has_request_ids { &["decision", "request_id"] } else { &["decision"] };
-        let mut matching = matching.select_columns(columns)?.distinct()?.execute_stream().await?;
-        while let Some(batch) = matching.next().await {
-            for (column, found) in batch?.columns().iter().zip([&mut self.decisions, &mut self.request_ids]) {
-                let texts = cast(column, &DataType::Utf8)?;
-                found.extend(texts.as_string::<i32>().iter().flatten().map(str::to_owned));
+        if !has_any {
+            return Ok(());
+        }
+        // All rows of a request are in one table.
+        let others = rows.clone().filter(meant.is_not_true())?.select([ident("decision")])?;
+        let mut others = others.execute_stream().await?;
+        while let Some(batch) = others.next().await {
+            for decision in cast(batch?.column(0), &DataType::Utf8)?.as_string::<i32>().iter().flatten() {
+                if let Some(request) = self.requests.get_mut(decision) {
+                    request.has_other_rows = true;
+                }
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 //! rows are removed.
 
 use std::collections::HashSet;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,23 +40,54 @@ const COMMIT_TIME_MAX: Duration = Duration::from_hours(1);
 /// How often `forget` waits for commits of other nodes, and how long each time.
 const COMMITS_AWAITED: usize = 3;
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
-/// Settings of the tables. Commits are kept for one day instead of thirty. They repeat the smallest and
-/// largest value of the column `time` only, because values of other columns may identify a person.
-const PROPERTIES: [(&str, &str); 3] = [
-    ("delta.logRetentionDuration", "interval 1 days"),
-    ("delta.checkpointInterval", "50"),
-    ("delta.dataSkippingStatsColumns", "time"),
-];
+/// Commits, and the names of removed files, are kept for one day instead of thirty and seven.
+const HISTORY_KEPT: Duration = Duration::from_hours(24);
 
 pub struct RecordTable {
     folder: Folder,
+    /// Divides the times for which unused files stay; 1 outside tests.
+    speedup: NonZeroU32,
+}
+
+/// The rows whose retention is over.
+pub struct Expired {
+    pub condition: RowCondition,
+    /// No later row matches. In microseconds since 1970.
+    pub before: i64,
+}
+
+/// Says who else writes to a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writers {
+    ThisNode,
+    /// Files that no commit names are deleted by their age, so that needs a trusted clock.
+    AllNodes {
+        is_clock_trusted: bool,
+    },
 }
 
 impl RecordTable {
     /// Opens the folder of a table, and creates it if it is local. The first rows create the table.
     pub fn at(address: &str) -> Result<Self, RowsError> {
         register_stores();
-        Ok(Self { folder: Folder::open(address)? })
+        Ok(Self { folder: Folder::open(address)?, speedup: NonZeroU32::MIN })
+    }
+
+    pub fn with_speedup(self, speedup: NonZeroU32) -> Self {
+        Self { speedup, ..self }
+    }
+
+    /// Commits repeat the smallest and largest value of the column `time` only, because values of other columns may
+    /// identify a person.
+    fn properties(&self) -> [(String, Option<String>); 4] {
+        let history = format!("interval {} seconds", (HISTORY_KEPT / self.speedup.get()).as_secs());
+        let properties = [
+            ("delta.logRetentionDuration", history.as_str()),
+            ("delta.deletedFileRetentionDuration", history.as_str()),
+            ("delta.checkpointInterval", "50"),
+            ("delta.dataSkippingStatsColumns", "time"),
+        ];
+        properties.map(|(name, value)| (name.to_owned(), Some(value.to_owned())))
     }
 
     fn wrong(&self, error: &DeltaTableError) -> RowsError {
@@ -72,20 +104,26 @@ impl RecordTable {
             .map_err(|error| self.wrong(&error))
     }
 
-    /// Adds the rows of a piece. If the piece is already in the table, nothing happens.
-    pub async fn append(&self, piece: &RunKey, rows: &RecordRows) -> Result<(), RowsError> {
-        let mut outcome = Ok(());
+    /// Adds the rows of a piece. If the piece is already in the table, nothing happens. Returns the number of request
+    /// parameters that were left out, because the table has too many columns for them.
+    pub async fn append(&self, piece: &RunKey, mut rows: RecordRows) -> Result<usize, RowsError> {
+        let (mut outcome, mut left_out) = (Ok(()), 0);
         for _ in 0..TRIES_MAX {
             // A commit may have succeeded although it returned an error. Each attempt checks that first.
-            outcome = self.try_to_append(piece, rows).await;
+            outcome = self.try_to_append(piece, &mut rows, &mut left_out).await;
             if outcome.is_ok() {
                 break;
             }
         }
-        outcome
+        outcome.map(|()| left_out)
     }
 
-    async fn try_to_append(&self, piece: &RunKey, rows: &RecordRows) -> Result<(), RowsError> {
+    async fn try_to_append(
+        &self,
+        piece: &RunKey,
+        rows: &mut RecordRows,
+        left_out: &mut usize,
+    ) -> Result<(), RowsError> {
         let wrong = |error| self.wrong(&error);
         let table = self.open().await?;
         if let Some(table) = &table
@@ -94,7 +132,9 @@ impl RecordTable {
             return Ok(());
         }
         let known = table.as_ref().map(schema_of).transpose().map_err(wrong)?;
-        let rows = rows.batch(&known.unwrap_or_else(|| Arc::new(Schema::empty())))?;
+        let known = known.unwrap_or_else(|| Arc::new(Schema::empty()));
+        *left_out += rows.limit_parameters(&known);
+        let rows = rows.batch(&known)?;
         let mut table = match table {
             Some(table) => table,
             None => {
@@ -102,9 +142,7 @@ impl RecordTable {
                 let made = CreateBuilder::new()
                     .with_location(self.folder.url.as_str())
                     .with_columns(columns)
-                    .with_configuration(
-                        PROPERTIES.map(|(name, value)| (name.to_owned(), Some(value.to_owned()))),
-                    )
+                    .with_configuration(self.properties())
                     .with_save_mode(SaveMode::ErrorIfExists);
                 made.await.map_err(wrong)?
             }
@@ -117,20 +155,14 @@ impl RecordTable {
         writer.flush_and_commit(&mut table).await.map(drop).map_err(wrong)
     }
 
-    /// Merges small files, and removes files whose rows are all older than `keep`.
-    pub async fn compact(&self, keep: Option<Duration>) -> Result<(), RowsError> {
-        let Some(table) = self.open().await? else { return Ok(()) };
-        let files: Vec<LogicalFileView> =
-            table.snapshot().map_err(|error| self.wrong(&error))?.log_data().iter().collect();
-        let oldest =
-            keep.and_then(|keep| Timestamp::now().checked_sub(keep).ok()).map(|time| time.to_string());
-        let (old, files): (Vec<_>, Vec<_>) =
-            files.into_iter().partition(|file| oldest.as_ref().is_some_and(|oldest| is_before(file, oldest)));
-        if !old.is_empty() {
-            let removed = old.iter().map(|file| Action::Remove(file.remove_action(true))).collect();
-            let predicate = oldest.map(|oldest| format!("time < '{oldest}'"));
-            self.commit(&table, removed, DeltaOperation::Delete { predicate }).await?;
+    /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted.
+    pub async fn compact(&self, expired: Option<&Expired>) -> Result<(), RowsError> {
+        if let Some(Expired { condition, before }) = expired {
+            for file in self.named_files().await?.into_iter().filter(|file| begins_before(file, *before)) {
+                self.rewrite(&[file], Some(condition)).await?;
+            }
         }
+        let files = self.named_files().await?;
         let mut by_size: std::collections::BTreeMap<u32, Vec<LogicalFileView>> = Default::default();
         for file in files.into_iter().filter(|file| file.size() < FILE_BYTES_MAX) {
             by_size.entry(file.size().max(1).ilog2() / 3).or_default().push(file);
@@ -138,12 +170,17 @@ impl RecordTable {
         for files in by_size.into_values().filter(|files| files.len() >= FILES_OF_A_SIZE) {
             self.rewrite(&files, None).await?;
         }
-        self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX)).await
+        self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX) / self.speedup.get()).await
+    }
+
+    async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
+        let Some(table) = self.open().await? else { return Ok(Vec::new()) };
+        Ok(table.snapshot().map_err(|error| self.wrong(&error))?.log_data().iter().collect())
     }
 
     /// Deletes the rows that match the condition from all files, including those that no commit names.
-    /// Returns their number. `is_shared` tells whether other nodes write to the table too.
-    pub async fn forget(&self, condition: &RowCondition, is_shared: bool) -> Result<u64, RowsError> {
+    /// Returns their number.
+    pub async fn forget(&self, condition: &RowCondition, writers: Writers) -> Result<u64, RowsError> {
         let mut forgotten = 0;
         for _ in 0..COMMITS_AWAITED {
             let Some(table) = self.open().await? else { return Ok(forgotten) };
@@ -153,7 +190,7 @@ impl RecordTable {
             }
             // Queries that are reading these files fail now. They succeed when repeated.
             self.sweep(VacuumMode::Lite, Duration::ZERO).await?;
-            if self.sweep_unnamed(condition, is_shared).await? {
+            if self.sweep_unnamed(condition, writers).await? {
                 return Ok(forgotten);
             }
             tokio::time::sleep(COMMIT_WAIT).await;
@@ -167,11 +204,13 @@ impl RecordTable {
 
     /// Deletes files that no commit names. In a shared table, recent files stay, because another node may be
     /// committing them. Returns whether these are free of matching rows.
-    async fn sweep_unnamed(&self, condition: &RowCondition, is_shared: bool) -> Result<bool, RowsError> {
-        let unnamed_for = if is_shared { COMMIT_TIME_MAX } else { Duration::ZERO };
-        self.sweep(VacuumMode::Full, unnamed_for).await?;
-        self.remove_torn(unnamed_for)?;
-        if !is_shared {
+    async fn sweep_unnamed(&self, condition: &RowCondition, writers: Writers) -> Result<bool, RowsError> {
+        let unnamed_for = if writers == Writers::ThisNode { Duration::ZERO } else { COMMIT_TIME_MAX };
+        if writers != (Writers::AllNodes { is_clock_trusted: false }) {
+            self.sweep(VacuumMode::Full, unnamed_for).await?;
+            self.remove_torn(unnamed_for)?;
+        }
+        if writers == Writers::ThisNode {
             return Ok(true);
         }
         let left = self.folder.answers().await?;
@@ -302,10 +341,9 @@ fn schema_of(table: &DeltaTable) -> Result<SchemaRef, DeltaTableError> {
     Ok(Arc::new(schema))
 }
 
-/// Whether all rows of the file are older than this time.
-fn is_before(file: &LogicalFileView, time: &str) -> bool {
+/// Whether the file may have a row from before this time, in microseconds since 1970.
+fn begins_before(file: &LogicalFileView, time: i64) -> bool {
     let stats: Option<serde_json::Value> = file.stats().and_then(|stats| serde_json::from_str(&stats).ok());
-    let newest = stats.and_then(|stats| Some(stats["maxValues"]["time"].as_str()?.to_owned()));
-    // Both texts begin with the year and end with Z, so they sort by time.
-    newest.is_some_and(|newest| newest.as_str() < time)
+    let oldest = stats.and_then(|stats| stats["minValues"]["time"].as_str()?.parse::<Timestamp>().ok());
+    oldest.is_none_or(|oldest| oldest.as_microsecond() < time)
 }

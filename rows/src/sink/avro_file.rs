@@ -44,9 +44,9 @@ impl AvroFile {
 fn require_longs(rows: &RecordBatch) -> Result<(), RowsError> {
     for (column, field) in rows.columns().iter().zip(rows.schema_ref().fields()) {
         let largest = column.as_primitive_opt::<UInt64Type>().and_then(max);
-        if let Some(largest) = largest.filter(|largest| *largest > i64::MAX.unsigned_abs()) {
+        if largest.is_some_and(|largest| largest > i64::MAX.unsigned_abs()) {
             return Err(RowsError::Refused(format!(
-                "column '{}': {largest} is too large for Avro; write Parquet, or make text of it with --query",
+                "column '{}': a number is too large for Avro; write Parquet, or make text of it with --query",
                 field.name()
             )));
         }

@@ -137,7 +137,7 @@ pub(super) async fn writable(
     let operation = DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
     PROTOCOL
         .can_commit(table.snapshot().map_err(wrong)?, &actions, &operation)
-        .map_err(|error| RowsError::file(&folder.name, unwritable(&error)))?;
+        .map_err(|error| RowsError::rejected(&folder.name, unwritable(&error)))?;
     Ok(Some(table))
 }
 

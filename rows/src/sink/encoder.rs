@@ -32,7 +32,7 @@ impl FileEncoder {
         let lines = match format {
             SinkFormat::Parquet | SinkFormat::Delta => {
                 let file = ParquetFile::new(out, schema);
-                let file = file.map_err(|error| RowsError::Refused(error.to_string()))?;
+                let file = file.map_err(RowsError::unusable)?;
                 return Ok(Self::Parquet(Box::new(file)));
             }
             SinkFormat::Csv => {

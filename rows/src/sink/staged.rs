@@ -123,7 +123,7 @@ impl StagedSink {
                 let ended =
                     spawn_blocking(|| Err(RowsError::Refused("the database takes no more rows".to_owned())));
                 let taken = std::mem::replace(taken, ended);
-                taken.await.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string())))
+                taken.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
             }
             Kind::File(file) => block_in_place(|| file.write(&rows)),
             Kind::Delta(sink) => sink.write(rows).await,
@@ -136,7 +136,7 @@ impl StagedSink {
         match (kind, folder) {
             (Kind::Table(sender, taken), _) => {
                 drop(sender);
-                taken.await.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string())))
+                taken.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
             }
             (Kind::File(file), Some(folder)) => {
                 let (name, aside) = block_in_place(|| file.end())?;

@@ -75,7 +75,7 @@ impl Converted {
         let converted = |(place, file): (usize, &InputFile)| {
             let to = folder.path().join(format!("{place}.parquet"));
             let source = file.file.open().map_err(|error| RowsError::storage(&file.name, error))?;
-            convert(source, &to).map_err(|reason| RowsError::file(&file.name, reason))?;
+            convert(source, &to).map_err(|reason| RowsError::rejected(&file.name, reason))?;
             Ok(InputFile { file: FileHandle::Local(to), ..file.clone() })
         };
         let files = files.iter().enumerate().map(converted).collect::<Result<_, RowsError>>()?;
@@ -92,7 +92,7 @@ impl Converted {
         };
         let files = files.to_vec();
         let converted = tokio::task::spawn_blocking(move || Self::new(&files, convert)).await;
-        converted.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string()))).map(Some)
+        converted.unwrap_or_else(|error| Err(RowsError::unusable(error))).map(Some)
     }
 }
 

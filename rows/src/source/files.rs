@@ -54,7 +54,7 @@ impl InputFile {
             return Self::local(PathBuf::from(name));
         }
         let (bucket, path) = ObjectBucket::of(name)?;
-        let path = StorePath::parse(path).map_err(|error| RowsError::file(name, error))?;
+        let path = StorePath::parse(path).map_err(|error| RowsError::file(name, error.to_string()))?;
         Ok(Self::new(name.to_owned(), FileHandle::Remote { bucket, path, size }))
     }
 }
@@ -145,8 +145,8 @@ fn paths(address: &str) -> Result<Vec<PathBuf>, RowsError> {
     if Path::new(path).exists() || !path.contains(PATTERN) {
         return Ok(vec![PathBuf::from(path)]);
     }
-    let matching = glob::glob(path).map_err(|error| RowsError::file(address, error))?;
-    matching.collect::<Result<_, _>>().map_err(|error| RowsError::file(address, error))
+    let matching = glob::glob(path).map_err(|error| RowsError::file(address, error.to_string()))?;
+    matching.collect::<Result<_, _>>().map_err(|error| RowsError::file(address, error.to_string()))
 }
 
 /// Walks through the folders and skips hidden names. A Delta table is added to `tables`, because only its log

@@ -47,7 +47,7 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
         };
         begin(source, &form, &of)
     });
-    let begun = begun.await.unwrap_or_else(|error| Err(RowsError::Refused(error.to_string())));
+    let begun = begun.await.unwrap_or_else(|error| Err(RowsError::unusable(error)));
     Ok(Some((name, begun?)))
 }
 

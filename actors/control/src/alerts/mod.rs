@@ -25,7 +25,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, Resource, ResourceName};
+use starling_domain::{FeatureLevel, Resource, ResourceName, State};
 
 pub use built_in::{findings, found};
 pub use condition::{AlertCondition, When};
@@ -40,7 +40,8 @@ pub use values::values;
 use self::episode::{AlertState, Episode};
 use crate::contacts::message::Severity;
 use crate::duration::Lasting;
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
+use crate::signals::Per;
 pub use crate::signals::{Signal, Unit};
 
 /// Older nodes know neither `quality` nor its signals.
@@ -77,6 +78,21 @@ impl Alert {
     }
 }
 
+/// The model that the `only` of an alert or a silence names. A pattern names none, unless it has a segment's value.
+fn model_in(only: &str) -> Option<&str> {
+    let of_model = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
+    let name = of_model.unwrap_or(only).split(' ').next()?;
+    let others = [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
+    let is_of_other_kind =
+        of_model.is_none() && only.contains(' ') && others.iter().any(|per| per.name() == name);
+    (only.contains('=') || !(is_of_other_kind || name.contains('*'))).then_some(name)
+}
+
+/// Whether the episodes of this alert are described by numbers alone.
+pub fn has_only_figures(document: &str) -> bool {
+    condition_of(document).is_ok_and(|it| it.signal.unit() != Unit::Fact && !it.signal.is_of_labels())
+}
+
 impl Kind for Alert {
     const NAME: &'static str = "Alert";
     const PLURAL: &'static str = "alerts";
@@ -102,6 +118,12 @@ impl Kind for Alert {
         Ok(())
     }
 
+    fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
+        let condition = spec.and_then(|alert| alert.when.read().ok());
+        let of_models = condition.filter(|it| matches!(it.per, Per::Model | Per::Version | Per::Segment));
+        of_models.and_then(|it| model_in(&it.only?).map(Subject::model)).unwrap_or(Subject::AnyModel)
+    }
+
     fn summary(&self) -> String {
         self.when.read().map(|condition| condition.describe()).unwrap_or_default()
     }
@@ -109,7 +131,7 @@ impl Kind for Alert {
     fn needs(&self) -> FeatureLevel {
         match self.when.read().map(|condition| condition.signal) {
             Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
-            Ok(signal) if signal.per() == [crate::signals::Per::Lookup] => FeatureLevel::new(14),
+            Ok(signal) if signal.per() == [Per::Lookup] => FeatureLevel::new(14),
             Ok(signal) if signal.is_of_labels() || signal == Signal::QualityFailing => QUALITY_SINCE,
             _ => Self::SINCE,
         }

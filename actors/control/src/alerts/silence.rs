@@ -5,11 +5,11 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, ResourceName};
+use starling_domain::{FeatureLevel, ResourceName, State};
 
 use super::{is_about, matches_pattern};
 use crate::resources::document::API_VERSION;
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal, name_of};
 
 /// Leaves room for a checksum within the longest name of a resource.
@@ -81,6 +81,11 @@ impl Kind for Silence {
             let problem = format!("is '{}' and must be a time such as 2026-12-24T08:00:00Z", self.until);
             FieldError::new("spec.until", problem)
         })
+    }
+
+    fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
+        let Some(silence) = spec else { return Subject::Models(Vec::new()) };
+        silence.only.as_deref().and_then(super::model_in).map_or(Subject::Cluster, Subject::model)
     }
 
     fn summary(&self) -> String {

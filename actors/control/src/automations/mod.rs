@@ -30,7 +30,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, ModelName, ResourceName};
+use starling_domain::{FeatureLevel, ModelName, ResourceName, State};
 
 pub use self::controller::AutomationController;
 pub use self::deploy::{Deploy, NewVersion, PushOutcome, StepError};
@@ -39,7 +39,7 @@ pub(crate) use self::template::Template;
 use crate::contacts::address::Address;
 use crate::contacts::{Webhook, github};
 use crate::duration::Lasting;
-use crate::resources::{FieldError, Kind, Secret};
+use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::sources::{ModelSource, has_credentials, without_secrets};
 use crate::suggestions::did_you_mean;
 
@@ -305,6 +305,12 @@ impl Kind for Automation {
             ));
         }
         Ok(())
+    }
+
+    fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
+        Subject::Models(Vec::from_iter(
+            spec.and_then(|automation| automation.action.push).map(|push| push.model),
+        ))
     }
 
     fn summary(&self) -> String {

@@ -8,12 +8,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::rollouts::{RolloutSpec, check_plan};
-use starling_domain::{FeatureLevel, ModelName, Ordinal, VersionLabel};
+use starling_domain::{FeatureLevel, ModelName, Ordinal, State, VersionLabel};
 
 use crate::manifest::reader;
 use crate::manifest::rollout::{RolloutForm, VersionChoice, plan};
 use crate::manifest::values::{at, shown};
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
 /// Fields of a rollout that a template leaves open, and its fence, which belongs to the model.
@@ -78,6 +78,10 @@ impl Kind for Template {
             let problem = problem.of(&path);
             FieldError::new(path, problem)
         })
+    }
+
+    fn subject(_: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::Cluster
     }
 
     fn summary(&self) -> String {

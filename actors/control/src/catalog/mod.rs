@@ -3,7 +3,7 @@
 mod controllers;
 pub mod notices;
 
-use starling_domain::Resource;
+use starling_domain::{Resource, State};
 
 pub use self::controllers::ResourceControllers;
 use crate::alerts::{Alert, Silence};
@@ -16,7 +16,7 @@ use crate::pass_through::PassThrough;
 use crate::quality::Quality;
 use crate::record::Capture;
 use crate::record::drift_reference::DriftReference;
-use crate::resources::KindInfo;
+use crate::resources::{KindInfo, Subject};
 use crate::tokens::Token;
 
 /// Every kind, in the order in which they are listed.
@@ -40,6 +40,12 @@ pub const KINDS: &[KindInfo] = &[
 /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
 pub fn find_kind(name: &str) -> Option<&'static KindInfo> {
     KINDS.iter().find(|kind| kind.name.eq_ignore_ascii_case(name) || kind.plural == name)
+}
+
+/// What a resource is about; `None` for a kind that this binary does not know. `document` is `None` if the resource was
+/// deleted.
+pub fn subject_of(kind: &str, name: &str, document: Option<&str>, state: &State) -> Option<Subject> {
+    Some((find_kind(kind)?.subject)(name, document, state))
 }
 
 /// Describes a resource in the log in a few words. Empty if a newer binary has written it.

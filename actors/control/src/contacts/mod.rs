@@ -21,8 +21,8 @@ pub mod teams;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::FeatureLevel;
 use starling_domain::resources::RESOURCES_SINCE;
+use starling_domain::{FeatureLevel, State};
 
 pub use alertmanager::Alertmanager;
 pub use dispatcher::NotificationDispatcher;
@@ -34,7 +34,7 @@ pub use signature::Webhook;
 pub use slack::Slack;
 
 use self::address::Address;
-use crate::resources::{FieldError, Kind, Secret, SecretError};
+use crate::resources::{FieldError, Kind, Secret, SecretError, Subject};
 
 /// A notification channel. Exactly one type must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -65,6 +65,10 @@ impl Kind for Contact {
             Self::GitHub(repository) => repository.check(),
             Self::Slack(_) | Self::Webhook(_) | Self::PagerDuty(_) | Self::Alertmanager(_) => Ok(()),
         }
+    }
+
+    fn subject(_: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::AnyModel
     }
 
     fn summary(&self) -> String {

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
-use starling_domain::FeatureLevel;
+use starling_domain::{FeatureLevel, State};
 use starling_serving::factors::{FactorOptions, FactorSign};
 
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const FACTORS_SINCE: FeatureLevel = FeatureLevel::new(10);
@@ -127,6 +127,10 @@ impl Kind for Factors {
             }
         }
         Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
     }
 
     fn summary(&self) -> String {

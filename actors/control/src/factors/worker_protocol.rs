@@ -87,7 +87,7 @@ pub async fn explain(question: ExplainInput) -> Result<AnswerFactors, String> {
     };
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
-    let ended = worker_process::run(COMMAND, &order, None, SILENT_MAX, hear).await;
+    let ended = worker_process::run(COMMAND, None, &order, None, SILENT_MAX, hear).await;
     ended.map_err(|lost| format!("the process that explains answers has failed: {lost}"))?;
     match said {
         Some(ExplainReply::Explained) => {}

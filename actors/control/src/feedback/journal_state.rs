@@ -104,6 +104,7 @@ impl JournalState {
             own: Some(own),
             inherited: inherited.collect(),
             heard_until: self.heard_until.get(),
+            rolls: Vec::new(),
         }
     }
 

@@ -106,15 +106,14 @@ impl RewardRule {
             RewardInput::Flag(flag) => Fixed::from_bool(*flag),
             RewardInput::Label(label) => {
                 let reward = self.of_label(label)?;
-                let worth = |error| format!("label '{label}' counts for {reward}: {error}");
+                let worth = |error| format!("the label counts for {reward}: {error}");
                 return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(worth(error)));
             }
             RewardInput::Number(number) if !number.is_finite() => {
                 return Err(NoReward::Invalid(format!("{number} is no finite number")));
             }
-            RewardInput::Number(number) => {
-                Fixed::from_f64(*number).map_err(|error| NoReward::OutOfRange(error.to_string()))?
-            }
+            RewardInput::Number(number) => Fixed::from_f64(*number)
+                .map_err(|_| NoReward::OutOfRange("the value is too large for a reward".to_owned()))?,
         };
         self.within_bounds(reward)
     }
@@ -122,13 +121,13 @@ impl RewardRule {
     fn within_bounds(&self, reward: Fixed) -> Result<Fixed, NoReward> {
         if reward < self.floor || reward > self.ceiling {
             return Err(NoReward::OutOfRange(format!(
-                "{reward} is not within {} to {}, which this rollout takes",
+                "the value is not within {} to {}, which this rollout takes",
                 self.floor, self.ceiling
             )));
         }
         if self.only_ends && reward != self.floor && reward != self.ceiling {
             return Err(NoReward::OutOfRange(format!(
-                "{reward} is neither {} nor {}, and this rollout takes nothing between",
+                "the value is neither {} nor {}, and this rollout takes nothing between",
                 self.floor, self.ceiling
             )));
         }
@@ -141,9 +140,9 @@ impl RewardRule {
         }
         let known: Vec<&str> = self.labels.keys().take(10).map(String::as_str).collect();
         Err(NoReward::OutOfRange(match known.is_empty() {
-            true => format!("label '{label}' counts for nothing: this rollout names no labels; send a value"),
+            true => "the label counts for nothing: this rollout names no labels; send a value".to_owned(),
             false => {
-                format!("label '{label}' is none of those that this rollout names: {}", known.join(", "))
+                format!("the label is none of those that this rollout names: {}", known.join(", "))
             }
         }))
     }

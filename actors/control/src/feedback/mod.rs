@@ -73,6 +73,7 @@ use self::reward_journal::JournalLimits;
 use self::sender::CreditSender;
 use self::store::{RewardStore, StoreConfig};
 use crate::peer_health::custodian;
+use starling_serving::erasure::Erasure;
 use starling_serving::task_supervisor::TaskSupervisor;
 
 pub use self::journal_state::SealedDelta;
@@ -219,6 +220,12 @@ impl FeedbackHandle {
         deadline: Instant,
     ) -> Result<Vec<Receipt>, FeedbackError> {
         self.intake.record(items, wait_counted, deadline).await
+    }
+
+    /// Erases feedback that waits for other nodes, and the values that earlier releases have left in the journal.
+    /// Credited rewards stay in the sums of their experiments. Returns the number of records.
+    pub async fn erase(&self, erasure: Erasure, model_id: Option<u64>) -> Result<u64, FeedbackError> {
+        self.intake.store.erase(erasure, model_id).await
     }
 
     /// Prepares the removal of this node, which must have closed its ports to clients. From now on other nodes

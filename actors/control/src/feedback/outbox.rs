@@ -121,6 +121,22 @@ impl<D: FileStore> FeedbackOutbox<D> {
         Ok((parcel.until > lane.delivered).then_some(parcel))
     }
 
+    /// Erases items, and returns their number. Zeros take their place, which are no item, so that the positions of
+    /// a delivery under way stay valid.
+    pub fn erase(&mut self, is_unwanted: impl Fn(&Feedback) -> bool) -> Result<u64, LaneError> {
+        self.sync()?;
+        let blank = |record: &[u8]| {
+            is_unwanted(&StoredFeedback::decode(record).ok()?.feedback()).then(|| vec![0; record.len()])
+        };
+        let mut erased = 0;
+        for Lane { segments, .. } in self.lanes.values_mut() {
+            for segment in segments.first_segment()..=segments.last_segment() {
+                erased += segments.rewrite(&mut self.disk, segment, blank)?;
+            }
+        }
+        Ok(erased)
+    }
+
     /// Removes the items before `until`, which the home has received.
     pub fn delivered(&mut self, home: NodeId, until: Position) -> Result<(), LaneError> {
         let Some(lane) = self.lanes.get_mut(&home) else { return Ok(()) };

@@ -167,6 +167,20 @@ pub(super) struct Checkpoint {
     /// All credits of other nodes before this log entry are included.
     #[prost(uint64, tag = "8")]
     pub(super) heard_until: u64,
+    /// The oldest first.
+    #[prost(message, repeated, tag = "9")]
+    pub(super) rolls: Vec<Roll>,
+}
+
+/// All earlier segments of the two lanes were written before this log time, in microseconds.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct Roll {
+    #[prost(uint64, tag = "1")]
+    pub(super) at: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) journal_segment: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) aside_segment: u64,
 }
 
 /// First and last decision with a reward in a segment.
@@ -275,6 +289,11 @@ impl StoredFeedback {
             drawn_version: decision.drawn.map_or(0, |drawn| drawn.version.get()),
             drawn_at: decision.drawn.map_or(0, |drawn| drawn.at_millis),
         }
+    }
+
+    /// Leaves out what the sender has said. Once feedback is judged, only its decision and its credit are needed.
+    pub(super) fn without_values(self) -> Self {
+        Self { number: None, flag: None, label: None, unit: None, observed_unix_micros: None, ..self }
     }
 
     pub(super) fn key(&self) -> RewardKey {

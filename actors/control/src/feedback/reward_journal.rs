@@ -3,12 +3,13 @@
 //! The journal contains everything: each piece of feedback that was taken, with the cell it was credited to,
 //! and marks that close a delta. All credits since the previous mark belong to the delta with the number of
 //! the mark. So a delta is not written by itself, and is the same each time it is made from the journal. A
-//! checkpoint replaces the segments before it.
+//! checkpoint replaces the segments before it. No record has the label, value or unit that was sent.
 //!
 //! Nothing may be answered before [`RewardJournal::sync`] has returned, and no delta may be proposed before
 //! [`RewardJournal::seal`] has. After an error the journal must be opened again.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ use super::item::{Disposition, Feedback, Receipt};
 use super::journal_state::{JournalState, SealedDelta};
 use super::ledger::{ArmLookup, CountedArm, Credit};
 use super::records::{
-    ArmCounts, Checkpoint, Content, CountedAnswers, CreditedCell, JournalEntry, StoredBoots, StoredFeedback,
+    ArmCounts, Checkpoint, Content, CountedAnswers, CreditedCell, JournalEntry, Roll, StoredBoots,
+    StoredFeedback,
 };
 use super::reward_index::{RewardKey, RewardState};
 use super::segments::{LaneError, Position, Segments};
@@ -36,6 +38,8 @@ const JOURNAL: &str = "journal";
 const ASIDE: &str = "aside";
 const CHECKPOINT: &str = "checkpoint";
 const BOOTS: &str = "boots";
+/// Segments are closed this often within the horizon, so that old ones can be removed even if they never fill.
+const ROLLS_PER_HORIZON: u32 = 8;
 /// Most closed deltas that may wait for the log. Beyond this, feedback is refused.
 pub const DELTAS_WAITING_MAX: usize = 64;
 
@@ -91,6 +95,11 @@ pub struct RewardJournal<D> {
     has_lost_its_place: bool,
     /// The last segment of the journal is full.
     checkpoint_due: bool,
+    rolls: Vec<Roll>,
+    /// Log time of the last roll, or else of the first maintenance, in microseconds.
+    open_since: Option<u64>,
+    /// Segments from before this start. Earlier releases wrote labels, values and units into them.
+    unscrubbed: (RangeInclusive<u64>, RangeInclusive<u64>),
 }
 
 impl<D: FileStore> RewardJournal<D> {
@@ -124,7 +133,11 @@ impl<D: FileStore> RewardJournal<D> {
             return Err(error);
         }
         disk.replace(BOOTS, &checked(&boots.stored()))?;
+        let all = |lane: &Segments| lane.first_segment()..=lane.last_segment();
         Ok(Self {
+            rolls: checkpoint.rolls,
+            open_since: None,
+            unscrubbed: (all(&journal), all(&aside)),
             disk,
             limits,
             journal,
@@ -175,7 +188,8 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Keeps feedback without crediting it, such as feedback about decisions that no node can judge.
     pub fn park(&mut self, feedback: &Feedback, verdict: Disposition, unix_micros: u64) {
-        self.aside.append(&StoredFeedback::new(feedback, verdict, unix_micros).encode_to_vec());
+        self.aside
+            .append(&StoredFeedback::new(feedback, verdict, unix_micros).without_values().encode_to_vec());
     }
 
     /// Makes everything that was taken durable.
@@ -254,13 +268,71 @@ impl<D: FileStore> RewardJournal<D> {
         if self.boots.mark(log_time, decided) {
             self.disk.replace(BOOTS, &checked(&self.boots.stored()))?;
         }
+        self.roll_if_due(log_time);
         self.checkpoint_if_due()?;
+        self.remove_expired(log_time)?;
+        self.scrub_next_segment()?;
         for (boot, last) in self.boots.forget(log_time) {
             self.journal_state.own.rewarded.forget_up_to(&mut self.disk, boot, last)?;
         }
         let horizon = self.limits.horizon;
         for inheritance in self.journal_state.inherited.values_mut() {
             inheritance.forget_old(&mut self.disk, log_time, horizon)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the labels, values and units that earlier releases have stored. Returns the number of records.
+    pub fn scrub(&mut self) -> Result<u64, LaneError> {
+        self.sync()?;
+        std::iter::from_fn(|| self.scrub_next_segment().transpose()).sum()
+    }
+
+    /// Returns `None` if no segment is left.
+    fn scrub_next_segment(&mut self) -> Result<Option<u64>, LaneError> {
+        let scrubbed =
+            |kept: StoredFeedback| Some(kept.clone().without_values()).filter(|clean| *clean != kept);
+        if let Some(segment) = self.unscrubbed.0.next() {
+            let change = |record: &[u8]| {
+                let Content::Kept(kept) = JournalEntry::decode(record).ok()?.content? else { return None };
+                Some(JournalEntry { content: Some(Content::Kept(scrubbed(kept)?)) }.encode_to_vec())
+            };
+            return self.journal.rewrite(&mut self.disk, segment, change).map(Some);
+        }
+        let change = |record: &[u8]| Some(scrubbed(StoredFeedback::decode(record).ok()?)?.encode_to_vec());
+        self.unscrubbed
+            .1
+            .next()
+            .map(|segment| self.aside.rewrite(&mut self.disk, segment, change))
+            .transpose()
+    }
+
+    /// Makes the next checkpoint close the last segments, if they have been open for long.
+    fn roll_if_due(&mut self, log_time: LogTime) {
+        let (now, every) =
+            (log_time.as_micros(), (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64);
+        let since = *self.open_since.get_or_insert_with(|| self.rolls.last().map_or(now, |roll| roll.at));
+        let is_empty = self.journal.end().byte + self.aside.end().byte == 0;
+        // A checkpoint would hide that the home has lost its files.
+        if now.saturating_sub(since) < every || is_empty || self.has_lost_its_place {
+            return;
+        }
+        if self.aside.end().byte > 0 {
+            self.aside.begin_segment();
+        }
+        let (journal_segment, aside_segment) = (self.journal.last_segment() + 1, self.aside.last_segment());
+        self.rolls.push(Roll { at: now, journal_segment, aside_segment });
+        (self.open_since, self.checkpoint_due) = (Some(now), true);
+    }
+
+    /// Removes the segments whose decisions are too old to be rewarded or retracted.
+    fn remove_expired(&mut self, log_time: LogTime) -> Result<(), LaneError> {
+        let oldest = log_time.as_micros().saturating_sub(self.limits.horizon.as_micros() as u64);
+        let expired = self.rolls.partition_point(|roll| roll.at < oldest);
+        if let Some(roll) = self.rolls.drain(..expired).next_back() {
+            self.journal.remove_before(&mut self.disk, roll.journal_segment)?;
+            self.aside.remove_before(&mut self.disk, roll.aside_segment)?;
+            self.journal_state.forget_segments_before(self.journal.first_segment());
         }
         Ok(())
     }
@@ -285,7 +357,7 @@ impl<D: FileStore> RewardJournal<D> {
     ) -> Result<PendingReceipt, LaneError> {
         let key = key_of(feedback);
         let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
-        let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros);
+        let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros).without_values();
         let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
         let (kept, answer) = match judge(feedback, age, counted, reward_state, moment.ledger) {
             FeedbackVerdict::Refuse(answer) => return without_delta(answer),
@@ -435,11 +507,13 @@ impl<D: FileStore> RewardJournal<D> {
         if self.checkpoint_due { self.checkpoint() } else { Ok(()) }
     }
 
-    /// Called when the last segment is full. Sums up everything until now and begins a new segment.
+    /// Called when the last segment is full or old. Sums up everything until now and begins a new segment.
     fn checkpoint(&mut self) -> Result<(), LaneError> {
         self.journal_state.save(&mut self.disk)?;
         let from_segment = self.journal.last_segment() + 1;
-        self.disk.replace(CHECKPOINT, &checked(&self.journal_state.checkpoint(from_segment)))?;
+        let checkpoint =
+            Checkpoint { rolls: self.rolls.clone(), ..self.journal_state.checkpoint(from_segment) };
+        self.disk.replace(CHECKPOINT, &checked(&checkpoint))?;
         self.journal.begin_segment();
         self.journal.trim_to(&mut self.disk, self.limits.journal_bytes, from_segment)?;
         self.journal_state.forget_segments_before(self.journal.first_segment());

@@ -197,6 +197,28 @@ impl Segments {
         Ok(())
     }
 
+    /// Replaces each record of a segment for which `change` returns another one. Returns their number. Appended
+    /// records must have been synced.
+    pub fn rewrite(
+        &mut self,
+        disk: &mut impl FileStore,
+        segment: u64,
+        mut change: impl FnMut(&[u8]) -> Option<Vec<u8>>,
+    ) -> Result<u64, LaneError> {
+        let (mut content, mut changed) = (Vec::new(), 0);
+        self.scan(disk, Position { segment, byte: 0 }, segment, |record, _| {
+            let other = change(record);
+            changed += u64::from(other.is_some());
+            frames::push(&mut content, other.as_deref().unwrap_or(record));
+            true
+        })?;
+        if changed > 0 {
+            disk.replace(&self.file(segment), &content)?;
+            self.segments.insert(segment, content.len() as u64);
+        }
+        Ok(changed)
+    }
+
     fn file(&self, number: u64) -> String {
         format!("{}/{number:016}", self.name)
     }

@@ -22,6 +22,7 @@ use super::outbox::{FeedbackOutbox, OutboxBatch, OutboxFull};
 use super::replicated::ReplicatedLog;
 use super::reward_journal::{JournalContext, JournalLimits, PendingReceipt, RewardJournal};
 use super::segments::{LaneError, Position};
+use starling_serving::erasure::{Erasure, Extent};
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::Traffic;
 
@@ -79,6 +80,7 @@ enum StoreRequest {
     Miss { node: NodeId },
     HeardUntil { until: LogIndex },
     Succeed { node: NodeId, newest: DecisionNumber, reply: oneshot::Sender<()> },
+    Erase { erasure: Erasure, model_id: Option<u64>, reply: oneshot::Sender<u64> },
     Sizes { reply: oneshot::Sender<Sizes> },
     Close { reply: oneshot::Sender<()> },
     End { reply: oneshot::Sender<()> },
@@ -197,6 +199,10 @@ impl RewardStore {
 
     pub(super) async fn take_over(&self, node: NodeId, newest: DecisionNumber) -> Result<(), FeedbackError> {
         self.ask(|reply| StoreRequest::Succeed { node, newest, reply }).await
+    }
+
+    pub(super) async fn erase(&self, erasure: Erasure, model_id: Option<u64>) -> Result<u64, FeedbackError> {
+        self.ask(|reply| StoreRequest::Erase { erasure, model_id, reply }).await
     }
 
     pub(super) async fn sizes(&self) -> Result<Sizes, FeedbackError> {
@@ -375,6 +381,16 @@ impl<D: FileStore> Writer<D> {
             StoreRequest::Succeed { node, newest, reply } => {
                 self.home.take_over(node, newest, self.replicated.view().log_time)?;
                 later(reply, ())
+            }
+            StoreRequest::Erase { erasure, model_id, reply } => {
+                let erased = erasure.requests();
+                let is_unwanted = |Feedback { decision, unit, .. }: &Feedback| {
+                    let is_named = || erased.ids().any(|id| unit.as_deref() == Some(id));
+                    let is_whole = erased.extent(decision, "") == Some(Extent::Whole);
+                    // The id of a deleted model is not known.
+                    model_id.map_or(is_whole, |id| id == decision.model_id && (is_whole || is_named()))
+                };
+                later(reply, self.home.scrub()? + self.outbox.erase(is_unwanted)?)
             }
             StoreRequest::Sizes { reply } => {
                 let sizes = Sizes { store_bytes: self.home.bytes(), outbox_bytes: self.outbox.bytes() };

@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use reqwest::header::LOCATION;
 use reqwest::{Body, Method, StatusCode};
 use serde::de::DeserializeOwned;
+use starling_raft::test_speedup::shortened;
 use starling_serving::backoff::Backoff;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -24,7 +25,6 @@ use super::request::{Request, Retry};
 use super::response::{Download, Response};
 use super::tls::{ClientCertificate, client_config};
 use super::transport::Transport;
-use crate::test_speedup::shortened;
 
 const REDIRECTS_MAX: usize = 5;
 const PAGES_MAX: usize = 200;

@@ -16,6 +16,7 @@ use super::protocol::{ScoreTask, WorkError};
 use crate::pass_through::PassThrough;
 use crate::record::Capture;
 use crate::record::batch_entries::BatchLogSettings;
+use crate::record::inference_log::hash_key;
 use crate::resources::document::spec_of;
 use crate::resources::{Kind, all_of};
 
@@ -56,7 +57,7 @@ impl AttemptLog {
             first_decision: first_decision(assignment, task.partition, model_id).to_string(),
             capture,
             pass_through: pass_through.map(|spec| spec.fields).unwrap_or_default(),
-            hash_key: consensus.cluster_id().uuid().as_bytes().to_vec(),
+            hash_key: hash_key(consensus),
         };
         Ok((Self { attempt, unfinished, piece: task.piece.clone() }, settings))
     }

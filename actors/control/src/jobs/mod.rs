@@ -35,7 +35,7 @@ use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, ModelName, VersionRef};
+use starling_domain::{FeatureLevel, ModelName, State, VersionRef};
 
 pub(crate) use self::controller::JobController;
 pub use self::csv::Csv;
@@ -49,7 +49,7 @@ pub(crate) use self::scheduler::retry_delay;
 pub use self::scheduler::{cancel_run, new_run};
 pub use self::topic::{check_source, check_target};
 use crate::duration::Lasting;
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 
 /// Values of `start`, which may also be a time.
 const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
@@ -426,6 +426,10 @@ impl Kind for Job {
 
     fn needs(&self) -> FeatureLevel {
         if self.capture.is_some() { CAPTURE_SINCE } else { Self::SINCE }
+    }
+
+    fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
+        Subject::Models(Vec::from_iter(spec.map(|job| job.model)))
     }
 
     fn summary(&self) -> String {

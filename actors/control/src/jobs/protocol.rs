@@ -153,7 +153,8 @@ pub enum TaskOutput {
     Committed,
 }
 
-/// The reason why a [`WorkerTask`] has failed. The variant decides what happens next.
+/// The reason why a [`WorkerTask`] has failed. The variant decides what happens next. The text enters the Raft
+/// log, so it is a description without a quotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 pub enum WorkError {

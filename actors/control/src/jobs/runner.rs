@@ -130,7 +130,8 @@ impl JobRunner {
         let from: Vec<String> =
             job.from.all().iter().map(|address| expand_placeholders(address, &at)).collect();
         (spec["from"], spec["to"]) = (json!(from), json!(expand_placeholders(&job.to, &at)));
-        let cluster = self.consensus.cluster_id().uuid().simple().to_string();
+        // A job keeps its consumer group and its ledger across a restore, and a new job never gets those of another.
+        let cluster = self.consensus.cluster_id_at(resource.uid).uuid().simple().to_string();
         Ok(WorkerRequest {
             spec,
             job: format!("{}-{}", &cluster[..8], resource.uid),
@@ -189,7 +190,8 @@ impl JobHost for JobRunner {
                 Err(error) => tracing::warn!(%error, line, "a worker process printed an invalid event"),
             };
             let secret_file = self.config.secret_file.as_deref();
-            let exit = worker_process::run("work", &request, secret_file, SILENT_MAX, on_line).await;
+            let model = assignment.spec.as_ref().map(|job| job.model.as_str());
+            let exit = worker_process::run("work", model, &request, secret_file, SILENT_MAX, on_line).await;
             let why = match (result, exit) {
                 (Some(result), _) => {
                     if let (Ok(_), Some(log)) = (&result, log) {
@@ -205,7 +207,7 @@ impl JobHost for JobRunner {
                 (None, Ok(())) => "it ended without a result".to_owned(),
             };
             let (job, work) = (&assignment.job.key.name, assignment.id().detail);
-            tracing::warn!(%job, work, why, "a process died over a job's work");
+            tracing::warn!(%job, model, work, why, "a process died over a job's work");
             Err(WorkError::Crashed(why))
         })
     }

@@ -66,6 +66,11 @@ impl RowCache {
         shard.order.push_back((now, key));
     }
 
+    /// Returns the number of rows.
+    pub(super) fn clear(&self) -> usize {
+        self.shards.iter().map(|shard| std::mem::take(&mut *shard.lock()).rows.len()).sum()
+    }
+
     /// Returns the shard of a key, without its expired rows.
     fn shard(&self, key: &[u8], now: Instant) -> MutexGuard<'_, Shard> {
         let mut shard = self.shards[xxh3_64(key) as usize % SHARDS].lock();

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use starling_reason::Reason;
 use starling_serving::lookups::values::text_of;
 use starling_serving::lookups::{EntityId, StoredRow, StoredValue};
 use tokio::runtime::Handle;
@@ -22,6 +24,8 @@ use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry}
 const CALLS_MAX: usize = 64;
 /// The check keeps a connection open, because the server closes idle ones after five seconds.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
+/// Shortest time between two replies of a failing server in the node's log.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Feast converts ids to the type of the entity, and fails the whole call with one of these texts if it cannot.
 const UNFIT_ID: [&str; 2] = ["invalid literal for int()", "Value out of range"];
 const NOT_A_NUMBER: &str = "the id is not a number of the type that Feast needs";
@@ -29,6 +33,8 @@ const NOT_A_NUMBER: &str = "the id is not a number of the type that Feast needs"
 pub(super) struct FeastClient {
     spec: Arc<FeastSpec>,
     pools: Vec<Pool>,
+    /// When a reply of the server was last written to the node's log.
+    logged_at: Mutex<Option<Instant>>,
 }
 
 struct Pool {
@@ -80,7 +86,7 @@ impl FeastClient {
             Pool { endpoint, unreachable, calls: Semaphore::new(CALLS_MAX) }
         };
         let pools = runtimes.iter().map(start).collect();
-        Self { spec, pools }
+        Self { spec, pools, logged_at: Mutex::default() }
     }
 
     pub(super) fn why_unreachable(&self) -> Option<String> {
@@ -161,8 +167,22 @@ impl FeastClient {
             Ok(features) => Ok(Some(features)),
             Err(error) if error.rejection().is_some_and(|it| is_unfit_id(&it.message)) => Ok(None),
             // The address may be a secret.
-            Err(error) => Err(describe(&error.kind)),
+            Err(error) => Err(self.logged(&describe(&error.kind))),
         }
+    }
+
+    /// Returns the description. The server's reply may quote ids, so it goes only to the node's log.
+    fn logged(&self, reason: &Reason) -> String {
+        let mut logged_at = self.logged_at.lock();
+        if reason.has_quotation() && logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            tracing::warn!(
+                service = self.spec.service,
+                error = reason.with_quotation(),
+                "a lookup in Feast has failed"
+            );
+        }
+        reason.pointing_to_log()
     }
 }
 
@@ -243,7 +263,10 @@ impl Endpoint {
         let request = Request::get(&self.url("health")).credentials(self.credentials.as_ref());
         let request = request.retry(Retry::NEVER).follow_redirects(false).timeout(DEADLINE_MAX);
         let error = self.client.send(&request).await.err()?;
-        error.status().is_none_or(|status| status.is_server_error()).then(|| describe(&error.kind))
+        error
+            .status()
+            .is_none_or(|status| status.is_server_error())
+            .then(|| describe(&error.kind).to_string())
     }
 }
 
@@ -269,10 +292,17 @@ async fn keep_checking(
 }
 
 /// Feast's errors are JSON strings, some of which hold another JSON document.
-fn describe(error: &ErrorKind) -> String {
-    let ErrorKind::Rejected(rejection) = error else { return error.to_string() };
-    let Ok(text) = serde_json::from_str::<String>(&rejection.body) else { return format!("it {error}") };
+fn describe(error: &ErrorKind) -> Reason {
+    let rejection = match error {
+        ErrorKind::Rejected(rejection) => rejection,
+        ErrorKind::InvalidResponse(_) => return Reason::quoting("its response is not Feast's", error),
+        _ => return error.to_string().into(),
+    };
+    let description = format!("it answered with {}", rejection.status);
+    let Ok(text) = serde_json::from_str::<String>(&rejection.body) else {
+        return Reason::quoting(description, format!("it {error}"));
+    };
     let inner: Value = serde_json::from_str(&text).unwrap_or_default();
     let message = inner["message"].as_str().unwrap_or(&text).replace(char::is_control, " ");
-    format!("it answered with {}: {message}", rejection.status)
+    Reason::quoting(&description, format!("{description}: {message}"))
 }

@@ -16,7 +16,7 @@ use super::Lookup;
 use super::spec::LOOKUPS_SINCE;
 use crate::duration::Lasting;
 use crate::resources::document::spec_of;
-use crate::resources::{FieldError, Kind, all_of, shown};
+use crate::resources::{FieldError, Kind, Subject, all_of, shown};
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 use crate::suggestions::did_you_mean;
 
@@ -151,6 +151,10 @@ impl Kind for Inputs {
             return Err(FieldError::new(format!("spec.{input}.{field}"), problem));
         }
         Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
     }
 
     fn summary(&self) -> String {

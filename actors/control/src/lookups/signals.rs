@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use starling_domain::Resource;
 use starling_proto::peer::{LookupReport, NodeReport};
+use starling_raft::test_speedup::shortened;
 
 use super::Lookup;
 use super::metrics::BUCKETS;
 use crate::resources::all_of;
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
-use crate::test_speedup::shortened;
 
 const WINDOW: Duration = Duration::from_mins(1);
 /// Shortest time between two marks, which bounds their number.

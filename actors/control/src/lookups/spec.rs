@@ -7,14 +7,14 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use starling_domain::FeatureLevel;
+use starling_domain::{FeatureLevel, State};
 use starling_serving::lookups::bindings::LOOKUP_KIND;
 use starling_serving::lookups::key_template::KeyTemplate;
 use url::Url;
 
 use crate::duration::Lasting;
 use crate::http::ClientCertificate;
-use crate::resources::{FieldError, Kind, Secret};
+use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::units::parse_bytes;
 
 pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
@@ -248,6 +248,12 @@ impl Kind for Lookup {
             }
         }
         self.tls.as_ref().map_or(Ok(()), Tls::check)
+    }
+
+    fn subject(name: &str, _: Option<Self>, state: &State) -> Subject {
+        Subject::Models(
+            super::inputs::models_using(state, name).into_iter().map(|(model, _)| model).collect(),
+        )
     }
 
     fn summary(&self) -> String {

@@ -188,6 +188,10 @@ impl FeatureStore for LookupStore {
         Box::pin(self.rows(query))
     }
 
+    fn clear_cache(&self) -> usize {
+        self.cache.as_ref().map_or(0, RowCache::clear)
+    }
+
     fn count(&self, counts: ValueCounts) {
         if counts != ValueCounts::default() {
             self.metrics.missing_values.inc_by(counts.missing);

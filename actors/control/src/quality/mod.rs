@@ -26,7 +26,7 @@ use crate::duration::Lasting;
 use crate::factors::ClassLabel;
 use crate::jobs::{OneOrMany, check_table, covers};
 use crate::resources::document::spec_of;
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 
 const SEGMENTS_MAX: usize = 8;
 const FEEDBACK: &str = "feedback";
@@ -248,6 +248,10 @@ impl Kind for Quality {
             Some((field, _)) => Err(wrong(field, "does not apply to `task: regression`")),
             None => Ok(()),
         }
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::DataOf(Some(name.to_owned()))
     }
 
     fn summary(&self) -> String {

@@ -247,13 +247,13 @@ impl InferenceLogInner {
         true
     }
 
-    /// Takes the rows for which the condition holds out of all backgrounds of a model.
+    /// Takes the rows for which the condition holds out of all backgrounds of a model. Returns their number.
     pub(super) async fn forget_in_backgrounds(
         &self,
         model: &str,
         condition: &str,
-    ) -> Result<(), RecordError> {
-        let state = self.consensus.applied().state;
+    ) -> Result<u64, RecordError> {
+        let (state, mut erased) = (self.consensus.applied().state, 0);
         let of_model = declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
         for (declared, _, model) in of_model {
             for version in model.versions.values() {
@@ -278,9 +278,10 @@ impl InferenceLogInner {
                     let why = format!("the background of version {} still has rows", version.label);
                     return Err(RecordError::Failed(why));
                 }
+                erased += before.decisions.len().saturating_sub(left.decisions.len()) as u64;
             }
         }
-        Ok(())
+        Ok(erased)
     }
 }
 

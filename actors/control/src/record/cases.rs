@@ -34,7 +34,8 @@ impl InferenceLogInner {
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let out = folder.path().join("rows");
         let format = AnswerFormat::Parquet;
-        let question = RecordQuery { sql, format, out: out.clone(), sees_all: false, events: None };
+        let question =
+            RecordQuery { sql, format, out: out.clone(), sees_all: false, may_quote: false, events: None };
         self.query(question, |name| name == model).await?;
         Ok(RecordedRows { file: out, _folder: folder })
     }
@@ -79,4 +80,20 @@ pub(super) fn redacted_inputs<'a>(state: &State, model: &str, version: &'a Versi
     let Some((_, capture)) = captures(state).find(|(name, _)| name == model) else { return HashSet::new() };
     let declared = [capture.drop, capture.hash].concat();
     names::matching(&names::with_columns(&declared, &version.signature.matrix), inputs)
+}
+
+/// The names of a model's inputs, outputs and parameters whose values no store may show: those in `drop` and `hash`,
+/// the columns of such a matrix, and the matrix of such a column. Match them with [`names::is_match`].
+pub fn redacted_names(state: &State, model: &str) -> Vec<String> {
+    let Some((_, capture)) = captures(state).find(|(name, _)| name == model) else { return Vec::new() };
+    let versions = state.models.get(model).into_iter().flat_map(|model| model.versions.values());
+    let matrices = Vec::from_iter(versions.filter_map(|version| version.signature.matrix.as_ref()));
+    let mut all =
+        names::with_columns(&[capture.drop, capture.hash].concat(), matrices.iter().copied()).into_owned();
+    for matrix in matrices {
+        if matrix.columns.iter().any(|column| names::is_match(&all, column)) {
+            all.push(matrix.input.name.clone());
+        }
+    }
+    all
 }

@@ -12,7 +12,7 @@ use starling_statistics::drift::summary::{Bin, Summary};
 
 use super::cases::redacted_inputs;
 use crate::resources::document::{API_VERSION, spec_of};
-use crate::resources::{FieldError, Kind, all_of};
+use crate::resources::{FieldError, Kind, Subject, all_of};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
@@ -194,6 +194,10 @@ impl Kind for DriftReference {
                 format!("{problem}; `starling drift {} --reference FILE` writes it anew", self.model);
             Err(FieldError::new(format!("spec.columns.{name}"), problem))
         })
+    }
+
+    fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
+        Subject::DataOf(spec.map(|reference| reference.model))
     }
 
     fn summary(&self) -> String {

@@ -16,6 +16,8 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
+use starling_reason::Reason;
+use starling_serving::request::decision_parameters::parameter_text;
 
 use super::names;
 use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture};
@@ -71,10 +73,18 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher) -> Shadow {
         version: shadow.version.label.to_string(),
         live_version: live.version.label.to_string(),
         latency_us: u64::try_from(latency.as_micros()).unwrap_or(u64::MAX),
-        difference: bounded(difference),
+        difference: logged(&difference, &rules, rows.unwrap_or(1)),
         rows: rows.unwrap_or(1),
         outputs: kept.all(tensors, &signature.outputs),
     }
+}
+
+fn logged(reason: &Reason, rules: &CaptureRules, rows: u32) -> String {
+    bounded(if rules.allows_quotation(rows) {
+        reason.with_quotation().to_owned()
+    } else {
+        reason.to_string()
+    })
 }
 
 pub(super) fn unix_micros(time: SystemTime) -> u64 {
@@ -134,7 +144,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
         },
         latency_us: u64::try_from(captured.latency.as_micros()).unwrap_or(u64::MAX),
         outcome: captured.outcome.to_owned(),
-        error: bounded(captured.error.clone()),
+        error: captured.error.as_ref().map(|error| logged(error, rules, rows)).unwrap_or_default(),
         rows,
         parameters: parameters.filter_map(|(name, value)| kept.parameter(name, value)).collect(),
         inputs: logged_inputs,
@@ -245,13 +255,7 @@ impl Redactor<'_> {
         }
         let mut value = value.clone();
         if names::is_match(&self.rules.hash, name) {
-            let text = match value.parameter_choice? {
-                ParameterChoice::StringParam(text) => text,
-                ParameterChoice::BoolParam(value) => value.to_string(),
-                ParameterChoice::Int64Param(value) => value.to_string(),
-                ParameterChoice::Uint64Param(value) => value.to_string(),
-                ParameterChoice::DoubleParam(value) => value.to_string(),
-            };
+            let text = parameter_text(&value.parameter_choice?);
             value.parameter_choice = Some(ParameterChoice::StringParam(self.hasher.hash(text.as_bytes())));
         }
         Some((name.to_owned(), value))

@@ -1,62 +1,71 @@
 //! `starling forget`: deletes rows from every part of the record, on all members of the cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::{fs, io};
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use starling_domain::NodeId;
+use starling_serving::erasure::{ErasedRow, Erasure};
 use uuid::Uuid;
 
-use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, table, work};
-use super::peers;
-use super::worker_protocol::{MatchedDecisions, REWARDS, RecordRequest, RowFilter, SHADOWS, labels_table};
-use crate::feedback::label::{LABELS_SINCE, REQUEST_ID_BYTES_MAX};
+use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, hash_key, table, work};
+use super::stores::{ErasedCounts, Origin, Store};
+use super::worker_protocol::{MatchedDecisions, RecordRequest, RowFilter};
+use super::{erased_rows, peers};
 
-/// Most decisions that one condition names.
-const DECISIONS_AT_ONCE: usize = 10_000;
-/// Subfolder of the record with the decisions that other nodes still have to forget.
+/// Subfolder of the record with the erasures that other nodes still have to carry out.
 const OWED: &str = "owed";
 
-/// Decisions whose rewards, labels and shadow answers a node has to forget. If the node cannot be reached, this is
-/// stored: once the predictions are deleted, nothing else tells which ones they were.
+/// An erasure for a node that cannot be reached. It is stored, because once the predictions are deleted, nothing else
+/// tells what belongs to them.
 #[derive(Debug, Serialize, Deserialize)]
 struct PendingErasure {
     node: NodeId,
+    #[serde(default)]
+    erasure: Option<Erasure>,
+    /// Earlier releases wrote these three instead, and erased whole requests.
+    #[serde(default)]
     decisions: Vec<String>,
-    /// `None` if the cluster has no tables of labels yet.
     #[serde(default)]
     model: Option<String>,
     #[serde(default)]
     request_ids: Vec<String>,
 }
 
+impl PendingErasure {
+    /// Leaves out the ids that the condition names, which are the very data to erase.
+    fn new(node: NodeId, erasure: &Erasure) -> Self {
+        let erasure = Some(Erasure { ids: Vec::new(), ..erasure.clone() });
+        Self { node, erasure, decisions: Vec::new(), model: None, request_ids: Vec::new() }
+    }
+
+    fn into_erasure(self) -> Erasure {
+        let Self { erasure, decisions, model, request_ids, .. } = self;
+        let rows =
+            decisions.into_iter().map(|decision| ErasedRow { decision, ..ErasedRow::default() }).collect();
+        erasure.unwrap_or_else(|| Erasure {
+            model: model.unwrap_or_default(),
+            rows,
+            request_ids,
+            ..Erasure::default()
+        })
+    }
+}
+
+/// The nodes that may still have rows, each with the reason.
+type Problems = BTreeMap<NodeId, String>;
+
 impl InferenceLog {
-    /// Deletes a model's rows for which the condition holds, on all nodes, and everything else that is
-    /// recorded of the same decisions. Returns the number of the model's rows. Fails if a node may still have
-    /// some; the other nodes then have none.
-    pub async fn forget(&self, model: &str, condition: String) -> Result<u64, RecordError> {
+    /// Erases a model's rows for which the condition holds, and everything that belongs to them, from every store of
+    /// all nodes. Fails if a node may still have some; the other nodes then have none.
+    pub async fn forget(&self, model: &str, condition: String) -> Result<ErasedCounts, RecordError> {
         let (record, me) = (&self.record, self.record.consensus.node_id());
         let (heard, mut problems) = record.others();
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
-        let search = |node: NodeId| {
-            let condition = &condition;
-            async move { (node, record.find_on(node, model, condition).await) }
-        };
-        let mut results = join_all(non_voting.into_iter().map(search)).await;
-        results.extend(join_all(ordinary.into_iter().map(search)).await);
-        let (mut found, mut members) = (MatchedDecisions::default(), Vec::new());
-        for (node, searched) in results {
-            match searched {
-                Ok(of_node) => {
-                    found.add(of_node);
-                    members.push(node);
-                }
-                Err(mistake @ RecordError::Mistake(_)) => return Err(mistake),
-                Err(error) => drop(problems.insert(node, format!("node {node} cannot be searched: {error}"))),
-            }
-        }
+        let mut members = [non_voting, ordinary].concat();
+        let found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
         if !found.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
             return Err(RecordError::Mistake(format!("no model '{model}' is known or was recorded")));
@@ -69,40 +78,29 @@ impl InferenceLog {
                 "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
             )));
         }
-        // No label has a longer request id.
-        found.request_ids.retain(|id| id.len() <= REQUEST_ID_BYTES_MAX);
-        let (decisions, request_ids) = (Vec::from_iter(found.decisions), Vec::from_iter(found.request_ids));
-        let has_labels = record.consensus.applied().state.cluster.feature_level >= LABELS_SINCE;
-        // There are no more request ids than decisions.
-        let mut request_ids = request_ids.chunks(DECISIONS_AT_ONCE);
+        let mut namesakes = MatchedDecisions::default();
+        for condition in erased_rows::namesakes(&found) {
+            namesakes.add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
+        }
+        let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
-        for decisions in decisions.chunks(DECISIONS_AT_ONCE) {
-            let request_ids = request_ids.next().unwrap_or_default();
+        for erasure in erased_rows::erasures(model, &found, &namesakes) {
             for node in &everyone {
-                let erasure = PendingErasure {
-                    node: *node,
-                    decisions: decisions.to_vec(),
-                    model: has_labels.then(|| model.to_owned()),
-                    request_ids: request_ids.to_vec(),
-                };
                 if members.contains(node) {
-                    match record.forget_decisions(&erasure).await {
+                    match record.erase_on(*node, &erasure, &mut counts).await {
                         Ok(()) => continue,
                         Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
                     }
                 }
-                record.owe(&erasure)?;
+                record.owe(&PendingErasure::new(*node, &erasure))?;
             }
         }
-        let mut forgotten = 0;
+        let predictions =
+            Erasure { model: model.to_owned(), condition: Some(condition), ..Erasure::default() };
         for node in &members {
-            match record.forget_on(*node, model, &condition).await {
-                Ok(rows) => forgotten += rows,
-                Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
+            if let Err(error) = record.erase_on(*node, &predictions, &mut counts).await {
+                problems.insert(*node, still_has_rows(*node, &error));
             }
-        }
-        if let Err(error) = record.forget_in_backgrounds(model, &condition).await {
-            problems.entry(me).or_insert_with(|| format!("a background of factors still has rows: {error}"));
         }
         // A query may have run in the meantime, and copied the rows from a node that still had them.
         for node in &members {
@@ -111,20 +109,15 @@ impl InferenceLog {
             }
         }
         if problems.is_empty() {
-            return Ok(forgotten);
+            return Ok(counts);
         }
         let problems: Vec<String> = problems.into_values().collect();
         Err(RecordError::Failed(format!(
-            "{forgotten} rows are gone, but there may be more: {}; repeat the command once that is mended, or remove the node",
+            "{} rows are gone, but there may be more: {}; repeat the command once that is mended, or remove the node",
+            counts.get(&Store::Predictions).copied().unwrap_or_default(),
             problems.join("; ")
         )))
     }
-}
-
-/// Returns the SQL condition that a column has one of these values.
-fn is_one_of(column: &str, values: &[String]) -> String {
-    let quoted: Vec<String> = values.iter().map(|value| format!("'{}'", value.replace('\'', "''"))).collect();
-    format!("{column} IN ({})", quoted.join(", "))
 }
 
 fn still_has_rows(node: NodeId, error: &RecordError) -> String {
@@ -132,6 +125,32 @@ fn still_has_rows(node: NodeId, error: &RecordError) -> String {
 }
 
 impl InferenceLogInner {
+    /// A node that cannot be searched moves from `nodes` to `problems`.
+    async fn find_everywhere(
+        &self,
+        nodes: &mut Vec<NodeId>,
+        model: &str,
+        condition: &str,
+        problems: &mut Problems,
+    ) -> Result<MatchedDecisions, RecordError> {
+        let (non_voting, ordinary) = self.non_voting_first(std::mem::take(nodes));
+        let search = |node: NodeId| async move { (node, self.find_on(node, model, condition).await) };
+        let mut results = join_all(non_voting.into_iter().map(search)).await;
+        results.extend(join_all(ordinary.into_iter().map(search)).await);
+        let mut found = MatchedDecisions::default();
+        for (node, searched) in results {
+            match searched {
+                Ok(of_node) => {
+                    found.add(of_node);
+                    nodes.push(node);
+                }
+                Err(mistake @ RecordError::Mistake(_)) => return Err(mistake),
+                Err(error) => drop(problems.insert(node, format!("node {node} cannot be searched: {error}"))),
+            }
+        }
+        Ok(found)
+    }
+
     async fn find_on(
         &self,
         node: NodeId,
@@ -144,11 +163,19 @@ impl InferenceLogInner {
         peers::find(&self.peers, node, model, condition).await
     }
 
-    async fn forget_on(&self, node: NodeId, name: &str, condition: &str) -> Result<u64, RecordError> {
+    async fn erase_on(
+        &self,
+        node: NodeId,
+        erasure: &Erasure,
+        counts: &mut ErasedCounts,
+    ) -> Result<(), RecordError> {
         if node == self.consensus.node_id() {
-            return self.forget(name, condition.to_owned()).await;
+            return self.erase(erasure.clone(), Origin::ThisNode, counts).await;
         }
-        peers::forget(&self.peers, node, name, condition).await.map_err(RecordError::Failed)
+        for (store, erased) in peers::erase(&self.peers, node, erasure).await.map_err(RecordError::Failed)? {
+            *counts.entry(store).or_default() += erased;
+        }
+        Ok(())
     }
 
     async fn drop_copies_on(&self, node: NodeId) -> Result<(), RecordError> {
@@ -156,19 +183,6 @@ impl InferenceLogInner {
             return self.drop_copies().await;
         }
         peers::drop_copies(&self.peers, node).await.map_err(RecordError::Failed)
-    }
-
-    async fn forget_decisions(&self, erasure: &PendingErasure) -> Result<(), RecordError> {
-        let PendingErasure { node, decisions, model, request_ids } = erasure;
-        let mut condition = is_one_of("decision", decisions);
-        for table in [REWARDS, SHADOWS] {
-            self.forget_on(*node, table, &condition).await?;
-        }
-        let Some(model) = model else { return Ok(()) };
-        if !request_ids.is_empty() {
-            condition = format!("{condition} OR {}", is_one_of("request_id", request_ids));
-        }
-        self.forget_on(*node, &labels_table(model), &condition).await.map(drop)
     }
 
     fn owe(&self, erasure: &PendingErasure) -> io::Result<()> {
@@ -181,7 +195,7 @@ impl InferenceLogInner {
         fs::rename(path, whole)
     }
 
-    /// Tells nodes that are back which decisions they still have to forget.
+    /// Sends nodes that are back the erasures that they have missed.
     pub(super) async fn settle(&self) -> Result<(), RecordError> {
         let files = match fs::read_dir(self.folder.join(OWED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -198,7 +212,7 @@ impl InferenceLogInner {
             }
             // A node that was removed is not asked any more, so there is nothing to do.
             if heard.contains(&owed.node) || owed.node == self.consensus.node_id() {
-                self.forget_decisions(&owed).await?;
+                self.erase_on(owed.node, &owed.into_erasure(), &mut ErasedCounts::new()).await?;
             }
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -209,12 +223,15 @@ impl InferenceLogInner {
     }
 
     pub(super) fn which(&self, condition: String) -> RowFilter {
-        RowFilter { condition, hash_key: self.consensus.cluster_id().uuid().as_bytes().to_vec() }
+        RowFilter { condition, hash_key: hash_key(&self.consensus) }
     }
 
     /// Searches everything on this node: its tables, its journal, and the copies of nodes that are not heard.
     pub(super) async fn find(&self, model: &str, condition: String) -> Result<MatchedDecisions, RecordError> {
-        self.settle().await?;
+        // An erasure that still fails must not prevent a new one.
+        if let Err(error) = self.settle().await {
+            tracing::warn!(%error, "an earlier erasure is still incomplete");
+        }
         // Entries that cannot be written to the tables are searched in the journal.
         let _ = self.write().await;
         let _writing = self.writing.lock().await;
@@ -259,6 +276,7 @@ impl InferenceLogInner {
         let _copying = self.copying.lock().await;
         self.drop_copies_of_heard()?;
         let (which, is_shared) = (self.which(condition), self.config.place.is_some());
+        let is_clock_trusted = self.peers.trusted_time().is_some();
         let (mut forgotten, mut outcome) = (0, Ok(()));
         for piece in self.unwritten()? {
             let path = piece.display().to_string();
@@ -266,6 +284,7 @@ impl InferenceLogInner {
                 .await
             {
                 Ok(rows) => forgotten += rows,
+                Err(RecordError::Mistake(why)) => outcome = outcome.and(Err(RecordError::Failed(why))),
                 Err(error) => {
                     let why = format!("{path} cannot be searched, and is in no table; delete it: {error}");
                     outcome = outcome.and(Err(RecordError::Failed(why)));
@@ -276,12 +295,24 @@ impl InferenceLogInner {
             // The copy may be all that is left of its node, so it is changed instead of deleted.
             peers::mark_changed(&copy)?;
             let table = table(&copy.display().to_string(), name);
-            let done = work(&RecordRequest::Forget { table, is_shared: false, which: which.clone() }).await;
+            let done = work(&RecordRequest::Forget {
+                table,
+                is_shared: false,
+                is_clock_trusted,
+                which: which.clone(),
+            })
+            .await;
             if outcome.is_ok() {
                 outcome = done.map(drop);
             }
         }
-        let done = work(&RecordRequest::Forget { table: table(&self.place(), name), is_shared, which }).await;
+        let done = work(&RecordRequest::Forget {
+            table: table(&self.place(), name),
+            is_shared,
+            is_clock_trusted,
+            which,
+        })
+        .await;
         outcome.and(done).map(|rows| forgotten + rows)
     }
 

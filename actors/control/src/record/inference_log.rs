@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prometheus::Registry;
-use starling_domain::{NodeId, State};
+use starling_domain::{LogIndex, NodeId, State};
 use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Entry;
 use starling_raft::cluster_node::ClusterNode;
@@ -27,6 +27,7 @@ use super::journal::Journal;
 use super::peers::{self, PeerRecordService};
 use super::table_writer::WriterState;
 use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
+use crate::feedback::FeedbackHandle;
 use crate::peer_health::obstacle;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
@@ -60,8 +61,10 @@ pub struct RecordQuery {
     pub format: AnswerFormat,
     /// File for the answer.
     pub out: PathBuf,
-    /// Whether the caller may also see the tables that cover all models: rewards, and answers of shadows.
+    /// Whether the caller may see all rows of the tables that models share: rewards, and answers of shadows.
     pub sees_all: bool,
+    /// False if an error is stored, and not shown to the user who sent the query.
+    pub may_quote: bool,
     /// A file with the events of the cluster, if the query needs them.
     pub events: Option<PathBuf>,
 }
@@ -84,6 +87,8 @@ pub struct InferenceLog {
 pub(super) struct InferenceLogInner {
     pub(super) consensus: Consensus,
     pub(super) peers: Peers,
+    pub(super) inference: Inference,
+    pub(super) feedback: FeedbackHandle,
     pub(super) journal: Arc<Journal>,
     pub(super) folder: PathBuf,
     /// Folder with the predictions of batch jobs that are not in the journal yet.
@@ -132,14 +137,15 @@ impl InferenceLog {
     pub fn start(
         cluster: &ClusterNode,
         inference: &Inference,
+        feedback: &FeedbackHandle,
         peer_service: &PeerRecordService,
         config: RecordConfig,
         registry: &Registry,
     ) -> io::Result<Self> {
         let consensus = cluster.consensus.clone();
         let folder = cluster.data_dir().join("record");
-        let hasher = Hasher::new(consensus.cluster_id().uuid().as_bytes());
-        let hasher = hasher.ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
+        let hasher = Hasher::new(&hash_key(&consensus))
+            .ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
         inference.capturing().set_sink(Arc::clone(&journal) as _);
         let missing = Arc::clone(&journal);
@@ -151,6 +157,8 @@ impl InferenceLog {
         let record = Arc::new(InferenceLogInner {
             consensus,
             peers,
+            inference: inference.clone(),
+            feedback: feedback.clone(),
             journal,
             folder,
             batches: batch_logs::folder(cluster.data_dir()),
@@ -166,8 +174,8 @@ impl InferenceLog {
         });
         let freezing = Arc::clone(&record);
         tasks.supervise("new backgrounds", move || Arc::clone(&freezing).run_sampler());
-        let (following, inference) = (Arc::clone(&record), inference.clone());
-        tasks.supervise("captures", move || follow(following.consensus.clone(), inference.clone()));
+        let following = Arc::clone(&record);
+        tasks.supervise("captures", move || follow(Arc::clone(&following)));
         let writing = Arc::clone(&record);
         tasks.supervise("record", move || Arc::clone(&writing).run_writer());
         let batches = Arc::clone(&record);
@@ -211,10 +219,15 @@ impl InferenceLog {
 }
 
 /// Updates the rules for capturing whenever they change. Runs until the node stops.
-async fn follow(consensus: Consensus, inference: Inference) {
+async fn follow(record: Arc<InferenceLogInner>) {
+    let InferenceLogInner { consensus, inference, journal, .. } = &*record;
     let mut applied = consensus.watch_applied();
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
+        // A node that has just joined a restored cluster learns the key together with the rules.
+        if let Some(hasher) = Hasher::new(&hash_key(consensus)) {
+            journal.set_hasher(hasher);
+        }
         let rules = captures(&state)
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
         inference.capturing().set_rules(rules.collect::<HashMap<_, _>>());
@@ -228,6 +241,11 @@ async fn follow(consensus: Consensus, inference: Inference) {
             return;
         }
     }
+}
+
+/// The key of the hashes in the inference log. It stays the same across a backup and a restore.
+pub(crate) fn hash_key(consensus: &Consensus) -> Vec<u8> {
+    consensus.cluster_id_at(LogIndex::default()).uuid().as_bytes().to_vec()
 }
 
 pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
@@ -262,7 +280,7 @@ impl InferenceLogInner {
         question: RecordQuery,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, RecordError> {
-        let RecordQuery { sql, format, out, sees_all, events } = question;
+        let RecordQuery { sql, format, out, sees_all, may_quote, events } = question;
         let mut notes = Vec::new();
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
@@ -278,14 +296,16 @@ impl InferenceLogInner {
         let models = self.recorded_models(&places)?.into_iter().filter(|model| is_allowed(model));
         let tables = TablePaths {
             predictions: models.map(|model| (model.clone(), tables(&model))).collect(),
-            rewards: sees_all.then(|| tables(REWARDS)),
-            shadows: sees_all.then(|| tables(SHADOWS)),
+            rewards: tables(REWARDS),
+            shadows: tables(SHADOWS),
+            is_limited: !sees_all,
             events,
         };
-        let (rows, columns) = match call_worker(&RecordRequest::Query { sql, tables, format, out }).await? {
-            RecordReply::Done { rows, columns } => (rows, columns),
-            _ => (0, Vec::new()),
-        };
+        let (rows, columns) =
+            match call_worker(&RecordRequest::Query { sql, tables, format, out, may_quote }).await? {
+                RecordReply::Done { rows, columns } => (rows, columns),
+                _ => (0, Vec::new()),
+            };
         Ok(QueryInfo { rows, columns, notes })
     }
 
@@ -393,7 +413,7 @@ pub(super) async fn work(order: &RecordRequest) -> Result<u64, RecordError> {
 pub(super) async fn call_worker(order: &RecordRequest) -> Result<RecordReply, RecordError> {
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
-    worker_process::run(COMMAND, order, None, SILENT_MAX, hear).await?;
+    worker_process::run(COMMAND, order.model(), order, None, SILENT_MAX, hear).await?;
     match said {
         Some(RecordReply::NothingRecorded { why }) => Err(RecordError::NothingRecorded(why)),
         Some(RecordReply::Failed { why, is_mistake: true }) => Err(RecordError::Mistake(why)),

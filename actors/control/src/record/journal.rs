@@ -47,6 +47,7 @@ pub(super) struct Journal {
     waiting: Mutex<Waiting>,
     something_came: Condvar,
     folder: PathBuf,
+    hasher: Mutex<Hasher>,
     dropped: IntCounterVec,
     recorded: IntCounter,
     /// Numbers of missing predictions at the times when they were requested.
@@ -112,14 +113,19 @@ impl Journal {
             waiting: Mutex::default(),
             something_came: Condvar::new(),
             folder,
+            hasher: Mutex::new(hasher),
             dropped,
             recorded,
             marks: Mutex::default(),
             began: Instant::now(),
         });
-        let writer = Writer { journal: Arc::clone(&journal), hasher, boot, number: 0, piece: None };
+        let writer = Writer { journal: Arc::clone(&journal), boot, number: 0, piece: None };
         thread::Builder::new().name("record".to_owned()).spawn(move || writer.run())?;
         Ok(journal)
+    }
+
+    pub(super) fn set_hasher(&self, hasher: Hasher) {
+        *self.hasher.lock() = hasher;
     }
 
     /// Returns once the entries are on disk. An error is the reason why some may not be.
@@ -259,7 +265,6 @@ impl CaptureSink for Journal {
 /// State of the thread.
 struct Writer {
     journal: Arc<Journal>,
-    hasher: Hasher,
     boot: u32,
     number: u64,
     piece: Option<Piece>,
@@ -278,6 +283,7 @@ impl Writer {
     fn run(mut self) {
         while let Some(waiting) = self.journal.next() {
             let (mut content, mut told, mut count) = (Vec::new(), Vec::new(), 0);
+            let hasher = self.journal.hasher.lock().clone();
             for (noted, waiter) in waiting.entries {
                 let noted = match noted {
                     Queued::Captured(noted) => noted,
@@ -288,7 +294,7 @@ impl Writer {
                         continue;
                     }
                 };
-                let record = entry(noted, &self.hasher).encode_to_vec();
+                let record = entry(noted, &hasher).encode_to_vec();
                 if record.len() > RECORD_BYTES_MAX {
                     self.journal.dropped.with_label_values(&["too_large"]).inc();
                     if let Some(waiter) = waiter {
@@ -434,7 +440,7 @@ pub fn read(content: &[u8]) -> impl Iterator<Item = Entry> + '_ {
 
 /// Deletes entries from a file of the journal, and everything in it that cannot be read. Returns the number
 /// of deleted entries.
-pub fn erase(piece: &Path, is_meant: impl Fn(&Entry) -> bool) -> io::Result<u64> {
+pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
     let content = fs::read(piece)?;
     let (mut kept, mut gone) = (Vec::new(), 0);
     for record in frames::all(&content) {
@@ -454,6 +460,11 @@ pub fn erase(piece: &Path, is_meant: impl Fn(&Entry) -> bool) -> io::Result<u64>
         fs::rename(anew, piece)?;
     }
     Ok(gone)
+}
+
+/// Whether the file was put aside, so that its rows will never be in a table.
+pub fn is_put_aside(piece: &Path) -> bool {
+    piece.extension().is_some_and(|extension| extension == ASIDE)
 }
 
 /// Returns the node's boot that a file belongs to, and its number within the boot.

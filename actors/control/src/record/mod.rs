@@ -13,6 +13,7 @@ mod cases;
 pub(crate) mod drift;
 pub mod drift_reference;
 mod entry;
+mod erased_rows;
 mod erasure;
 mod forwarding;
 pub mod inference_log;
@@ -21,22 +22,23 @@ mod labels;
 pub mod names;
 mod peers;
 pub mod quality;
+pub mod stores;
 mod table_writer;
 pub mod worker_protocol;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, PartsPerMillion};
+use starling_domain::{FeatureLevel, PartsPerMillion, State};
 
 use crate::duration::Lasting;
 use crate::resources::aliases::with_aliases;
-use crate::resources::{FieldError, Kind};
+use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::Unit;
 use starling_serving::capturing::{CaptureRules, KeyCapture};
 
 pub use backgrounds::VersionBackground;
-pub use cases::{RecordedRows, recorded_inputs};
+pub use cases::{RecordedRows, recorded_inputs, redacted_names};
 pub use entry::Hasher;
 pub use inference_log::{InferenceLog, RecordConfig};
 pub use labels::FeedbackEntries;
@@ -131,6 +133,10 @@ impl Kind for Capture {
             return Err(FieldError::new("spec.hash", problem));
         }
         Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
     }
 
     fn summary(&self) -> String {

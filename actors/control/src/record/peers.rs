@@ -8,23 +8,26 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{fs, io};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures::Stream;
 use starling_domain::NodeId;
 use starling_proto::peer::peer_record_client::PeerRecordClient;
 use starling_proto::peer::peer_record_server::{PeerRecord, PeerRecordServer};
 use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{
-    FetchRecordFileRequest, FetchRecordFileResponse, FindHereRequest, FindHereResponse, ForgetHereRequest,
-    ForgetHereResponse, RecordFilesRequest, RecordFilesResponse, StoreSegmentRequest, StoreSegmentResponse,
+    EraseHereRequest, EraseHereResponse, FetchRecordFileRequest, FetchRecordFileResponse, FindHereRequest,
+    FindHereResponse, ForgetHereRequest, ForgetHereResponse, RecordFilesRequest, RecordFilesResponse,
+    StoreSegmentRequest, StoreSegmentResponse,
 };
 use starling_raft::peers::{PeerChannel, Peers};
+use starling_serving::erasure::Erasure;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
 use super::inference_log::{InferenceLogInner, RecordError};
-use super::worker_protocol::MatchedDecisions;
+use super::stores::{ErasedCounts, Origin};
+use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::peer_health::while_healthy;
 
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
@@ -37,6 +40,7 @@ const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
 const DECISIONS_AT_ONCE: usize = 10_000;
 /// Enough for the names of some hundred thousand files.
 const LIST_BYTES_MAX: usize = 32 << 20;
+const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
 /// File that marks a copy as different from the tables of its node.
 const CHANGED: &str = "_changed";
 /// The content of this file changes while its name stays the same.
@@ -51,7 +55,9 @@ pub struct PeerRecordService {
 
 impl PeerRecordService {
     pub fn server(&self) -> PeerRecordServer<Self> {
-        PeerRecordServer::new(self.clone()).max_encoding_message_size(LIST_BYTES_MAX)
+        PeerRecordServer::new(self.clone())
+            .max_encoding_message_size(LIST_BYTES_MAX)
+            .max_decoding_message_size(LIST_BYTES_MAX)
     }
 
     pub(super) fn attach(&self, record: &Arc<InferenceLogInner>) {
@@ -110,18 +116,22 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<Self::FindHereStream>, Status> {
         let record = self.record()?;
         let FindHereRequest { model, condition } = request.into_inner();
-        let MatchedDecisions { is_recorded, missing, decisions, request_ids } =
-            record.find(&model, condition).await?;
-        let empty = FindHereResponse::default;
-        let mut parts =
-            vec![FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..empty() }];
-        for decisions in Vec::from_iter(decisions).chunks(DECISIONS_AT_ONCE) {
-            parts.push(FindHereResponse { decisions: decisions.to_vec(), ..empty() });
-        }
-        for request_ids in Vec::from_iter(request_ids).chunks(DECISIONS_AT_ONCE) {
-            parts.push(FindHereResponse { request_ids: request_ids.to_vec(), ..empty() });
-        }
+        let MatchedDecisions { is_recorded, missing, requests, .. } = record.find(&model, condition).await?;
+        let first = FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..part(&[]) };
+        let requests = Vec::from_iter(requests);
+        let parts = Vec::from_iter([first].into_iter().chain(requests.chunks(DECISIONS_AT_ONCE).map(part)));
         Ok(Response::new(Box::pin(futures::stream::iter(parts.into_iter().map(Ok::<_, Status>)))))
+    }
+
+    async fn erase_here(
+        &self,
+        request: Request<EraseHereRequest>,
+    ) -> Result<Response<EraseHereResponse>, Status> {
+        let erasure = serde_json::from_slice(&request.get_ref().erasure);
+        let erasure = erasure.map_err(|_| Status::invalid_argument("the erasure cannot be read"))?;
+        let mut counts = ErasedCounts::new();
+        self.record()?.erase(erasure, Origin::Peer, &mut counts).await?;
+        Ok(Response::new(EraseHereResponse { counts: json(&counts) }))
     }
 
     async fn forget_here(
@@ -146,6 +156,19 @@ impl PeerRecord for PeerRecordService {
         record.store_forwarded(request.into_inner()).await?;
         Ok(Response::new(StoreSegmentResponse {}))
     }
+}
+
+fn part(requests: &[(String, MatchedRequest)]) -> FindHereResponse {
+    FindHereResponse {
+        decisions: requests.iter().map(|(decision, _)| decision.clone()).collect(),
+        request_ids: requests.iter().filter_map(|(_, request)| request.request_id.clone()).collect(),
+        requests: json(&requests),
+        ..FindHereResponse::default()
+    }
+}
+
+fn json(value: &impl serde::Serialize) -> Bytes {
+    serde_json::to_vec(value).unwrap_or_default().into()
 }
 
 impl From<RecordError> for Status {
@@ -275,8 +298,10 @@ pub(super) async fn find(
         while let Some(part) = parts.message().await? {
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);
-            found.decisions.extend(part.decisions);
-            found.request_ids.extend(part.request_ids);
+            let requests = serde_json::from_slice::<Vec<(String, MatchedRequest)>>(&part.requests);
+            found
+                .requests
+                .extend(requests.map_err(|_| Status::unimplemented("it does not tell rows apart"))?);
         }
         Ok::<_, Status>(found)
     };
@@ -285,29 +310,39 @@ pub(super) async fn find(
     let answer = answer.map_err(|_| RecordError::Failed(format!("no answer within {FORGOTTEN_WITHIN:?}")))?;
     answer.map_err(|status: Status| match status.code() {
         tonic::Code::InvalidArgument => RecordError::Mistake(status.message().to_owned()),
-        tonic::Code::Unimplemented => RecordError::Failed("it runs an older release; upgrade it".to_owned()),
+        tonic::Code::Unimplemented => RecordError::Failed(OLDER_RELEASE.to_owned()),
         _ => RecordError::Failed(status.message().to_owned()),
     })
 }
 
-/// Has another node delete rows.
-pub(super) async fn forget(peers: &Peers, node: NodeId, model: &str, condition: &str) -> Result<u64, String> {
-    let (model, condition) = (model.to_owned(), condition.to_owned());
-    forget_there(peers, node, ForgetHereRequest { model, condition, only_copies: false }).await
+/// Has another node erase from all its stores.
+pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Result<ErasedCounts, String> {
+    let (mut client, request) = (client(peers, node)?, EraseHereRequest { erasure: json(erasure) });
+    let answer = erased(peers, node, client.erase_here(request)).await?;
+    // A newer release may have further stores.
+    let counts: BTreeMap<String, u64> =
+        serde_json::from_slice(&answer.counts).map_err(|error| error.to_string())?;
+    let known = |(store, count): (String, u64)| Some((serde_json::from_value(store.into()).ok()?, count));
+    Ok(counts.into_iter().filter_map(known).collect())
 }
 
 /// Has another node delete its copies of other nodes' tables.
 pub(super) async fn drop_copies(peers: &Peers, node: NodeId) -> Result<(), String> {
     let request = ForgetHereRequest { only_copies: true, ..ForgetHereRequest::default() };
-    forget_there(peers, node, request).await.map(drop)
+    erased(peers, node, client(peers, node)?.forget_here(request)).await.map(drop)
 }
 
-async fn forget_there(peers: &Peers, node: NodeId, request: ForgetHereRequest) -> Result<u64, String> {
-    let mut client = client(peers, node)?;
-    let answer = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, client.forget_here(request)));
-    let answer = while_healthy(peers, node, answer).await?;
-    let answer = answer.map_err(|_| format!("no answer within {FORGOTTEN_WITHIN:?}"))?;
-    Ok(answer.map_err(|status| status.message().to_owned())?.into_inner().rows)
+async fn erased<T>(
+    peers: &Peers,
+    node: NodeId,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, String> {
+    let answer = while_healthy(peers, node, Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call))).await?;
+    match answer.map_err(|_| format!("no answer within {FORGOTTEN_WITHIN:?}"))? {
+        Ok(answer) => Ok(answer.into_inner()),
+        Err(status) if status.code() == tonic::Code::Unimplemented => Err(OLDER_RELEASE.to_owned()),
+        Err(status) => Err(status.message().to_owned()),
+    }
 }
 
 #[cfg(test)]

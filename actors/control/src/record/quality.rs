@@ -8,7 +8,7 @@ use starling_domain::Signature;
 use starling_serving::PythonSettings;
 use starling_statistics::quality::{QualityQuery, QualityReport};
 
-use super::inference_log::{InferenceLog, RecordError, captures, table, work};
+use super::inference_log::{InferenceLog, RecordError, captures, hash_key, table, work};
 use super::worker_protocol::{RecordRequest, SHADOWS};
 
 /// The input of [`InferenceLog::quality`].
@@ -80,7 +80,7 @@ impl InferenceLog {
         let state = record.consensus.applied().state;
         let capture = captures(&state).find(|(model, _)| *model == request.model);
         let hashed = capture.map(|(_, capture)| capture.hash).unwrap_or_default();
-        let hash_key = record.consensus.cluster_id().uuid().as_bytes().to_vec();
+        let hash_key = hash_key(&record.consensus);
         let file = tempfile::NamedTempFile::new()?;
         let task =
             QualityWork { request, predictions, shadows, hash_key, hashed, out: file.path().to_owned() };

@@ -1,16 +1,18 @@
 //! Writes the journal of one node to its tables, and maintains the tables.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_domain::{NodeId, State};
+use starling_domain::{NodeId, State, WallTime};
+use starling_raft::test_speedup::shortened;
 
 use super::inference_log::{InferenceLogInner, RecordError, captures, work};
 use super::peers;
-use super::worker_protocol::{REWARDS, RecordRequest, SHADOWS, labels_table};
+use super::stores::Cutoffs;
+use super::worker_protocol::RecordRequest;
+use crate::duration::Lasting;
 
 /// Most pieces for one process. If a process fails, only its own pieces are repeated.
 const PIECES_AT_ONCE: usize = 16;
@@ -26,6 +28,8 @@ pub(super) struct WriterState {
     tidied: Option<Instant>,
     /// Number of writes since then.
     commits: u32,
+    /// Whether the last try to tidy found no trusted clock.
+    distrusts_clock: bool,
     /// A piece of the journal that could not be written to the tables, and the number of tries.
     stuck: Option<(PathBuf, u32)>,
 }
@@ -47,7 +51,7 @@ impl InferenceLogInner {
                 tracing::warn!(%error, "predictions wait in the journal; trying again");
             }
             if let Err(error) = self.settle().await {
-                tracing::warn!(%error, "another node still has feedback that is to be forgotten; trying again");
+                tracing::warn!(%error, "another node still has data that is to be erased; trying again");
             }
             if let Err(error) = self.tidy().await {
                 tracing::warn!(%error, "tables of the record were not looked after; trying again in an hour");
@@ -113,19 +117,28 @@ impl InferenceLogInner {
         work(&RecordRequest::Write { pieces, writer, place: self.place() }).await.map(drop)
     }
 
-    /// Merges small files and deletes old rows, if that is due.
+    /// Merges small files and deletes expired data, if that is due.
     async fn tidy(&self) -> Result<(), RecordError> {
         let mut writing = self.writing.lock().await;
-        let is_due = writing.tidied.is_none_or(|tidied| tidied.elapsed() >= TIDY_EVERY);
+        let is_due = writing.tidied.is_none_or(|tidied| tidied.elapsed() >= shortened(TIDY_EVERY));
         let state = Arc::clone(&self.consensus.applied().state);
         if !(is_due || writing.commits >= COMMITS_MAX) || captures(&state).next().is_none() {
             return Ok(());
         }
+        let now = self.peers.trusted_time();
+        if now.is_none() && !writing.distrusts_clock {
+            tracing::warn!(
+                "a majority of the nodes does not confirm this node's clock, so it deletes no expired rows for now"
+            );
+        }
+        writing.distrusts_clock = now.is_none();
+        let Some(now) = now else { return Ok(()) };
         (writing.tidied, writing.commits) = (Some(Instant::now()), 0);
-        work(&RecordRequest::Tidy { place: self.place(), keep: kept(&state) }).await?;
+        let tables = self.expire(&cutoffs(&state, now));
+        work(&RecordRequest::Tidy { place: self.place(), tables: tables.clone() }).await?;
         for copy in self.left_copies()? {
             peers::mark_changed(&copy)?;
-            work(&RecordRequest::Tidy { place: copy.display().to_string(), keep: kept(&state) }).await?;
+            work(&RecordRequest::Tidy { place: copy.display().to_string(), tables: tables.clone() }).await?;
         }
         Ok(())
     }
@@ -139,16 +152,12 @@ enum Tries {
     AreNot,
 }
 
-/// Returns how long the rows of each table are kept; `None` for ever.
-fn kept(state: &State) -> BTreeMap<String, Option<Duration>> {
-    let mut keep: BTreeMap<String, Option<Duration>> =
-        captures(state).map(|(model, capture)| (model, capture.keep.map(|keep| keep.0))).collect();
-    // Tables that cover several models are kept for as long as the longest of them.
-    let longest = keep.values().copied().collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
-    let labels: Vec<_> = keep.iter().map(|(model, keep)| (labels_table(model), *keep)).collect();
-    keep.extend(labels);
-    keep.extend([REWARDS, SHADOWS].map(|table| (table.to_owned(), longest)));
-    keep
+fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
+    let before = |keep: Lasting| {
+        let keep = u64::try_from(keep.0.as_micros()).unwrap_or(u64::MAX);
+        now.as_unix_micros().saturating_sub(keep).cast_signed()
+    };
+    captures(state).map(|(model, capture)| (model, capture.keep.map(before))).collect()
 }
 
 #[cfg(test)]

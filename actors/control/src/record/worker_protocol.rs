@@ -25,8 +25,8 @@ pub enum RecordRequest {
     Tidy {
         /// Folder with a table for each model.
         place: String,
-        /// Time for which the rows of each table are kept; `None` for ever.
-        keep: BTreeMap<String, Option<Duration>>,
+        /// The tables, each with its expired rows; `None` if its rows are kept for ever.
+        tables: Vec<(String, Option<ExpiredRows>)>,
     },
     /// Answer a query.
     Query {
@@ -36,6 +36,8 @@ pub enum RecordRequest {
         format: AnswerFormat,
         /// File for the answer.
         out: PathBuf,
+        /// False if an error is stored, and not shown to the user who sent the query.
+        may_quote: bool,
     },
     /// Find the decisions whose rows are to be forgotten.
     Find {
@@ -54,6 +56,7 @@ pub enum RecordRequest {
         table: String,
         /// Whether other nodes write to the table too.
         is_shared: bool,
+        is_clock_trusted: bool,
         which: RowFilter,
     },
     /// Delete rows from a file of the journal.
@@ -94,6 +97,46 @@ pub enum RecordRequest {
     },
 }
 
+impl RecordRequest {
+    /// The model that the process's lines in the node's log are about, if that is a single one.
+    pub fn model(&self) -> Option<&str> {
+        match self {
+            Self::Quality(task) => Some(&task.request.model),
+            Self::Drift { model, .. } | Self::CompareDrift { model, .. } => Some(model),
+            _ => None,
+        }
+    }
+
+    /// Whether somebody waits for the result. Otherwise the process runs only on idle cores.
+    pub fn is_waited_for(&self) -> bool {
+        match self {
+            Self::Quality(task) => task.request.is_waited_for,
+            Self::Query { .. } | Self::Find { .. } | Self::TakeCases { .. } | Self::CompareDrift { .. } => {
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether an error goes only to a deployer of the model, who may read its rows.
+    pub fn may_quote(&self) -> bool {
+        match self {
+            Self::Query { may_quote, .. } => *may_quote,
+            Self::TakeCases { .. } | Self::Quality(_) => false,
+            _ => self.is_waited_for(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ExpiredRows {
+    /// Condition in SQL.
+    pub condition: String,
+    /// No later row matches. In microseconds since 1970.
+    pub before: i64,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ModelInput {
@@ -121,17 +164,30 @@ pub struct MatchedDecisions {
     pub is_recorded: bool,
     /// Columns in the condition that no row has.
     pub missing: BTreeSet<String>,
-    /// Decisions of the selected rows.
-    pub decisions: BTreeSet<String>,
-    /// The ids that clients gave these requests.
-    pub request_ids: BTreeSet<String>,
+    /// The requests with a matching row, by decision.
+    pub requests: BTreeMap<String, MatchedRequest>,
+    /// The columns and values that alone make the condition true.
+    pub ids: Vec<(String, Vec<String>)>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MatchedRequest {
+    /// The id that the client gave the request.
+    pub request_id: Option<String>,
+    /// Microseconds since 1970.
+    pub time: i64,
+    /// The matching rows; `None` if the request has no others.
+    pub rows: Option<BTreeSet<u32>>,
 }
 
 impl MatchedDecisions {
     /// Adds the result of another node or file.
     pub fn add(&mut self, other: Self) {
-        self.decisions.extend(other.decisions);
-        self.request_ids.extend(other.request_ids);
+        self.requests.extend(other.requests);
+        if self.ids.is_empty() {
+            self.ids = other.ids;
+        }
         if self.is_recorded && other.is_recorded {
             self.missing.retain(|column| other.missing.contains(column));
         } else if other.is_recorded {
@@ -146,10 +202,10 @@ impl MatchedDecisions {
 pub struct TablePaths {
     /// Tables by model.
     pub predictions: BTreeMap<String, Vec<String>>,
-    /// Rewards of all models; `None` if the caller may not see all models.
-    pub rewards: Option<Vec<String>>,
-    /// Answers of shadows; `None` if the caller may not see all models.
-    pub shadows: Option<Vec<String>>,
+    pub rewards: Vec<String>,
+    pub shadows: Vec<String>,
+    /// Whether the caller may see rewards and shadows only of the models in `predictions`.
+    pub is_limited: bool,
     /// A file with the events of the cluster.
     pub events: Option<PathBuf>,
 }
@@ -230,7 +286,7 @@ mod tests {
         let found = |is_recorded, missing: &[&str], decision: &str| MatchedDecisions {
             is_recorded,
             missing: missing.iter().map(|name| (*name).to_owned()).collect(),
-            decisions: [decision.to_owned()].into(),
+            requests: [(decision.to_owned(), super::MatchedRequest::default())].into(),
             ..MatchedDecisions::default()
         };
         let mut all = MatchedDecisions::default();
@@ -243,6 +299,6 @@ mod tests {
             all.add(other);
             assert_eq!(all.missing.iter().collect::<Vec<_>>(), missing);
         }
-        assert_eq!((all.is_recorded, all.decisions.len()), (true, 4));
+        assert_eq!((all.is_recorded, all.requests.len()), (true, 4));
     }
 }

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use starling_domain::resources::{DetailUpdate, STATUSES_MAX, StatusUpdate};
 use starling_domain::{Command, Principal, RequestId, Resource, ResourceCommand, State};
 use starling_raft::consensus::{AppliedState, Consensus};
+use starling_raft::test_speedup::shortened;
 use uuid::Uuid;
-
-use crate::test_speedup::shortened;
 
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,6 +11,25 @@ use super::document::{API_VERSION, Manifest, Metadata};
 use super::{FieldError, field_error};
 use crate::signals::{Monitored, Probe, Signal};
 
+/// What a resource is about. This decides how much of it a token for some models sees.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject {
+    /// It is about no model, and every token sees all of it.
+    Cluster,
+    /// Its document is about no model, but its status may speak of any.
+    AnyModel,
+    /// Tokens for none of these models see only its names, states and numbers.
+    Models(Vec<String>),
+    /// Even its numbers come from the data of this model, so other tokens see nothing.
+    DataOf(Option<String>),
+}
+
+impl Subject {
+    pub fn model(name: impl Into<String>) -> Self {
+        Self::Models(vec![name.into()])
+    }
+}
+
 /// The `spec` of a kind. Editors show the doc comments of the type that implements it.
 pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     /// Name in manifests, such as `Contact`.
@@ -29,6 +48,9 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
 
     /// Describes the resource in a few words, for lists.
     fn summary(&self) -> String;
+
+    /// What the resource with this name is about. `spec` is `None` if it was deleted or cannot be read.
+    fn subject(name: &str, spec: Option<Self>, state: &State) -> Subject;
 
     /// Feature level that every node must support to read this `spec`.
     fn needs(&self) -> FeatureLevel {
@@ -51,6 +73,7 @@ pub struct KindInfo {
     pub(super) read: fn(Value) -> Result<Checked, FieldError>,
     /// Describes the `spec` in a few words, even if it would be refused today.
     pub(crate) summary: fn(Value) -> Result<String, FieldError>,
+    pub(crate) subject: fn(&str, Option<&str>, &State) -> Subject,
     schema: fn(&mut SchemaGenerator) -> Schema,
 }
 
@@ -66,6 +89,7 @@ impl KindInfo {
             aliased: K::ALIASED,
             read: read::<K>,
             summary: summary::<K>,
+            subject: subject::<K>,
             schema: schema::<K>,
         }
     }
@@ -95,6 +119,11 @@ fn read<K: Kind>(document: Value) -> Result<Checked, FieldError> {
 
 fn summary<K: Kind>(document: Value) -> Result<String, FieldError> {
     field_error::read(document).map(|manifest: Manifest<K>| manifest.spec.summary())
+}
+
+fn subject<K: Kind>(name: &str, document: Option<&str>, state: &State) -> Subject {
+    let manifest = document.and_then(|document| serde_json::from_str::<Manifest<K>>(document).ok());
+    K::subject(name, manifest.map(|manifest| manifest.spec), state)
 }
 
 fn schema<K: Kind>(generator: &mut SchemaGenerator) -> Schema {

@@ -10,5 +10,5 @@ pub mod secret;
 
 pub use document::Document;
 pub use field_error::{FieldError, FieldErrorKind, shown};
-pub use kinds::{Kind, KindInfo, all_named, all_of};
+pub use kinds::{Kind, KindInfo, Subject, all_named, all_of};
 pub use secret::{Secret, SecretError};

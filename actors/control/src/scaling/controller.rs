@@ -12,12 +12,12 @@ use starling_raft::consensus::Consensus;
 use starling_raft::health::ClusterHealth;
 use starling_raft::membership::is_non_voting;
 use starling_raft::peers::Peers;
+use starling_raft::test_speedup::shortened;
 use starling_serving::node_reports::NodeReports;
 
 use super::demand::ClusterUsage;
 use super::metrics;
 use super::stabilizer::{Observation, STABILIZATION_WINDOW, Stabilizer};
-use crate::test_speedup::shortened;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 

@@ -1,11 +1,11 @@
 //! Waits until a model has stopped changing. Buckets and web servers have no commits, so a reader can see a new
 //! graph beside old weights while they are uploaded.
 
+use starling_raft::test_speedup::shortened;
 use std::path::Path;
 use std::time::Duration;
 
 use super::{FileLayout, ModelSource, ResolvedSource, SourceConfig, SourceError, buckets, external_data};
-use crate::test_speedup::shortened;
 
 /// The number of quiet periods after which a model that keeps changing is an error.
 const PERIODS_MAX: usize = 5;

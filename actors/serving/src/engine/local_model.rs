@@ -345,7 +345,7 @@ impl LocalModel {
     fn run(&self, requests: &[Arc<CheckedRequest>]) -> Option<Result<RunOutput, RunError>> {
         let mut session = match self.sessions.take()? {
             Ok(session) => session,
-            Err(reason) => return Some(Err(RunError::Failed(reason))),
+            Err(reason) => return Some(Err(RunError::Failed(reason.into()))),
         };
         session.fill(requests);
         let ran = session.run(&self.stop);
@@ -365,10 +365,12 @@ impl LocalModel {
     }
 }
 
+/// Includes the quotation, because a local model has a single user.
 fn as_answer(error: RunError) -> InferError {
+    let text = error.to_string();
     match error {
-        RunError::Invalid(reason) => InferError::RefusedByModel(reason),
-        RunError::WrongInput(reason) => InferError::InvalidArgument(reason),
-        RunError::Failed(reason) => InferError::Internal(reason),
+        RunError::Invalid(_) => InferError::RefusedByModel(text),
+        RunError::WrongInput(_) => InferError::InvalidArgument(text),
+        RunError::Failed(_) => InferError::Internal(text),
     }
 }

@@ -2,18 +2,20 @@
 //! reason. Pure.
 
 use ort::ErrorCode;
+use starling_reason::Reason;
 
+/// `Display` includes the quotation, for the runs with made-up rows and samples while a model is loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RunError {
     /// The model cannot take the contents of the request.
-    #[error("{0}")]
-    Invalid(String),
+    #[error("{}", .0.with_quotation())]
+    Invalid(Reason),
     /// The request is the caller's mistake, so it does not count against the model.
-    #[error("{0}")]
-    WrongInput(String),
+    #[error("{}", .0.with_quotation())]
+    WrongInput(Reason),
     /// Any other error, including termination.
-    #[error("{0}")]
-    Failed(String),
+    #[error("{}", .0.with_quotation())]
+    Failed(Reason),
 }
 
 impl From<ort::Error> for RunError {
@@ -32,10 +34,16 @@ const BEYOND_THE_REQUEST: [&str; 6] =
     ["terminate flag", "allocate memory", "bad_alloc", "CUDA", "CUBLAS", "CUDNN"];
 
 impl RunError {
+    pub(crate) fn into_reason(self) -> Reason {
+        match self {
+            Self::Invalid(reason) | Self::WrongInput(reason) | Self::Failed(reason) => reason,
+        }
+    }
+
     fn of_runtime(code: ErrorCode, text: &str) -> Self {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
-        let reason = |text| in_words(text).to_owned();
+        let reason = |text| Reason::quoting("ONNX Runtime has reported an error", in_words(text));
         let Some((operator, why)) = operator.and_then(|operator| operator.split_once(ITS_REASON)) else {
             return match code {
                 ErrorCode::InvalidArgument => Self::Invalid(reason(text)),
@@ -43,7 +51,8 @@ impl RunError {
             };
         };
         let operator = operator.split_whitespace().next().unwrap_or("?");
-        let said = format!("{} (operator {operator})", in_words(why));
+        let said = Reason::quoting("an operator has failed", in_words(why));
+        let said = said.map(|text| format!("{text} (operator {operator})"));
         match BEYOND_THE_REQUEST.iter().any(|cause| why.contains(cause)) {
             true => Self::Failed(said),
             false => Self::Invalid(said),
@@ -119,7 +128,9 @@ mod tests {
             ),
         ];
         for (code, said, expected) in refused {
-            assert_eq!(RunError::of_runtime(code, said), RunError::Invalid(expected.to_owned()));
+            let RunError::Invalid(reason) = RunError::of_runtime(code, said) else { panic!("{said}") };
+            assert_eq!(reason.with_quotation(), expected);
+            assert!(reason.has_quotation());
         }
     }
 
@@ -137,7 +148,10 @@ mod tests {
         ];
         for (said, expected) in failed {
             let error = RunError::of_runtime(ErrorCode::GenericFailure, said);
-            assert_eq!(error, RunError::Failed(expected.to_owned()));
+            assert!(
+                matches!(&error, RunError::Failed(reason) if reason.with_quotation() == expected),
+                "{error:?}"
+            );
         }
     }
 }

@@ -31,6 +31,8 @@ pub(crate) struct FilledRequest<'a> {
     /// False if a shadow lacks an input, or has a default because a store failed. Its result would say nothing about
     /// the shadow.
     pub(crate) suits_shadows: bool,
+    /// False if the caller has sent every input itself.
+    pub(crate) has_values: bool,
     defaults: UsedDefaults,
     own_defaults: UsedDefaults,
 }
@@ -107,7 +109,13 @@ impl FeatureStores {
         let Filling { defaults, own_defaults, suits_shadows, .. } = filling;
         defaults.write(&mut request.parameters);
         let context = RequestContext { arrived: context.arrived + began.elapsed(), ..context.clone() };
-        Ok(Box::new(FilledRequest { context, suits_shadows, defaults, own_defaults }))
+        Ok(Box::new(FilledRequest {
+            context,
+            suits_shadows,
+            has_values: !tasks.is_empty(),
+            defaults,
+            own_defaults,
+        }))
     }
 }
 

@@ -68,6 +68,9 @@ pub trait FeatureStore: Send + Sync {
     fn fetch<'a>(&'a self, query: StoreQuery<'a>) -> BoxFuture<'a, Vec<StoredRow>>;
 
     fn count(&self, counts: ValueCounts);
+
+    /// Returns the number of rows that were cached.
+    fn clear_cache(&self) -> usize;
 }
 
 /// The stores that this node has clients for, by the name of their lookup.
@@ -79,7 +82,7 @@ impl FeatureStores {
         self.0.store(Arc::new(stores));
     }
 
-    fn get(&self, lookup: &str) -> Option<Arc<dyn FeatureStore>> {
+    pub(crate) fn get(&self, lookup: &str) -> Option<Arc<dyn FeatureStore>> {
         self.0.load().get(lookup).cloned()
     }
 }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use starling_proto::peer::ForwardRefusal;
+use starling_reason::Reason;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use crate::InferError;
-use crate::error::{Overload, bounded};
+use crate::error::{Overload, RunFault, bounded};
 
 /// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";
@@ -16,14 +17,14 @@ const RETRY_AFTER_MILLIS_KEY: &str = "x-starling-retry-after-ms";
 
 /// Converts an error for a gRPC call.
 pub fn to_status(error: &InferError) -> Status {
-    let ForwardRefusal { text, .. } = to_refusal(error);
+    let ForwardRefusal { text, description, .. } = to_refusal(error);
     let mut metadata = MetadataMap::new();
     metadata.insert(ANSWERED_KEY, MetadataValue::from_static("1"));
     if let InferError::Overloaded { reason, retry_after, .. } = error {
         metadata.insert(OVERLOAD_KEY, MetadataValue::from_static(reason.as_str()));
         metadata.insert(RETRY_AFTER_MILLIS_KEY, MetadataValue::from(millis(*retry_after)));
     }
-    Status::with_metadata(code(error), text, metadata)
+    Status::with_details_and_metadata(code(error), text, description.into(), metadata)
 }
 
 /// Converts an error for a direct connection, where no transport can answer instead of the peer.
@@ -32,9 +33,11 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
         InferError::Overloaded { reason, retry_after, .. } => (reason.as_str(), millis(*retry_after)),
         _ => ("", 0),
     };
+    let reason = error.reason().map(bounded);
     ForwardRefusal {
         code: code(error).into(),
-        text: bounded(error.to_string()),
+        text: reason.with_quotation().to_owned(),
+        description: if reason.has_quotation() { reason.to_string() } else { String::new() },
         overload: overload.to_owned(),
         retry_after_ms,
     }
@@ -42,15 +45,15 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
 
 pub(crate) fn code(error: &InferError) -> Code {
     match error {
-        InferError::InvalidArgument(_) => Code::InvalidArgument,
+        InferError::InvalidArgument(_) | InferError::Quoted(RunFault::WrongInput, _) => Code::InvalidArgument,
         // This code is used only between peers. Callers get an invalid argument.
-        InferError::RefusedByModel(_) => Code::FailedPrecondition,
+        InferError::RefusedByModel(_) | InferError::Quoted(RunFault::Refused, _) => Code::FailedPrecondition,
         InferError::NotFound(_) => Code::NotFound,
         InferError::Overloaded { .. } => Code::ResourceExhausted,
         InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
         InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
         InferError::Cancelled => Code::Cancelled,
-        InferError::Internal(_) => Code::Internal,
+        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
         InferError::Unimplemented(_) => Code::Unimplemented,
     }
 }
@@ -69,6 +72,7 @@ pub fn from_status(status: &Status) -> InferError {
     from_refusal(ForwardRefusal {
         code: status.code().into(),
         text: status.message().to_owned(),
+        description: String::from_utf8_lossy(status.details()).into_owned(),
         overload: named.unwrap_or_default().to_owned(),
         retry_after_ms: number(status, RETRY_AFTER_MILLIS_KEY),
     })
@@ -76,10 +80,14 @@ pub fn from_status(status: &Status) -> InferError {
 
 /// Reads the error of a direct connection.
 pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
-    let ForwardRefusal { code, text, overload: named, retry_after_ms } = refusal;
+    let ForwardRefusal { code, text, description, overload: named, retry_after_ms } = refusal;
+    let of_run = |fault: RunFault, text: String| match description.is_empty() {
+        true => fault.because(text.into()),
+        false => fault.because(Reason::quoting(&description, text)),
+    };
     match Code::from_i32(code) {
-        Code::InvalidArgument => InferError::InvalidArgument(text),
-        Code::FailedPrecondition => InferError::RefusedByModel(text),
+        Code::InvalidArgument => of_run(RunFault::WrongInput, text),
+        Code::FailedPrecondition => of_run(RunFault::Refused, text),
         Code::NotFound => InferError::NotFound(text),
         Code::ResourceExhausted => InferError::Overloaded {
             reason: overload(&named),
@@ -90,7 +98,7 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         Code::Unavailable => InferError::Unavailable(text),
         Code::Cancelled => InferError::Cancelled,
         Code::Unimplemented => InferError::Unimplemented(text),
-        _ => InferError::Internal(text),
+        _ => of_run(RunFault::Failed, text),
     }
 }
 
@@ -124,6 +132,9 @@ mod tests {
             InferError::Cancelled,
             InferError::Internal("the run failed".into()),
             InferError::Unimplemented("shared memory".into()),
+            RunFault::WrongInput.because(Reason::quoting("it has no rows", "it has no rows: 'größe'")),
+            RunFault::Refused.because(Reason::quoting("KeyError", "KeyError: 'flu'")),
+            RunFault::Failed.because(Reason::quoting("OSError", "OSError: no such file")),
         ];
         for refusal in refusals {
             let arrived = from_status(&to_status(&refusal));

@@ -158,6 +158,17 @@ pub fn boolean_parameter(parameters: &ParameterMap, name: &str) -> bool {
     }
 }
 
+/// The value of a parameter as people would write it.
+pub fn parameter_text(value: &ParameterChoice) -> String {
+    match value {
+        ParameterChoice::StringParam(text) => text.clone(),
+        ParameterChoice::BoolParam(value) => value.to_string(),
+        ParameterChoice::Int64Param(value) => value.to_string(),
+        ParameterChoice::Uint64Param(value) => value.to_string(),
+        ParameterChoice::DoubleParam(value) => value.to_string(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

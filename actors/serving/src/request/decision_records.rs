@@ -323,6 +323,19 @@ impl DecisionRing {
         found.truncate(filter.limit.min(self.records));
         found
     }
+
+    /// Returns the decisions of the records that were removed.
+    pub(super) fn remove(&self, is_unwanted: impl Fn(&DecisionRecord) -> bool) -> Vec<Decision> {
+        let mut removed = Vec::new();
+        for thread in &self.threads {
+            thread.lock().records.retain(|(_, record)| {
+                let goes = is_unwanted(record);
+                removed.extend(goes.then_some(record.decision));
+                !goes
+            });
+        }
+        removed
+    }
 }
 
 impl DecisionSink for DecisionRing {

@@ -146,7 +146,7 @@ impl InferenceInner {
         let answer = self.answer(request, &routed.version, &routed.decision, context, patience).await;
         tally.finish(answer.as_ref().err());
         if let Err(error) = &answer {
-            self.error_texts.record(routed.version.id, error);
+            self.error_texts.record(routed, error);
         }
         let (error, stable, request) = match (answer, spare) {
             (Err(error), Some((stable, request))) if is_worth_a_retry(&error, context.deadline) => {

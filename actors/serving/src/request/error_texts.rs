@@ -1,14 +1,17 @@
 //! Keeps the newest error texts of each version, for people who ask why requests fail. Only failed requests
-//! pass here.
+//! pass here. Like the node's log, the texts have the quotations that callers do not get.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use starling_domain::Ordinal;
+use starling_domain::decision::Decision;
+use starling_domain::{ModelName, Ordinal};
+use starling_reason::Reason;
 
 use crate::InferError;
+use crate::routing::router::Routed;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::request_metrics::code_of;
 
@@ -29,8 +32,10 @@ pub(crate) struct ErrorTexts {
 pub struct ErrorText {
     /// See [`reason_of`].
     reason: u64,
-    /// The text of the newest request.
-    pub text: String,
+    model: ModelName,
+    /// The text of the newest request, and its decision.
+    pub text: Reason,
+    pub(super) decision: Decision,
     /// Name of the gRPC code.
     pub code: &'static str,
     pub requests: u64,
@@ -54,15 +59,16 @@ pub fn reason_of(text: &str) -> u64 {
 }
 
 impl ErrorTexts {
-    pub(crate) fn record(&self, version: VersionId, error: &InferError) {
+    pub(crate) fn record(&self, routed: &Routed, error: &InferError) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.note_at(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), version, error);
+        let request = (&routed.version.key.model, routed.version.id, routed.decision);
+        self.note_at(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), request, error);
     }
 
-    fn note_at(&self, unix_micros: u64, version: VersionId, error: &InferError) {
-        let mut text = error.to_string();
-        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
-        let reason = reason_of(&text);
+    fn note_at(&self, unix_micros: u64, request: (&ModelName, VersionId, Decision), error: &InferError) {
+        let (model, version, decision) = request;
+        let text = error.reason().map(|text| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned());
+        let reason = reason_of(text.with_quotation());
         let mut by_version = self.by_version.lock();
         if by_version.len() >= VERSIONS_MAX && !by_version.contains_key(&version) {
             let newest = |texts: &Vec<ErrorText>| texts.iter().map(|known| known.newest_unix_micros).max();
@@ -75,7 +81,7 @@ impl ErrorTexts {
         if let Some(known) = texts.iter_mut().find(|known| known.reason == reason) {
             known.requests += 1;
             known.newest_unix_micros = unix_micros;
-            known.text = text;
+            (known.text, known.decision) = (text, decision);
             return;
         }
         if texts.len() >= TEXTS_MAX {
@@ -85,12 +91,26 @@ impl ErrorTexts {
         }
         texts.push(ErrorText {
             reason,
+            model: model.clone(),
             text,
+            decision,
             code: code_of(error),
             requests: 1,
             first_unix_micros: unix_micros,
             newest_unix_micros: unix_micros,
         });
+    }
+
+    /// Returns the number of quotations that were removed.
+    pub(super) fn remove_quotations(&self, model: &str, is_unwanted: impl Fn(&ErrorText) -> bool) -> usize {
+        let (mut by_version, mut removed) = (self.by_version.lock(), 0);
+        for error in by_version.values_mut().flatten().filter(|error| error.model.as_str() == model) {
+            if error.text.has_quotation() && is_unwanted(error) {
+                error.text = error.text.to_string().into();
+                removed += 1;
+            }
+        }
+        removed
     }
 
     /// The texts of all versions of a model, in no particular order.
@@ -107,8 +127,22 @@ impl ErrorTexts {
 mod tests {
     use super::*;
 
-    fn version(model_id: u64) -> VersionId {
-        VersionId { model_id, ordinal: Ordinal::new(2) }
+    static MODEL: std::sync::LazyLock<ModelName> = std::sync::LazyLock::new(|| "m".parse().unwrap());
+
+    fn version(model_id: u64) -> (&'static ModelName, VersionId, Decision) {
+        let (node, epoch) = (starling_domain::NodeId::new(1), starling_domain::Epoch::new(1));
+        let decision = Decision {
+            node,
+            boot: 1,
+            sequence: 1,
+            model_id,
+            epoch,
+            rule: None,
+            enrolment: None,
+            arm: None,
+            drawn: None,
+        };
+        (&MODEL, VersionId { model_id, ordinal: Ordinal::new(2) }, decision)
     }
 
     fn refused(text: &str) -> InferError {
@@ -127,7 +161,9 @@ mod tests {
                 Ordinal::new(2),
                 ErrorText {
                     reason: reason_of("idx= must be within [-,]"),
-                    text: "idx=12 must be within [-7,6]".to_owned(),
+                    model: MODEL.clone(),
+                    text: "idx=12 must be within [-7,6]".into(),
+                    decision: version(1).2,
                     code: "INVALID_ARGUMENT",
                     requests: 2,
                     first_unix_micros: 10,
@@ -156,7 +192,12 @@ mod tests {
         assert_eq!(kept.len(), TEXTS_MAX);
         assert_eq!(kept.iter().map(|(_, text)| text.first_unix_micros).min(), Some(3));
         texts.note_at(100, version(1), &refused(&name(1_000)));
-        assert!(texts.of_model(1).iter().any(|(_, text)| text.text == name(TEXT_BYTES_MAX as u64 / 2)));
+        assert!(
+            texts
+                .of_model(1)
+                .iter()
+                .any(|(_, text)| text.text.to_string() == name(TEXT_BYTES_MAX as u64 / 2))
+        );
         for model_id in 2..VERSIONS_MAX as u64 + 2 {
             texts.note_at(100 + model_id, version(model_id), &refused("no"));
         }

@@ -10,6 +10,7 @@ mod fenced;
 pub mod model_config;
 pub(super) mod model_queries;
 pub mod pass_through;
+pub mod recent_data;
 pub mod recent_fields;
 pub mod serve;
 pub(super) mod split_run;

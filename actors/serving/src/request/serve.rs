@@ -317,7 +317,12 @@ impl Inference {
         let answer = PendingCapture::end(captured, latency, answer.as_ref()).await.and(answer);
         let by = answer.as_ref().map(|answered| (answered.by, answered.retried_on.as_ref()));
         PendingRecord::finish(record, latency, by);
-        let NodeResponse { mut response, by, account, retried_on } = answer?;
+        // The model's message may quote looked-up values, which the caller may not read.
+        let has_own_values_only = !filled.as_ref().is_some_and(|filled| filled.has_values);
+        let for_caller = |error: InferError| {
+            if has_own_values_only { error.into_quoting() } else { error.into_described() }
+        };
+        let NodeResponse { mut response, by, account, retried_on } = answer.map_err(for_caller)?;
         routed.model.recent_fields.count(schema, &sent, is_directed, context.arrived);
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));

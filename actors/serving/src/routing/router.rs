@@ -163,8 +163,9 @@ fn find_ready_version<'a>(
         Phase::Registered => Err(InferError::Unavailable(format!(
             "version '{label}' of model '{name}' is not ready: it is being loaded; try again, or watch `starling get versions {name}`"
         ))),
-        Phase::Failed(reason) => Err(InferError::Unavailable(format!(
-            "version '{label}' of model '{name}' is not ready: it could not be loaded: {reason}"
+        // The reason may have what the model printed.
+        Phase::Failed(_) => Err(InferError::Unavailable(format!(
+            "version '{label}' of model '{name}' is not ready: it could not be loaded; `starling get versions {name}` says why"
         ))),
         Phase::Retired => Err(InferError::Unavailable(format!(
             "version '{label}' of model '{name}' is not loaded any more: another has taken its place; a route that names it loads it again"

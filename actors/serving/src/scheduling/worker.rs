@@ -12,12 +12,12 @@ use super::batcher;
 use super::local::reply_queues::RunReplies;
 use super::queue::{ArrivalKind, QueuedRequest, TakeResult};
 use super::run_slot::RunSlot;
-use crate::InferError;
 use crate::engine::input_lengths;
 use crate::engine::run_error::RunError;
 use crate::engine::session::{ModelSession, RunOutput};
 use crate::engine::tensor::check::CheckedRequest;
 use crate::engine::tensor::respond::respond;
+use crate::error::RunFault;
 use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
@@ -164,7 +164,9 @@ impl BatchWorker<'_> {
     fn run_alone(&mut self, request: &Arc<CheckedRequest>) -> Result<RunOutput, RunError> {
         self.run_together(std::slice::from_ref(request)).map_err(|error| {
             match self.mistake_of_caller(request, &error) {
-                Some(mistake) => RunError::WrongInput(format!("{mistake}: {error}")),
+                Some(mistake) => {
+                    RunError::WrongInput(error.into_reason().map(|text| format!("{mistake}: {text}")))
+                }
                 None => error,
             }
         })
@@ -275,17 +277,22 @@ impl BatchWorker<'_> {
     }
 
     fn refuse_group(&self, jobs: Vec<QueuedRequest>, error: &RunError) {
+        let mut reason = error.clone().into_reason();
+        // The message of a shared run may quote any of its requests.
+        if jobs.len() > 1 {
+            reason = reason.to_string().into();
+        }
+        let model = self.version.model();
+        let reason = reason.map(|text| format!("model '{model}' cannot be run with this request: {text}"));
         for job in jobs {
-            let text = format!("model '{}' cannot be run with this request: ", self.version.model());
-            let _ = job.reply.send(Err(match error {
-                RunError::WrongInput(reason) => InferError::InvalidArgument(text + reason),
-                RunError::Invalid(reason) => InferError::RefusedByModel(text + reason),
+            let fault = match error {
+                RunError::WrongInput(_) => RunFault::WrongInput,
+                RunError::Invalid(_) => RunFault::Refused,
                 // The generated input may be invalid in any way. The instance itself works.
-                RunError::Failed(reason) if job.kind == ArrivalKind::Probe => {
-                    InferError::RefusedByModel(text + reason)
-                }
-                RunError::Failed(reason) => InferError::Internal(text + reason),
-            }));
+                RunError::Failed(_) if job.kind == ArrivalKind::Probe => RunFault::Refused,
+                RunError::Failed(_) => RunFault::Failed,
+            };
+            let _ = job.reply.send(Err(fault.because(reason.clone())));
         }
     }
 }

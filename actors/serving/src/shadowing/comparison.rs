@@ -99,6 +99,15 @@ pub fn compare(
     verdicts
 }
 
+impl OutputMismatch {
+    pub fn without_values(&self) -> String {
+        match self {
+            Self::Values { index, rule, .. } => format!("at element {index} the values differ ({rule})"),
+            other => other.to_string(),
+        }
+    }
+}
+
 fn rule_for(comparison: &Comparison, output: &str) -> Agreement {
     let own = comparison.outputs.iter().find(|(name, _)| name == output);
     own.map_or(comparison.others, |(_, agreement)| *agreement)

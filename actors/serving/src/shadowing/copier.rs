@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_reason::Reason;
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 
-use super::comparison::{OutputVerdict, compare};
+use super::comparison::{OutputMismatch, OutputVerdict, compare};
 use super::examples::{Disagreement, ShadowExamples};
 use super::pending::PendingCopy;
 use super::queue::{Inbox, QueuedCopy, ShadowQueues};
@@ -216,16 +217,22 @@ impl Copier {
             verdicts.iter().map(|verdict| (verdict.output.as_str(), agrees(verdict))).collect();
         self.recorder.count(key_of(copy), |cell| cell.compared(&outputs, latency, original.latency));
         if let Some(rules) = self.capturing.rules_for(&original.decision) {
-            let differences = verdicts
-                .iter()
-                .filter_map(|verdict| Some(format!("{}: {}", verdict.output, verdict.difference.as_ref()?)));
+            let joined = |describe: fn(&OutputMismatch) -> String| {
+                let of = |it: &OutputVerdict| {
+                    Some(format!("{}: {}", it.output, describe(it.difference.as_ref()?)))
+                };
+                verdicts.iter().filter_map(of).collect::<Vec<_>>().join("; ")
+            };
             self.capturing.record(CaptureEntry::Shadow(Box::new(CapturedShadow {
                 rules,
                 decision: original.decision,
                 shadow: Arc::clone(&copy.shadow.version),
                 live: Arc::clone(&original.version),
                 response: answer.clone(),
-                difference: differences.collect::<Vec<_>>().join("; "),
+                difference: Reason::quoting(
+                    joined(OutputMismatch::without_values),
+                    joined(ToString::to_string),
+                ),
                 latency,
             })));
         }

@@ -132,6 +132,16 @@ impl ShadowExamples {
         found
     }
 
+    /// Returns the number of examples that were removed.
+    pub(crate) fn remove(&self, is_unwanted: impl Fn(&ShadowExample) -> bool) -> usize {
+        let remove = |kept: &mut ExampleRing| {
+            let before = kept.examples.len();
+            kept.examples.retain(|example| !is_unwanted(example));
+            before - kept.examples.len()
+        };
+        self.by_shadow.lock().values_mut().map(remove).sum()
+    }
+
     /// Removes the examples of versions that no longer exist.
     pub(super) fn retain(&self, exists: impl Fn(VersionId) -> bool) {
         self.by_shadow.lock().retain(|shadow, _| exists(*shadow));

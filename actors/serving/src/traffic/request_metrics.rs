@@ -13,6 +13,7 @@ use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, R
 use starling_domain::routes::fence::WhenCutOff;
 
 use crate::InferError;
+use crate::error::RunFault;
 use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::RequestOutcome;
@@ -69,7 +70,8 @@ pub fn code_of(error: &InferError) -> &'static str {
         InferError::DeadlineExceeded(_) => "DEADLINE_EXCEEDED",
         InferError::Unavailable(_) | InferError::CutOff { .. } => "UNAVAILABLE",
         InferError::Cancelled => "CANCELLED",
-        InferError::Internal(_) => "INTERNAL",
+        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => "INTERNAL",
+        InferError::Quoted(RunFault::WrongInput | RunFault::Refused, _) => "INVALID_ARGUMENT",
         InferError::Unimplemented(_) => "UNIMPLEMENTED",
     }
 }

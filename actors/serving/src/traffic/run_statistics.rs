@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use starling_proto::inference::{InferBatchStatistics, InferStatistics, ModelStatistics, StatisticDuration};
 
 use crate::InferError;
+use crate::error::RunFault;
 
 /// Runs up to this number of rows are counted by exact size in a fixed table. Larger runs are rare.
 const COUNTED_ROWS_MAX: usize = 1_024;
@@ -51,7 +52,7 @@ impl FailureCounters {
         match error {
             InferError::Overloaded { .. } | InferError::DeadlineExceeded(_) => &self.rejected,
             InferError::Cancelled => &self.cancelled,
-            InferError::Internal(_) => &self.backend,
+            InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => &self.backend,
             _ => &self.other,
         }
     }

@@ -70,9 +70,15 @@ impl LoadedVersion {
         request: ModelInferRequest,
         deadline: Option<Instant>,
     ) -> Result<TimedResponse, InferError> {
-        let (answer, account) = self.infer_timed(request, Instant::now(), deadline).await?;
+        let answer = self.infer_timed(request, Instant::now(), deadline).await;
+        let (answer, account) = answer.map_err(|refused| refused.error.into_quoting())?;
         drop(account);
         Ok(answer)
+    }
+
+    /// Drops the caller's request that health probes repeat. Returns whether there was one.
+    pub(crate) fn drop_probe_request(&self) -> bool {
+        self.version.liveness.drop_borrowed()
     }
 
     /// Does the same as [`LoadedVersion::infer`] for a request that came at `arrived`. The request is counted

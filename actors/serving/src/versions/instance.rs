@@ -177,7 +177,6 @@ impl Drop for InstanceState {
         }
         let (again, lost): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
             jobs.into_iter().partition(|job| job.lost_instances < LOST_INSTANCES_MAX);
-        // The last output of a process often names the line of the model.
         let why = match (version.plan.kind, life.ending()) {
             (ModelKind::Python, InstanceExit::Died(reason)) => format!(": {reason}"),
             _ => String::new(),

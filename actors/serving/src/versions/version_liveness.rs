@@ -12,6 +12,7 @@ use super::in_flight_ages::InFlightAges;
 use crate::InferError;
 use crate::engine::probe_request::{is_small, synthetic};
 use crate::engine::tensor::check::CheckedRequest;
+use crate::error::RunFault;
 use crate::queue_policy::QueuePolicy;
 use crate::scheduling::queue::{Arrival, ArrivalKind, RequestQueue};
 use crate::scheduling::watch_signal::WatchSignal;
@@ -29,8 +30,10 @@ pub(crate) struct VersionLiveness {
     max_run_time: Duration,
     /// A made-up request for probes; `None` if none can be created.
     made_up: Option<Arc<CheckedRequest>>,
-    /// A real request that has worked, which is a better probe than a made-up one.
+    /// A sample that has worked, which is a better probe than a made-up request.
     sample: OnceLock<Arc<CheckedRequest>>,
+    /// A caller's request, if nothing else works as a probe.
+    borrowed: ArcSwapOption<CheckedRequest>,
     /// Until a probe has worked, the model may not accept the made-up request.
     probe_has_worked: AtomicBool,
     /// Whether the model does not accept the made-up request, or none could be created.
@@ -49,12 +52,13 @@ impl VersionLiveness {
             lacks_sample: AtomicBool::new(made_up.is_none()),
             made_up,
             sample: OnceLock::new(),
+            borrowed: ArcSwapOption::empty(),
             probe_has_worked: AtomicBool::new(false),
             problem: ArcSwapOption::empty(),
         }
     }
 
-    /// Uses this request, which has just worked, for all further probes, unless there is one already.
+    /// Uses this sample, which has just worked, for all further probes, unless there is one already.
     pub(crate) fn probe_with(&self, sample: Arc<CheckedRequest>) {
         if self.sample.set(sample).is_ok() {
             self.probe_has_worked.store(true, Relaxed);
@@ -67,8 +71,21 @@ impl VersionLiveness {
     pub(crate) fn has_answered(&self, request: &Arc<CheckedRequest>, now: Instant) {
         self.ages.succeed(now);
         if self.lacks_sample.load(Relaxed) && is_small(request) {
-            self.probe_with(Arc::clone(request));
+            self.borrowed.store(Some(Arc::clone(request)));
+            self.probe_has_worked.store(true, Relaxed);
+            self.lacks_sample.store(false, Relaxed);
         }
+    }
+
+    /// Drops the caller's request that probes use, so that the next one takes its place. Returns whether there was one.
+    pub(crate) fn drop_borrowed(&self) -> bool {
+        if self.borrowed.load().is_none() {
+            return false;
+        }
+        self.probe_has_worked.store(false, Relaxed);
+        self.borrowed.store(None);
+        self.lacks_sample.store(true, Relaxed);
+        true
     }
 
     /// Notes that a request has failed or an instance has ended. The version is watched until it is probed.
@@ -93,7 +110,10 @@ impl VersionLiveness {
     /// else has worked.
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
         self.is_in_doubt.store(false, SeqCst);
-        let Some(request) = self.sample.get().or(self.made_up.as_ref()) else { return Ok(()) };
+        let borrowed = self.borrowed.load_full();
+        let Some(request) = self.sample.get().or(borrowed.as_ref()).or(self.made_up.as_ref()) else {
+            return Ok(());
+        };
         let arrival = Arrival {
             request: Arc::clone(request),
             check: Duration::ZERO,
@@ -107,13 +127,22 @@ impl VersionLiveness {
                 self.probe_has_worked.store(true, Relaxed);
                 Ok(())
             }
-            Ok(Err(InferError::InvalidArgument(_) | InferError::RefusedByModel(_)))
-                if !self.probe_has_worked.load(Relaxed) =>
-            {
+            Ok(Err(
+                InferError::InvalidArgument(_)
+                | InferError::RefusedByModel(_)
+                | InferError::Quoted(RunFault::WrongInput | RunFault::Refused, _),
+            )) if !self.probe_has_worked.load(Relaxed) => {
                 self.lacks_sample.store(true, Relaxed);
                 Ok(())
             }
-            Ok(Err(error)) => Err(error.to_string()),
+            Ok(Err(error)) => {
+                // The probe may be a caller's request.
+                let reason = error.reason();
+                if reason.has_quotation() {
+                    tracing::warn!(error = reason.with_quotation(), "a probe has failed");
+                }
+                Err(reason.pointing_to_log())
+            }
             Err(_) => Err(format!("it was not answered within {limit:.1?}")),
         }
     }

@@ -116,7 +116,6 @@ pub async fn describe(
     };
     lines.extend(section("now", now.into_iter()));
     lines.extend(section("missing", missing_lines(&model, wanted.map(|_| version)).into_iter()));
-    // Only deployers may read the texts, since they may hold values of requests.
     if let Ok(answer) = client.list_errors(ListErrorsRequest { model: name.to_owned(), limit: 0 }).await {
         let mut errors = answer.into_inner().errors;
         errors.retain(|error| wanted.is_none() || error.version == version.label);

@@ -497,7 +497,7 @@ async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
         is_exactly_once: true,
         start: Start::Earliest,
         properties,
-        speedup: starling_control::test_speedup::speedup(),
+        speedup: starling_raft::test_speedup::speedup(),
     };
     let mut progress = StreamProgress::begin(&stream);
     Ok(stream::run(stream, answers, move |report| progress.show(&report), begin_again).await?)
@@ -598,6 +598,7 @@ impl From<RowsError> for CliError {
             RowsError::NobodyReads => Self::NobodyReads,
             RowsError::TooManyBadRows { .. } | RowsError::Model(_) => Self::No(error.to_string()),
             RowsError::Refused(_)
+            | RowsError::Unusable(_)
             | RowsError::NothingRecorded
             | RowsError::File { .. }
             | RowsError::Storage { .. }

@@ -1,9 +1,12 @@
 //! `ListDecisions` returns recent decisions of this node, of another one or of all.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_control::record::names::is_match;
+use starling_control::record::redacted_names;
 use starling_proto::admin::decision_variable::Value;
 use starling_proto::admin::{
     DecisionRecord as DecisionRecordWire, DecisionVariable, ListDecisionsRequest, ListDecisionsResponse,
@@ -55,7 +58,15 @@ pub(super) fn own(
         text => Some(text.parse().map_err(invalid)?),
     };
     let filter = RecordFilter { model: request.model.clone(), decision, limit: limit(request) };
-    let records = running.inference.decision_records(&filter);
+    let mut records = running.inference.decision_records(&filter);
+    let (state, mut redacted) = (running.consensus.applied().state, HashMap::new());
+    for DecisionRecord { version, parameters, parameters_left_out, .. } in &mut records {
+        let model = &version.key.model;
+        let redacted =
+            redacted.entry(model.clone()).or_insert_with(|| redacted_names(&state, model.as_str()));
+        *parameters_left_out +=
+            parameters.extract_if(.., |(name, _)| is_match(redacted, name)).count() as u32;
+    }
     Ok(ListDecisionsResponse { records: records.into_iter().map(record_wire).collect(), silent: Vec::new() })
 }
 

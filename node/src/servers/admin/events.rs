@@ -14,10 +14,11 @@ use tonic::Status;
 
 use super::event_text::{about, describe, model_of, new_weights};
 use super::pages::{EventFilter, page, page_back};
-use super::{ResponseStream, route_out, streams, visible};
+use super::{ResponseStream, event_scope, route_out, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::RunningNode;
+use crate::servers::scope::Scope;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
@@ -72,7 +73,7 @@ async fn send_history(
         let is_end = page.is_empty();
         for mut record in page {
             from = record.log_index.get() + 1;
-            if !visible::cut(&mut record.event, &state, models) {
+            if !event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models }) {
                 continue;
             }
             let is_wanted = is_wanted(&record, request, &state);
@@ -110,14 +111,23 @@ async fn send_newest(
     while let Some(before) = next.filter(|_| found.len() < limit && began.elapsed() < timeout) {
         let (state, request, models) = (Arc::clone(&state), request.clone(), models.clone());
         let is_wanted = move |record: &HistoryRecord| {
-            let is_visible = || models.are_all() || visible::cut(&mut record.event.clone(), &state, &models);
+            let is_visible = || {
+                models.are_all()
+                    || event_scope::cut(
+                        &mut record.event.clone(),
+                        record.log_index,
+                        Scope { state: &state, models: &models },
+                    )
+            };
             is_wanted(record, &request, &state) && is_visible()
         };
         let older = page_back(running, oldest..before, limit - found.len(), is_wanted).await?;
         found.extend(older.records);
         next = older.before;
     }
-    found.retain_mut(|record| visible::cut(&mut record.event, &state, models));
+    found.retain_mut(|record| {
+        event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models })
+    });
     for record in to_wire_reversed(running, &state, &found).await? {
         if sender.send(Ok(record)).await.is_err() {
             return Ok(());

@@ -15,13 +15,19 @@ use tracing::Level;
 use super::other_nodes::{NODE_TIMEOUT, another, client, others, silent_node};
 use super::{ResponseStream, streams};
 use crate::servers::Node;
+use crate::servers::auth_context::ModelPatterns;
 use crate::telemetry::{BufferedLine, level_of, newest_lines};
 
 const LINES_WAITING_MAX: usize = 256;
 
 type Lines = Pin<Box<dyn Stream<Item = LogsResponse> + Send>>;
 
-pub(super) fn stream(node: &Arc<Node>, request: LogsRequest) -> Result<ResponseStream<LogsResponse>, Status> {
+/// A token for some models gets only the lines about them.
+pub(super) fn stream(
+    node: &Arc<Node>,
+    request: LogsRequest,
+    models: ModelPatterns,
+) -> Result<ResponseStream<LogsResponse>, Status> {
     streams::stream(node, LINES_WAITING_MAX, move |node, sender| async move {
         wanted_level(&request.level)?;
         let running = node.running()?;
@@ -29,9 +35,10 @@ pub(super) fn stream(node: &Arc<Node>, request: LogsRequest) -> Result<ResponseS
         let nodes = match (request.all_nodes, another(running, request.node_id)) {
             (true, _) => [vec![this], others(running)].concat(),
             (false, Some(other)) => vec![other],
-            (false, None) => return send(this, &request, false, &sender).await,
+            (false, None) if models.are_all() => return send(this, &request, false, &sender).await,
+            (false, None) => vec![this],
         };
-        send_merged(&node, &nodes, &request, &sender).await
+        send_merged(&node, &nodes, &request, &models, &sender).await
     })
 }
 
@@ -67,9 +74,14 @@ async fn send(
             wanted if is_first && wanted > 0 => found.len().saturating_sub(wanted as usize),
             _ => 0,
         };
-        for BufferedLine { unix_us, line, .. } in found.into_iter().skip(skipped) {
-            let line =
-                LogsResponse { unix_us, line: line.to_string(), node_id: this.get(), problem: String::new() };
+        for BufferedLine { unix_us, line, model, .. } in found.into_iter().skip(skipped) {
+            let line = LogsResponse {
+                unix_us,
+                line: line.to_string(),
+                node_id: this.get(),
+                problem: String::new(),
+                model,
+            };
             if sender.send(Ok(line)).await.is_err() {
                 return Ok(());
             }
@@ -107,9 +119,14 @@ async fn send_merged(
     node: &Arc<Node>,
     nodes: &[NodeId],
     request: &LogsRequest,
+    models: &ModelPatterns,
     sender: &Sender<Result<LogsResponse, Status>>,
 ) -> Result<(), Status> {
-    let opened = join_all(nodes.iter().copied().map(|node_id| open(node, node_id, request.clone()))).await;
+    let is_visible = |line: &LogsResponse| {
+        models.are_all() || !line.problem.is_empty() || !line.model.is_empty() && models.have(&line.model)
+    };
+    let of_each = LogsRequest { lines: if models.are_all() { request.lines } else { 0 }, ..request.clone() };
+    let opened = join_all(nodes.iter().copied().map(|node_id| open(node, node_id, of_each.clone()))).await;
     let (mut kept, mut coming) = (Vec::new(), Vec::new());
     for (node_id, opened) in nodes.iter().zip(opened) {
         match opened {
@@ -121,14 +138,14 @@ async fn send_merged(
             Err(status) => kept.push(vec![problem(*node_id, &status)]),
         }
     }
-    for line in newest(kept.concat(), request.lines) {
+    for line in newest(kept.into_iter().flatten().filter(is_visible).collect(), request.lines) {
         if sender.send(Ok(line)).await.is_err() {
             return Ok(());
         }
     }
     let mut coming = select_all(coming);
     while let Some(line) = coming.next().await {
-        if sender.send(Ok(line)).await.is_err() {
+        if is_visible(&line) && sender.send(Ok(line)).await.is_err() {
             return Ok(());
         }
     }
@@ -185,7 +202,7 @@ mod tests {
     #[test]
     fn a_line_is_wanted_by_its_level_time_and_text() {
         let line = r#"{"timestamp":"2026-12-22T14:32:07Z","level":"WARN","message":"<b>&"}"#;
-        let line = BufferedLine { number: 0, unix_us: 20, line: line.into() };
+        let line = BufferedLine { number: 0, unix_us: 20, line: line.into(), model: String::new() };
         for (level, since_unix_us, until_unix_us, about, expected) in [
             ("", 0, 0, "", true),
             ("warn", 20, 21, "<b>&", true),

@@ -7,6 +7,7 @@ mod cluster;
 mod decisions;
 mod deployer;
 mod drift;
+mod event_scope;
 mod event_text;
 mod events;
 mod explain;
@@ -44,7 +45,6 @@ mod shadows;
 mod signature_compatibility;
 mod stream_schemas;
 mod streams;
-mod visible;
 mod writes;
 
 use std::future::Future;
@@ -368,12 +368,7 @@ impl AdminService {
     }
 
     async fn logs(&self, caller: Caller, request: LogsRequest) -> Result<ResponseStream<LogsResponse>> {
-        if !caller.models.are_all() {
-            return Err(Status::permission_denied(
-                "the log of a node is about all models, and your token is not",
-            ));
-        }
-        logs::stream(&self.node, request)
+        logs::stream(&self.node, request, caller.models)
     }
 
     async fn cluster_verify(

@@ -14,11 +14,11 @@ use starling_proto::peer::NodeReport;
 use tonic::Status;
 
 use super::cluster::missing_voters;
-use super::visible::is_visible;
 use super::{Caller, lists, recent_changes};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::RunningNode;
+use crate::servers::scope::Scope;
 
 /// Most of the caller's time that the request to the leader may take.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,7 +128,7 @@ pub(super) fn with_context<T>(
 ) -> T {
     let health = running.peers.health().borrow().clone();
     let absences = |model: &Model| running.inference.absences(state, &health.healthy, model);
-    let is_visible = |thing: &str| is_visible(thing, state, models);
+    let is_visible = |thing: &str| Scope { state, models }.shows(thing);
     look(
         EvaluationContext::new(KINDS, state, live, reports, &absences).with_health(&health).only(&is_visible),
     )

@@ -10,8 +10,8 @@ use starling_serving::traffic::history::PlotSteps;
 use tonic::Status;
 
 use super::series::{STREAM_RATE, line, per_second};
-use super::visible::is_visible;
 use crate::servers::auth_context::ModelPatterns;
+use crate::servers::scope::Scope;
 
 const THINGS_MAX: usize = 100;
 
@@ -47,7 +47,7 @@ pub(super) fn found(
                 )));
             }
         };
-        let id = id.filter(|_| is_visible(thing, state, models));
+        let id = id.filter(|_| Scope { state, models }.shows(thing));
         found.extend(id.map(|id| (thing.clone(), id)));
     }
     Ok(found)

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use starling_control::test_speedup::speedup;
 use starling_proto::peer::{FieldCounts, RecentFieldsRequest, RecentFieldsResponse};
+use starling_raft::test_speedup::speedup;
 use starling_serving::request::recent_fields::RECENT_FIELDS_WINDOW;
 use tonic::Status;
 

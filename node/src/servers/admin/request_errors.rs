@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use starling_control::tokens::Role;
 use starling_domain::Ordinal;
 use starling_proto::admin::{ListErrorsRequest, ListErrorsResponse, RequestError};
 use starling_serving::request::error_texts::{ErrorText, reason_of};
@@ -11,9 +12,9 @@ use tonic::Status;
 use super::other_nodes::{OtherNode, query_all};
 use super::route_out::label;
 use super::{Caller, lists};
-use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::RunningNode;
+use crate::servers::{Node, security};
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;
@@ -21,7 +22,7 @@ const LIMIT_MAX: u32 = 10_000;
 pub(super) async fn list(
     node: Arc<Node>,
     request: ListErrorsRequest,
-    Caller { timeout, models, .. }: Caller,
+    Caller { timeout, models, role, .. }: Caller,
 ) -> Result<ListErrorsResponse, Status> {
     let running = node.running()?;
     let own = own(running, &request, &models)?;
@@ -32,6 +33,11 @@ pub(super) async fn list(
     let (answers, silent) = query_all(running, timeout, own, ask).await;
     let errors = answers.into_iter().flat_map(|answer| answer.errors);
     let errors = errors.filter(|error| models.have(&error.model));
+    let may_quote = security::check(role, Role::Deployer).is_ok();
+    let errors =
+        errors.map(
+            |error| if may_quote { error } else { RequestError { text: error.description.clone(), ..error } },
+        );
     Ok(ListErrorsResponse { errors: newest(errors, request.limit), silent })
 }
 
@@ -47,7 +53,8 @@ pub(super) fn own(
         let wire = |(ordinal, error): (Ordinal, ErrorText)| RequestError {
             model: model.name.to_string(),
             version: label(model, ordinal),
-            text: error.text,
+            text: error.text.with_quotation().to_owned(),
+            description: error.text.to_string(),
             code: error.code.to_owned(),
             requests: error.requests,
             first_unix_us: error.first_unix_micros,
@@ -89,6 +96,7 @@ mod tests {
             model: "eta".to_owned(),
             version: version.to_owned(),
             text: text.to_owned(),
+            description: String::new(),
             code: "INVALID_ARGUMENT".to_owned(),
             requests,
             first_unix_us: first,

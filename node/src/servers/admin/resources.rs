@@ -12,7 +12,7 @@ use starling_control::quality::Quality;
 use starling_control::resources::{Document, Kind};
 use starling_control::suggestions::did_you_mean;
 use starling_control::tokens::{Role, token_status};
-use starling_domain::resources::{Detail, DetailUpdate, Expected, Resource as Declared};
+use starling_domain::resources::{Detail, Expected, Resource as Declared};
 use starling_domain::{
     Command, EntryContext, Event, KindName, LogIndex, Rejection, ResourceCommand, ResourceEvent, ResourceKey,
     State,
@@ -25,7 +25,6 @@ use tokio::sync::mpsc::Sender;
 use tonic::{Result, Status};
 
 use super::pages::{EventFilter, page, page_back};
-use super::visible::{is_foreign_segment, is_readable, is_visible, without_foreign_segments};
 use super::writes::{self, AdminWrite};
 use super::{
     AdminService, Caller, ResponseStream, automations, invalid, jobs, lists, lookups, overview, progress,
@@ -36,6 +35,7 @@ use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::RunningNode;
+use crate::servers::scope::{Access, ResourceView, Scope};
 use crate::servers::security;
 
 const PAGE_LENGTH: usize = 500;
@@ -75,11 +75,12 @@ impl AdminService {
         self.on_control(timeout, async move {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
-            if !is_readable(&key, &applied.state, &models) {
+            let found = find(&applied.state, &key)?;
+            let view = Scope { state: &applied.state, models: &models }.of_resource(&key, found.uid);
+            if view.access == Access::Nothing {
                 return Err(propose_status(&Rejection::UnknownResource(key).into()));
             }
-            let found = find(&applied.state, &key)?;
-            let mut details = details(found, &models);
+            let mut details = details(found);
             if key.kind.as_str() == Job::NAME {
                 progress::add(node.running()?, found.uid.get(), &mut details, timeout).await;
             }
@@ -88,7 +89,10 @@ impl AdminService {
                 add_current_values(node.running()?, &applied.state, &models, (found, &mut details), within)
                     .await;
             }
-            Ok(Resource { details, ..shown(found, &models) })
+            let visible = |ResourceDetail { about, json }| {
+                Some(ResourceDetail { json: view.detail(&about, &json)?, about })
+            };
+            Ok(Resource { details: details.into_iter().filter_map(visible).collect(), ..shown(found, &view) })
         })
         .await
     }
@@ -138,12 +142,10 @@ impl AdminService {
         let Caller { timeout, models, .. } = caller;
         let kind = (!request.kind.is_empty()).then(|| kind(&request.kind)).transpose()?;
         streams::stream(&self.node, EVENTS_PAGE, move |node, sender| async move {
-            let (name, consensus) = (request.name.clone(), node.running()?.consensus.clone());
-            let readable = models.clone();
+            let name = request.name.clone();
             let is_wanted = move |key: &ResourceKey| {
                 kind.as_ref().is_none_or(|kind| key.kind == *kind)
                     && (name.is_empty() || key.name.as_str() == name)
-                    && is_readable(key, &consensus.applied().state, &readable)
             };
             match request.newest {
                 0 => send_changes(&node, &request, &models, is_wanted, &sender).await,
@@ -268,7 +270,7 @@ async fn add_current_values(
     let Some(current) = overview::with_context(running, state, &live, &reports, models, current) else {
         return;
     };
-    for detail in details.iter_mut().filter(|detail| is_visible(&detail.about, state, models)) {
+    for detail in details.iter_mut().filter(|detail| Scope { state, models }.shows(&detail.about)) {
         let Ok(serde_json::Value::Object(mut fields)) = serde_json::from_str(&detail.json) else { continue };
         let Some(recorded) = fields.remove("why") else { continue };
         let why = current.describe(&detail.about, recorded.as_str().unwrap_or_default());
@@ -329,8 +331,11 @@ fn one_page(
     };
     let (mut resources, mut bytes): (Vec<Resource>, usize) = (Vec::new(), 0);
     for declared in state.resources.of_kind(kind) {
-        if declared.key.name.as_str() <= request.after.as_str() || !is_readable(&declared.key, state, models)
-        {
+        if declared.key.name.as_str() <= request.after.as_str() {
+            continue;
+        }
+        let view = Scope { state, models }.of_resource(&declared.key, declared.uid);
+        if view.access == Access::Nothing {
             continue;
         }
         bytes += declared.document.len();
@@ -340,38 +345,34 @@ fn one_page(
             let next = last.name.clone();
             return (resources, next);
         }
-        resources.push(shown(declared, models));
+        resources.push(shown(declared, &view));
     }
     (resources, String::new())
 }
 
-fn shown(declared: &Declared, models: &ModelPatterns) -> Resource {
-    let status = declared.status.as_ref().map(|status| without_foreign_segments(status, models));
+fn shown(declared: &Declared, view: &ResourceView<'_>) -> Resource {
+    let status = declared.status.as_ref().map(|status| view.status(status));
     let status = status.or_else(|| token_status(declared, Timestamp::now())).unwrap_or_default();
     Resource {
         kind: declared.key.kind.to_string(),
         name: declared.key.name.to_string(),
         uid: declared.uid.get(),
         revision: declared.revision.get(),
-        document: declared.document.to_string(),
+        document: view.document(&declared.document),
         status,
         going: declared.is_terminating,
-        summary: summary_of(declared),
+        summary: if view.access >= Access::Document { summary_of(declared) } else { String::new() },
         details: Vec::new(),
     }
 }
 
-fn details(declared: &Declared, models: &ModelPatterns) -> Vec<ResourceDetail> {
+/// Leaves out the notes of a controller to itself.
+fn details(declared: &Declared) -> Vec<ResourceDetail> {
     let shown = |(about, detail): (&Arc<str>, &Detail)| ResourceDetail {
         about: about.to_string(),
-        json: without_foreign_segments(&detail.text, models),
+        json: detail.text.to_string(),
     };
-    declared.details.iter().filter(|(about, _)| !is_hidden(about, models)).map(shown).collect()
-}
-
-/// Whether the entry is internal to a controller, or names a segment that the token may not see.
-fn is_hidden(about: &str, models: &ModelPatterns) -> bool {
-    about.starts_with('.') || is_foreign_segment(about, models)
+    declared.details.iter().filter(|(about, _)| !about.starts_with('.')).map(shown).collect()
 }
 
 async fn send_changes(
@@ -386,10 +387,10 @@ async fn send_changes(
     loop {
         applied.mark_unchanged();
         let records = page(running, EventFilter::Audit, from, EVENTS_PAGE).await?;
-        let is_end = records.is_empty();
+        let (is_end, state) = (records.is_empty(), running.consensus.applied().state);
         for record in records {
             from = record.log_index.get() + 1;
-            for change in changes(&record, models, &is_wanted) {
+            for change in changes(&record, Scope { state: &state, models }, &is_wanted) {
                 if sender.send(Ok(change)).await.is_err() {
                     return Ok(());
                 }
@@ -420,12 +421,15 @@ async fn send_newest(
             let reached = format!("{timeout:?} were enough to search back to log index {before}");
             return Err(Status::deadline_exceeded(reached));
         }
-        let (wanted, theirs) = (is_wanted.clone(), models.clone());
-        let has_any = move |record: &HistoryRecord| !changes(record, &theirs, &wanted).is_empty();
+        let state = running.consensus.applied().state;
+        let (wanted, theirs, known) = (is_wanted.clone(), models.clone(), Arc::clone(&state));
+        let has_any = move |record: &HistoryRecord| {
+            !changes(record, Scope { state: &known, models: &theirs }, &wanted).is_empty()
+        };
         let older = page_back(running, LogIndex::default()..before, left, has_any).await?;
         next = older.before;
         for record in older.records.iter().filter(|record| record.log_index.get() > request.after_index) {
-            for change in changes(record, models, &is_wanted) {
+            for change in changes(record, Scope { state: &state, models }, &is_wanted) {
                 left = left.saturating_sub(1);
                 if sender.send(Ok(change)).await.is_err() {
                     return Ok(());
@@ -438,34 +442,44 @@ async fn send_newest(
 
 fn changes(
     record: &HistoryRecord,
-    models: &ModelPatterns,
+    scope: Scope<'_>,
     is_wanted: impl Fn(&ResourceKey) -> bool,
 ) -> Vec<ResourceChange> {
     let Event::Resource(event) = &record.event else { return Vec::new() };
-    let change = |key: &ResourceKey, happened: &str, json: &str| {
-        is_wanted(key).then(|| ResourceChange {
+    let change = |key: &ResourceKey, happened: &str, about: &str, json: &str| {
+        if !is_wanted(key) {
+            return None;
+        }
+        let view = match happened {
+            "put" => scope.of_document(key, Some(json)),
+            _ => scope.of_resource(key, record.log_index),
+        };
+        let json = match happened {
+            _ if view.access == Access::Nothing => return None,
+            "put" => view.document(json),
+            "detail" => view.detail(about, json)?,
+            _ => view.status(json),
+        };
+        Some(ResourceChange {
             log_index: record.log_index.get(),
             kind: key.kind.to_string(),
             name: key.name.to_string(),
             happened: happened.to_owned(),
-            json: if happened == "put" { json.to_owned() } else { without_foreign_segments(json, models) },
-            about: String::new(),
+            json,
+            about: about.to_owned(),
             wall_time_us: record.wall_time.as_unix_micros(),
         })
     };
     match event {
-        ResourceEvent::ResourcePut { key, document } => change(key, "put", document).into_iter().collect(),
+        ResourceEvent::ResourcePut { key, document } => Vec::from_iter(change(key, "put", "", document)),
         ResourceEvent::ResourceStatusesSet { statuses } => {
-            statuses.iter().filter_map(|update| change(&update.key, "status", &update.status)).collect()
+            statuses.iter().filter_map(|update| change(&update.key, "status", "", &update.status)).collect()
         }
-        ResourceEvent::ResourceDetailsSet { details } => {
-            let of_part = |update: &DetailUpdate| {
-                let change = change(&update.key, "detail", &update.text)?;
-                Some(ResourceChange { about: update.about.to_string(), ..change })
-            };
-            details.iter().filter(|update| !is_hidden(&update.about, models)).filter_map(of_part).collect()
-        }
-        ResourceEvent::ResourceGoing { key } => change(key, "going", "").into_iter().collect(),
-        ResourceEvent::ResourceDeleted { key } => change(key, "deleted", "").into_iter().collect(),
+        ResourceEvent::ResourceDetailsSet { details } => details
+            .iter()
+            .filter_map(|update| change(&update.key, "detail", &update.about, &update.text))
+            .collect(),
+        ResourceEvent::ResourceGoing { key } => Vec::from_iter(change(key, "going", "", "")),
+        ResourceEvent::ResourceDeleted { key } => Vec::from_iter(change(key, "deleted", "", "")),
     }
 }

@@ -5,6 +5,8 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_control::record::names::is_match;
+use starling_control::record::redacted_names;
 use starling_domain::{Rollout, State};
 use starling_proto::admin::{
     OutputDifference, ShadowExample as ShadowExampleWire, ShadowExamplesRequest, ShadowExamplesResponse,
@@ -63,7 +65,8 @@ pub(super) fn own(
     let found = running.inference.shadow_examples(model, &version, since, limit(request));
     let node_id = running.consensus.node_id().get();
     let found = found.map_err(|error| infer_status(&error))?;
-    let examples = found.into_iter().map(|example| wire(example, node_id)).collect();
+    let redacted = redacted_names(&state, model);
+    let examples = found.into_iter().map(|example| wire(example, node_id, &redacted)).collect();
     Ok(ShadowExamplesResponse { examples, silent: Vec::new() })
 }
 
@@ -77,7 +80,8 @@ fn limit(request: &ShadowExamplesRequest) -> usize {
     limit as usize
 }
 
-fn wire(example: ShadowExample, node_id: u64) -> ShadowExampleWire {
+/// Leaves out the values of the `redacted` names.
+fn wire(example: ShadowExample, node_id: u64, redacted: &[String]) -> ShadowExampleWire {
     ShadowExampleWire {
         node_id,
         decision: example.decision.to_string(),
@@ -87,16 +91,18 @@ fn wire(example: ShadowExample, node_id: u64) -> ShadowExampleWire {
         shadow_version: example.shadow.version.label.to_string(),
         epoch: example.decision.epoch.get(),
         compared_unix_us: example.compared_unix_micros,
-        differences: example.differences.iter().filter_map(difference).collect(),
-        inputs: excerpts(example.inputs),
-        live_outputs: excerpts(example.live_outputs),
-        shadow_outputs: excerpts(example.shadow_outputs),
+        differences: example.differences.iter().filter_map(|verdict| difference(verdict, redacted)).collect(),
+        inputs: excerpts(example.inputs, redacted),
+        live_outputs: excerpts(example.live_outputs, redacted),
+        shadow_outputs: excerpts(example.shadow_outputs, redacted),
     }
 }
 
-fn difference(verdict: &OutputVerdict) -> Option<OutputDifference> {
+fn difference(verdict: &OutputVerdict, redacted: &[String]) -> Option<OutputDifference> {
     let difference = verdict.difference.as_ref()?;
+    let is_redacted = is_match(redacted, &verdict.output);
     let (index, live, shadow) = match difference {
+        OutputMismatch::Values { index, .. } if is_redacted => (Some(*index as u64), "", ""),
         OutputMismatch::Values { index, live, shadow, .. } => {
             (Some(*index as u64), live.as_str(), shadow.as_str())
         }
@@ -104,20 +110,17 @@ fn difference(verdict: &OutputVerdict) -> Option<OutputDifference> {
     };
     Some(OutputDifference {
         output: verdict.output.clone(),
-        difference: difference.to_string(),
+        difference: if is_redacted { difference.without_values() } else { difference.to_string() },
         index,
         live_value: live.to_owned(),
         shadow_value: shadow.to_owned(),
     })
 }
 
-fn excerpts(excerpts: Vec<Excerpt>) -> Vec<TensorExcerpt> {
-    let wire = |excerpt: Excerpt| TensorExcerpt {
-        name: excerpt.name,
-        datatype: excerpt.datatype,
-        shape: excerpt.shape,
-        values: excerpt.values,
-        cut: excerpt.cut,
+fn excerpts(excerpts: Vec<Excerpt>, redacted: &[String]) -> Vec<TensorExcerpt> {
+    let wire = |Excerpt { name, datatype, shape, values, cut }| {
+        let (values, cut) = if is_match(redacted, &name) { (Vec::new(), true) } else { (values, cut) };
+        TensorExcerpt { name, datatype, shape, values, cut }
     };
     excerpts.into_iter().map(wire).collect()
 }

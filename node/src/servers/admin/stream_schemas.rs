@@ -183,7 +183,8 @@ pub(super) async fn check_here(
     let mut reply = None;
     let on_line = |line: &str| reply = serde_json::from_str::<SchemaCheckReply>(line).ok();
     let ended =
-        worker_process::run(COMMAND, &work, None, Duration::from_millis(request.timeout_ms), on_line).await;
+        worker_process::run(COMMAND, None, &work, None, Duration::from_millis(request.timeout_ms), on_line)
+            .await;
     let SchemaCheckReply { refusal, failure, warnings } = reply.unwrap_or_else(|| {
         let why = ended.err().map_or_else(|| "it reported nothing".to_owned(), |error| error.to_string());
         SchemaCheckReply { failure: format!("the check has failed: {why}"), ..SchemaCheckReply::default() }

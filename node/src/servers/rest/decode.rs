@@ -119,6 +119,7 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, Re
     }
     let json = &body[..json_end];
     let request: RequestJson = python_json::from_slice(json).map_err(|error| {
+        let error = python_json::without_value(&error);
         RestError::bad_request(format!("the body is not the JSON of an inference request: {error}"))
     })?;
     let mut binary = Binary { rest: body.slice(json_end..), allowed: json_bytes.is_some() };

@@ -6,9 +6,10 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
 use starling_control::feedback::label::ParsedFeedback;
@@ -23,7 +24,8 @@ use crate::servers::limits::BodyLimit;
 use crate::servers::read_timeouts::ReadLimits;
 use crate::servers::{Node, feedback, limits};
 
-/// Enough for about a hundred thousand pieces of feedback.
+/// Most items in one request. Each takes far more memory than its text.
+const REST_ITEMS_MAX: usize = 100_000;
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(16 << 20);
 const LINES: [&str; 4] =
     ["application/x-ndjson", "application/ndjson", "application/jsonl", "application/x-jsonlines"];
@@ -74,10 +76,11 @@ pub(super) async fn record(
             while !items.is_empty() {
                 let rest = items.split_off(items.len().min(ITEMS_MAX));
                 let answers = feedback::record(&node, &auth.models, items, wait_counted, timeout).await?;
-                results.extend(answers.iter().map(shown));
+                results.extend(answers.iter().map(|answer| shown(answer).to_string()));
                 items = rest;
             }
-            Ok(json_response(StatusCode::OK, &json!({ "results": results })))
+            let body = format!(r#"{{"results":[{}]}}"#, results.join(","));
+            Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
         }
     }
 }
@@ -92,10 +95,18 @@ fn of_lines(body: &[u8]) -> Result<Vec<Result<ParsedFeedback, Receipt>>, RestErr
     let text = std::str::from_utf8(body)
         .map_err(|error| RestError::bad_request(format!("the body is not UTF-8: {error}")))?;
     let lines = text.lines().filter(|line| !line.trim().is_empty());
+    check_count(lines.clone().count())?;
     Ok(lines.map(|line| parsed(item_of_text(line))).collect())
 }
 
+fn check_count(items: usize) -> Result<(), RestError> {
+    let too_many = format!("the request has {items} feedback items; send at most {REST_ITEMS_MAX} at a time");
+    if items > REST_ITEMS_MAX { Err(RestError::bad_request(too_many)) } else { Ok(()) }
+}
+
 fn of_document(body: &[u8]) -> Result<Sent, RestError> {
+    // Counting takes no memory.
+    check_count(python_json::from_slice::<Vec<IgnoredAny>>(body).map_or(1, |items| items.len()))?;
     let document = python_json::from_slice(body)
         .map_err(|error| RestError::bad_request(format!("the body is not JSON: {error}")))?;
     match document {

@@ -36,7 +36,7 @@ impl ParametersJson {
         match self.0.remove(key) {
             None => Ok(None),
             Some(Scalar::Choice(ParameterChoice::BoolParam(flag))) => Ok(Some(flag)),
-            Some(other) => Err(format!("parameter '{key}' is {other}, must be true or false")),
+            Some(_) => Err(format!("parameter '{key}' must be true or false")),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use starling_reason::Reason;
 use starling_statistics::quality::{
     ClassCoverage, Estimate, Group, LabelledSample, Metric, QualityQuery, QualityReport, Segment, Task,
 };
@@ -34,7 +35,10 @@ pub(super) fn add_to(
     if let Some(reading) = by_name.iter().rev().find_map(|version| version.reading.as_ref()?.as_ref().ok()) {
         (report.task, report.positive) = (Some(reading.task()), reading.positive());
     } else if let Some(reason) = by_name.iter().find_map(|version| version.reading.as_ref()?.as_ref().err()) {
-        return Err(RowsError::Refused(reason.clone()));
+        return Err(RowsError::Unusable(Reason::quoting(
+            "the labels do not fit the model's outputs",
+            reason,
+        )));
     }
     for version in by_name {
         match &version.reading {

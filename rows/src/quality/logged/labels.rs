@@ -8,6 +8,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type, TimeUnit};
 use futures::StreamExt;
+use starling_reason::Reason;
 use starling_statistics::quality::LabelTable;
 
 use super::codes::Codes;
@@ -116,8 +117,10 @@ impl LabelIndex {
     ) -> Result<Self, RowsError> {
         let unreadable = |error: RowsError| {
             // The messages of a source name the flag of `starling run`.
-            let reason = error.to_string().replace("--query", "labels.query");
-            RowsError::Refused(format!("the labels cannot be read: {reason}"))
+            let said = |text: String| {
+                format!("the labels cannot be read: {}", text.replace("--query", "labels.query"))
+            };
+            RowsError::Unusable(error.reason().map(said))
         };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
         let selection = Selection {
@@ -351,8 +354,14 @@ fn times(column: &ArrayRef) -> Result<(Int64Array, Vec<bool>), RowsError> {
             let mut unread =
                 texts.iter().zip(&times).filter_map(|(text, time)| text.filter(|_| time.is_none()));
             if let Some(text) = unread.find(|text| !text.trim().is_empty()) {
-                return Err(RowsError::Refused(format!(
-                    "labels.time: '{text}' is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}"
+                let said = |value: &str| {
+                    format!(
+                        "labels.time: {value} is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}"
+                    )
+                };
+                return Err(RowsError::Unusable(Reason::quoting(
+                    said("a value"),
+                    said(&format!("'{text}'")),
                 )));
             }
             Ok((times, texts.iter().map(|text| text.is_some_and(|text| !text.contains(':'))).collect()))

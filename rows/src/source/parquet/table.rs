@@ -72,11 +72,11 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
         let (bucket, one) = in_store(file)?;
         let read = DFParquetMetadata::new(&*bucket.store, &one.object_meta).fetch_metadata().await;
         let read = read.map_err(|error| match RowsError::from(error) {
-            RowsError::Storage { reason, .. } => RowsError::storage(&file.name, reason),
-            other => RowsError::file(&file.name, other),
+            RowsError::Storage { reason, .. } => RowsError::Storage { path: file.name.clone(), reason },
+            other => RowsError::file(&file.name, other.reason()),
         })?;
         let read = ArrowReaderMetadata::try_new(read, Default::default());
-        read.map_err(|error| RowsError::file(&file.name, error))
+        read.map_err(|error| RowsError::rejected(&file.name, error))
     });
     let ends: Vec<_> = futures::stream::iter(ends).buffered(LOOKED_AT_ONCE).try_collect().await?;
     let mut schemas = Vec::with_capacity(files.len());

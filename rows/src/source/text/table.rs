@@ -22,6 +22,7 @@ use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use datafusion::scalar::ScalarValue;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
+use starling_reason::Reason;
 
 use crate::column::{self, Traits};
 use crate::number_format::{DecimalMark, NumberFormat};
@@ -238,7 +239,7 @@ fn look_at(
             let has_all_keys = text.whole || late.as_ref().is_some_and(|late| late.is_complete);
             let late = late.map(|late| late.lines).unwrap_or_default();
             let columns = json::reader::columns(&[text.sampled_lines(), &late].concat());
-            let columns = columns.map_err(|reason| RowsError::file(name, reason))?;
+            let columns = columns.map_err(|reason| RowsError::rejected(name, reason))?;
             let is_alone = text.whole && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
             let table = columns.iter().find(|column| is_table(column));
             if let Some(TextColumn { name: inner, .. }) = table.filter(|_| is_alone) {
@@ -287,7 +288,12 @@ fn dialect(
     }
     // The cause may be the sheet or the encoding that was chosen.
     let note = text.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
-    CsvDialect::of(lines, further, form).map_err(|reason| RowsError::file(name, format!("{reason}{note}")))
+    CsvDialect::of(lines, further, form).map_err(|reason| {
+        RowsError::file(
+            name,
+            Reason::quoting("its rows and columns cannot be told apart", format!("{reason}{note}")),
+        )
+    })
 }
 
 #[async_trait]
@@ -621,6 +627,7 @@ impl Inner {
 fn in_file(error: RowsError, name: &str) -> RowsError {
     match error {
         RowsError::Refused(reason) => RowsError::file(name, reason),
+        RowsError::Unusable(reason) => RowsError::file(name, reason),
         other => other,
     }
 }

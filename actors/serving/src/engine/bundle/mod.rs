@@ -16,6 +16,7 @@
 
 mod external_data;
 mod foreign_format;
+mod ignore_file;
 mod kind;
 mod pack;
 mod python_files;
@@ -33,6 +34,8 @@ use starling_raft::artefacts::ArtefactStore;
 pub(crate) use external_data::quantises_while_running;
 pub use external_data::{DataFile, external_data};
 use foreign_format::{LFS_POINTER, SAVED_MODEL};
+pub use ignore_file::IGNORE_FILE;
+pub(crate) use ignore_file::IgnoreRules;
 pub use kind::ModelKind;
 pub use pack::Contents;
 pub(crate) use python_files::python_files;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use super::python_form::is_compressed_pickle;
 use super::text_files::has_text_config;
 use super::{
-    BundleError, CODE, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, MODEL, ModelFiles, ModelKind, TextFiles, golden_in,
-    golden_samples, python_files,
+    BundleError, CODE, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE, IgnoreRules, MODEL, ModelFiles,
+    ModelKind, TextFiles, golden_in, golden_samples, python_files,
 };
 use crate::SAMPLE_TABLES;
 use crate::engine::named_columns::naming;
@@ -27,7 +27,7 @@ pub struct Contents {
 impl Contents {
     /// Collects an ONNX file with the external data beside it, or the files of a folder, and golden samples.
     /// Other files in the folder are left out, unless
-    /// it is a Python model. Blocking.
+    /// it is a Python model. `.starlingignore` leaves out more. Blocking.
     ///
     /// # Errors
     /// Fails like [`ModelFiles::at`], and if two golden samples have the same name.
@@ -43,7 +43,8 @@ impl Contents {
     }
 
     fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        let (model, mut members, own_golden) = match kind {
+        let ignored = IgnoreRules::of(path)?;
+        let (model, mut members, mut own_golden) = match kind {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
                 let mut members = members_of_graph(&files)?;
@@ -64,7 +65,7 @@ impl Contents {
             }
             ModelKind::Python | ModelKind::Trees if path.is_dir() => {
                 let own_golden = golden_samples(path)?;
-                let mut members = python_files(path)?;
+                let mut members = python_files(path, &ignored)?;
                 members.retain(|_, file| !own_golden.contains(file));
                 (path.join(CODE), members, own_golden)
             }
@@ -73,6 +74,14 @@ impl Contents {
                 (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
             }
         };
+        let is_ignored =
+            |file: &PathBuf| file.strip_prefix(path).is_ok_and(|name| ignored.leaves_out(name, false));
+        own_golden.retain(|file| !is_ignored(file));
+        if let Some(needed) = members.values().chain([&model]).find(|file| file.is_file() && is_ignored(file))
+        {
+            let reason = format!("the model needs this file, and {IGNORE_FILE} leaves it out");
+            return Err(BundleError::Member { name: needed.display().to_string(), reason });
+        }
         for sample in own_golden.iter().chain(golden) {
             let file_name = sample.file_name().map(Path::new).unwrap_or(sample);
             let name = format!("{GOLDEN_FOLDER}/{}", utf8_name(&file_name.with_extension("json"))?);
@@ -97,6 +106,11 @@ impl Contents {
     /// Returns the file with this name in the bundle.
     pub fn file(&self, name: &str) -> Option<&Path> {
         self.members.get(name).map(PathBuf::as_path)
+    }
+
+    /// The files by their names in the bundle.
+    pub fn files(&self) -> &BTreeMap<String, PathBuf> {
+        &self.members
     }
 
     pub fn golden_samples(&self) -> usize {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{BundleError, MEMBERS_MAX};
+use super::{BundleError, IgnoreRules, MEMBERS_MAX};
 
 const LEFT_OUT: [&str; 3] = ["__pycache__", ".git", ".venv"];
 
@@ -14,7 +14,10 @@ const LEFT_OUT: [&str; 3] = ["__pycache__", ".git", ".venv"];
 ///
 /// # Errors
 /// There are too many files, or something that is neither a file nor a folder.
-pub(crate) fn python_files(folder: &Path) -> Result<BTreeMap<String, PathBuf>, BundleError> {
+pub(crate) fn python_files(
+    folder: &Path,
+    ignored: &IgnoreRules,
+) -> Result<BTreeMap<String, PathBuf>, BundleError> {
     let mut files = BTreeMap::new();
     let mut folders = vec![String::new()];
     while let Some(inner) = folders.pop() {
@@ -30,6 +33,9 @@ pub(crate) fn python_files(folder: &Path) -> Result<BTreeMap<String, PathBuf>, B
                     return Err(refuse(name.to_string_lossy().into_owned(), "its name is not UTF-8"));
                 }
             };
+            if ignored.leaves_out(Path::new(&name), entry.path().is_dir()) {
+                continue;
+            }
             if entry.file_type().map_err(cannot_read)?.is_dir() {
                 folders.push(format!("{name}/"));
                 continue;

@@ -91,7 +91,8 @@ fn a_python_model_is_packed_whole_without_what_tools_leave_beside_it() {
     fs::write(bundle.path(), packed(source.path(), &[])).unwrap();
     let target = tempfile::tempdir().unwrap();
     unpack(bundle.path(), target.path()).unwrap();
-    let names: Vec<String> = python_files(target.path()).unwrap().into_keys().collect();
+    let names: Vec<String> =
+        python_files(target.path(), &IgnoreRules::default()).unwrap().into_keys().collect();
     assert_eq!(names, ["golden/one.json", "model.py", "weights/a.bin"]);
     assert_eq!(ModelKind::of(target.path()).unwrap(), ModelKind::Python);
 

@@ -43,6 +43,8 @@ struct State {
     is_killed_here: bool,
     /// Reason for the end, once everything about it is known.
     ending: Option<String>,
+    /// What the process printed last. It may be any caller's data, so it is no part of `ending`.
+    last_words: String,
     when_lost: Option<Box<dyn FnOnce(String) + Send>>,
 }
 
@@ -91,6 +93,16 @@ impl ModelProcess {
         state.ending.clone().unwrap_or_else(|| "its process was killed, and does not end".to_owned())
     }
 
+    /// Like [`Self::end`], for a process that has not seen a request. Adds what it printed last, for the user who
+    /// pushes the model.
+    pub(super) fn end_loading(&self) -> String {
+        let ending = self.end();
+        match self.fate.state.lock().last_words.as_str() {
+            "" => ending,
+            words => format!("{ending}: {words}"),
+        }
+    }
+
     /// Reason why the process has ended; `None` while it lives.
     pub(super) fn ending(&self) -> Option<String> {
         self.fate.state.lock().ending.clone()
@@ -134,13 +146,14 @@ impl Fate {
             (child.wait(), state.is_killed_here)
         };
         let ending = match status {
-            Ok(status) => describe(status, is_killed_here, &log.last_error_lines()),
+            Ok(status) => describe(status, is_killed_here),
             Err(error) => format!("nothing is known about its process: {error}"),
         };
+        let last_words = log.last_error_lines();
         drop(folder);
         let when_lost = {
             let mut state = self.state.lock();
-            state.ending = Some(ending.clone());
+            (state.ending, state.last_words) = (Some(ending.clone()), last_words);
             state.when_lost.take()
         };
         self.ended.notify_all();
@@ -165,16 +178,13 @@ fn send_files(socket: &UnixStream, files: &[BorrowedFd<'_>; 2]) -> io::Result<()
     Ok(())
 }
 
-fn describe(status: ExitStatus, is_killed_here: bool, last_error_lines: &str) -> String {
+fn describe(status: ExitStatus, is_killed_here: bool) -> String {
     let reason = match status.signal() {
         Some(9) if is_killed_here => "it was ended".to_owned(),
         Some(9) => "something has killed it, perhaps because the machine has no memory left".to_owned(),
         _ => status.to_string(),
     };
-    match last_error_lines {
-        "" => format!("its process has ended: {reason}"),
-        words => format!("its process has ended: {reason}: {words}"),
-    }
+    format!("its process has ended: {reason}")
 }
 
 #[cfg(test)]
@@ -183,18 +193,14 @@ mod tests {
 
     #[test]
     fn an_ending_says_what_is_known_about_it() {
-        for (status, is_killed_here, words, expected) in [
-            (9, true, "", "its process has ended: it was ended"),
-            (
-                9,
-                false,
-                "",
-                "its process has ended: something has killed it, perhaps because the machine has no memory left",
-            ),
-            (7 << 8, false, "bye", "its process has ended: exit status: 7: bye"),
-            (11, false, "", "its process has ended: signal: 11 (SIGSEGV)"),
+        for (status, is_killed_here, expected) in [
+            (9, true, "it was ended"),
+            (9, false, "something has killed it, perhaps because the machine has no memory left"),
+            (11, true, "signal: 11 (SIGSEGV)"),
+            (3 << 8, false, "exit status: 3"),
         ] {
-            assert_eq!(describe(ExitStatus::from_raw(status), is_killed_here, words), expected);
+            let ending = describe(ExitStatus::from_raw(status), is_killed_here);
+            assert_eq!(ending, format!("its process has ended: {expected}"));
         }
     }
 }

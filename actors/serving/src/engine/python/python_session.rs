@@ -172,11 +172,13 @@ impl PythonSession {
     fn hear_while_loading(&mut self) -> Result<Vec<u8>, String> {
         match wire::read_reply(&mut self.socket) {
             Ok(Reply::Answer(contents)) => Ok(contents),
-            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => Err(reason),
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                Err(format!("it was not loaded within {LOAD_TIME_MAX:?}: {}", self.process.end()))
+            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => {
+                Err(reason.with_quotation().to_owned())
             }
-            Err(_) => Err(self.process.end()),
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                Err(format!("it was not loaded within {LOAD_TIME_MAX:?}: {}", self.process.end_loading()))
+            }
+            Err(_) => Err(self.process.end_loading()),
         }
     }
 
@@ -304,10 +306,10 @@ impl PythonSession {
     /// Runs the model on the contents. Blocking.
     pub(in crate::engine) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         if let Some(reason) = &self.wrong_input {
-            return Err(RunError::WrongInput(reason.clone()));
+            return Err(RunError::WrongInput(reason.clone().into()));
         }
         let failed = |error: io::Error| {
-            RunError::Failed(format!("the request cannot be given to its process: {error}"))
+            RunError::Failed(format!("the request cannot be given to its process: {error}").into())
         };
         let inputs = self.inputs.iter().map(|input| (&input.pieces[..], &input.shape[..]));
         let requests = self.memory.write(inputs).map_err(failed)?;
@@ -323,11 +325,11 @@ impl PythonSession {
             Some(Ok(Reply::Refused(reason))) => return Err(RunError::Invalid(reason)),
             Some(Ok(Reply::WrongInput(reason))) => return Err(RunError::WrongInput(reason)),
             Some(Ok(Reply::Failed(reason))) => return Err(RunError::Failed(reason)),
-            Some(Err(_)) => return Err(RunError::Failed(self.process.end())),
-            None => return Err(RunError::Failed("runs were ended".to_owned())),
+            Some(Err(_)) => return Err(RunError::Failed(self.process.end().into())),
+            None => return Err(RunError::Failed("runs were ended".into())),
         };
         let (mut columns, answers) =
-            self.columns(&self.declared.outputs, &contents).map_err(RunError::Failed)?;
+            self.columns(&self.declared.outputs, &contents).map_err(|why| RunError::Failed(why.into()))?;
         for (column, classes) in columns.iter_mut().zip(&self.classes) {
             column.classes.clone_from(classes);
         }

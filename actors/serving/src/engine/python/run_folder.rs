@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use starling_domain::Signature;
 use tempfile::TempDir;
 
-use crate::engine::bundle::python_files;
+use crate::engine::bundle::{IgnoreRules, python_files};
 
 /// Larger files need not be copied if they are the user's own.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
@@ -73,7 +73,10 @@ impl RunFolder {
         };
         fill().map_err(cannot_fill)?;
         if model.is_dir() {
-            for (name, file) in python_files(model).map_err(|error| error.to_string())? {
+            // The user's own folder has the files that a push would send. A stored version has them already.
+            let ignored = if may_link { IgnoreRules::of(model) } else { Ok(IgnoreRules::default()) };
+            let files = ignored.and_then(|ignored| python_files(model, &ignored));
+            for (name, file) in files.map_err(|error| error.to_string())? {
                 lend(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
             }
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_domain::models::{TensorSpec, VersionSettings};
+use starling_reason::Reason;
 
 use crate::InferError;
 use crate::engine::devices::Device;
@@ -149,7 +150,7 @@ fn the_process_reads_no_more_than_was_written_for_a_request() {
     short.inputs[0].shape = vec![3];
     session.fill(&[Arc::new(short)]);
     let expected = "input 'input' has 8 bytes, which do not fit the shape [3]".to_owned();
-    assert_eq!(session.run(&RunStop::new().unwrap()).err(), Some(RunError::WrongInput(expected)));
+    assert_eq!(session.run(&RunStop::new().unwrap()).err(), Some(RunError::WrongInput(expected.into())));
 }
 
 #[test]
@@ -164,14 +165,19 @@ fn errors_say_who_is_at_fault_and_the_process_lives_on() {
     let model = python_model(DOUBLES);
     let options = SessionOptions { max_memory_bytes: Some(512 << 20), ..SessionOptions::INSPECTION };
     let mut session = open(model.path(), &options).unwrap();
-    let invalid = RunError::Invalid("ValueError: it is negative (model.py, line 9)".to_owned());
+    let invalid = RunError::Invalid(Reason::quoting(
+        "ValueError (model.py, line 9)",
+        "ValueError: it is negative (model.py, line 9)",
+    ));
     assert_eq!(run(&mut session, &[-1.0]), Err(invalid));
-    for (number, expected) in [
-        (-2.0, "RuntimeError: it is odd (model.py, line 11)"),
-        (-3.0, "SystemExit: 3 (model.py, line 13)"),
-        (-4.0, "MemoryError (model.py, line 15)"),
+    for (number, kind, message, line) in [
+        (-2.0, "RuntimeError", ": it is odd", 11),
+        (-3.0, "SystemExit", ": 3", 13),
+        (-4.0, "MemoryError", "", 15),
     ] {
-        assert_eq!(run(&mut session, &[number]), Err(RunError::Failed(expected.to_owned())));
+        let place = format!("(model.py, line {line})");
+        let expected = Reason::quoting(format!("{kind} {place}"), format!("{kind}{message} {place}"));
+        assert_eq!(run(&mut session, &[number]), Err(RunError::Failed(expected)));
     }
     assert_eq!(run(&mut session, &[4.0, 0.5]).unwrap(), [8.0, 1.0]);
     assert_eq!(session.loss(), None);
@@ -181,8 +187,9 @@ fn errors_say_who_is_at_fault_and_the_process_lives_on() {
 fn a_process_that_ends_says_why_and_the_session_is_lost() {
     let model = python_model(DOUBLES);
     let mut session = open(model.path(), &SessionOptions::INSPECTION).unwrap();
-    let expected = "its process has ended: exit status: 7: goodbye";
-    assert_eq!(run(&mut session, &[-5.0]), Err(RunError::Failed(expected.to_owned())));
+    // What it has printed may be about another caller.
+    let expected = "its process has ended: exit status: 7";
+    assert_eq!(run(&mut session, &[-5.0]), Err(RunError::Failed(expected.into())));
     assert_eq!(session.loss().unwrap(), expected);
 }
 
@@ -195,11 +202,13 @@ fn what_a_model_does_beside_its_answers_changes_none() {
         assert_eq!(run(&mut session, &[number]), Ok(vec![number]));
     }
     let too_few = "predict gave 'output' of shape (0,) for 2 rows".to_owned();
-    assert_eq!(run(&mut session, &[-3.0, 1.0]), Err(RunError::Failed(too_few)));
+    assert_eq!(run(&mut session, &[-3.0, 1.0]), Err(RunError::Failed(too_few.into())));
     assert_eq!(session.loss(), None);
     let crash = run(&mut session, &[-1.0]).unwrap_err().to_string();
-    let place = "Fatal Python error: Segmentation fault, File \"model.py\", line 23 in predict";
-    assert!(crash.contains("SIGSEGV") && crash.ends_with(place), "{crash}");
+    assert!(
+        crash.starts_with("its process has ended: signal: 11 (SIGSEGV)") && !crash.contains("model.py"),
+        "{crash}"
+    );
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use std::io::{self, Read};
 
 use serde::Serialize;
+use starling_reason::Reason;
 
 use crate::engine::tensor::check::{CheckedInput, CheckedRequest};
 use crate::engine::tensor::input_rules::parameters_json;
@@ -27,11 +28,11 @@ pub(super) struct TensorLocation {
 pub(super) enum Reply {
     Answer(Vec<u8>),
     /// The model does not take the request.
-    Refused(String),
+    Refused(Reason),
     /// The request is malformed, and the model has not seen it.
-    WrongInput(String),
+    WrongInput(Reason),
     /// The model itself has failed.
-    Failed(String),
+    Failed(Reason),
 }
 
 /// Follows the tensors of a run as JSON, unless it is empty.
@@ -82,13 +83,21 @@ pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
     }
     let mut contents = vec![0; bytes as usize];
     socket.read_exact(&mut contents)?;
-    let text = |contents: Vec<u8>| String::from_utf8_lossy(&contents).into_owned();
     Ok(match kind {
         ANSWER => Reply::Answer(contents),
-        REFUSED => Reply::Refused(text(contents)),
-        WRONG_INPUT => Reply::WrongInput(text(contents)),
-        _ => Reply::Failed(text(contents)),
+        REFUSED => Reply::Refused(reason(&contents)),
+        WRONG_INPUT => Reply::WrongInput(reason(&contents)),
+        _ => Reply::Failed(reason(&contents)),
     })
+}
+
+/// An error is a description, and after a zero byte the whole message if that has a quotation.
+fn reason(contents: &[u8]) -> Reason {
+    let text = String::from_utf8_lossy(contents);
+    match text.split_once('\0') {
+        Some((description, message)) => Reason::quoting(description, message),
+        None => text.into_owned().into(),
+    }
 }
 
 fn read_u32(socket: &mut impl Read) -> io::Result<u32> {
@@ -138,9 +147,9 @@ mod tests {
     fn a_reply_is_an_answer_or_says_who_is_at_fault() {
         let reply = |kind: u8| read_reply(&mut &[2, 0, 0, 0, kind, 0, 0, 0, b'n', b'o'][..]).unwrap();
         assert_eq!(reply(2), Reply::Answer(b"no".to_vec()));
-        assert_eq!(reply(3), Reply::Refused("no".to_owned()));
-        assert_eq!(reply(4), Reply::Failed("no".to_owned()));
-        assert_eq!(reply(5), Reply::WrongInput("no".to_owned()));
+        assert_eq!(reply(3), Reply::Refused("no".into()));
+        assert_eq!(reply(4), Reply::Failed("no".into()));
+        assert_eq!(reply(5), Reply::WrongInput("no".into()));
         assert!(read_reply(&mut &[2, 0, 0, 0, 2][..]).is_err(), "it is cut off");
         assert!(read_reply(&mut &[0xff; 20][..]).is_err(), "it is too long");
     }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use prometheus::IntCounter;
 use starling_domain::Signature;
+use starling_reason::Reason;
 
 use super::attention::WHOLE_TOKENS_MAX;
 use super::feeds::{self, Feed};
@@ -158,19 +159,21 @@ impl TextSession {
     /// run together. Blocking.
     pub(in crate::engine) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let Self { graph, model, rows } = self;
-        let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone()))?;
+        let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone().into()))?;
         let mut vectors = vec![Vec::new(); rows.len()];
         let mut began = None;
         for (rows, vectors) in rows.chunks(TEXTS_TOGETHER_MAX).zip(vectors.chunks_mut(TEXTS_TOGETHER_MAX)) {
             let texts = rows.iter().map(|row| model.tokens(row)).collect::<Result<Vec<_>, _>>();
-            let texts = texts.map_err(RunError::Invalid)?;
+            let texts =
+                texts.map_err(|why| RunError::Invalid(Reason::quoting("a text cannot be read", why)))?;
             began.get_or_insert_with(Instant::now);
             let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
             for places in runs::plan(&lengths, model.tokens_per_run) {
                 let together: Vec<&TokenizedText> = places.iter().map(|place| &texts[*place]).collect();
                 graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.filling))]);
                 let ran = graph.run(stop)?;
-                let numbers = model.numbers(&ran, places.len()).map_err(RunError::Failed)?;
+                let numbers =
+                    model.numbers(&ran, places.len()).map_err(|why| RunError::Failed(why.into()))?;
                 for (place, numbers) in places.iter().zip(numbers.chunks(numbers.len() / places.len())) {
                     vectors[*place] = model.head.embedding.vector(numbers, lengths[*place]);
                 }

@@ -97,7 +97,7 @@ impl TreeModel {
         stop: &RunStop,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let scores = self.scores(columns, rows, threads, stop);
-        let scores = scores.ok_or_else(|| RunError::Failed("the run was stopped".to_owned()))?;
+        let scores = scores.ok_or_else(|| RunError::Failed("the run was stopped".into()))?;
         Ok(self.outputs.iter().map(|output| self.column(output, &scores, rows)).collect())
     }
 
@@ -116,9 +116,9 @@ impl TreeModel {
             };
             if number.is_none() && self.refuses_unknown_categories {
                 let name = &self.declared.inputs[place].name;
-                return Err(RunError::Invalid(format!(
-                    "input '{name}' has a category that was not in the training data"
-                )));
+                return Err(RunError::Invalid(
+                    format!("input '{name}' has a category that was not in the training data").into(),
+                ));
             }
             raw.extend(number.unwrap_or(f64::NAN).to_le_bytes());
         }

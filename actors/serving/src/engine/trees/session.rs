@@ -111,7 +111,7 @@ impl TreeSession {
     fn run_filled(&self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let specs = &self.model.declared.inputs;
         if let Some(reason) = self.requests.iter().find_map(|request| uneven_columns(specs, request)) {
-            return Err(RunError::WrongInput(reason));
+            return Err(RunError::WrongInput(reason.into()));
         }
         let began = Instant::now();
         let rows = self.requests.iter().map(|request| request.inputs[0].elements / self.model.width(0)).sum();

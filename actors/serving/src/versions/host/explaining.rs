@@ -13,6 +13,7 @@ use crate::InferError;
 use crate::engine::bundle::ModelKind;
 use crate::engine::tensor::check::CheckedRequest;
 use crate::engine::thread_priority::{at_low_priority, in_background};
+use crate::error::RunFault;
 use crate::factors::{Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner};
 use crate::queue_policy::QueuePolicy;
 use crate::scheduling::local::core;
@@ -132,7 +133,8 @@ fn unless_halted<T>(
     }
     let fatal_before = version.fatal_runs.load(Relaxed);
     run().inspect_err(|error| {
-        if matches!(error, InferError::Internal(_)) && version.fatal_runs.load(Relaxed) > fatal_before {
+        let has_failed = matches!(error, InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _));
+        if has_failed && version.fatal_runs.load(Relaxed) > fatal_before {
             *halted = Some(format!(
                 "explanations are off on this node until the version is reloaded or `factors` changes, because one of them ended the model's process: {error}"
             ));

@@ -18,6 +18,7 @@ use serde::de::IgnoredAny;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
 use starling_serving::engine::text::{PROMPT_NAME, input_type_prompt};
+use starling_serving::python_json::without_value;
 
 use super::texts_json::Texts;
 use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
@@ -78,8 +79,9 @@ fn read(
     models: &ModelPatterns,
     body: &[u8],
 ) -> Result<(ModelInferRequest, EmbeddingsForm), RestError> {
-    let mut fields: EmbeddingsRequest<'_> = serde_json::from_slice(body)
-        .map_err(|error| RestError::bad_request(format!("the body asks for no embeddings: {error}")))?;
+    let mut fields: EmbeddingsRequest<'_> = serde_json::from_slice(body).map_err(|error| {
+        RestError::bad_request(format!("the body asks for no embeddings: {}", without_value(&error)))
+    })?;
     refuse_unsupported([
         ("prompt", fields.prompt.is_some(), "put it before each text, or send prompt_name"),
         ("instruction", fields.instruction.is_some(), "put it before each text, or send prompt_name"),

@@ -11,6 +11,7 @@ use http::Request;
 use serde::{Deserialize, Serialize};
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
+use starling_serving::python_json::without_value;
 
 use super::texts_json::Texts;
 use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
@@ -79,8 +80,9 @@ fn read(
     models: &ModelPatterns,
     body: &[u8],
 ) -> Result<(ModelInferRequest, RankingForm), RestError> {
-    let fields: RerankRequest<'_> = serde_json::from_slice(body)
-        .map_err(|error| RestError::bad_request(format!("the body ranks no documents: {error}")))?;
+    let fields: RerankRequest<'_> = serde_json::from_slice(body).map_err(|error| {
+        RestError::bad_request(format!("the body ranks no documents: {}", without_value(&error)))
+    })?;
     let request = request(&fields, &metadata(node, models, &fields.model)?, request_limit(node))?;
     let wants_documents = fields.return_documents == Some(true);
     let documents = wants_documents.then(|| fields.documents.iter().map(str::to_owned).collect());

@@ -137,7 +137,7 @@ class Column:
             return json.loads(text) if self.kind == "json" else self.time(text)
         except (ValueError, OverflowError) as error:
             wanted = "JSON" if self.kind == "json" else f"a {self.kind} in ISO 8601"
-            raise WrongInput(f"input '{self.label}' takes {wanted}, and {text[:80]!r} is none") from error
+            raise WrongInput(f"input '{self.label}' takes {wanted}, and this is none") from error
 
     def time(self, text: str) -> Any:
         """Parses each value by itself, so that no row decides how another one is read."""
@@ -158,7 +158,7 @@ def categorical(name: str, values: Any, dtype: Any, refuses_unknown: bool) -> An
     if refuses_unknown:
         for value in numpy.asarray(values)[codes < 0].tolist():
             if not is_missing(value) and value != "":
-                raise ValueError(f"{value!r} is not among the categories of '{name}'")
+                raise ValueError(f"a value is not among the categories of '{name}'")
     return pandas.Categorical.from_codes(codes, dtype=dtype)
 
 

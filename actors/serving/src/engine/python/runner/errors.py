@@ -35,6 +35,18 @@ def words(error):
     return text[:CHARACTERS_MAX] + place(error) + advice(error)
 
 
+def reply(error, prefix=""):
+    """A description without the error's own text, which may quote data, and after a zero byte the whole message."""
+    if isinstance(error, (NotServable, WrongInput)):
+        whole = str(error)[:CHARACTERS_MAX]
+        cause = str(error.__cause__ or "")
+        # Our own messages end with the text of their cause, if they have it at all.
+        description = str(error).removesuffix(f": {cause}")[:CHARACTERS_MAX]
+    else:
+        whole, description = words(error), type(error).__name__ + place(error)
+    return f"{prefix}{description}\0{prefix}{whole}".encode(errors="backslashreplace")
+
+
 def place(error):
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         if frame.filename.startswith(MODEL):

@@ -91,18 +91,18 @@ class Runs:
             parameters = extras.get("parameters")
             answer = self.predict(request, json.loads(parameters)) if parameters else self.predict(request)
         except WrongInput as error:
-            return WRONG_INPUT, str(error).encode()
+            return WRONG_INPUT, errors.reply(error)
         except errors.OF_THE_REQUEST as error:
-            return REFUSED, errors.words(error).encode()
+            return REFUSED, errors.reply(error)
         except BaseException as error:
             errors.show(error)
-            return FAILED, errors.words(error).encode()
+            return FAILED, errors.reply(error)
         try:
             return ANSWER, self.place(self.outputs, self.named(answer), rows)
         except NotServable as error:
-            return FAILED, errors.words(error).encode()
+            return FAILED, errors.reply(error)
         except Exception as error:
-            return FAILED, f"what predict gave cannot be sent: {errors.words(error)}".encode()
+            return FAILED, errors.reply(error, "what predict gave cannot be sent: ")
 
     def read(self, run, extras):
         """Number of rows, and what `predict` gets."""

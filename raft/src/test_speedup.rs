@@ -1,11 +1,14 @@
 //! The hidden setting `STARLING_TEST_SPEEDUP`, with which the project's tests wait less for background work.
 //!
-//! It divides pauses between rounds and retries. It never shortens a timeout, Raft's timers, or a duration
+//! It divides pauses between rounds and retries, and the times for which unused files stay. It never shortens a timeout, Raft's timers, or a duration
 //! that a user has set, so a busy machine does not look like a failure.
 
 use std::num::NonZeroU32;
 use std::sync::LazyLock;
 use std::time::Duration;
+
+/// With shorter pauses, rounds would keep a core busy.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
 
 static SPEEDUP: LazyLock<NonZeroU32> = LazyLock::new(|| {
     let Ok(text) = std::env::var("STARLING_TEST_SPEEDUP") else { return NonZeroU32::MIN };
@@ -20,6 +23,6 @@ pub fn speedup() -> NonZeroU32 {
     *SPEEDUP
 }
 
-pub(crate) fn shortened(pause: Duration) -> Duration {
-    pause / speedup().get()
+pub fn shortened(pause: Duration) -> Duration {
+    (pause / speedup().get()).max(pause.min(PAUSE_MIN))
 }

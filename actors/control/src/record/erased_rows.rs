@@ -1,0 +1,201 @@
+//! Decides what belongs to the rows that `starling forget` has found, and writes the SQL that selects it. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_serving::erasure::{ErasedRow, Erasure, LabelSpan};
+
+use super::worker_protocol::{MatchedDecisions, MatchedRequest};
+use crate::feedback::label::REQUEST_ID_BYTES_MAX;
+
+/// Most rows in one erasure, which is one message and one condition.
+const ROWS_AT_ONCE: usize = 10_000;
+/// Most alternatives in one condition, apart from lists of values.
+const ALTERNATIVES_MAX: usize = 128;
+
+/// Conditions that find all answered requests that share an id with one of these requests.
+pub(super) fn namesakes(found: &MatchedDecisions) -> Vec<String> {
+    let ids: BTreeSet<&str> = found.requests.values().filter_map(id_for_labels).collect();
+    let ids = Vec::from_iter(ids);
+    let condition = |ids: &[&str]| Some(format!("outcome = 'OK' AND {}", is_one_of("request_id", ids)?));
+    ids.chunks(ROWS_AT_ONCE).filter_map(condition).collect()
+}
+
+/// No label has a longer request id.
+fn id_for_labels(request: &MatchedRequest) -> Option<&str> {
+    request.request_id.as_deref().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX)
+}
+
+/// `namesakes` are the results of the conditions of [`namesakes`].
+pub(super) fn erasures(model: &str, found: &MatchedDecisions, namesakes: &MatchedDecisions) -> Vec<Erasure> {
+    let mut by_id: BTreeMap<&str, BTreeSet<(i64, &str)>> = BTreeMap::new();
+    for (decision, request) in &namesakes.requests {
+        by_id.entry(id_for_labels(request).unwrap_or_default()).or_default().insert((request.time, decision));
+    }
+    let (mut rows, mut named) = (Vec::new(), Erasure { model: model.to_owned(), ..Erasure::default() });
+    for (decision, request) in &found.requests {
+        let labels =
+            id_for_labels(request).and_then(|id| label_span(id, (request.time, decision), by_id.get(id)));
+        let erased = |row| ErasedRow { decision: decision.clone(), row, labels: labels.clone() };
+        match &request.rows {
+            None => rows.push(erased(None)),
+            Some(some) => rows.extend(some.iter().copied().map(Some).map(erased)),
+        }
+    }
+    let empty = named.clone();
+    for (column, values) in found.ids.iter().cloned() {
+        let whole = |decision| ErasedRow { decision, ..ErasedRow::default() };
+        match column.as_str() {
+            "decision" => rows.extend(values.into_iter().map(whole)),
+            "request_id" => named.request_ids.extend(values),
+            _ if column.contains('.') || column == "key" => named.ids.push((column, values)),
+            _ => {}
+        }
+    }
+    let mut all = Vec::from_iter(
+        rows.chunks(ROWS_AT_ONCE).map(|rows| Erasure { rows: rows.to_vec(), ..empty.clone() }),
+    );
+    if named != empty {
+        named.rows = all.pop().map(|last| last.rows).unwrap_or_default();
+        all.push(named);
+    }
+    all
+}
+
+/// A label belongs to the last request with its id before it, or else to the first one after it (`labels.sql`).
+fn label_span(id: &str, request: (i64, &str), answered: Option<&BTreeSet<(i64, &str)>>) -> Option<LabelSpan> {
+    let span = |from, until| Some(LabelSpan { request_id: id.to_owned(), from, until });
+    let Some(answered) = answered else { return span(None, None) };
+    let mut from_here = answered.range(request..);
+    // A request that has failed gets no labels.
+    from_here.next().filter(|found| **found == request)?;
+    span((answered.first() != Some(&request)).then_some(request.0), from_here.next().map(|(time, _)| *time))
+}
+
+/// Selects from a table that has only what all rows of a request share.
+pub(super) fn whole_requests(erasure: &Erasure) -> Vec<String> {
+    of_model(erasure, Vec::from_iter(is_one_of("decision", &whole(erasure))))
+}
+
+/// Selects from a table with the columns `decision` and `row`.
+pub(super) fn rows(erasure: &Erasure) -> Vec<String> {
+    of_model(erasure, by_decision(erasure))
+}
+
+/// Selects from a model's labels, which name their request by its decision or by the client's id.
+pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
+    let (mut alternatives, mut ids, mut rows) =
+        (by_decision(erasure), erasure.request_ids.clone(), Vec::new());
+    for ErasedRow { row, labels, .. } in &erasure.rows {
+        match (labels, row) {
+            (None, _) => {}
+            (Some(LabelSpan { request_id, from: None, until: None }), None) => ids.push(request_id.clone()),
+            (Some(LabelSpan { request_id, from: None, until: None }), Some(row)) => {
+                rows.push(format!("{row}:{request_id}"));
+            }
+            (Some(LabelSpan { request_id, from, until }), row) => {
+                let mut all = vec![format!("request_id = {}", quoted(request_id))];
+                all.extend(row.map(|row| format!("\"row\" = {row}")));
+                all.extend(from.map(|from| format!("{MICROS} >= {from}")));
+                all.extend(until.map(|until| format!("{MICROS} < {until}")));
+                alternatives.push(all.join(" AND "));
+            }
+        }
+    }
+    alternatives.extend(is_one_of("request_id", &ids));
+    alternatives.extend(is_one_of("concat(\"row\", ':', request_id)", &rows));
+    of_model(erasure, alternatives)
+}
+
+fn whole(erasure: &Erasure) -> Vec<&str> {
+    erasure.rows.iter().filter(|erased| erased.row.is_none()).map(|erased| erased.decision.as_str()).collect()
+}
+
+fn by_decision(erasure: &Erasure) -> Vec<String> {
+    let rows = erasure.rows.iter().filter_map(|erased| Some(format!("{}:{}", erased.row?, erased.decision)));
+    let rows = is_one_of("concat(\"row\", ':', decision)", &Vec::from_iter(rows));
+    is_one_of("decision", &whole(erasure)).into_iter().chain(rows).collect()
+}
+
+/// A condition may name the decision of another team's model. Only an erasure that an earlier release has stored names
+/// no model.
+fn of_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
+    let condition = |some: &[String]| match erasure.model.as_str() {
+        "" => any_of(some),
+        model => format!("model = {} AND ({})", quoted(model), any_of(some)),
+    };
+    alternatives.chunks(ALTERNATIVES_MAX).map(condition).collect()
+}
+
+/// The time of a row in microseconds since 1970.
+pub(super) const MICROS: &str = "CAST(\"time\" AS BIGINT)";
+
+/// Joins the conditions by halves, because the parser limits the depth.
+pub(super) fn any_of(conditions: &[String]) -> String {
+    match conditions {
+        [] => "FALSE".to_owned(),
+        [only] => only.clone(),
+        _ => {
+            let (left, right) = conditions.split_at(conditions.len() / 2);
+            format!("({}) OR ({})", any_of(left), any_of(right))
+        }
+    }
+}
+
+/// `None` without values.
+pub(super) fn is_one_of(column: &str, values: &[impl AsRef<str>]) -> Option<String> {
+    let values = Vec::from_iter(values.iter().map(|value| quoted(value.as_ref())));
+    (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
+}
+
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(requests: &[(&str, &str, i64, Option<&[u32]>)]) -> MatchedDecisions {
+        let request = |&(decision, id, time, rows): &(&str, &str, i64, Option<&[u32]>)| {
+            let rows = rows.map(|rows| rows.iter().copied().collect());
+            (decision.to_owned(), MatchedRequest { request_id: Some(id.to_owned()), time, rows })
+        };
+        MatchedDecisions { requests: requests.iter().map(request).collect(), ..MatchedDecisions::default() }
+    }
+
+    #[test]
+    fn what_all_rows_share_stays_while_one_of_them_does() {
+        let matched = found(&[("A", "a", 5, Some(&[3]))]);
+        let [erasure] = &erasures("m", &matched, &found(&[("A", "a", 5, None)]))[..] else { panic!() };
+        assert_eq!(whole_requests(erasure), Vec::<String>::new());
+        assert_eq!(rows(erasure), [r#"model = 'm' AND (concat("row", ':', decision) IN ('3:A'))"#]);
+        assert!(labels(erasure)[0].ends_with(r#"OR (concat("row", ':', request_id) IN ('3:a')))"#));
+    }
+
+    #[test]
+    fn labels_for_a_shared_request_id_go_only_with_their_own_request() {
+        let answered = found(&[("A", "id", 10, None), ("B", "id", 20, None), ("C", "id", 30, None)]);
+        for (decision, time, expected) in [
+            ("A", 10, Some((None, Some(20)))),
+            ("B", 20, Some((Some(20), Some(30)))),
+            ("C", 30, Some((Some(30), None))),
+            ("failed", 25, None),
+        ] {
+            let erasures = erasures("m", &found(&[(decision, "id", time, None)]), &answered);
+            let span = erasures[0].rows[0].labels.as_ref();
+            assert_eq!(span.map(|span| (span.from, span.until)), expected, "{decision}");
+        }
+    }
+
+    #[test]
+    fn ids_in_the_condition_are_erased_although_no_row_is_logged() {
+        let ids = [("decision", "D"), ("request_id", "r"), ("inputs.customer", "c"), ("version", "v1")];
+        let ids = ids.map(|(column, value)| (column.to_owned(), vec![value.to_owned()])).to_vec();
+        let [erasure] = &erasures("m", &MatchedDecisions { ids, ..found(&[]) }, &found(&[]))[..] else {
+            panic!()
+        };
+        assert_eq!(labels(erasure), ["model = 'm' AND ((decision IN ('D')) OR (request_id IN ('r')))"]);
+        assert_eq!(erasure.ids, [("inputs.customer".to_owned(), vec!["c".to_owned()])]);
+        assert_eq!(erasures("m", &found(&[]), &found(&[])), []);
+    }
+}

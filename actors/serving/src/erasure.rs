@@ -1,0 +1,87 @@
+//! Says what `starling forget` erases from the stores that hold request data. `starling_control::record::stores`
+//! lists them.
+
+use std::collections::HashMap;
+
+use serde::{Deserialize, Serialize};
+use starling_domain::decision::Decision;
+
+/// It travels between nodes and waits on disk, as JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Erasure {
+    pub model: String,
+    pub rows: Vec<ErasedRow>,
+    /// Request ids that the condition names itself.
+    pub request_ids: Vec<String>,
+    /// Other ids that the condition names, such as `inputs.customer` with `c-17`. They also find requests that are
+    /// not in the inference log.
+    pub ids: Vec<(String, Vec<String>)>,
+    /// The user's condition in SQL, for the stores that have all columns of a prediction.
+    pub condition: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasedRow {
+    pub decision: String,
+    /// `None` if no row of the request remains. What all its rows share is erased only then.
+    pub row: Option<u32>,
+    /// The labels that name the request by the client's id.
+    pub labels: Option<LabelSpan>,
+}
+
+/// If requests share an id, a label belongs to one of them by its time of arrival, in microseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelSpan {
+    pub request_id: String,
+    pub from: Option<i64>,
+    pub until: Option<i64>,
+}
+
+/// How much of a request is erased.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Extent {
+    SomeRows,
+    Whole,
+}
+
+/// Matches the requests in a node's memory against an [`Erasure`].
+pub struct ErasedRequests<'a> {
+    erasure: &'a Erasure,
+    by_decision: HashMap<Decision, Extent>,
+}
+
+impl Erasure {
+    pub fn requests(&self) -> ErasedRequests<'_> {
+        let extent = |row: &ErasedRow| if row.row.is_some() { Extent::SomeRows } else { Extent::Whole };
+        let decisions = self.rows.iter().filter_map(|row| Some((row.decision.parse().ok()?, extent(row))));
+        ErasedRequests { erasure: self, by_decision: decisions.collect() }
+    }
+}
+
+impl ErasedRequests<'_> {
+    /// `None` if the request stays. The caller checks the model.
+    pub fn extent(&self, decision: &Decision, request_id: &str) -> Option<Extent> {
+        let is_named = !request_id.is_empty() && self.erasure.request_ids.iter().any(|id| id == request_id);
+        if is_named { Some(Extent::Whole) } else { self.by_decision.get(decision).copied() }
+    }
+
+    /// The values that the condition names for a field, such as `customer` of `inputs`.
+    pub fn ids_of<'s>(&'s self, of: &'s [&str], field: &'s str) -> impl Iterator<Item = &'s str> {
+        let is_meant = move |path: &str| {
+            path.split_once('.')
+                .is_some_and(|(column, name)| of.contains(&column) && name.eq_ignore_ascii_case(field))
+        };
+        self.erasure
+            .ids
+            .iter()
+            .filter(move |(path, _)| is_meant(path))
+            .flat_map(|(_, ids)| ids)
+            .map(String::as_str)
+    }
+
+    /// The values that the condition names for any field.
+    pub fn ids(&self) -> impl Iterator<Item = &str> {
+        self.erasure.ids.iter().flat_map(|(_, ids)| ids).map(String::as_str).filter(|id| !id.is_empty())
+    }
+}

@@ -1,0 +1,80 @@
+//! Erases and expires the request data that a node holds in memory.
+
+use starling_domain::decision::Decision;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+
+use super::decision_parameters::parameter_text;
+use super::decision_records::DecisionRecord;
+use super::serve::Inference;
+use crate::erasure::{ErasedRequests, Extent};
+use crate::routing::router::find_model;
+use crate::shadowing::examples::{Excerpt, ShadowExample};
+
+/// Which of a model's entries go.
+#[derive(Clone, Copy)]
+pub enum Unwanted<'a> {
+    Erased(&'a ErasedRequests<'a>),
+    /// Entries from before this time, in microseconds since 1970.
+    Before(u64),
+}
+
+impl Inference {
+    /// Returns the decisions whose records were removed. A record has only what all rows of its request share.
+    pub fn remove_decision_records(&self, model: &str, unwanted: Unwanted<'_>) -> Vec<Decision> {
+        let is_unwanted = |record: &DecisionRecord| match unwanted {
+            Unwanted::Before(time) => record.arrived_unix_micros < time,
+            Unwanted::Erased(erased) => {
+                let is_named = |(name, value): &(String, ParameterChoice)| {
+                    erased.ids_of(&["parameters"], name).any(|id| id == parameter_text(value))
+                };
+                erased.extent(&record.decision, &record.request_id) == Some(Extent::Whole)
+                    || record.parameters.iter().any(is_named)
+            }
+        };
+        self.inner.records.remove(|record| record.version.key.model.as_str() == model && is_unwanted(record))
+    }
+
+    /// An example shows the values of several rows, so it goes with any of them. Returns the number of examples.
+    pub fn remove_shadow_examples(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
+        let is_unwanted = |example: &ShadowExample| match unwanted {
+            Unwanted::Before(time) => example.compared_unix_micros < time,
+            Unwanted::Erased(erased) => {
+                let is_named = |input: &Excerpt| {
+                    let is_shown = |id: &str| input.values.iter().any(|value| value.trim_matches('"') == id);
+                    erased.ids_of(&["inputs", "kept"], &input.name).any(is_shown)
+                };
+                erased.extent(&example.decision, &example.request_id).is_some()
+                    || example.inputs.iter().any(is_named)
+            }
+        };
+        let examples = self.inner.shadowing.examples();
+        examples.remove(|example| example.live.key.model.as_str() == model && is_unwanted(example))
+    }
+
+    /// Descriptions and counts stay. Returns the number of quotations.
+    pub fn remove_error_quotations(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
+        self.inner.error_texts.remove_quotations(model, |error| match unwanted {
+            Unwanted::Before(time) => error.newest_unix_micros < time,
+            Unwanted::Erased(erased) => {
+                erased.extent(&error.decision, "").is_some()
+                    || erased.ids().any(|id| error.text.with_quotation().contains(id))
+            }
+        })
+    }
+
+    /// Empties the caches of a model's lookups, and drops the requests of its probes. Returns the number of entries.
+    pub fn clear_caches(&self, model: &str) -> usize {
+        let table = self.inner.routing.table();
+        let lookups = find_model(&table, model).into_iter().flat_map(|model| &model.declared.lookups);
+        let stores = lookups.filter_map(|lookup| self.inner.feature_stores.get(&lookup.name));
+        stores.map(|store| store.clear_cache()).sum::<usize>() + self.drop_probe_requests(model)
+    }
+
+    /// Drops the callers' requests that health probes repeat; later ones take their place. Returns their number.
+    pub fn drop_probe_requests(&self, model: &str) -> usize {
+        let table = self.inner.routing.table();
+        let Ok(model) = find_model(&table, model) else { return 0 };
+        let versions = self.inner.local.all().into_iter().filter(|(id, _)| id.model_id == model.model.id);
+        versions.filter(|(_, version)| version.drop_probe_request()).count()
+    }
+}

@@ -1,0 +1,31 @@
+//! The clusters that this one was restored from. A restore draws a new cluster id, which keeps the old nodes out. Hash
+//! keys, consumer groups and job ledgers live outside the cluster, so they go on under the id that they began with.
+//!
+//! Each restore stores one resource, named by the id of the cluster that made the backup. No command of a user can
+//! read or write that kind.
+
+use crate::resources::{Expected, RESOURCES_SINCE};
+use crate::{ClusterId, Command, LogIndex, ResourceCommand, ResourceKey, State};
+
+const KIND: &str = "Predecessor";
+
+/// The command with which a restore remembers the cluster of this state. `None` if the state is older than resources,
+/// and so has neither jobs nor an inference log.
+pub fn remember(state: &State) -> Option<Command> {
+    let name = state.cluster.id.filter(|_| state.cluster.feature_level >= RESOURCES_SINCE)?.to_string();
+    let document = format!(r#"{{"kind":"{KIND}","metadata":{{"name":"{name}"}}}}"#).into();
+    let key = ResourceKey { kind: KIND.parse().ok()?, name: name.parse().ok()? };
+    Some(Command::Resource(ResourceCommand::Put {
+        key,
+        document,
+        needs: RESOURCES_SINCE,
+        expected: Expected::Anything,
+    }))
+}
+
+/// The id of the cluster that wrote a log entry; `None` if that is the present one.
+pub fn writer_of(state: &State, index: LogIndex) -> Option<ClusterId> {
+    let later_restores = state.resources.of_kind(&KIND.parse().ok()?).filter(|restore| restore.uid > index);
+    let name = &later_restores.min_by_key(|restore| restore.uid)?.key.name;
+    Some(ClusterId::new(name.as_str().parse().ok()?))
+}

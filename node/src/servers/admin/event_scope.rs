@@ -1,0 +1,105 @@
+//! Takes out of an event what a token for some models may not see. Pure.
+
+use std::sync::Arc;
+
+use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent};
+
+use super::event_text::model_of;
+use crate::servers::scope::{Access, Scope};
+
+/// Returns whether anything is left. `at` is the event's log entry.
+pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
+    if scope.models.are_all() {
+        return true;
+    }
+    match event {
+        Event::Cluster(_) | Event::Member(_) => true,
+        Event::Resource(ResourceEvent::ResourcePut { key, document }) => {
+            scope.of_document(key, Some(document)).access >= Access::Document
+        }
+        Event::Resource(ResourceEvent::ResourceGoing { key } | ResourceEvent::ResourceDeleted { key }) => {
+            scope.of_resource(key, at).access >= Access::Document
+        }
+        Event::Resource(ResourceEvent::ResourceStatusesSet { statuses }) => {
+            statuses.retain_mut(|update| {
+                let view = scope.of_resource(&update.key, at);
+                update.status = view.status(&update.status).into();
+                view.access >= Access::Document
+            });
+            !statuses.is_empty()
+        }
+        Event::Resource(ResourceEvent::ResourceDetailsSet { details }) => {
+            details.retain_mut(|update| {
+                let view = scope.of_resource(&update.key, at);
+                let text = view.detail(&update.about, &update.text);
+                let stays = text.is_some() && view.of_detail(&update.about) >= Access::Document;
+                update.text = text.map(Arc::from).unwrap_or_default();
+                stays
+            });
+            !details.is_empty()
+        }
+        // One event has the rewards of all rollouts.
+        Event::Rollout(RolloutEvent::FeedbackRecorded { .. }) => false,
+        Event::Rollout(RolloutEvent::RolloutStarted { spec, .. }) => scope.models.have(spec.model.as_str()),
+        // A later rollout of the same name may be another team's.
+        Event::Rollout(event) => {
+            let rollout = event.rollout().and_then(|name| scope.state.rollouts.get(name.as_str()));
+            rollout.is_some_and(|rollout| {
+                rollout.started_at <= at && scope.models.have(rollout.spec.model.as_str())
+            })
+        }
+        Event::Model(_) | Event::Route(_) => {
+            model_of(event, scope.state).is_some_and(|model| scope.models.have(model))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::resources::DetailUpdate;
+    use starling_domain::{MemberEvent, ModelEvent, NodeId, ResourceKey, State};
+
+    use super::*;
+    use crate::servers::auth_context::ModelPatterns;
+
+    #[test]
+    fn an_event_has_only_what_is_about_their_models() {
+        let detail = |about: &str| DetailUpdate {
+            key: ResourceKey { kind: "Alert".parse().unwrap(), name: "errors".parse().unwrap() },
+            uid: LogIndex::new(3),
+            about: about.into(),
+            after: LogIndex::new(0),
+            text: r#"{"state":"firing"}"#.into(),
+            is_last: false,
+        };
+        let fires = |about: &[&str]| {
+            let details = about.iter().map(|about| detail(about)).collect();
+            Event::Resource(ResourceEvent::ResourceDetailsSet { details })
+        };
+        let deleted = |model: &str| Event::Model(ModelEvent::ModelDeleted { model: model.parse().unwrap() });
+        let drained = Event::Member(MemberEvent::NodeDrained { node_id: NodeId::new(1003) });
+        for (event, expected) in [
+            (fires(&["model eta", "model fraud"]), Some(fires(&["model eta"]))),
+            (fires(&["model fraud"]), None),
+            (deleted("eta"), Some(deleted("eta"))),
+            (deleted("fraud"), None),
+            (drained.clone(), Some(drained)),
+        ] {
+            let mut seen = event.clone();
+            let is_left = cut(
+                &mut seen,
+                LogIndex::new(9),
+                Scope { state: &State::default(), models: &ModelPatterns::of(vec!["eta*".to_owned()]) },
+            );
+            assert_eq!(is_left.then_some(seen), expected, "{event:?}");
+            let mut whole = event.clone();
+            assert!(
+                cut(
+                    &mut whole,
+                    LogIndex::new(9),
+                    Scope { state: &State::default(), models: &ModelPatterns::default() }
+                ) && whole == event
+            );
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Applies the scope of a token for some models to resources, events, findings and metrics. Each of them declares what
+//! it is about, and whatever declares nothing is hidden. Pure.
+
+use prometheus::proto::LabelPair;
+use serde_json::Value;
+use starling_control::alerts::{self, Alert};
+use starling_control::catalog::{find_kind, subject_of};
+use starling_control::resources::{Kind, Subject};
+use starling_domain::{LogIndex, ResourceKey, State};
+
+use super::auth_context::ModelPatterns;
+
+/// Stands for a text that the token may not see.
+const HIDDEN: &str = "(hidden)";
+/// Fields of documents, statuses and details that hold names, states and times.
+const NAME_FIELDS: [&str; 15] = [
+    "apiVersion",
+    "kind",
+    "name",
+    "model",
+    "version",
+    "rollout",
+    "state",
+    "severity",
+    "notify",
+    "tell",
+    "notification",
+    "since",
+    "at",
+    "began",
+    "ended",
+];
+/// Labels of metrics that hold names and states.
+const NAME_LABELS: &[&str] = &[
+    "advance",
+    "alert",
+    "arm",
+    "code",
+    "gate",
+    "gpu_uuid",
+    "lookup",
+    "model",
+    "operation",
+    "outcome",
+    "phase",
+    "port",
+    "protocol",
+    "reason",
+    "result",
+    "rollout",
+    "severity",
+    "signal",
+    "state",
+    "step",
+    "taken",
+    "version",
+    "way",
+    "when_cut_off",
+];
+
+/// How much of a thing a token sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Nothing,
+    NamesAndNumbers,
+    /// The whole document, and names and numbers of its status.
+    Document,
+    All,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a> {
+    pub(super) state: &'a State,
+    pub(super) models: &'a ModelPatterns,
+}
+
+/// What a token sees of one resource.
+pub(super) struct ResourceView<'a> {
+    scope: Scope<'a>,
+    pub(super) access: Access,
+    /// `Some` for an alert, whose details are each about another thing. True if they have only figures.
+    alert: Option<bool>,
+}
+
+impl<'a> Scope<'a> {
+    fn access(self, subject: impl FnOnce() -> Option<Subject>) -> Access {
+        if self.models.are_all() {
+            return Access::All;
+        }
+        match subject() {
+            Some(Subject::Cluster) => Access::All,
+            Some(Subject::AnyModel) => Access::Document,
+            Some(Subject::Models(models)) if models.iter().any(|model| self.models.have(model)) => {
+                Access::All
+            }
+            Some(Subject::Models(_)) => Access::NamesAndNumbers,
+            Some(Subject::DataOf(Some(model))) if self.models.have(&model) => Access::All,
+            Some(Subject::DataOf(_)) | None => Access::Nothing,
+        }
+    }
+
+    /// `thing` is such as `version eta v5` or `job/nightly`.
+    pub(super) fn of_thing(self, thing: &str) -> Access {
+        self.access(|| {
+            let (kind, name) = thing.split_once(['/', ' ']).unwrap_or((thing, ""));
+            let first = name.split(' ').next().unwrap_or_default();
+            match kind {
+                "cluster" | "node" => Some(Subject::Cluster),
+                // The value of a segment comes from the requests of its model.
+                "segment" if name.contains('=') => Some(Subject::DataOf(Some(first.to_owned()))),
+                "model" | "version" | "segment" => Some(Subject::model(first)),
+                "rollout" => {
+                    let model = self.state.rollouts.get(name).map(|rollout| rollout.spec.model.to_string());
+                    Some(Subject::Models(Vec::from_iter(model)))
+                }
+                _ => {
+                    let key = ResourceKey { kind: find_kind(kind)?.key().ok()?, name: name.parse().ok()? };
+                    let document = self.state.resources.get(&key).map(|resource| &*resource.document);
+                    subject_of(kind, name, document, self.state)
+                }
+            }
+        })
+    }
+
+    /// Whether findings and events about the thing are shown.
+    pub(super) fn shows(self, thing: &str) -> bool {
+        self.of_thing(thing) >= Access::Document
+    }
+
+    /// `document` is `None` if it is not known any more.
+    pub(super) fn of_document(self, key: &ResourceKey, document: Option<&str>) -> ResourceView<'a> {
+        let access = self.access(|| subject_of(key.kind.as_str(), key.name.as_str(), document, self.state));
+        let is_limited_alert = !self.models.are_all() && key.kind.as_str() == Alert::NAME;
+        let alert = is_limited_alert.then(|| document.is_some_and(alerts::has_only_figures));
+        ResourceView { scope: self, access, alert }
+    }
+
+    /// The resource that had this name at a log entry. A later one of the same name may be another team's.
+    pub(super) fn of_resource(self, key: &ResourceKey, at: LogIndex) -> ResourceView<'a> {
+        let resource = self.state.resources.get(key).filter(|resource| resource.uid <= at);
+        self.of_document(key, resource.map(|resource| &*resource.document))
+    }
+
+    /// Whether a series of a metric is shown.
+    pub(super) fn shows_series(self, labels: &[LabelPair]) -> bool {
+        let is_own = labels.iter().any(|label| label.name() == "model" && self.models.have(label.value()));
+        let is_name = |label: &LabelPair| match label.name() {
+            "about" => self.of_thing(label.value()) > Access::Nothing,
+            name => NAME_LABELS.contains(&name),
+        };
+        self.models.are_all() || is_own || labels.iter().all(is_name)
+    }
+}
+
+impl ResourceView<'_> {
+    pub(super) fn document(&self, json: &str) -> String {
+        if self.access >= Access::Document { json.to_owned() } else { names_and_numbers(json) }
+    }
+
+    pub(super) fn status(&self, json: &str) -> String {
+        if self.access == Access::All { json.to_owned() } else { names_and_numbers(json) }
+    }
+
+    /// The access to one detail.
+    pub(super) fn of_detail(&self, about: &str) -> Access {
+        if self.alert.is_some() { self.scope.of_thing(about) } else { self.access }
+    }
+
+    /// `None` if the detail is hidden. Names that begin with a dot are a controller's notes to itself.
+    pub(super) fn detail(&self, about: &str, json: &str) -> Option<String> {
+        match self.of_detail(about) {
+            _ if about.starts_with('.') => None,
+            Access::Nothing => None,
+            Access::All => Some(json.to_owned()),
+            _ if self.alert == Some(true) => Some(json.to_owned()),
+            Access::Document | Access::NamesAndNumbers => Some(names_and_numbers(json)),
+        }
+    }
+}
+
+/// Hides every text of a JSON document, except in the fields for names, states and times.
+fn names_and_numbers(json: &str) -> String {
+    fn hide(value: &mut Value, is_name: bool) {
+        match value {
+            Value::String(text) if !is_name && !text.is_empty() => HIDDEN.clone_into(text),
+            Value::Array(items) => items.iter_mut().for_each(|item| hide(item, is_name)),
+            Value::Object(fields) => {
+                fields.iter_mut().for_each(|(name, field)| hide(field, NAME_FIELDS.contains(&name.as_str())));
+            }
+            _ => {}
+        }
+    }
+    let Ok(mut value) = serde_json::from_str(json) else { return String::new() };
+    hide(&mut value, false);
+    value.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thing_is_hidden_unless_it_declares_what_it_is_about() {
+        let (state, theirs) = (State::default(), ModelPatterns::of(vec!["eta*".to_owned()]));
+        for (thing, expected) in [
+            ("model eta", Access::All),
+            ("version eta-2 v5", Access::All),
+            ("segment eta v1 country=FR", Access::All),
+            ("capture/eta", Access::All),
+            ("node 1003", Access::All),
+            ("cluster", Access::All),
+            ("alert/errors", Access::Document),
+            ("model fraud", Access::NamesAndNumbers),
+            ("version fraud v5", Access::NamesAndNumbers),
+            ("factors/fraud", Access::NamesAndNumbers),
+            // The state no longer says which models these were about.
+            ("rollout eta-v5", Access::NamesAndNumbers),
+            ("job/nightly", Access::NamesAndNumbers),
+            ("segment fraud v1 country=FR", Access::Nothing),
+            ("quality fraud", Access::Nothing),
+            ("invention eta", Access::Nothing),
+        ] {
+            assert_eq!(Scope { state: &state, models: &theirs }.of_thing(thing), expected, "{thing}");
+            assert_eq!(
+                Scope { state: &state, models: &ModelPatterns::default() }.of_thing(thing),
+                Access::All
+            );
+        }
+    }
+
+    #[test]
+    fn only_names_states_and_numbers_stay() {
+        let run =
+            r#"{"rows":7,"state":"failed","stream":{"lag":3,"why":"ada"},"why":"ada","fed":"","x":["ada"]}"#;
+        let left: Value = serde_json::from_str(&names_and_numbers(run)).unwrap();
+        assert_eq!(left, serde_json::from_str::<Value>(&run.replace("ada", HIDDEN)).unwrap());
+        assert_eq!(names_and_numbers("ada"), "");
+    }
+}

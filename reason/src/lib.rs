@@ -1,0 +1,100 @@
+//! The reason for a failure, which keeps its description apart from the data that it quotes.
+//!
+//! A description is text that we wrote. It names files, lines, columns and kinds of errors, and may be stored and shown
+//! anywhere. A quotation is a value from a request or a table, or text that we did not write, such as a model's exception
+//! or a store's reply. docs/guides/operate/data-protection.md says where a quotation may go.
+
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+
+/// `Display` shows only the description, so a quotation goes nowhere by accident.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reason {
+    description: String,
+    /// The whole message, if it has a quotation.
+    quoting: Option<String>,
+}
+
+impl Reason {
+    /// `message` is what those see who may read the quotation in it. All others see `description`.
+    pub fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
+        let (description, message) = (description.into(), message.to_string());
+        Self { quoting: (message != description).then_some(message), description }
+    }
+
+    pub fn has_quotation(&self) -> bool {
+        self.quoting.is_some()
+    }
+
+    /// The whole message.
+    pub fn with_quotation(&self) -> &str {
+        self.quoting.as_deref().unwrap_or(&self.description)
+    }
+
+    /// Changes both texts in the same way, for example to add the name of a file.
+    pub fn map(self, change: impl Fn(String) -> String) -> Self {
+        Self { description: change(self.description), quoting: self.quoting.map(&change) }
+    }
+
+    /// The description, with a pointer to the quotation if there is one. The caller has logged that.
+    pub fn pointing_to_log(&self) -> String {
+        match self.quoting {
+            Some(_) => format!("{self}; `starling logs` has the details"),
+            None => self.description.clone(),
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.description)
+    }
+}
+
+/// The text must be our own, and have no value in it.
+impl From<String> for Reason {
+    fn from(description: String) -> Self {
+        Self { description, quoting: None }
+    }
+}
+
+impl From<&str> for Reason {
+    fn from(description: &str) -> Self {
+        description.to_owned().into()
+    }
+}
+
+/// The operating system's messages are fixed texts. Any other error may quote what a decoder has read.
+impl From<io::Error> for Reason {
+    fn from(error: io::Error) -> Self {
+        match error.get_ref() {
+            None => error.to_string().into(),
+            Some(_) => Self::quoting(error.kind().to_string(), error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quotation_is_shown_only_on_request() {
+        let reason = Reason::quoting("KeyError", "KeyError: 'flu'").map(|text| format!("model 'm': {text}"));
+        assert_eq!(reason.to_string(), "model 'm': KeyError");
+        assert_eq!(reason.with_quotation(), "model 'm': KeyError: 'flu'");
+        assert_eq!(reason.pointing_to_log(), "model 'm': KeyError; `starling logs` has the details");
+        assert_eq!(Reason::quoting("KeyError", "KeyError"), Reason::from("KeyError"));
+    }
+
+    #[test]
+    fn only_errors_of_the_operating_system_are_descriptions() {
+        assert!(!Reason::from(io::Error::from_raw_os_error(2)).has_quotation());
+        let decoded = Reason::from(io::Error::new(io::ErrorKind::InvalidData, "bad header 'ada'"));
+        assert_eq!(
+            (decoded.to_string().as_str(), decoded.with_quotation()),
+            ("invalid data", "bad header 'ada'")
+        );
+    }
+}

@@ -1,0 +1,128 @@
+"""A restored cluster continues where its backup ended: its jobs, its streams and its hashes."""
+
+import base64
+import hmac
+import json
+import tarfile
+import tempfile
+import unittest
+import uuid
+from pathlib import Path
+
+from stores import Kafka
+from sum_model import sum_of
+
+from node import ROOT, Node, eventually
+
+
+class Restore(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-restore-")))
+        self.backup, self.lake = self.folder / "backup.tar", self.folder / "lake"
+        self.flags = ["--record-place", self.folder / "log"]
+        for name in ("log", "lake/in"):
+            (self.folder / name).mkdir(parents=True)
+
+    def start(self, *flags):
+        node = Node(*self.flags, *flags)
+        self.addCleanup(node.stop)
+        return node
+
+    def serve(self, node):
+        node.serve("sum", "v1", sum_of("x"))
+        node.apply("Model", "sum", {"keep": ["customer"], "capture": {"hash": ["customer"]}})
+
+    def predict(self, node, *customers):
+        for customer in customers:
+            status, _, text = node.post("/v1/models/sum:predict", {"x": 1, "customer": customer})
+            self.assertEqual(status, 200, text)
+
+    def forget(self, node, customer):
+        """Returns the number of rows that were erased."""
+        return int(node.run("forget", "sum", "--where", f"kept.customer = '{customer}'").split(": ")[1].split()[0])
+
+    def test_a_job_a_stream_and_forget_go_on_across_two_backups_in_a_row(self):
+        kafka = Kafka()
+        self.addCleanup(kafka.stop)
+        self.flags += ["--job-places", f"{self.lake},kafka://{kafka.address}"]
+        node = self.start()
+        self.serve(node)
+        files = {"from": f"{self.lake}/in/*.csv", "to": f"{self.lake}/out/", "format": "csv", "write": "append"}
+        node.apply("Job", "nightly", {"model": "sum", "onlyNew": True, **files})
+        topics = {"from": kafka.topic("rows"), "to": kafka.topic("scores")}
+        kafka.topic("scores.dead-letters")
+        node.apply("Job", "stream", {"model": "sum", **topics})
+
+        for generation in range(3):
+            if generation:
+                node.run("cluster", "backup", self.folder / f"{generation}.tar")
+                node.end()
+                node = self.start("--restore", self.folder / f"{generation}.tar")
+            (self.lake / f"in/{generation}.csv").write_text(f"x\n{generation}\n")
+            node.run("job", "run", "nightly", "--wait")
+            kafka.write("rows", [(None, json.dumps({"x": generation, "customer": "eve"}), {})])
+            scores = [json.loads(message.value())["score"] for message in kafka.read("scores", generation + 1)]
+            self.assertEqual(scores, list(range(generation + 1)))
+            rows = [line for file in (self.lake / "out").glob("*.csv") for line in file.read_text().splitlines()[1:]]
+            self.assertEqual(sorted(float(row.split(",")[0]) for row in rows), scores)
+            self.predict(node, "ada", "bob")
+
+        # A node that joins later learns the key too.
+        newcomer = self.start("--join", node.peer)
+        self.predict(newcomer, "ada")
+        self.assertEqual(self.forget(newcomer, "ada"), 4)
+        self.assertEqual(self.forget(node, "bob"), 3)
+
+        # A copy for staging applies its jobs again, and then shares nothing with the first ones.
+        node.run("delete", "job", "stream")
+        eventually("the job is gone", lambda: "stream" not in node.run("get", "jobs"), 60)
+        kafka.topic("staging.dead-letters")
+        node.apply("Job", "stream", {"model": "sum", **topics, "to": kafka.topic("staging")})
+        self.assertEqual(len(kafka.read("staging", 3)), 3)
+
+    def test_two_restores_of_one_backup_share_a_record_place_and_lose_no_row(self):
+        original = self.start()
+        self.serve(original)
+        self.predict(original, "ada", "bob")
+        original.query("SELECT count(*) FROM sum")
+        original.run("cluster", "backup", self.backup)
+        original.end()
+        copies = [self.start("--restore", self.backup) for _ in range(2)]
+        for _ in range(2):
+            for copy in copies:
+                self.predict(copy, "ada", "bob")
+                copy.query("SELECT count(*) FROM sum")
+        counts = (
+            "SELECT count(*) AS n, count(DISTINCT decision) AS ids, count(DISTINCT kept.customer) AS people FROM sum"
+        )
+        self.assertEqual(copies[0].query(counts), [{"n": 10, "ids": 10, "people": 2}])
+        self.assertEqual(self.forget(copies[1], "ada"), 5)
+        self.assertEqual(copies[0].query(counts), [{"n": 5, "ids": 5, "people": 1}])
+
+    def test_the_backup_of_an_earlier_release_keeps_the_key_of_its_hashes(self):
+        with tarfile.open(ROOT / "tests/released/a7012d0.tar.xz") as archive:
+            self.backup.write_bytes(archive.extractfile("backup.tar").read())
+            cluster = uuid.UUID(json.load(archive.extractfile("n0/data/identity.json"))["cluster_id"])
+        node = self.start("--restore", self.backup)
+        self.serve(node)
+        self.predict(node, "ada")
+        [logged] = node.query("SELECT kept.customer AS hash FROM sum")
+        expected = base64.urlsafe_b64encode(hmac.digest(cluster.bytes, b"ada", "sha256")).decode()
+        self.assertEqual(logged["hash"][:20], expected[:20])
+
+    def test_a_backup_names_the_model_file_that_no_live_node_has(self):
+        voter = self.start()
+        (self.folder / "rare.onnx").write_bytes(sum_of("y"))
+        versions = {"v1": {"artifact": self.folder / "rare.onnx"}}
+        voter.apply("Model", "rare", {"versions": versions, "placement": {"idle": "1s"}})
+        eventually("it is idle", lambda: json.loads(voter.run("get", "versions", "rare", "-o", "json"))[0].get("idle"))
+        survivor = self.start("--non-voting", "--join", voter.peer, "--shutdown-grace", "1s")
+        voter.kill()
+        done = survivor.attempt("cluster", "backup", self.backup)
+        survivor.kill()
+        self.assertIn("rare v1", done.stdout + done.stderr)
+        self.assertIn("rare", self.start("--restore", self.backup).run("get", "models"))
+
+
+if __name__ == "__main__":
+    unittest.main()
