@@ -134,6 +134,21 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn writers_that_conflict_leave_no_file_that_forget_would_wait_for() {
+        let folder = tempfile::tempdir().unwrap();
+        let table = RecordTable::at(folder.path().to_str().unwrap()).unwrap();
+        let append = async |node: &str| {
+            // Each adds a column, so their commits conflict.
+            let rows = RecordRows::Predictions(vec![one(node, 1, vec![text(node, &[1], "ada")])]);
+            table.append(&RunKey { job: node.to_owned(), number: 1 }, rows).await.unwrap();
+        };
+        append("first").await;
+        tokio::join!(append("second"), append("third"));
+        let shared = Writers::AllNodes { is_clock_trusted: true };
+        assert_eq!(table.forget(&condition("decision <> ''"), shared).await.unwrap(), 3);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_query_reads_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
         let address = folder.path().join("churn").display().to_string();

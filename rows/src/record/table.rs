@@ -9,8 +9,8 @@ use std::time::Duration;
 use datafusion::arrow::datatypes::{Schema, SchemaRef};
 use datafusion::prelude::ParquetReadOptions;
 use deltalake_core::kernel::engine::arrow_conversion::TryIntoArrow;
-use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties};
-use deltalake_core::kernel::{Action, LogicalFileView, Transaction};
+use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties, TransactionError};
+use deltalake_core::kernel::{Action, Add, LogicalFileView, Transaction};
 use deltalake_core::operations::create::CreateBuilder;
 use deltalake_core::operations::vacuum::VacuumMode;
 use deltalake_core::protocol::{DeltaOperation, SaveMode};
@@ -152,7 +152,20 @@ impl RecordTable {
         let mut writer =
             RecordBatchWriter::for_table(&table).map_err(wrong)?.with_commit_properties(properties);
         writer.write_with_mode(rows, WriteMode::MergeSchema).await.map_err(wrong)?;
-        writer.flush_and_commit(&mut table).await.map(drop).map_err(wrong)
+        let Err(error) = writer.flush_and_commit(&mut table).await else { return Ok(()) };
+        self.remove_uncommitted(&writer.flush().await.unwrap_or_default(), &error).await?;
+        Err(wrong(error))
+    }
+
+    /// Deletes the files of a commit that has lost against another writer. `forget` would have to wait for them.
+    async fn remove_uncommitted(&self, written: &[Add], error: &DeltaTableError) -> Result<(), RowsError> {
+        let DeltaTableError::Transaction { source: TransactionError::CommitConflict(_) } = error else {
+            return Ok(());
+        };
+        // If the store's reply to a commit was lost, the commit conflicts with itself.
+        let named = self.named_files().await?;
+        let unnamed = written.iter().filter(|file| named.iter().all(|named| named.path() != file.path));
+        self.folder.remove(unnamed.map(|file| file.path.clone()).collect()).await
     }
 
     /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted.
@@ -199,7 +212,7 @@ impl RecordTable {
             "{forgotten} rows are gone, but files of an unfinished commit have more; repeat this in {} minutes, when they can be deleted",
             COMMIT_TIME_MAX.as_secs() / 60
         );
-        Err(RowsError::storage(&self.folder.name, reason))
+        Err(RowsError::Storage { path: self.folder.name.clone(), reason: reason.into() })
     }
 
     /// Deletes files that no commit names. In a shared table, recent files stay, because another node may be
@@ -279,8 +292,8 @@ impl RecordTable {
             writer.write(batch?).await.map_err(wrong)?;
         }
         let changes = left_out.is_some();
-        let added = writer.flush().await.map_err(wrong)?;
-        let added = added.into_iter().map(|mut add| {
+        let written = writer.flush().await.map_err(wrong)?;
+        let added = written.iter().cloned().map(|mut add| {
             add.data_change = changes;
             Action::Add(add)
         });
@@ -290,22 +303,14 @@ impl RecordTable {
             Some(_) => DeltaOperation::Delete { predicate: None },
             None => DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX },
         };
-        self.commit(&table, removed.chain(added).collect(), operation).await?;
-        Ok(gone)
-    }
-
-    async fn commit(
-        &self,
-        table: &DeltaTable,
-        actions: Vec<Action>,
-        operation: DeltaOperation,
-    ) -> Result<(), RowsError> {
-        let snapshot = table.snapshot().map_err(|error| self.wrong(&error))?.snapshot();
-        let committed = CommitBuilder::from(CommitProperties::default())
-            .with_actions(actions)
-            .build(Some(snapshot), table.log_store(), operation)
-            .await;
-        committed.map(drop).map_err(|error| self.wrong(&error))
+        let snapshot = table.snapshot().map_err(wrong)?.snapshot();
+        let commit =
+            CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
+        let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
+            return Ok(gone);
+        };
+        self.remove_uncommitted(&written, &error).await?;
+        Err(wrong(error))
     }
 
     /// Deletes files that the table has not used for this long. Full mode also deletes files that were never
