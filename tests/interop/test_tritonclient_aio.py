@@ -16,7 +16,8 @@ PIXELS = HELD_BACK[:, :64].astype(np.float32)
 
 def setUpModule():
     global node
-    node = Node()
+    # By default, a busy machine sheds some of the requests that are sent at once.
+    node = Node("--max-queue-time", "30s")
     unittest.addModuleCleanup(node.stop)
     node.serve("plain", "v2", MODELS / "digits-v2.onnx")
 

@@ -35,6 +35,11 @@ def interpreter(folder, modules):
         variables = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "DO_NOT_TRACK": "1"}
         server = subprocess.Popen(command, pass_fds=[listener.fileno()], env=variables, stdin=subprocess.DEVNULL)
     try:
+        # The imports must not count against the time limit of the first push.
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
+            probe.connect(address)
+            probe.shutdown(socket.SHUT_WR)
+            probe.recv(1)
         yield front
     finally:
         server.kill()

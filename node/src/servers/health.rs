@@ -73,8 +73,8 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Response {
         let missing = shortcoming.map(|missing| format!("{missing}\n")).unwrap_or_default();
         return format!("ok\n{missing}").into_response();
     }
-    // The node may have become ready since the last check.
-    let reason = shortcoming.unwrap_or_else(|| "this node is about to be ready".to_owned());
+    // The node may have begun to stop, or become ready, since the last check.
+    let reason = not_ready_reason(&node).unwrap_or_else(|| "this node is about to be ready".to_owned());
     (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
 
