@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         let wrong = |text: &str| item_of_text(text).unwrap_err();
-        assert!(wrong("cat").starts_with("'cat' is no JSON object"), "{}", wrong("cat"));
+        assert!(wrong("cat").starts_with("it is no JSON object"), "{}", wrong("cat"));
         assert!(wrong("{\"value\": 1}").contains("missing field `decision`"));
         assert!(wrong("{\"decision\": \"A\", \"reward\": 1}").contains("unknown field `reward`"));
         assert_eq!(
@@ -166,13 +166,17 @@ mod tests {
             "only one of 'value', 'label' and 'flag' may be there"
         );
         assert!(
-            wrong("{\"decision\": \"A\", \"value\": \"cat\"}").contains("must be a number, true or false")
+            wrong("{\"decision\": \"A\", \"value\": \"cat\"}")
+                .contains("must be a finite number, true or false")
         );
         assert_eq!(
             wrong("{\"decision\": \"A\", \"value\": NaN}"),
-            "'value' is NaN, must be a number, true or false"
+            "'value' must be a finite number, true or false"
         );
-        assert!(wrong("{\"decision\": \"A\", \"flag\": true, \"observed_at\": \"now\"}").contains("'now'"));
+        assert!(
+            wrong("{\"decision\": \"A\", \"flag\": true, \"observed_at\": \"now\"}")
+                .contains("must be a time")
+        );
         assert!(item_of_value(serde_json::json!([1])).is_err());
     }
 }

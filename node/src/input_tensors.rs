@@ -229,8 +229,8 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         let refused = |value: Value, datatype: &str| from_json(value, datatype, &[-1]).unwrap_err();
-        assert_eq!(refused(json!([256]), "UINT8"), "256 is out of the range of UINT8");
-        assert_eq!(refused(json!([1.5]), "INT64"), "1.5 is no whole number, INT64 needs one");
+        assert_eq!(refused(json!([256]), "UINT8"), "a number is out of the range of UINT8");
+        assert_eq!(refused(json!([1.5]), "INT64"), "a value is no whole number, INT64 needs one");
         assert_eq!(refused(json!(["a"]), "FP32"), "datatype is FP32, data has strings");
         assert_eq!(
             refused(json!([[1, 2], [3]]), "FP32"),

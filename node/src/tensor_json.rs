@@ -176,7 +176,7 @@ impl TensorJson {
             Elements::Floats(values) => {
                 for value in values {
                     if value.fract() != 0.0 {
-                        return Err(format!("a number has a fraction, and {datatype} needs whole numbers"));
+                        return Err(format!("a value is no whole number, {datatype} needs one"));
                     }
                     if value.abs() >= EXACT_BELOW {
                         return Err(format!(

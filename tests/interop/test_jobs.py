@@ -179,7 +179,9 @@ class Databases(unittest.TestCase):
     def test_a_table_is_scored_into_a_table_with_one_transaction_and_into_a_folder_alike(self):
         declare("crm", model="digits", **{"from": "db://warehouse/customers"}, to="db://warehouse/scores", write="append", keep=["id"])
         postgres.ask("CREATE TABLE scores (another BIGINT)")
-        self.assertIn('column "id" of relation "scores" does not exist', try_to(first, "job", "run", "crm", "--wait"))
+        self.assertIn("a table, column or file does not exist", try_to(first, "job", "run", "crm", "--wait"))
+        logged = lambda: first.run("logs", "--all-nodes", "--level", "warn").replace("\\", "")
+        eventually("the database's reply is logged", lambda: 'column "id" of relation "scores" does not exist' in logged())
         self.assertNotEqual(postgres.ask("SELECT tablename FROM pg_tables WHERE tablename LIKE 'sl%'"), [])
         postgres.ask("DROP TABLE scores")
         self.assertIn("done, 3,000 rows", first.run("job", "run", "crm", "--wait"))

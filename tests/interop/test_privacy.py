@@ -346,7 +346,7 @@ class Privacy(unittest.TestCase):
             (f"/metrics of {self.first.node_id()}", marked("ward", "north")),
         ]:
             self.assertIn(value, seen[place], place)
-        may_quote = ("Logs", "/ui/logs", "/ui/nodes/", "ListErrors", "/ui/models/clinic")
+        may_quote = ("Logs", "/ui/logs", "/ui/nodes/", "ListErrors", "Quality", "/ui/models/clinic")
         self.assertEqual(
             places_with(PROTECTED, {at: text for at, text in seen.items() if not at.startswith(may_quote)}), {}
         )
@@ -381,7 +381,7 @@ class Privacy(unittest.TestCase):
         }
         self.assertEqual(places_with(f"{MARK}-[a-z]+-ada", seen), {})
         self.assertEqual(rows_of_others(), before)
-        left = f"SELECT labels.label FROM clinic JOIN labels USING (decision, row) WHERE decision = '{self.shared}' ORDER BY 1"
+        left = f"SELECT labels.label FROM clinic JOIN labels USING (decision, row) WHERE clinic.decision = '{self.shared}' ORDER BY 1"
         self.assertEqual(self.first.query(left), [{"label": marked("label", person)} for person in ("bob", "eve")])
 
 

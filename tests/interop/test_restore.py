@@ -56,6 +56,8 @@ class Restore(unittest.TestCase):
         for generation in range(3):
             if generation:
                 node.run("cluster", "backup", self.folder / f"{generation}.tar")
+                # The query moves the node's journal into the shared tables.
+                node.query("SELECT count(*) FROM sum")
                 node.end()
                 node = self.start("--restore", self.folder / f"{generation}.tar")
             (self.lake / f"in/{generation}.csv").write_text(f"x\n{generation}\n")

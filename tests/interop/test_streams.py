@@ -429,9 +429,9 @@ class Streams(unittest.TestCase):
         eventually("somebody reads", lambda: seen("brief"), 60)
         # What ONNX Runtime writes beside them is the node's.
         folders = Path(lying_about.name).glob
-        self.assertTrue(list(folders(".tmp*")))
+        self.assertTrue(list(folders("*/.tmp*")))
         first.run("job", "cancel", started.pop())
-        eventually("all is gone", lambda: not list(folders(".tmp*")))
+        eventually("all is gone", lambda: not list(folders("*/.tmp*")))
 
     def test_what_keeps_a_stream_is_said(self):
         start("lost", f"kafka://{kafka.address}/nowhere", kafka.topic("found"))

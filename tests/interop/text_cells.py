@@ -29,7 +29,7 @@ def served(node, folder, cell):
     try:
         node.run("model", "push", folder.name, folder, *cell["flags"])
     except AssertionError as refusal:
-        return str(refusal).split(" ended with ", 1)[1].splitlines()[0].replace(str(folder), "")
+        return str(refusal).split("error: ", 1)[1].splitlines()[0].replace(str(folder), "")
     outputs = infer(node, folder.name, cell["inputs"])
     node.run("model", "delete", folder.name)
     return outputs

@@ -11,6 +11,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStderr, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
 
+/// A line of stderr that begins with this is logged as a warning.
+pub const WARNING: &str = "warning: ";
 /// Path of this binary. It also works after the file was replaced.
 const PROGRAM: &str = "/proc/self/exe";
 const LINE_BYTES_MAX: usize = 8 << 20;
@@ -84,7 +86,11 @@ pub async fn run(
 async fn log_lines(stderr: ChildStderr, worker: String, model: Option<String>) {
     let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
     while let Ok(1..) = (&mut stderr).take(STDERR_LINE_BYTES_MAX).read_until(b'\n', &mut line).await {
-        tracing::info!(worker, model, "{}", String::from_utf8_lossy(&line).trim_end());
+        let text = String::from_utf8_lossy(&line);
+        match text.trim_end().strip_prefix(WARNING) {
+            Some(warning) => tracing::warn!(worker, model, "{warning}"),
+            None => tracing::info!(worker, model, "{}", text.trim_end()),
+        }
         line.clear();
     }
 }

@@ -106,7 +106,7 @@ fn what_is_no_number_has_a_name_in_floats_and_is_a_text_in_bytes() {
         ("FP32", r#"["NaN","1"]"#, "datatype is FP32, data has strings"),
         ("FP32", r#"["1",2]"#, "data mixes numbers with other values"),
         ("FP32", r#"[2,"1"]"#, "data mixes strings with other values"),
-        ("INT8", r#"[2,"NaN"]"#, "NaN is no whole number, INT8 needs one"),
+        ("INT8", r#"[2,"NaN"]"#, "a value is no whole number, INT8 needs one"),
         ("FP32", r#"[{}]"#, "invalid type: map, expected a number, a boolean, a string, or a list of such"),
     ] {
         let refused = raw(datatype, &[2], json).unwrap_err();
@@ -119,9 +119,9 @@ fn what_does_not_fit_is_named() {
     let cases = [
         ("FP32", &[1, 16][..], "[1,2,3]", "shape [1, 16] has 16 elements, data has 3"),
         ("FP32", &[-1], "[1]", "shape [-1] must have lengths of 0 or more"),
-        ("UINT8", &[1], "[256]", "256 is out of the range of UINT8"),
-        ("INT32", &[1], "[1.5]", "1.5 is no whole number, INT32 needs one"),
-        ("FP32", &[1], "[1e39]", "1000000000000000000000000000000000000000 is out of the range of FP32"),
+        ("UINT8", &[1], "[256]", "a number is out of the range of UINT8"),
+        ("INT32", &[1], "[1.5]", "a value is no whole number, INT32 needs one"),
+        ("FP32", &[1], "[1e39]", "a number is out of the range of FP32"),
         ("FP32", &[1], r#"["1"]"#, "datatype is FP32, data has strings"),
         ("BYTES", &[1], "[1]", "datatype is BYTES, data has numbers"),
         ("FP16", &[1], "[1]", "FP16 has no JSON form; send it as binary tensor data (binary_data_size)"),

@@ -45,9 +45,9 @@ pub fn read_request<Request: DeserializeOwned>(
     Ok(request)
 }
 
-/// The node passes stderr on to its log.
+/// Writes a warning to the node's log.
 fn log(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(std::io::stderr(), "{}{line}", starling_control::worker_process::WARNING);
 }
 
 /// Returns a description that may be stored. The quotation goes to the node's log.

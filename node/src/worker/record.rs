@@ -96,7 +96,7 @@ async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
                     let left_out = table(&place, &model)?.append(&piece, found).await?;
                     if left_out > 0 {
                         log(&format!(
-                            "warning: {left_out} request parameters of model '{model}' are not logged: their names are too long, or its table has the most columns for parameters"
+                            "{left_out} request parameters of model '{model}' are not logged: their names are too long, or its table has the most columns for parameters"
                         ));
                     }
                     rows += 1;

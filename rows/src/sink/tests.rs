@@ -66,7 +66,7 @@ async fn what_cannot_be_written_says_why() {
     let target = SinkTarget::parse(&folder.path().join("a.avro").display().to_string(), None, None).unwrap();
     let mut sink = Sink::open(&target, rows.schema()).await.unwrap();
     let refused = sink.write(rows).await.unwrap_err().to_string();
-    assert!(refused.starts_with("column 'id': 18446744073709551615 is too large for Avro"), "{refused}");
+    assert!(refused.starts_with("column 'id': a number is too large for Avro"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -183,23 +183,23 @@ mod tests {
         assert_eq!(refused(RewardInput::Number(f64::NEG_INFINITY)), "-inf is no finite number");
         assert_eq!(
             refused(RewardInput::Number(10.5)),
-            "10.5 is not within 0 to 10, which this rollout takes"
+            "the value is not within 0 to 10, which this rollout takes"
         );
-        assert!(refused(RewardInput::Number(1e300)).contains("must lie in"));
+        assert!(refused(RewardInput::Number(1e300)).contains("too large"));
         assert_eq!(refused(RewardInput::Nothing), "there is no value, label or flag");
         assert_eq!(
             refused(RewardInput::Label("cow".into())),
-            "label 'cow' is none of those that this rollout names: cat, dog"
+            "the label is none of those that this rollout names: cat, dog"
         );
         let conversion = rule(0.0, 1.0, true);
         assert_eq!(
             conversion.reward(&RewardInput::Number(0.5)).unwrap_err().to_string(),
-            "0.5 is neither 0 nor 1, and this rollout takes nothing between"
+            "the value is neither 0 nor 1, and this rollout takes nothing between"
         );
         assert!(matches!(conversion.reward(&RewardInput::Number(f64::NAN)), Err(NoReward::Invalid(_))));
         assert_eq!(
             conversion.reward(&RewardInput::Label("dog".into())).unwrap_err().to_string(),
-            "label 'dog' counts for 0.25: 0.25 is neither 0 nor 1, and this rollout takes nothing between"
+            "the label counts for 0.25: the value is neither 0 nor 1, and this rollout takes nothing between"
         );
     }
 }

@@ -122,7 +122,7 @@ impl RecordRequest {
     pub fn may_quote(&self) -> bool {
         match self {
             Self::Query { may_quote, .. } => *may_quote,
-            Self::TakeCases { .. } | Self::Quality(_) => false,
+            Self::TakeCases { .. } => false,
             _ => self.is_waited_for(),
         }
     }

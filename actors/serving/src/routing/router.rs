@@ -279,12 +279,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_version_that_failed_says_why() {
+    fn a_pinned_version_that_failed_says_where_the_reason_is() {
         let mut cluster = two_versions(0);
         let third = cluster.register("digits");
         cluster.failed("digits", third, "operator Foo is unknown");
         let error = refusal(&table_of(&cluster), ask("3", None));
-        assert!(matches!(&error, InferError::Unavailable(text) if text.ends_with("operator Foo is unknown")));
+        assert!(
+            matches!(&error, InferError::Unavailable(text) if text.ends_with("`starling get versions digits` says why"))
+        );
     }
 
     #[test]

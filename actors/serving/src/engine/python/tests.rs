@@ -41,7 +41,7 @@ def predict(numbers):
         print("goodbye", flush=True)
         os._exit(7)
     if numbers[0] == -6:
-        print(subprocess.Popen(["sleep", "3600"]).pid, flush=True)
+        print(subprocess.Popen(["sleep", "3600"]).pid, file=open(PID_FILE, "w"), flush=True)
         while True:
             pass
     return [2 * number for number in numbers]
@@ -230,7 +230,7 @@ fn a_row_that_ends_the_process_is_refused_and_the_others_are_answered() {
     };
     let refused = answer(-5.0).unwrap_err();
     assert!(
-        matches!(&refused, InferError::RefusedByModel(reason) if reason.ends_with("goodbye")),
+        matches!(&refused, InferError::RefusedByModel(reason) if reason.ends_with("exit status: 7")),
         "{refused}"
     );
     assert_eq!(doubles(&answer(4.0).unwrap()[0]), [8.0]);
@@ -238,13 +238,14 @@ fn a_row_that_ends_the_process_is_refused_and_the_others_are_answered() {
 
 #[tokio::test]
 async fn a_run_that_takes_too_long_ends_with_all_that_it_has_started() {
-    let model = python_model(DOUBLES);
+    let pid_file = tempfile::NamedTempFile::new().unwrap();
+    let model = python_model(&DOUBLES.replace("PID_FILE", &format!("'{}'", pid_file.path().display())));
     let mut session = open(model.path(), &SessionOptions::INSPECTION).unwrap();
     fill(&mut session, &[-6.0]);
     let ran = with_time_limit(Duration::from_secs(2), |stop| session.run(stop).map(|_| ())).unwrap();
-    let reason = ran.unwrap_err().to_string();
-    let child = reason.strip_prefix("its process has ended: it was ended: ").expect(&reason);
-    let child = format!("/proc/{}/stat", child.parse::<u32>().unwrap());
+    assert_eq!(ran.unwrap_err().to_string(), "its process has ended: it was ended");
+    let child: u32 = fs::read_to_string(pid_file.path()).unwrap().trim().parse().unwrap();
+    let child = format!("/proc/{child}/stat");
     // A killed process may still wait for its parent.
     let lives = || fs::read_to_string(&child).is_ok_and(|state| !state.contains(") Z "));
     eventually("the child of the model has ended", || !lives()).await;
