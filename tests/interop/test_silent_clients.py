@@ -73,7 +73,11 @@ class NeverReading(unittest.TestCase):
         self.assertEqual((status, answer["outputs"][0]["shape"]), (200, [MIB // 8]))
         grown = node.resident_bytes() - before_bytes
         self.assertLess(grown, ROOM_BYTES + 128 * MIB, f"grew by {grown / MIB:.0f} MiB")
-        eventually("what they held to be given back", lambda: unsent_bytes() == 0)
+        # The node first computes all thousand answers, which takes as long as the machine makes it.
+        refused = lambda: node.metric("starling_unsent_answers_refused_total")
+        while unsent_bytes() > 0:
+            so_far = refused()
+            eventually("progress, or what they held to be given back", lambda: refused() > so_far or unsent_bytes() == 0)
 
     def test_unread_answers_over_rest_are_bounded_as_well(self):
         before_bytes = node.resident_bytes()
