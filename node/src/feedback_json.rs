@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
-use starling_serving::python_json;
+use starling_tensors::python_json;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
-use starling_serving::engine::tensor::bytes_elements;
+use starling_tensors::bytes_elements;
 
 /// Gives the images, one per row, to the only one of the model's `inputs` that the request lacks. That input
 /// must be BYTES, or a UINT8 vector of any length, which takes a single image.

@@ -8,7 +8,6 @@ pub mod example_request;
 pub mod exit;
 pub mod feedback_json;
 pub mod image_request;
-pub mod input_tensors;
 pub mod job_runs;
 pub mod json_rows;
 pub mod model_sources;
@@ -23,7 +22,6 @@ pub mod serve;
 pub mod servers;
 pub mod signature_diff;
 pub mod telemetry;
-pub mod tensor_json;
 mod ui;
 pub mod version_settings;
 

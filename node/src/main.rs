@@ -9,7 +9,7 @@ use starling_node::exit;
 
 fn main() {
     #[cfg(feature = "tables")]
-    starling_serving::set_sample_reader(starling_rows::sample::columns);
+    starling_engine::set_sample_reader(starling_rows::sample::columns);
     let code = std::panic::catch_unwind(|| cli::Cli::typed().run());
     exit::end(code.unwrap_or(exit::PANICKED))
 }

@@ -27,7 +27,7 @@ from sentence_transformers import CrossEncoder, SentenceTransformer, models
 
 SEED = 58
 ROOT = Path(__file__).resolve().parents[2]
-EXPORT = ROOT / "actors/serving/src/engine/text/export.py"
+EXPORT = ROOT / "engine/src/text/export.py"
 RELEASE = tuple(map(int, sentence_transformers.__version__.split(".")[:2]))
 HAS_MODULAR_CROSS_ENCODER = RELEASE >= (5, 4)
 # The recorded cells. The seed chooses the architecture of a setting that names none.

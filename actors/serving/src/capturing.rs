@@ -9,10 +9,12 @@ use arc_swap::ArcSwap;
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, PartsPerMillion, Principal};
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_reason::Reason;
 use tokio::sync::oneshot;
 
+use super::COUNT_WITH;
 use super::deferred_counts::DeferredCounts;
 use super::request::decision_parameters::text_parameter;
 use super::request::dispatch::NodeResponse;
@@ -22,7 +24,6 @@ use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
 use super::scheduling::admission::content_bytes;
 use super::traffic::request_metrics::code_of;
-use super::{COUNT_WITH, InferError};
 
 const SALT: &[u8] = b"capture";
 /// Approximate size of a request and an answer without their tensors.

@@ -13,6 +13,7 @@ use starling_domain::{
     Addresses, Command, MemberCommand, ModelCommand, NodeId, Ordinal, PartsPerMillion, Principal, RequestId,
     RouteCommand,
 };
+use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Durability};
@@ -23,7 +24,6 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::InferError;
 use super::request::decision_records::RecordLimits;
 use super::request::serve::{Inference, InferenceConfig, PeerInferenceService, Prediction};
 use super::scheduling::load_gate::QueueTime;

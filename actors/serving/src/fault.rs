@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::InferError;
-use crate::error::RunFault;
+use starling_engine::InferError;
+use starling_engine::error::RunFault;
 
 /// Classification of an unanswered request with regard to the version that should have answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +63,9 @@ impl Fault {
 
 #[cfg(test)]
 mod tests {
+    use starling_engine::error::Overload;
+
     use super::*;
-    use crate::error::Overload;
 
     #[test]
     fn callers_mistakes_and_refusals_under_overload_are_no_errors_of_a_version() {

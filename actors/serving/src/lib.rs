@@ -12,20 +12,15 @@ pub mod capturing;
 mod cluster_tests;
 mod deferred_counts;
 pub mod duration_text;
-pub mod engine;
 pub mod erasure;
-pub mod error;
 pub mod explaining;
-pub mod factors;
 pub mod fault;
 pub mod fence;
 pub mod lookups;
 pub mod machine;
-pub mod message_tensors;
 pub mod node_reports;
 pub mod peers;
 pub mod placement;
-pub mod python_json;
 mod queue_policy;
 pub mod register_metrics;
 pub mod request;
@@ -38,27 +33,19 @@ pub mod task_supervisor;
 #[cfg(test)]
 #[allow(dead_code)]
 pub(crate) mod test_states;
-pub mod text_file;
 pub mod timed_response;
 pub mod traceparent;
 pub mod traffic;
-pub mod version_key;
 pub mod versions;
 
 #[cfg(test)]
 mod testing;
 
-pub use engine::python::sample_file::{SAMPLE_TABLES, SampleReader, set_sample_reader};
-pub use engine::python::settings::PythonSettings;
-pub use engine::runtime::{OnnxRuntime, OrtOptions};
-pub use engine::signature::Inspection;
-pub use error::InferError;
 pub use placement::node_ready::MissingVersion;
 pub use request::decision_parameters::{DecisionParameters, ParameterMap};
 pub use request::serve::{COUNT_WITH, Inference, InferenceConfig, Prediction};
 pub use routing::request_context::{RequestContext, RoutingKey};
 pub use traffic::run_statistics::FailureCounts;
-pub use version_key::VersionKey;
 pub use versions::host::{LoadedVersion, VersionHost};
 pub use versions::request_timer::RequestTimer;
 pub use versions::served_version::{INSTANCES_MAX, MAX_BATCH_MAX, THREADS_MAX};

@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use rustix::process::{Pid, Resource, getrlimit};
+use rustix::process::{Resource, getrlimit};
+use starling_engine::memory::{CONTROL_GROUPS, control_group, field};
 use starling_proto::peer::NodeReport;
 
 /// Time over which the use of the processors is measured.
 const CPU_WINDOW: Duration = Duration::from_mins(1);
 /// The kernel counts the time of processors in hundredths of a second, whatever its clock does.
 const TICKS_PER_SECOND: f64 = 100.0;
-const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
 /// Keeps earlier measurements, because the use of the processors is the difference between two of them.
 #[derive(Debug, Default)]
@@ -104,37 +104,6 @@ fn unix_micros() -> u64 {
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Memory that this process may use: the limit of its control groups, or else the whole memory of the
-/// machine. `None` if the kernel does not say.
-pub fn memory_bytes() -> Option<u64> {
-    let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-    let group = control_group(&read(Path::new("/proc/self/cgroup")));
-    let limits: Vec<String> = group
-        .ancestors()
-        .take_while(|group| group.starts_with(CONTROL_GROUPS))
-        .map(|group| read(&group.join("memory.max")))
-        .collect();
-    smallest_memory(&limits, &read(Path::new("/proc/meminfo")))
-}
-
-/// Memory that a process takes; `None` if there is none of this number.
-pub(crate) fn resident_bytes(process: Pid) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", process.as_raw_pid())).ok()?;
-    field(&status, "VmRSS:").map(|kibibytes| kibibytes as u64 * 1024)
-}
-
-/// A group without a limit has the text `max`.
-fn smallest_memory(limits: &[String], info: &str) -> Option<u64> {
-    let whole = field(info, "MemTotal:").map(|kibibytes| kibibytes as u64 * 1024);
-    limits.iter().filter_map(|limit| limit.trim().parse().ok()).chain(whole).min()
-}
-
-/// Folder with the limits of this process, in version 2 of control groups.
-fn control_group(of_process: &str) -> PathBuf {
-    let path = of_process.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    Path::new(CONTROL_GROUPS).join(path)
-}
-
 /// Returns `None` if there is no limit.
 fn limited_cpu(max: &str, stat: &str) -> Option<Cpu> {
     let (quota, period) = max.trim().split_once(' ')?;
@@ -164,12 +133,6 @@ fn whole_memory(info: &str) -> Option<f64> {
     (total > 0.0).then(|| (1.0 - available / total).clamp(0.0, 1.0))
 }
 
-fn field(text: &str, name: &str) -> Option<f64> {
-    let mut words =
-        text.lines().find(|line| line.split_whitespace().next() == Some(name))?.split_whitespace();
-    words.nth(1)?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,21 +152,6 @@ mod tests {
         assert_eq!(limited_memory("max\n", "700\n", ""), None);
         assert_eq!(whole_memory("MemTotal:  8000 kB\nMemFree: 1 kB\nMemAvailable:  2000 kB\n"), Some(0.75));
         assert_eq!((whole_cpu(""), whole_memory("")), (None, None));
-    }
-
-    #[test]
-    fn memory_is_what_the_strictest_of_all_groups_allows_or_the_machine_has() {
-        let machine = "MemTotal:  4194304 kB\nMemFree: 1 kB\n";
-        for (limits, bytes) in [
-            (&["max\n", "2147483648\n", ""][..], Some(2 << 30)),
-            (&["2147483648\n", "1073741824\n"], Some(1 << 30)),
-            (&["max\n"], Some(4 << 30)),
-            (&["99999999999999\n"], Some(4 << 30)),
-        ] {
-            let limits: Vec<String> = limits.iter().map(|limit| (*limit).to_owned()).collect();
-            assert_eq!(smallest_memory(&limits, machine), bytes, "{limits:?}");
-        }
-        assert_eq!(smallest_memory(&[], ""), None);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_domain::NodeId;
+use starling_engine::InferError;
 use starling_proto::peer::node_report::Scale;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{NodeReport, NodeReportResponse, NodeReportsRequest};
@@ -24,7 +25,6 @@ use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
 use tokio::time::Instant;
 
-use crate::InferError;
 use crate::node_reports::changes::Delivered;
 use crate::node_reports::latest_scale::LatestScale;
 use crate::node_reports::notified::NotifiedMark;

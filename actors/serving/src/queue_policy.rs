@@ -5,10 +5,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use starling_domain::models::VersionSettings;
+use starling_engine::InferError;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-
-use crate::InferError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueuePolicy {

@@ -7,9 +7,9 @@ use std::time::Instant;
 use http::Method;
 use prometheus::IntCounter;
 use starling_domain::NodeId;
+use starling_engine::InferError;
 use tokio::sync::mpsc;
 
-use crate::InferError;
 use crate::peers::forward_status::code;
 use crate::routing::router::Routed;
 use crate::timed_response::TimedResponse;

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use starling_control::sources;
+use starling_engine::SAMPLE_TABLES;
+use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
 use starling_node::version_settings::{ModelOptions, VersionSpec};
 use starling_proto::admin::Origin;
-use starling_serving::SAMPLE_TABLES;
-use starling_serving::engine::bundle;
-use starling_serving::engine::bundle::{BundleError, Contents, ModelKind, OPTIONS_FILE};
 use tempfile::NamedTempFile;
 
 use super::{CliError, text_input};

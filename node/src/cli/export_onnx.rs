@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use clap::Args;
-use starling_serving::engine::text::EXPORT_PROGRAM;
+use starling_engine::text::EXPORT_PROGRAM;
 
 use super::{CliError, output};
 

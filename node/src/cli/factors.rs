@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use starling_engine::factors::FactorSign;
 use starling_proto::admin::{
     DecisionFactorsRequest, DecisionFactorsResponse, ModelFactorsRequest, ModelFactorsResponse, RowFactors,
 };
-use starling_serving::factors::FactorSign;
 
 use super::CliError;
 use super::connection::admin;

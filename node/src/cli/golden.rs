@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::{Value, json};
-use starling_node::input_tensors;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
-use starling_serving::engine::tensor::input_rules::MISSING_PARAMETER;
+use starling_tensors::missing::MISSING_PARAMETER;
+use starling_tensors::nested_json;
 
 use super::connection::{admin, inference};
 use super::request_file::RequestFile;
@@ -90,7 +90,7 @@ fn sample(
 }
 
 fn tensor(name: &str, datatype: &str, shape: &[i64], raw: &[u8]) -> Result<Value, String> {
-    let data = input_tensors::to_json_with_names(raw, datatype, shape)
+    let data = nested_json::to_json_with_names(raw, datatype, shape)
         .map_err(|reason| format!("tensor '{name}': {reason}"))?;
     if holds_replaced_text(&data) {
         return Err(format!("tensor '{name}' holds bytes that are no UTF-8, which JSON cannot say"));

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use indicatif::HumanBytes;
-use starling_serving::engine::bundle::IGNORE_FILE;
+use starling_engine::bundle::IGNORE_FILE;
 
 /// Most files that a warning names.
 const NAMES_SHOWN_MAX: usize = 10;

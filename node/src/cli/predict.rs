@@ -7,13 +7,15 @@ use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
 use starling_bench::payload::parameter_json;
-use starling_node::{image_request, input_tensors};
+use starling_engine::tensor::input_rules::missing_positions;
+use starling_node::image_request;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
 };
-use starling_serving::engine::tensor::input_rules::{MISSING_PARAMETER, missing_positions};
 use starling_serving::request_schema::RequestSchema;
+use starling_tensors::missing::MISSING_PARAMETER;
+use starling_tensors::nested_json;
 use tonic::metadata::MetadataValue;
 
 use super::connection::{admin, inference};
@@ -148,7 +150,7 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
     let mut outputs = Map::new();
     let mut output_parameters = Map::new();
     for (output, raw) in response.outputs.iter().zip(&response.raw_output_contents) {
-        let mut value = input_tensors::to_json(raw, &output.datatype, &output.shape)
+        let mut value = nested_json::to_json(raw, &output.datatype, &output.shape)
             .map_err(|reason| format!("output '{}': {reason}", output.name))?;
         let missing = output.parameters.get(MISSING_PARAMETER).filter(|_| output.shape.len() == 1);
         for position in missing.and_then(missing_positions).into_iter().flatten() {

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use starling_control::sources::{ModelSource, Poller, ResolvedSource, SourceError};
+use starling_engine::bundle::ModelKind;
 use starling_node::{model_sources, version_settings};
 use starling_proto::admin::{Version, VersionSettings};
-use starling_serving::engine::bundle::ModelKind;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 

@@ -8,18 +8,18 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
-use starling_node::input_tensors::{self, RawTensor};
+use starling_engine::tensor::input_rules::null_parameters;
+use starling_engine::text::PROMPT_NAME;
 use starling_node::json_rows::{self, Dialect};
-use starling_node::tensor_json::null_parameters;
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, TensorType};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::engine::text::PROMPT_NAME;
-use starling_serving::python_json;
 use starling_serving::request_schema::RequestSchema;
+use starling_tensors::nested_json::{self, RawTensor};
+use starling_tensors::python_json;
 
 use super::{CliError, text_input};
 
@@ -191,8 +191,8 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
     let nulls = fill_nulls(&mut data, &mut datatype);
     let expected = spec.map_or(&[][..], |spec| &spec.shape);
     let RawTensor { shape, bytes } = match shape {
-        Some(shape) => input_tensors::as_written(data, &datatype, shape),
-        None => input_tensors::from_json(data, &datatype, expected),
+        Some(shape) => nested_json::as_written(data, &datatype, shape),
+        None => nested_json::from_json(data, &datatype, expected),
     }
     .map_err(|reason| format!("input '{name}': {reason}"))?;
     let mut parameters = parameters(given)?;

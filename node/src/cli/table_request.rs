@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use starling_engine::tensor::input_rules::{missing_parameter, without_missing_texts};
+use starling_engine::tensor::{KEEP_LIST_PARAMETER, respond};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
@@ -12,9 +14,6 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_rows::model::{ColumnSpec, Element, Tensor};
 use starling_rows::single_request;
 pub use starling_rows::single_request::is_table;
-use starling_serving::engine::tensor::KEEP_LIST_PARAMETER;
-use starling_serving::engine::tensor::input_rules::{missing_parameter, without_missing_texts};
-use starling_serving::engine::tensor::respond;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 
 use super::CliError;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{Read, stdin};
 use std::path::Path;
 
-use starling_serving::text_file;
+use starling_engine::text_file;
 
 use super::CliError;
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
+use starling_control::suggestions::did_you_mean;
+use starling_engine::text_file;
 use starling_raft::membership::NON_VOTING_LABEL;
-use starling_serving::{machine, text_file};
 
 use super::keys::{ConfigKey, KEYS};
 use super::settings::Settings;
 use crate::servers::jwt::role_called;
-use starling_control::suggestions::did_you_mean;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const VARIABLE_PREFIX: &str = "STARLING_";
@@ -68,7 +68,7 @@ pub(crate) fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
     }
     check_together(&settings)?;
     if settings.max_request_bytes_in_flight == 0 {
-        settings.max_request_bytes_in_flight = room_for_requests(machine::memory_bytes());
+        settings.max_request_bytes_in_flight = room_for_requests(starling_engine::memory::memory_bytes());
     }
     Ok(settings)
 }

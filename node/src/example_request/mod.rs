@@ -6,18 +6,18 @@ mod snippets;
 mod tests;
 
 use serde_json::{Value, json};
+pub use snippets::{SnippetTarget, Snippets};
 use starling_domain::models::DataType;
+use starling_engine::named_columns;
+use starling_engine::text::PROMPT_NAME;
 use starling_proto::admin::Tensor;
 use starling_proto::admin::model_sample_response::Input;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
-use starling_serving::engine::named_columns;
-use starling_serving::engine::text::PROMPT_NAME;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_tensors::nested_json::{to_json, to_json_with_names};
 
-use crate::input_tensors::{to_json, to_json_with_names};
 use crate::json_rows::{self, Dialect};
-pub use snippets::{SnippetTarget, Snippets};
 
 /// Stands for the key of a lookup. A real key could be personal data.
 const KEY_PLACEHOLDER: &str = "example-id";

@@ -6,8 +6,6 @@
 //! body → json_text → envelope → table → column (inputs) or untyped (other fields) → tensors
 //! ```
 
-mod column;
-mod json_text;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -18,8 +16,9 @@ use std::borrow::Cow;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::RequestSchema;
+use starling_tensors::json_column;
+use starling_tensors::json_text::{Json, JsonKind};
 
-use self::json_text::{Json, JsonKind};
 use self::table::JsonTable;
 
 /// Keys under which an envelope has its rows.
@@ -174,7 +173,7 @@ fn read_envelope<'j>(
             "parameters" | "params" | "id" | "client_request_id" if value.kind() == JsonKind::Null => {}
             "parameters" | "params" => add_parameters(of_kind(key, value, JsonKind::Object)?, request)?,
             "id" | "client_request_id" => {
-                request.id = column::string(of_kind(key, value, JsonKind::String)?)?.into_owned();
+                request.id = json_column::string(of_kind(key, value, JsonKind::String)?)?.into_owned();
             }
             // TensorFlow Serving's clients name the signature, and a version has only one.
             "signature_name"
@@ -216,7 +215,7 @@ fn add_parameters(parameters: Json<'_>, request: &mut ModelInferRequest) -> Resu
     for (name, value) in parameters.entries() {
         let choice = match value.kind() {
             JsonKind::Null => continue,
-            JsonKind::String => ParameterChoice::StringParam(column::string(value)?.into_owned()),
+            JsonKind::String => ParameterChoice::StringParam(json_column::string(value)?.into_owned()),
             _ => parameter(value.text()),
         };
         request.parameters.insert(name.into_owned(), InferParameter { parameter_choice: Some(choice) });

@@ -6,11 +6,15 @@ use std::fmt::Display;
 
 use starling_control::suggestions::did_you_mean;
 use starling_domain::models::DataType;
-use starling_proto::inference::ModelInferRequest;
+use starling_engine::tensor::input_rules::missing_parameter;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_tensors::json_column::{ColumnContents, JsonColumn};
+use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER};
 
-use super::column::JsonColumn;
-use super::json_text::{Json, JsonKind};
 use super::{Dialect, KeptField, shortened, untyped};
 
 /// Most names of fields that an error lists.
@@ -206,7 +210,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             let tensor = match column {
                 None => untyped::tensor(name, &values),
                 Some(column) => match shape.or_else(|| column.shape_of_rows()) {
-                    Some(shape) => column.into_tensor(name, shape).map(Some),
+                    Some(shape) => column.finish().map(|contents| Some(input(name, shape, contents))),
                     None => Err("has no axis for rows, so a request can have only one row".to_owned()),
                 },
             };
@@ -384,6 +388,20 @@ impl<'s, 'j> SentField<'s, 'j> {
         }
         Ok(())
     }
+}
+
+fn input(name: &str, shape: Vec<i64>, contents: ColumnContents) -> (InferInputTensor, Vec<u8>) {
+    let ColumnContents { data_type, raw, missing, first_null_row, first_fraction_row } = contents;
+    let (name, datatype) = (name.to_owned(), data_type.name().to_owned());
+    let mut tensor = InferInputTensor { name, datatype, shape, ..InferInputTensor::default() };
+    // Only the version that answers knows whether its input takes missing values or fractions.
+    let marks = [(NULL_PARAMETER, first_null_row), (FRACTION_PARAMETER, first_fraction_row)];
+    for (mark, row) in marks.into_iter().filter(|(_, row)| *row > 0) {
+        let parameter_choice = Some(ParameterChoice::Uint64Param(row as u64));
+        tensor.parameters.insert(mark.to_owned(), InferParameter { parameter_choice });
+    }
+    tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
+    (tensor, raw)
 }
 
 fn only(mut places: impl Iterator<Item = usize>) -> Option<usize> {

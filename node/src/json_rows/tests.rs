@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use starling_domain::models::DataType;
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
-use starling_serving::engine::tensor::data_type::element_bytes;
+use starling_tensors::data_type::element_bytes;
 
 use super::*;
 

@@ -1,12 +1,11 @@
 //! Makes a tensor of a field that no version takes: a pass-through field or a lookup key. The values give its type.
 
 use starling_domain::models::DataType;
+use starling_engine::tensor::input_rules::missing_parameter;
 use starling_proto::inference::model_infer_request::InferInputTensor;
-use starling_serving::engine::tensor::input_rules::missing_parameter;
-
-use super::column::{push_bytes, string};
-use super::json_text::{Json, JsonKind};
-use crate::tensor_json::EXACT_BELOW;
+use starling_tensors::json_column::{push_bytes, string};
+use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::tensor_json::EXACT_BELOW;
 
 /// Checks the value of one row.
 pub(super) fn check(value: Json<'_>, is_lookup_key: bool) -> Result<(), String> {

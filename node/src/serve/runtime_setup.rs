@@ -5,9 +5,8 @@ use std::env;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use starling_serving::engine::devices::Device;
-use starling_serving::engine::preload;
-use starling_serving::{OnnxRuntime, OrtOptions, PythonSettings};
+use starling_engine::devices::Device;
+use starling_engine::{OnnxRuntime, OrtOptions, PythonSettings, preload};
 
 use super::StartupError;
 use crate::config::Settings;

@@ -4,15 +4,16 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use prometheus::{IntCounter, IntGauge};
-use starling_serving::InferError;
-use starling_serving::error::Overload;
+use starling_engine::InferError;
+use starling_engine::error::Overload;
 
 use super::ResponseBody;
 use crate::config::Settings;

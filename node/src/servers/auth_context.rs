@@ -5,7 +5,7 @@ use std::sync::Arc;
 use starling_control::alerts::matches_pattern;
 use starling_control::tokens::Role;
 use starling_domain::Principal;
-use starling_serving::InferError;
+use starling_engine::InferError;
 
 use super::code_permission::{CodeForbidden, CodePermission};
 

@@ -5,11 +5,10 @@ use std::time::Duration;
 use http::StatusCode;
 use starling_control::feedback::FeedbackError;
 use starling_domain::Rejection;
+use starling_engine::InferError;
+use starling_engine::error::{RunFault, bounded};
 use starling_raft::artefacts::ArtefactError;
 use starling_raft::consensus::{ProposeError, ReadError};
-use starling_serving::InferError;
-use starling_serving::error::RunFault;
-use starling_serving::error::bounded;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
@@ -142,7 +141,7 @@ pub(super) fn artefact_status(error: &ArtefactError) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use starling_serving::error::Overload;
+    use starling_engine::error::Overload;
 
     use super::*;
 

@@ -16,9 +16,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::middleware::from_fn;
+use call_body::{CallBody, PREFIX_BYTES};
 use http::HeaderMap;
 use hyper::body::Incoming;
+use infer::{Fallback, Replayed};
+use matching_compression::{MatchCompression, is_compressed};
 use prost::Message;
+use starling_engine::InferError;
 use starling_proto::admin::admin_server::AdminServer;
 use starling_proto::admin::resources_server::ResourcesServer;
 use starling_proto::admin::rollouts_server::RolloutsServer;
@@ -27,7 +31,8 @@ use starling_proto::inference::grpc_inference_service_server::{
 };
 use starling_proto::inference::*;
 use starling_serving::spans::OpenSpan;
-use starling_serving::{InferError, Inference, RequestContext, RequestTimer};
+use starling_serving::{Inference, RequestContext, RequestTimer};
+use stream::{InferStream, StreamCaller};
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
@@ -43,10 +48,6 @@ use super::health::HealthService;
 use super::node::Starting;
 use super::unsupported::Unsupported;
 use super::{Node, Peer, feedback, repository, starling_headers};
-use call_body::{CallBody, PREFIX_BYTES};
-use infer::{Fallback, Replayed};
-use matching_compression::{MatchCompression, is_compressed};
-use stream::{InferStream, StreamCaller};
 
 /// Time that people have for an answer on a page.
 const TRY_OUT_TIMEOUT: Duration = Duration::from_secs(30);

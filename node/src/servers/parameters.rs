@@ -4,9 +4,9 @@
 
 use std::collections::HashMap;
 
+use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::InferError;
 use starling_serving::request::classification;
 
 use super::unsupported::Unsupported;

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame};
+use starling_engine::InferError;
+use starling_serving::Inference;
 use starling_serving::scheduling::admission::{Admission, ReceivePermit};
-use starling_serving::{InferError, Inference};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Node;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use starling_serving::InferError;
+use starling_engine::InferError;
 
 use super::Node;
 

@@ -5,9 +5,10 @@
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::{InferError, ParameterMap, RequestContext, RoutingKey};
+use starling_serving::{ParameterMap, RequestContext, RoutingKey};
 
 use super::auth_context::AuthContext;
 use super::parameters;

@@ -1,7 +1,7 @@
 //! Parts of the protocol that are deliberately not supported, each with the reason and an alternative. gRPC
 //! clients get UNIMPLEMENTED and REST clients get 501. The server's list of extensions contains none of them.
 
-use starling_serving::InferError;
+use starling_engine::InferError;
 use tonic::Status;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

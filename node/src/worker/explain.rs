@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use prost::Message;
 use starling_control::factors::worker_protocol::{ExplainReply, ExplainTask};
+use starling_engine::devices::Device;
+use starling_engine::factors::{Background, Explainer};
+use starling_engine::local_model::LocalModel;
+use starling_engine::{OnnxRuntime, OrtOptions, preload, text_locale};
 use starling_node::scratch;
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::engine::devices::Device;
-use starling_serving::engine::local_model::LocalModel;
-use starling_serving::engine::{preload, text_locale};
 use starling_serving::explaining::{table_inputs, to_wire};
-use starling_serving::factors::{Background, Explainer};
-use starling_serving::{OnnxRuntime, OrtOptions};
 
 use super::{emit, read_request};
 use crate::cli::CliError;

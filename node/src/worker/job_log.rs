@@ -6,12 +6,12 @@ use starling_control::jobs::Job;
 use starling_control::record::batch_entries::{BatchLog, BatchLogSettings, BatchRows};
 use starling_control::record::{Capture, names};
 use starling_domain::Signature;
+use starling_engine::message_tensors::{self, MessageTensor};
 use starling_rows::RowsError;
 use starling_rows::mapping::{InputColumns, Mapping};
 use starling_rows::model::{ColumnSpec, Tensor};
 use starling_rows::record::scored_runs::{RunLog, ScoredRun, require_loggable};
 use starling_rows::source::Source;
-use starling_serving::message_tensors::{self, MessageTensor};
 
 use crate::cli::table_request;
 

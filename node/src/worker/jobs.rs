@@ -12,6 +12,8 @@ use starling_control::jobs::protocol::{
 };
 use starling_control::jobs::run::PARTITIONS_MAX;
 use starling_control::jobs::{Delivery, Job, dead_letters};
+use starling_engine::devices::Device;
+use starling_engine::{OrtOptions, PythonSettings, preload, text_locale};
 use starling_node::{exit, scratch};
 use starling_reason::Reason;
 use starling_rows::mapping::{self, MapOptions, Mapping, plan};
@@ -22,9 +24,6 @@ use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
 use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
 use starling_rows::stream::Stream;
 use starling_rows::{RowsError, database, memory, storage};
-use starling_serving::engine::devices::Device;
-use starling_serving::engine::{preload, text_locale};
-use starling_serving::{OrtOptions, PythonSettings, machine};
 
 use super::job_log::JobLog;
 use super::{emit, logged, read_request};
@@ -54,7 +53,7 @@ pub fn run() -> Result<(), CliError> {
     let folders = request.config.places.iter().filter(|place| place.starts_with('/'));
     storage::allow_only(&folders.map(PathBuf::from).collect::<Vec<_>>());
     database::configure(request.config.databases.clone());
-    if let Some(bytes) = machine::memory_bytes() {
+    if let Some(bytes) = starling_engine::memory::memory_bytes() {
         memory::set_limit(bytes);
     }
     for library in &request.config.preload_libraries {

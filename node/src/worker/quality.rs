@@ -8,13 +8,12 @@ use std::sync::Arc;
 use starling_control::record::quality::{ComparisonRequest, QualityWork};
 use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
+use starling_engine::factors::{is_label, is_probability};
+use starling_engine::{OrtOptions, preload};
 use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, ReplayedModel};
 use starling_rows::record::query::Recording;
 use starling_rows::record::scan::LogFiles;
 use starling_rows::{RowsError, database, storage};
-use starling_serving::OrtOptions;
-use starling_serving::engine::preload;
-use starling_serving::factors::{is_label, is_probability};
 
 use crate::cli::run::scored_by::{ClusterModelOptions, ScoredBy};
 

@@ -8,6 +8,7 @@ use starling_control::record::journal;
 use starling_control::record::worker_protocol::{
     ExpiredRows, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
 };
+use starling_engine::text_locale;
 use starling_node::scratch;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -22,8 +23,6 @@ use starling_rows::record::{
 };
 use starling_rows::sink::{self, RunKey};
 use starling_rows::{RowsError, memory};
-use starling_serving::engine::text_locale;
-use starling_serving::machine;
 
 use super::{cases, drift, emit, forget, log, logged, quality, read_request};
 use crate::cli::CliError;
@@ -35,7 +34,7 @@ pub fn run() -> Result<(), CliError> {
     let _ = scratch.map(|scratch| text_locale::ensure(&scratch.join(scratch::LOCALE)));
     let order: RecordRequest = read_request(RecordRequest::is_waited_for)?;
     let may_quote = order.may_quote();
-    if let Some(bytes) = machine::memory_bytes() {
+    if let Some(bytes) = starling_engine::memory::memory_bytes() {
         memory::set_limit(bytes);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use starling_domain::{FeatureLevel, State};
-use starling_serving::factors::{FactorOptions, FactorSign};
+use starling_engine::factors::{FactorOptions, FactorSign};
 
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};

@@ -7,10 +7,10 @@ use std::time::Duration;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
+use starling_engine::PythonSettings;
+use starling_engine::factors::FactorOptions;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::PythonSettings;
-use starling_serving::factors::FactorOptions;
 
 use crate::worker_process;
 

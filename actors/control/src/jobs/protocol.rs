@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_domain::Signature;
-use starling_serving::PythonSettings;
+use starling_engine::PythonSettings;
 
 pub use super::plan::EncodedPlan;
 pub use super::row_ranges::RowRange;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use starling_engine::error::bounded;
 use starling_proto::peer::LookupReport;
-use starling_serving::error::bounded;
 use starling_serving::lookups::{EntityId, FeatureStore, StoreQuery, StoredRow, StoredValue, ValueCounts};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;

@@ -7,6 +7,8 @@ use std::time::Instant;
 use serde_json::json;
 use starling_domain::resources::{DetailUpdate, StatusUpdate};
 use starling_domain::{LogIndex, Model, Ordinal, Phase, Resource, State, Version};
+use starling_engine::factors::find_output;
+use starling_serving::backoff::Backoff;
 
 use super::backgrounds::{declared, has_changed};
 use super::cases::recorded_inputs;
@@ -15,8 +17,6 @@ use crate::factors::Factors;
 use crate::factors::frozen::{self, StoredBackground};
 use crate::resources::all_of;
 use crate::resources::controller::{propose, set_statuses, status_update};
-use starling_serving::backoff::Backoff;
-use starling_serving::factors::find_output;
 
 /// Rows of a background, drawn by chance. More make explanations slower, and hardly change them.
 const ROWS: usize = 50;

@@ -13,9 +13,13 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use starling_domain::resources::{DetailUpdate, STATUSES_MAX};
 use starling_domain::{LogIndex, Model, Resource, ResourceCommand, State, Version};
+use starling_engine::factors::Background;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::record::Cases;
 use starling_raft::consensus::AppliedState;
+use starling_serving::Inference;
+use starling_serving::explaining::{ExplanationSetup, table_inputs};
+use starling_serving::routing::routing_table::VersionId;
 
 use super::cases::{recorded_inputs, redacted_inputs, take};
 use super::inference_log::{InferenceLog, InferenceLogInner, RecordError};
@@ -25,10 +29,6 @@ use crate::factors::frozen::{self, StoredBackground};
 use crate::resources::all_of;
 use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
-use starling_serving::Inference;
-use starling_serving::explaining::{ExplanationSetup, table_inputs};
-use starling_serving::factors::Background;
-use starling_serving::routing::routing_table::VersionId;
 
 /// Subfolder of the record, and of the paths by which peers ask. No model has such a name.
 pub(super) const BACKGROUNDS: &str = "_backgrounds";

@@ -13,18 +13,18 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
 use starling_domain::models::{Signature, TensorSpec};
+use starling_engine::message_tensors::MessageTensor;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Tensor};
 use starling_raft::artefacts::check_space;
+use starling_serving::capturing::CaptureRules;
+use starling_tensors::bytes_elements;
 
 use super::Capture;
 use super::entry::{Hasher, Redactor, unix_micros};
 use crate::frames::{self, RECORD_BYTES_MAX};
-use starling_serving::capturing::CaptureRules;
-use starling_serving::engine::tensor::bytes_elements;
-use starling_serving::message_tensors::MessageTensor;
 
 /// A file is finished at this size. The process that writes the tables holds a whole file in memory.
 const FILE_BYTES: usize = 32 << 20;

@@ -11,23 +11,24 @@ use half::{bf16, f16};
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use starling_domain::models::{DataType, Signature, TensorSpec};
+use starling_engine::error::bounded;
+use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
+use starling_engine::named_columns::to_listed_form;
+use starling_engine::tensor::input_rules::missing_positions;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
+use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture};
 use starling_serving::request::decision_parameters::parameter_text;
+use starling_serving::request_schema::RequestSchema;
+use starling_tensors::bytes_elements;
+use starling_tensors::data_type::element_bytes;
+use starling_tensors::missing::MISSING_PARAMETER;
 
 use super::names;
-use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture};
-use starling_serving::engine::named_columns::to_listed_form;
-use starling_serving::engine::tensor::bytes_elements;
-use starling_serving::engine::tensor::data_type::element_bytes;
-use starling_serving::engine::tensor::input_rules::{MISSING_PARAMETER, missing_positions};
-use starling_serving::error::bounded;
-use starling_serving::message_tensors::{MessageTensor, inputs, outputs};
-use starling_serving::request_schema::RequestSchema;
 
 const HASH_BYTES: usize = 16;
 /// Parameters that only say how to answer, and contain nothing about the case.

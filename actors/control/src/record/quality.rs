@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
-use starling_serving::PythonSettings;
+use starling_engine::PythonSettings;
 use starling_statistics::quality::{QualityQuery, QualityReport};
 
 use super::inference_log::{InferenceLog, RecordError, captures, hash_key, table, work};

@@ -21,13 +21,12 @@ use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use starling_serving::engine::bundle;
-
 pub use buckets::{Buckets, StoredFile};
 pub use config::{SourceConfig, SourceVariables};
 use hugging_face::Repository;
 use mlflow::RegisteredModel;
 pub use poller::Poller;
+use starling_engine::bundle;
 use web::WebFile;
 
 /// Most files of a model.

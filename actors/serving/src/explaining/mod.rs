@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use starling_domain::decision::Decision;
+use starling_engine::factors::{Background, Explainer, ExplainerError, FactorOptions};
+use starling_engine::local_model::TableInput;
+use starling_engine::{InferError, message_tensors};
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use tokio::sync::OnceCell;
+pub use wire::to_wire;
 
-use crate::engine::local_model::TableInput;
-use crate::factors::{Background, Explainer, ExplainerError, FactorOptions};
+use crate::LoadedVersion;
 use crate::request::decision_parameters::ParameterMap;
 use crate::request::dispatch::bounded_by;
 use crate::routing::routing_table::VersionId;
-use crate::{InferError, LoadedVersion, message_tensors};
-
-pub use wire::to_wire;
 
 /// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
 pub const WANTED: &str = "factors";

@@ -1,9 +1,8 @@
 //! Converts factors to the form that responses and commands show: the strongest first, and the sum of all others.
 
 use starling_domain::Signature;
+use starling_engine::factors::{Attribution, ExplainedOutput, Explainer, FactorSign, Scale};
 use starling_proto::admin::{AnswerFactors, Factor as FactorWire, RowFactors};
-
-use crate::factors::{Attribution, ExplainedOutput, Explainer, FactorSign, Scale};
 
 /// Names at most `top` factors of each row. `digest` is that of the background.
 pub fn to_wire(
@@ -57,9 +56,9 @@ fn named(signature: &Signature, target: &ExplainedOutput) -> String {
 #[cfg(test)]
 mod tests {
     use starling_domain::models::{DataType, TensorSpec};
+    use starling_engine::factors::Factor;
 
     use super::*;
-    use crate::factors::Factor;
 
     #[test]
     fn the_strongest_factors_are_named_and_nothing_is_lost() {

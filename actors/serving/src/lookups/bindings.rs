@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use starling_domain::State;
+use starling_tensors::stored_values::text_of;
 
 use super::key_template::KeyTemplate;
-use super::values::text_of;
 use crate::duration_text::millis;
 use crate::request_schema::declared::spec;
 

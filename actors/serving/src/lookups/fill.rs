@@ -8,17 +8,18 @@ use std::time::{Duration, Instant, SystemTime};
 use futures::future::join_all;
 use starling_domain::Version;
 use starling_domain::models::{DataType, NamedMatrix};
+use starling_engine::InferError;
+use starling_engine::message_tensors::push_input;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_tensors::stored_values::InputBuilder;
 
 use super::bindings::{BoundInput, BoundLookup};
 use super::defaults::UsedDefaults;
-use super::values::InputBuilder;
 use super::{EntityId, FeatureStore, FeatureStores, StoreQuery, StoredRow, StoredValue, ValueCounts, ids};
-use crate::message_tensors::push_input;
+use crate::RequestContext;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::Routed;
 use crate::scheduling::local::core;
-use crate::{InferError, RequestContext};
 
 /// Most bytes that lookups add to one request.
 const ADDED_BYTES_MAX: usize = 64 << 20;

@@ -1,12 +1,12 @@
 //! Reads the ids that a request has in the key fields of a lookup.
 
 use starling_domain::models::DataType;
+use starling_engine::message_tensors;
 use starling_proto::inference::ModelInferRequest;
+use starling_tensors::elements::{Elements, float, integer};
+use starling_tensors::stored_values::EXACT_BELOW;
 
 use super::EntityId;
-use super::values::EXACT_BELOW;
-use crate::engine::tensor::elements::{Elements, float, integer};
-use crate::message_tensors;
 
 /// Most rows of one request. It bounds the work that one request causes in a store.
 const ROWS_MAX: usize = 10_000;

@@ -11,7 +11,6 @@ mod ids;
 pub mod key_template;
 #[cfg(test)]
 mod tests;
-pub mod values;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! Tests of key patterns, conversions and the list of defaults. `tests/interop/test_lookups.py` tests whole requests.
 
 use starling_domain::models::DataType::{self, Bool, Bytes, Fp16, Fp32, Int64, Uint8};
+use starling_tensors::stored_values::InputBuilder;
 
 use super::defaults::UsedDefaults;
 use super::key_template::KeyTemplate;
-use super::values::InputBuilder;
 use crate::ParameterMap;
 use crate::request::decision_parameters::text_parameter;
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use prometheus::IntCounterVec;
 use starling_domain::{NodeId, Principal};
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::ForwardRequest;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
@@ -15,7 +16,6 @@ use tonic::Request;
 
 use super::direct_forwarding::DirectPool;
 use super::forward_status::from_status;
-use crate::InferError;
 use crate::placement::readiness::ReadinessBoard;
 use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::RoutedVersion;

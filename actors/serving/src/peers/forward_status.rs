@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use starling_engine::InferError;
+use starling_engine::error::{Overload, RunFault, bounded};
 use starling_proto::peer::ForwardRefusal;
 use starling_reason::Reason;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
-
-use crate::InferError;
-use crate::error::{Overload, RunFault, bounded};
 
 /// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";

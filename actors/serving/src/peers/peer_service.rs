@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use starling_domain::Ordinal;
+use starling_engine::InferError;
+use starling_engine::error::Overload;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::peer_inference_server::{PeerInference, PeerInferenceServer};
 use starling_proto::peer::{
@@ -23,7 +25,6 @@ use tonic::{Request, Response, Status};
 use super::direct_forwarding;
 use super::forward::FORWARD_BYTES_MAX;
 use super::forward_status::to_status;
-use crate::error::Overload;
 use crate::explaining::Explaining;
 use crate::fence::LeaseManager;
 use crate::node_reports::NodeReports;
@@ -36,7 +37,7 @@ use crate::scheduling::admission::Admission;
 use crate::spans::{OpenSpan, SpanQueue, SpanWork};
 use crate::traceparent::Traceparent;
 use crate::versions::local_versions::LocalVersions;
-use crate::{InferError, LoadedVersion, machine};
+use crate::{LoadedVersion, machine};
 
 /// Time limit for a copy for a shadow if the sender sets no deadline.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::models::VersionSettings;
+use starling_engine::InferError;
+use starling_engine::thread_priority::in_background;
 use starling_raft::artefacts::{ArtefactError, ArtefactStore};
 
 use super::placement_plan::{LoadOrder, Urgency};
 use super::readiness_view::LoadFailure;
-use crate::engine::bundle;
-use crate::engine::thread_priority::in_background;
+use super::unpack;
 use crate::versions::supervisor::LoadRequest;
-use crate::{InferError, InferenceConfig, LoadedVersion, VersionHost};
+use crate::{InferenceConfig, LoadedVersion, VersionHost};
 
 /// Returns the version once a probe through its queue has worked.
 pub(super) async fn load(
@@ -27,7 +28,7 @@ pub(super) async fn load(
     let again = |reason: String| LoadFailure { reason, refused: false };
     let digest = version.digest;
     let file = sound_file(&artefacts, &order, timeout).await.map_err(again)?;
-    let path = tokio::task::spawn_blocking(move || bundle::settle(&artefacts, digest, file))
+    let path = tokio::task::spawn_blocking(move || unpack::settle(&artefacts, digest, file))
         .await
         .map_err(|error| again(format!("unpacking panicked: {error}")))?
         .map_err(|error| again(error.to_string()))?;

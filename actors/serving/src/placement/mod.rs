@@ -13,4 +13,5 @@ pub mod readiness_view;
 mod readiness_wire;
 pub mod ready_controller;
 mod timers;
+pub mod unpack;
 pub mod usage;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::{ModelName, NodeId};
+use starling_engine::VersionKey;
+use starling_engine::trees::TREE_ENGINE_SINCE;
 use starling_raft::artefacts::ArtefactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
@@ -26,13 +28,12 @@ use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
 use super::usage::VersionUsage;
 use crate::backoff::Backoff;
-use crate::engine::trees::TREE_ENGINE_SINCE;
 use crate::explaining::Explaining;
 use crate::request::catching_up::CatchingUp;
 use crate::routing::routing_table::VersionId;
 use crate::versions::crashes::CrashHistory;
 use crate::versions::local_versions::LocalVersions;
-use crate::{InferenceConfig, LoadedVersion, VersionHost, VersionKey};
+use crate::{InferenceConfig, LoadedVersion, VersionHost};
 
 /// Most versions that are fetched and loaded at the same time.
 const LOADS_AT_ONCE: usize = 2;

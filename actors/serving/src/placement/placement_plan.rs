@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use starling_domain::placement::placed_on;
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
+use starling_engine::VersionKey;
 
 use super::nodes::PlacementNodes;
 use super::readiness_view::ReadinessView;
-use crate::VersionKey;
 use crate::routing::routing_table::VersionId;
 
 /// Most versions of one model that are loaded without being in its route.

@@ -6,12 +6,11 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use half::{bf16, f16};
 use starling_domain::models::{DataType, TensorSpec};
+use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
-
-use crate::InferError;
-use crate::engine::tensor::bytes_elements;
+use starling_tensors::bytes_elements;
 
 /// Name of the parameter with the number of classes, on a requested output.
 pub const CLASSIFICATION: &str = "classification";

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, Principal};
+use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::decision_parameters::ParameterMap;
-use crate::InferError;
 use crate::routing::request_context::{RequestContext, RoutingKey};
 use crate::routing::routed_rollout::RoutedRollout;
 use crate::routing::router::Routed;

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
 use starling_domain::decision::Decision;
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::serve::InferenceInner;
+use crate::LoadedVersion;
 use crate::fault::Fault;
 use crate::peers::forward::{Forwarded, no_replica};
 use crate::routing::request_context::{RequestContext, RoutingKey};
@@ -20,7 +22,6 @@ use crate::timed_response::TimedResponse;
 use crate::traffic::request_counts::CountGuard;
 use crate::versions::request_timer::RequestTimer;
 use crate::versions::served_version::ServeError;
-use crate::{InferError, LoadedVersion};
 
 /// Longest wait for a ready version that no live node can serve, because its node has just died or this one
 /// has just started. A version that is loaded on demand is waited for as long as loading may take.

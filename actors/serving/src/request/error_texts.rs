@@ -8,9 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_domain::{ModelName, Ordinal};
+use starling_engine::InferError;
 use starling_reason::Reason;
 
-use crate::InferError;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::request_metrics::code_of;

@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use starling_domain::routes::fence::WhenCutOff;
+use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 
-use super::super::InferError;
 use crate::request::dispatch::bounded_by;
 use crate::request::serve::InferenceInner;
 use crate::routing::request_context::RequestContext;

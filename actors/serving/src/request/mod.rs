@@ -12,5 +12,6 @@ pub(super) mod model_queries;
 pub mod pass_through;
 pub mod recent_data;
 pub mod recent_fields;
+pub(super) mod restore;
 pub mod serve;
 pub(super) mod split_run;

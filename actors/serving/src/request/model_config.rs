@@ -5,6 +5,7 @@ use std::borrow::Cow;
 
 use starling_domain::models::{DataType, DeviceKind, TensorSpec};
 use starling_domain::{Phase, Version};
+use starling_engine::text::is_prompt_name;
 use starling_proto::inference::model_config::SchedulingChoice;
 use starling_proto::inference::model_instance_group::Kind;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -16,7 +17,6 @@ use starling_proto::inference::{
     ModelVersionPolicy, StatisticDuration,
 };
 
-use crate::engine::text::is_prompt_name;
 use crate::lookups::bindings::BoundLookup;
 use crate::placement::node_ready::why_missing;
 use crate::placement::readiness_view::ReadinessView;

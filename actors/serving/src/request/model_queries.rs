@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use starling_domain::routes::fence::WhenCutOff;
 use starling_domain::{Model, NodeId, Ordinal, Phase, State};
+use starling_engine::InferError;
+use starling_engine::text::is_prompt_name;
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{
     ModelConfigResponse, ModelMetadataResponse, ModelStatistics, ModelStatisticsResponse,
@@ -15,8 +17,6 @@ use starling_proto::peer::RecentFieldsResponse;
 
 use super::model_config::{config, index_entry, metadata, statistics_of_none};
 use super::serve::Inference;
-use crate::InferError;
-use crate::engine::text::is_prompt_name;
 use crate::placement::absence::{Absence, absences};
 use crate::placement::node_ready::{MissingVersion, missing_versions};
 use crate::placement::readiness_view::ReadinessView;

@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_engine::tensor::input_rules::missing_positions;
+use starling_engine::tensor::respond::typed;
+use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_tensors::missing::{MISSING_PARAMETER, NULL_PARAMETER};
 
-use crate::InferError;
-use crate::engine::tensor::input_rules::{MISSING_PARAMETER, NULL_PARAMETER, missing_positions};
-use crate::engine::tensor::respond::typed;
-use crate::message_tensors;
 use crate::request_schema::{Presence, RequestSchema};
 
 /// Parameter that marks an output tensor as a pass-through field.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::{NodeId, Ordinal, Principal};
+use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::admin::Route;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_raft::cluster_node::ClusterNode;
@@ -25,16 +26,15 @@ use super::pass_through::KeptFields;
 use super::recent_fields::SentFields;
 use crate::capturing::{CaptureRecorder, PendingCapture};
 use crate::explaining::{self, Explaining};
-use crate::fence;
-use crate::fence::LeaseManager;
 use crate::fence::renewal::LeaseDeps as LeaseParts;
+use crate::fence::{self, LeaseManager};
 use crate::lookups::FeatureStores;
-use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::peers::direct_forwarding::DirectPool;
 use crate::peers::forward::Forwarder;
 use crate::peers::overflow::Overflow;
 use crate::peers::peer_service::Backend;
+pub use crate::peers::peer_service::PeerInferenceService;
 use crate::placement::node_ready::{NodeReady, ReadinessInput};
 use crate::placement::placement_follower::PlacementFollower;
 use crate::placement::readiness::{ReadinessBoard, follow_peers};
@@ -60,9 +60,7 @@ use crate::traffic::traffic_section::{QueueTimes, TrafficSection};
 use crate::versions::local_versions::LocalVersions;
 use crate::versions::request_timer::RequestTimer;
 use crate::versions::{crashes, health_monitor};
-use crate::{InferError, LoadedVersion, OnnxRuntime, VersionHost};
-
-pub use crate::peers::peer_service::PeerInferenceService;
+use crate::{LoadedVersion, VersionHost, machine};
 
 /// File in the data directory that lists the versions that have crashed the process.
 const CRASHES_FILE: &str = "crashes";

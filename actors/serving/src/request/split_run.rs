@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use starling_domain::models::Oversize as OversizePolicy;
+use starling_engine::InferError;
+use starling_engine::oversize::{SplitRequest, join, part_rows};
+use starling_engine::tensor::check::CheckedRequest;
 
-use crate::InferError;
-use crate::engine::oversize::{SplitRequest, join, part_rows};
-use crate::engine::tensor::check::CheckedRequest;
 use crate::scheduling::queue::{Arrival, ArrivalKind};
 use crate::timed_response::TimedResponse;
 use crate::versions::served_version::ServedVersion;

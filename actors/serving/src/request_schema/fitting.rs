@@ -1,12 +1,11 @@
 //! Gives each version the inputs that it knows.
 
 use starling_domain::{Signature, Version};
+use starling_engine::message_tensors::retain_inputs;
+use starling_engine::{InferError, named_columns};
 use starling_proto::inference::ModelInferRequest;
 
 use super::RequestSchema;
-use crate::InferError;
-use crate::engine::named_columns;
-use crate::message_tensors::retain_inputs;
 
 impl RequestSchema {
     /// Removes the fields that the model knows and this version does not. A name that the model

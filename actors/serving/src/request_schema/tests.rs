@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use starling_domain::models::VersionSettings;
 use starling_domain::{ArtefactDigest, Signature};
+use starling_engine::message_tensors::push_input;
 use starling_proto::inference::ModelInferRequest;
 
 use super::*;
-use crate::message_tensors::push_input;
 use crate::request::recent_fields::{RecentFields, SentFields};
 
 fn version(inputs: &[&str]) -> Version {

@@ -4,9 +4,9 @@ use starling_domain::Ordinal;
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
+use starling_tensors::data_type::from_name;
 
 use super::{LookedUp, Presence, RequestField, RequestSchema};
-use crate::engine::tensor::data_type::from_name;
 
 const PRESENCES: [(Presence, &str); 3] =
     [(Presence::Optional, "optional"), (Presence::Expected, "expected"), (Presence::Required, "required")];

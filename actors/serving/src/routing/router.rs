@@ -6,11 +6,11 @@ use std::sync::Arc;
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::{Decision, Drawn};
 use starling_domain::{Epoch, LogTime, Phase};
+use starling_engine::InferError;
 
 use super::routed_rollout::RoutedRollout;
 use super::routing_table::{RoutedModel, RoutedVersion, RoutingTable};
 use super::rule_matching::Attributes;
-use crate::InferError;
 use crate::routing::decision_ids::DecisionSerial;
 
 /// The properties of a request that routing uses.

@@ -7,11 +7,11 @@ use std::sync::{Arc, OnceLock};
 use starling_domain::rollouts::{BY_DECISION_SINCE, Rollout};
 use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, Ordinal, Phase, Route, State, Version, VersionRef};
+use starling_engine::VersionKey;
 
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
-use crate::VersionKey;
 use crate::request::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 

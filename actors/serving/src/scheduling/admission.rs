@@ -5,11 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus::{IntCounter, IntGauge};
+use starling_engine::InferError;
+use starling_engine::error::Overload;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest};
 use tokio::sync::Notify;
-
-use crate::InferError;
-use crate::error::Overload;
 
 /// Delay that a client refused for lack of memory should wait before it tries again. Large requests take
 /// long.

@@ -1,7 +1,6 @@
 //! Selects the waiting requests that run together. Pure: uses only shapes and counts, no clock and no lock.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 /// Number of requests behind the first that are searched for matches. A longer search costs more than a
 /// fuller batch gains.
@@ -62,17 +61,6 @@ pub(crate) fn rows_ready<R: Batchable>(waiting: &VecDeque<R>, max_rows: usize) -
         }
     }
     rows
-}
-
-/// Ranges of the run's rows that belong to each request.
-pub(crate) fn row_ranges(rows: impl Iterator<Item = usize>) -> Vec<Range<usize>> {
-    let mut start = 0;
-    rows.map(|count| {
-        let range = start..start + count;
-        start += count;
-        range
-    })
-    .collect()
 }
 
 #[cfg(test)]
@@ -144,11 +132,6 @@ mod tests {
     fn an_empty_queue_gives_an_empty_batch() {
         assert_eq!(names(take_batch(&mut queue(&[]), 8, None)), Vec::<usize>::new());
         assert_eq!(rows_ready(&queue(&[]), 8), 0);
-    }
-
-    #[test]
-    fn rows_are_split_one_after_another() {
-        assert_eq!(row_ranges([2, 1, 3].into_iter()), [0..2, 2..3, 3..6]);
     }
 
     proptest! {

@@ -8,25 +8,26 @@ mod waiting;
 mod wakeups;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+pub(crate) use parking::Parked;
 use parking_lot::{Condvar, Mutex};
+use starling_engine::InferError;
+use starling_engine::tensor::check::CheckedRequest;
+pub(crate) use time_limits::TimeLimits;
 use tokio::sync::oneshot;
+use waiting::WaitList;
+use wakeups::{RecentPeak, Wakeup};
 
 use super::batcher::Batchable;
 use super::load_gate::{LoadGate, QueueTime, WaitTooLong};
 use super::local::core;
 use super::wait_estimator::{Backlog, Parallelism, WaitEstimator};
 use super::worker::TimingScope;
-use crate::InferError;
-use crate::engine::tensor::check::CheckedRequest;
 use crate::queue_policy::QueuePolicy;
 use crate::timed_response::TimedResponse;
-pub(crate) use parking::Parked;
-pub(crate) use time_limits::TimeLimits;
-use waiting::WaitList;
-use wakeups::{RecentPeak, Wakeup};
 
 /// Every 16th batch begins with the request that has waited longest, whatever its class, so that the least
 /// urgent requests never starve. Copies may starve.

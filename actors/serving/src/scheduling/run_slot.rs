@@ -1,13 +1,14 @@
 //! Holds the requests of a run while it is in progress, so that they can be answered or passed on if the
 //! instance is stopped.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use starling_engine::run_stop::RunStop;
 
 use super::queue::QueuedRequest;
-use crate::engine::run_stop::RunStop;
 
 pub(crate) struct RunSlot {
     state: Mutex<State>,

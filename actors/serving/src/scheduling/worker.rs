@@ -6,18 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use starling_engine::error::RunFault;
+use starling_engine::input_lengths;
+use starling_engine::run_error::RunError;
+use starling_engine::session::{ModelSession, RunOutput};
+use starling_engine::tensor::check::CheckedRequest;
+use starling_engine::tensor::respond::respond;
 use starling_proto::inference::ModelInferResponse;
 
-use super::batcher;
 use super::local::reply_queues::RunReplies;
 use super::queue::{ArrivalKind, QueuedRequest, TakeResult};
 use super::run_slot::RunSlot;
-use crate::engine::input_lengths;
-use crate::engine::run_error::RunError;
-use crate::engine::session::{ModelSession, RunOutput};
-use crate::engine::tensor::check::CheckedRequest;
-use crate::engine::tensor::respond::respond;
-use crate::error::RunFault;
 use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
@@ -264,7 +263,7 @@ impl BatchWorker<'_> {
     }
 
     fn responses(&self, jobs: &[QueuedRequest], ran: &RunOutput) -> Vec<ModelInferResponse> {
-        let ranges = batcher::row_ranges(jobs.iter().map(|job| job.request.rows));
+        let ranges = starling_engine::row_batching::row_ranges(jobs.iter().map(|job| job.request.rows));
         let alone = jobs.len() == 1;
         let respond_to = |(job, rows): (&QueuedRequest, &Range<usize>)| {
             let rows = (!alone).then_some(rows);

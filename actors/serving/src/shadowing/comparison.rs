@@ -19,10 +19,9 @@ use std::ops::Range;
 
 use starling_domain::models::DataType;
 use starling_domain::routes::shadows::{Agreement, Comparison};
+use starling_engine::message_tensors::{MessageTensor, outputs};
 use starling_proto::inference::ModelInferResponse;
-
-use crate::engine::tensor::elements::{Elements, float, integer, show};
-use crate::message_tensors::{MessageTensor, outputs};
+use starling_tensors::elements::{Elements, float, integer, show};
 
 /// Allowed error in the sum of a distribution. Half-precision numbers are this inexact.
 const SUM_TOLERANCE: f64 = 0.01;

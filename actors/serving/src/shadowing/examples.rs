@@ -7,11 +7,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
+use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_tensors::elements::{Elements, show};
 
 use super::comparison::OutputVerdict;
-use crate::engine::tensor::elements::{Elements, show};
-use crate::message_tensors::{MessageTensor, inputs, outputs};
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 
 /// Most shadows with examples. Later shadows get none.

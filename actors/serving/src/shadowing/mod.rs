@@ -17,20 +17,20 @@ mod pending;
 mod queue;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use starling_proto::inference::ModelInferRequest;
-use tokio_util::sync::CancellationToken;
-
-use crate::traffic::shadow_cells::{DropReason, ShadowRecorder};
 use copier::Copier;
 use examples::ShadowExamples;
 use metrics::ShadowCollector;
+pub use pending::Copies;
 use pending::{CopySink, PendingCopies};
 use queue::Inbox;
+use starling_engine::InferError;
+use starling_proto::inference::ModelInferRequest;
+use tokio_util::sync::CancellationToken;
 
-use super::InferError;
 use super::capturing::CaptureRecorder;
 use super::peers::forward::Forwarder;
 use super::routing::router::Routed;
@@ -40,8 +40,7 @@ use super::routing::rule_matching::Attributes;
 use super::traffic::CellKey;
 use super::versions::local_versions::LocalVersions;
 use crate::routing::request_context::RequestContext;
-
-pub use pending::Copies;
+use crate::traffic::shadow_cells::{DropReason, ShadowRecorder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShadowLimits {

@@ -3,12 +3,12 @@
 use std::sync::OnceLock;
 
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
+use starling_engine::InferError;
+use starling_engine::error::Overload;
+use starling_engine::version_key::VersionKey;
 
 use super::metric_alias::MetricAlias;
-use crate::InferError;
-use crate::error::Overload;
 use crate::register_metrics::RegisterMetrics;
-use crate::version_key::VersionKey;
 
 /// Reason for accepted requests that had not begun to run when their time was over.
 const TOO_LATE: &str = "too_late";

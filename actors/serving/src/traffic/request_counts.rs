@@ -3,11 +3,12 @@
 
 use std::time::Instant;
 
+use starling_engine::InferError;
+
 use super::exposure_recorder::ExposureRecorder;
 use super::exposures::RouteEpoch;
 use super::request_metrics::{RequestMetrics, code_of};
 use super::{CellKey, RequestOutcome, TrafficRecorder};
-use crate::InferError;
 use crate::deferred_counts::DeferredCounts;
 use crate::fault::Fault;
 use crate::routing::router::Routed;

@@ -9,11 +9,10 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use imbl::HashMap;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry};
-
 use starling_domain::routes::fence::WhenCutOff;
+use starling_engine::InferError;
+use starling_engine::error::RunFault;
 
-use crate::InferError;
-use crate::error::RunFault;
 use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::RequestOutcome;

@@ -2,14 +2,14 @@
 //! atomic additions.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use starling_engine::InferError;
+use starling_engine::error::RunFault;
 use starling_proto::inference::{InferBatchStatistics, InferStatistics, ModelStatistics, StatisticDuration};
-
-use crate::InferError;
-use crate::error::RunFault;
 
 /// Runs up to this number of rows are counted by exact size in a fixed table. Larger runs are rare.
 const COUNTED_ROWS_MAX: usize = 1_024;
@@ -233,8 +233,9 @@ impl RunStatistics {
 
 #[cfg(test)]
 mod tests {
+    use starling_engine::error::Overload;
+
     use super::*;
-    use crate::error::Overload;
 
     #[test]
     fn failures_are_told_apart_by_why_and_add_up() {

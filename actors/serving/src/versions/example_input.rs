@@ -5,12 +5,11 @@ use std::sync::OnceLock;
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_engine::oversize::SplitRequest;
+use starling_engine::probe_request::is_small;
+use starling_engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use starling_engine::tensor::input_rules::without_missing_texts;
 use starling_proto::admin::model_sample_response::Input;
-
-use crate::engine::oversize::SplitRequest;
-use crate::engine::probe_request::is_small;
-use crate::engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
-use crate::engine::tensor::input_rules::without_missing_texts;
 
 #[derive(Default)]
 pub(crate) struct ExampleInput(OnceLock<Vec<Input>>);

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use starling_engine::bundle;
+use starling_engine::golden::{GoldenError, read_all};
+use starling_engine::tensor::input_rules::InputRules;
+
 use super::served_version::ServedVersion;
-use crate::engine::bundle;
-use crate::engine::golden::{GoldenError, read_all};
-use crate::engine::tensor::input_rules::InputRules;
 
 /// Sends the samples of a version through its queue. `correction` is that of its session.
 pub(crate) async fn reproduce(

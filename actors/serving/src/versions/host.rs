@@ -11,6 +11,8 @@ use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
+use starling_engine::version_key::VersionKey;
+use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
 use starling_raft::cluster_node::Vital;
@@ -21,14 +23,12 @@ use super::supervisor::{
 };
 use super::version_actor::VersionMessage;
 use super::version_liveness::VersionLiveness;
-use crate::engine::tensor::restore::OverflowRequest;
+use crate::request::restore::OverflowRequest;
 use crate::scheduling::queue::QueueDefaults;
 use crate::timed_response::TimedResponse;
 use crate::traffic::metrics::InferenceMetrics;
 use crate::traffic::run_statistics::FailureCounts;
-use crate::version_key::VersionKey;
 use crate::versions::request_timer::RequestTimer;
-use crate::{InferError, OnnxRuntime};
 
 /// Longest time of a load, which reads a file, maps it and runs the model a few times. A load that takes
 /// longer hangs.

@@ -2,18 +2,19 @@
 //! the instance with the actor, and no request is lost by it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_engine::InferError;
+use starling_engine::bundle::ModelKind;
+use starling_engine::devices::Device;
+use starling_engine::session::ModelSession;
 
 use super::instance_thread::InstanceThread;
 use super::served_version::ServedVersion;
-use crate::InferError;
-use crate::engine::bundle::ModelKind;
-use crate::engine::devices::Device;
-use crate::engine::session::ModelSession;
 use crate::scheduling::queue::QueuedRequest;
 
 /// A request is not tried again after this many instances ended by themselves while they ran it, because it

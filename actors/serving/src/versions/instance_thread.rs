@@ -2,17 +2,18 @@
 //! its version, which wakes it for the next request.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, mpsc};
 use std::{io, thread};
 
 use parking_lot::Mutex;
 use ractor::ActorRef;
+use starling_engine::runtime::panic_text;
+use starling_engine::session::ModelSession;
 
 use super::instance::{InstanceExit, InstanceLife, InstanceMessage};
 use super::served_version::ServedVersion;
-use crate::engine::runtime::panic_text;
-use crate::engine::session::ModelSession;
 use crate::scheduling::queue::Parked;
 use crate::scheduling::run_slot::RunSlot;
 use crate::scheduling::worker::{BatchWorker, StopReason};

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::InferError;
+use starling_engine::InferError;
+
 use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;

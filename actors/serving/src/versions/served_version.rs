@@ -3,12 +3,20 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
+use starling_engine::bundle::ModelKind;
+use starling_engine::devices::{self, Device};
+use starling_engine::session_options::SessionOptions;
+use starling_engine::tensor::input_rules::InputRules;
+use starling_engine::tensor::respond::{keep_lists, note_mlflow_form};
+use starling_engine::version_key::VersionKey;
+use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::CrashSuspect;
@@ -16,14 +24,8 @@ use super::example_input::ExampleInput;
 use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
 use super::version_liveness::VersionLiveness;
-use crate::engine::bundle::ModelKind;
-use crate::engine::devices;
-use crate::engine::devices::Device;
-use crate::engine::session_options::SessionOptions;
-use crate::engine::tensor::input_rules::InputRules;
-use crate::engine::tensor::respond::{keep_lists, note_mlflow_form};
-use crate::engine::tensor::restore::OverflowRequest;
 use crate::queue_policy::QueuePolicy;
+use crate::request::restore::OverflowRequest;
 use crate::scheduling::local::{Lanes, UsualSize};
 use crate::scheduling::queue::{
     Arrival, ArrivalKind, BatchLimits, COPY_CLASS, QueueDefaults, QueueRules, QueuedRequest, RequestQueue,
@@ -32,8 +34,6 @@ use crate::scheduling::wait_estimator::Parallelism;
 use crate::timed_response::TimedResponse;
 use crate::traffic::metrics::VersionMetrics;
 use crate::traffic::run_statistics::RunStatistics;
-use crate::version_key::VersionKey;
-use crate::{InferError, OnnxRuntime};
 
 /// Shortest result of [`VersionPlan::watch_period`].
 const WATCH_PERIOD_MIN: Duration = Duration::from_millis(10);

@@ -14,20 +14,19 @@ use arc_swap::ArcSwap;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SupervisionEvent};
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
+use starling_engine::bundle::ModelKind;
+use starling_engine::tensor::input_rules::InputRules;
+use starling_engine::version_key::VersionKey;
+use starling_engine::{InferError, OnnxRuntime};
 use starling_raft::cluster_node::Vital;
 
 use super::host::LoadedVersion;
 use super::instance_thread::ThreadStarter;
 use super::served_version::VersionPlan;
 use super::version_actor::{VersionActor, VersionArguments, VersionMessage};
-use crate::engine::bundle::ModelKind;
-use crate::engine::freed_memory;
-use crate::engine::freed_memory::RELEASE_AFTER;
-use crate::engine::tensor::input_rules::InputRules;
 use crate::scheduling::queue::QueueDefaults;
 use crate::traffic::metrics::InferenceMetrics;
-use crate::version_key::VersionKey;
-use crate::{InferError, OnnxRuntime};
+use crate::versions::freed_memory::{self, RELEASE_AFTER};
 
 /// All loaded versions, replaced as a whole. A new table shares most of its memory with the one before.
 pub(crate) type VersionTable = ArcSwap<imbl::HashMap<VersionKey, Arc<LoadedVersion>>>;

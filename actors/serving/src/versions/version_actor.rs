@@ -9,6 +9,14 @@ use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SupervisionEvent};
 use starling_domain::models::InstanceMode;
+use starling_engine::bundle::{ModelFiles, ModelKind};
+use starling_engine::devices::Device;
+use starling_engine::runtime::panic_text;
+use starling_engine::session::ModelSession;
+use starling_engine::session_options::SessionOptions;
+use starling_engine::tensor::check::CheckedRequest;
+use starling_engine::thread_priority::in_background;
+use starling_engine::{category_rows, declared_batching};
 
 use super::crashes::CrashSuspect;
 use super::golden_requests;
@@ -17,14 +25,6 @@ use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLi
 use super::instance_failures::InstanceFailures;
 use super::served_version::{ServedVersion, Unbatched, VersionPlan};
 use super::supervisor::SupervisorMessage;
-use crate::engine::bundle::{ModelFiles, ModelKind};
-use crate::engine::devices::Device;
-use crate::engine::runtime::panic_text;
-use crate::engine::session::ModelSession;
-use crate::engine::session_options::SessionOptions;
-use crate::engine::tensor::check::CheckedRequest;
-use crate::engine::thread_priority::in_background;
-use crate::engine::{category_rows, declared_batching};
 use crate::scheduling::local::{LOOK_EVERY, Lanes, Mode, ModeInput, choose};
 use crate::traffic::metrics::InferenceMetrics;
 use crate::versions::warm_up::{warm_up, warm_up_another};
@@ -364,7 +364,7 @@ struct Opened {
 }
 
 /// If the file cannot be read, opening it says why.
-async fn kind_of(runtime: crate::OnnxRuntime, file: PathBuf) -> ModelKind {
+async fn kind_of(runtime: starling_engine::OnnxRuntime, file: PathBuf) -> ModelKind {
     let kind = tokio::task::spawn_blocking(move || runtime.kind_of(&file).ok()).await;
     kind.ok().flatten().unwrap_or(ModelKind::Onnx)
 }

@@ -1,18 +1,19 @@
 //! Collects the signs that a loaded version works: the ages of its requests, its latest answer, and the probe
 //! that is sent if there are no requests.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use starling_domain::Signature;
+use starling_engine::InferError;
+use starling_engine::error::RunFault;
+use starling_engine::probe_request::{is_small, synthetic};
+use starling_engine::tensor::check::CheckedRequest;
 
 use super::in_flight_ages::InFlightAges;
-use crate::InferError;
-use crate::engine::probe_request::{is_small, synthetic};
-use crate::engine::tensor::check::CheckedRequest;
-use crate::error::RunFault;
 use crate::queue_policy::QueuePolicy;
 use crate::scheduling::queue::{Arrival, ArrivalKind, RequestQueue};
 use crate::scheduling::watch_signal::WatchSignal;

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use starling_engine::run_stop::RunStop;
+use starling_engine::session::ModelSession;
+use starling_engine::time_limit::with_time_limit;
 
-use crate::engine::run_stop::RunStop;
-use crate::engine::session::ModelSession;
-use crate::engine::time_limit::with_time_limit;
 use crate::scheduling::batch_size::{ROWS_MAX, RunTimes};
 
 /// Longest time for measuring, by the same clock as the runs.

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::path::Path;
 
+use starling_engine::text_file;
 use starling_node::feedback_json::ItemDefaults;
 use starling_proto::feedback::FeedbackItem;
-use starling_serving::text_file;
 
 use super::CliError;
 use super::json_items::JsonItems;

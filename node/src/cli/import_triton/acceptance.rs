@@ -2,7 +2,7 @@
 //! that are not ONNX.
 
 use starling_domain::ModelName;
-use starling_serving::engine::bundle::Contents;
+use starling_engine::bundle::Contents;
 
 use super::repository::ImportPlan;
 use crate::cli::version_settings;

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_serving::text_file::{self, TextError};
+use starling_engine::text_file::{self, TextError};
 
 use super::mapping::{self, FILE_NAME, MappedConfig};
 use super::text_format;

@@ -11,6 +11,9 @@ use starling_control::duration;
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_domain::Signature;
+use starling_engine::devices::Device;
+use starling_engine::text_locale;
+use starling_node::scratch;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{self, MapOptions, plan};
@@ -18,8 +21,6 @@ use starling_rows::model::{ColumnSpec, RowModel};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::source::{Selection, Source};
-use starling_serving::engine::devices::Device;
-use starling_serving::engine::text_locale;
 use tempfile::NamedTempFile;
 
 use super::super::interruption::unless_interrupted;
@@ -27,7 +28,6 @@ use super::super::resource::resources;
 use super::super::{CliError, output, query};
 use super::scored_by::{ClusterModelOptions, ScoredBy};
 use super::{equipment, logged_forms};
-use starling_node::scratch;
 
 /// Column with the id under which a request was recorded.
 pub(super) const DECISION: &str = "decision";

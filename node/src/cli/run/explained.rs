@@ -7,12 +7,12 @@ use std::sync::{Arc, OnceLock};
 use clap::Args;
 use indicatif::HumanCount;
 use prost::Message;
+use starling_engine::factors::{Background, Explainer, FactorOptions, FactorSign};
 use starling_proto::admin::{FactorBackgroundRequest, RowFactors};
 use starling_proto::inference::ModelInferRequest;
 use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use starling_rows::single_request;
 use starling_serving::explaining::table_inputs;
-use starling_serving::factors::{Background, Explainer, FactorOptions, FactorSign};
 
 use super::super::connection::admin;
 use super::super::enum_arg::enum_parser;

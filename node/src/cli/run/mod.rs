@@ -27,6 +27,10 @@ use clap::builder::PossibleValue;
 use starling_control::jobs::{
     Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
 };
+use starling_engine::devices::Device;
+use starling_engine::{OrtOptions, PythonSettings, bundle, preload, text_locale};
+use starling_node::version_settings::ModelOptions;
+use starling_node::{exit, python, scratch};
 use starling_rows::mapping::{self, MapOptions, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
@@ -35,9 +39,7 @@ use starling_rows::sink::{self, IfExists, Sink, SinkTarget};
 use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_rows::stream::{Start, Stream};
 use starling_rows::{RowsError, database, memory};
-use starling_serving::engine::devices::Device;
-use starling_serving::engine::{bundle, preload, text_locale};
-use starling_serving::{MAX_BATCH_MAX, OrtOptions, PythonSettings, machine};
+use starling_serving::MAX_BATCH_MAX;
 
 use self::answers::{MessageAnswers, ModelLocation};
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
@@ -49,8 +51,6 @@ use super::enum_arg::enum_parser;
 use super::interruption::unless_interrupted;
 use super::{CliError, output};
 use crate::worker::idle_priority;
-use starling_node::version_settings::ModelOptions;
-use starling_node::{exit, python, scratch};
 
 /// Most rows that a dry run scores and shows.
 const ROWS_SHOWN: usize = 5;
@@ -188,7 +188,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         output::remark(&format!("models that take texts apart may not run: {reason}"));
     }
     database::configure(databases()?);
-    if let Some(bytes) = machine::memory_bytes() {
+    if let Some(bytes) = starling_engine::memory::memory_bytes() {
         memory::set_limit(bytes);
     }
     if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {

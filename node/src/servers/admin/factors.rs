@@ -10,6 +10,9 @@ use starling_control::factors::worker_protocol::{ExplainInput, explain};
 use starling_control::record::{RecordedRows, VersionBackground, recorded_inputs};
 use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version, VersionRef};
+use starling_engine::PythonSettings;
+use starling_engine::devices::Device;
+use starling_engine::factors::FactorOptions;
 use starling_proto::admin::factor_background_response::Group;
 use starling_proto::admin::model_factors_response::Version as OfVersion;
 use starling_proto::admin::{
@@ -17,11 +20,7 @@ use starling_proto::admin::{
     FactorBackgroundResponse, ModelFactorsRequest, ModelFactorsResponse, RowFactors,
 };
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::PythonSettings;
-use starling_serving::engine::bundle;
-use starling_serving::engine::devices::Device;
 use starling_serving::explaining::seed_of;
-use starling_serving::factors::FactorOptions;
 use tonic::Status;
 
 use super::{Caller, invalid};
@@ -189,7 +188,10 @@ pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBu
     let (artefacts, digest) = (node.running()?.artefacts.clone(), version.digest);
     let file = artefacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
     let file = file.map_err(|error| artefact_status(&error))?;
-    let model = tokio::task::spawn_blocking(move || bundle::settle(&artefacts, digest, file)).await;
+    let model = tokio::task::spawn_blocking(move || {
+        starling_serving::placement::unpack::settle(&artefacts, digest, file)
+    })
+    .await;
     let failed =
         |error: &dyn std::fmt::Display| Status::unavailable(format!("the model cannot be read: {error}"));
     model.map_err(|panic| failed(&panic))?.map_err(|error| failed(&error))

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_domain::models::TensorSpec;
 use starling_domain::{Member, Model, Phase, Rejection, Route, State, Version};
+use starling_engine::text::is_prompt_name;
 use starling_proto::admin::{
     ListModelsResponse, ListNodesResponse, ListRequest, ListRoutesResponse, ListVersionsResponse,
     Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire, Route as RouteWire, Tensor,
@@ -16,7 +17,6 @@ use starling_raft::consensus::{AppliedState, RaftStatus};
 use starling_raft::gossip::LivePeers;
 use starling_raft::health::ClusterHealth;
 use starling_raft::membership::is_non_voting;
-use starling_serving::engine::text::is_prompt_name;
 use starling_serving::placement::absence::Absence;
 use tonic::Status;
 

@@ -6,8 +6,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use serde_json::{Map, Value};
-
-pub(super) use starling_serving::engine::bundle::OPTIONS_FILE;
+pub(super) use starling_engine::bundle::OPTIONS_FILE;
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) struct LiveOptions {

@@ -14,12 +14,12 @@ use starling_domain::{
     ArtefactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
     Signature, State, VersionLabel, VersionRef,
 };
+use starling_engine::bundle::{self, ModelKind};
+use starling_engine::{Inspection, OnnxRuntime};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::{PushVersionRequest, PushVersionResponse};
 use starling_raft::artefacts::{ArtefactError, ArtefactStore, Upload};
 use starling_raft::consensus::ProposeError;
-use starling_serving::engine::bundle::{self, ModelKind};
-use starling_serving::{Inspection, OnnxRuntime};
 use tonic::Status;
 use uuid::Uuid;
 

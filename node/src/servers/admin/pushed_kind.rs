@@ -2,7 +2,7 @@
 
 use starling_domain::models::{OTHER_ENGINES_SINCE, VersionSettings};
 use starling_domain::{FeatureLevel, Rejection};
-use starling_serving::engine::bundle::ModelKind;
+use starling_engine::bundle::ModelKind;
 use tonic::Status;
 
 use super::invalid;

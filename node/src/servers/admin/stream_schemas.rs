@@ -12,13 +12,13 @@ use starling_control::worker_process;
 use starling_domain::models::TensorSpec;
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{Command, Model, Ordinal, Principal, RolloutCommand, State, Version};
+use starling_engine::tensor::KEEP_LIST_PARAMETER;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
-use starling_serving::engine::tensor::KEEP_LIST_PARAMETER;
-use starling_serving::engine::tensor::data_type::element_bytes;
 use starling_serving::{COUNT_WITH, RequestContext};
+use starling_tensors::data_type::element_bytes;
 use tonic::{Code, Status};
 use uuid::Uuid;
 

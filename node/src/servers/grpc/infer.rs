@@ -11,8 +11,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use hyper::body::{Body as HttpBody, Frame, Incoming};
 use prost::Message;
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_serving::{DecisionParameters, InferError, Inference, Prediction, RequestContext, RequestTimer};
+use starling_serving::{DecisionParameters, Inference, Prediction, RequestContext, RequestTimer};
 use tonic::Status;
 
 use super::{PREFIX_BYTES, is_compressed};

@@ -3,17 +3,19 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::{Stream, StreamExt};
 use http::HeaderMap;
 use prost::Message;
+use starling_engine::InferError;
+use starling_engine::error::bounded;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::*;
-use starling_serving::error::bounded;
 use starling_serving::scheduling::local::core::ReadRequest;
 use starling_serving::spans::{OpenSpan, SpanWork};
-use starling_serving::{InferError, Inference, RequestContext, RequestTimer};
+use starling_serving::{Inference, RequestContext, RequestTimer};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};

@@ -8,16 +8,17 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, SeqAccess, Visitor};
+use starling_engine::tensor::input_rules::null_parameters;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
-use starling_serving::python_json;
+use starling_tensors::python_json;
+use starling_tensors::tensor_json::TensorJson;
 
 use super::error::RestError;
 use super::parameters_json::ParametersJson;
 use crate::image_request;
 use crate::servers::unsupported::Unsupported;
-use crate::tensor_json::{TensorJson, null_parameters};
 
 pub(super) const BINARY_DATA_SIZE: &str = "binary_data_size";
 /// Larger than the number of tensors of any model.

@@ -7,9 +7,9 @@ use std::fmt::{Display, Write as _};
 use serde::Serialize;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferResponse};
+use starling_tensors::tensor_json::write_json;
 
 use super::decode::{BINARY_DATA_SIZE, OutputForm};
-use crate::tensor_json::write_json;
 
 /// Initial size of the buffer, enough for an answer with its decision and one output.
 const JSON_BYTES_USUAL: usize = 640;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::json;
 use starling_control::feedback::FeedbackError;
-use starling_serving::InferError;
-use starling_serving::error::bounded;
+use starling_engine::InferError;
+use starling_engine::error::bounded;
 
 use crate::servers::errors::{feedback_http, infer_http};
 use crate::servers::limits::BodyError;

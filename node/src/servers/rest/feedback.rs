@@ -14,15 +14,15 @@ use serde_json::{Value, json};
 use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
 use starling_control::feedback::label::ParsedFeedback;
 use starling_proto::feedback::FeedbackItem;
-use starling_serving::python_json;
+use starling_tensors::python_json;
 
 use super::error::RestError;
 use super::json_response;
 use crate::feedback_json::{item_of_text, item_of_value};
 use crate::servers::auth_context::AuthContext;
-use crate::servers::limits::BodyLimit;
+use crate::servers::limits::{self, BodyLimit};
 use crate::servers::read_timeouts::ReadLimits;
-use crate::servers::{Node, feedback, limits};
+use crate::servers::{Node, feedback};
 
 /// Most items in one request. Each takes far more memory than its text.
 const REST_ITEMS_MAX: usize = 100_000;

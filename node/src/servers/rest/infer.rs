@@ -13,10 +13,11 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use hyper::body::Body as HttpBody;
+use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explaining::{FACTORS, MISSING};
 use starling_serving::spans::OpenSpan;
-use starling_serving::{InferError, Prediction, RequestContext, RequestTimer};
+use starling_serving::{Prediction, RequestContext, RequestTimer};
 
 use super::compression::negotiate;
 use super::decode::{DecodedBody, decode, decode_image, decode_raw};
@@ -29,9 +30,9 @@ use crate::servers::answer_body::ResponseBody;
 use crate::servers::auth_context::AuthContext;
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::large_messages::JSON_BYTES_MAX;
-use crate::servers::limits::BodyLimit;
+use crate::servers::limits::{self, BodyLimit};
 use crate::servers::read_timeouts::ReadLimits;
-use crate::servers::{Node, Peer, limits, starling_headers};
+use crate::servers::{Node, Peer, starling_headers};
 
 const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content-length");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");

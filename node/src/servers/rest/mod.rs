@@ -1,5 +1,5 @@
 //! The Open Inference Protocol over REST, with Triton's binary tensor data. The handlers only connect the
-//! pure codec ([`decode`], [`encode`], [`crate::tensor_json`]) to the node.
+//! pure codec ([`decode`], [`encode`], [`starling_tensors::tensor_json`]) to the node.
 
 mod automations;
 mod compression;

@@ -8,13 +8,14 @@ use axum::extract::State;
 use axum::response::Response;
 use http::StatusCode;
 use serde_json::{Map, Value, json};
+use starling_engine::InferError;
 use starling_proto::inference::model_config::SchedulingChoice;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{
     DataType, InferStatistics, ModelConfig, ModelStatistics, ModelStatisticsResponse, StatisticDuration,
     model_input, model_instance_group,
 };
-use starling_serving::{InferError, Inference};
+use starling_serving::Inference;
 
 use super::error::RestError;
 use super::json_response;

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::python_json;
+use starling_tensors::python_json;
 
 /// Most parameters of one object. More are a mistake or an attack.
 const PARAMETERS_MAX: usize = 1_024;

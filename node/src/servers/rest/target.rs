@@ -4,7 +4,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path};
 use http::request::Parts;
 use serde::Deserialize;
-use starling_serving::InferError;
+use starling_engine::InferError;
 
 use super::error::RestError;
 use crate::servers::auth_context::AuthContext;

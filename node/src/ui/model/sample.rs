@@ -7,12 +7,12 @@ use starling_domain::Principal;
 use starling_proto::admin::model_sample_response::Input;
 use starling_proto::admin::{Model, ModelSampleRequest, RequestSchemaRequest, Tensor};
 use starling_serving::request_schema::{RequestField, RequestSchema};
+use starling_tensors::nested_json::to_json_with_names;
 
 use super::super::admin_client::AdminApi;
 use super::super::view::PageContext;
 use super::try_it::{INPUT, elements, shape};
 use crate::example_request::{Example, SnippetTarget, Snippets, is_needed, offered_fields, tensor};
-use crate::input_tensors::to_json_with_names;
 
 /// The page does not wait longer for another node.
 const TIMEOUT: Duration = Duration::from_secs(1);

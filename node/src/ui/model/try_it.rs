@@ -14,7 +14,8 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_serving::python_json;
+use starling_tensors::nested_json::{self, RawTensor};
+use starling_tensors::python_json;
 
 use super::super::formatting::latency;
 use super::super::frame::{Page, PageRequest};
@@ -23,7 +24,6 @@ use super::super::parts::{self, Tone, command, state};
 use super::super::view::{PageContext, encoded};
 use super::{find, sample};
 use crate::example_request::Snippets;
-use crate::input_tensors::{self, RawTensor};
 use crate::servers::{self, Node};
 
 /// Larger inputs have a field for JSON, without an example.
@@ -229,8 +229,8 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
         let written = (!list.iter().any(Value::is_array)).then(|| shape(tensor, list.len()));
         let value = Value::Array(list);
         let read = match written.clone() {
-            Some(shape) => input_tensors::as_written(value, datatype, shape),
-            None => input_tensors::from_json(value, datatype, &tensor.shape),
+            Some(shape) => nested_json::as_written(value, datatype, shape),
+            None => nested_json::from_json(value, datatype, &tensor.shape),
         };
         let RawTensor { shape, bytes } = read.map_err(wrong)?;
         let written = written.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
@@ -247,7 +247,7 @@ fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let output = |(output, raw): (&InferOutputTensor, &Bytes)| {
         let count = output.shape.iter().product();
-        let values = input_tensors::to_json_with_names(raw, &output.datatype, &[count]);
+        let values = nested_json::to_json_with_names(raw, &output.datatype, &[count]);
         let values = values.map_err(|why| format!("output '{}': {why}", output.name))?;
         let values = values.as_array().map_or(&[][..], Vec::as_slice);
         let mut shown: Vec<String> = values.iter().take(ELEMENTS_SHOWN_MAX).map(text).collect();

@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use prost::Message;
 use starling_domain::NodeId;
+use starling_engine::InferError;
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::peer::{ForwardHello, ForwardRefusal, ForwardRequest};
 use starling_raft::cluster_node::FORWARDING_MARK;
@@ -20,7 +21,6 @@ use super::frame::{DirectFrame, FrameKind, HEAD_BYTES, bare, begun, framed};
 use super::incoming::{FrameReader, set_options};
 use super::outgoing::FrameWriter;
 use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
-use crate::InferError;
 use crate::peers::forward::{FORWARD_BYTES_MAX, Forwarded, envelope};
 use crate::peers::forward_status::from_refusal;
 

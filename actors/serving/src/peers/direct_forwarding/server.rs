@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use starling_engine::InferError;
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::peer::{ForwardHello, ForwardRequest};
 use starling_raft::cluster_node::FORWARDING_MARK;
@@ -19,7 +20,6 @@ use super::frame::{DirectFrame, FrameKind, bare, framed};
 use super::incoming::{FrameReader, set_options};
 use super::outgoing::FrameWriter;
 use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
-use crate::InferError;
 use crate::peers::forward::FORWARD_BYTES_MAX;
 use crate::peers::forward_status::to_refusal;
 use crate::scheduling::local::core::ReadRequest;

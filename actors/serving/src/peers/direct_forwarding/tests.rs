@@ -1,12 +1,15 @@
 //! Tests both ends of a connection with generated answers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_domain::{ClusterId, NodeId, Ordinal, Principal};
+use starling_engine::InferError;
+use starling_engine::error::Overload;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::ForwardRequest;
 use starling_raft::peers::PeerIdentity;
@@ -18,8 +21,6 @@ use uuid::Uuid;
 
 use super::client::DirectClient;
 use super::{CloseReason, REQUEST_BYTES_MAX, serve};
-use crate::InferError;
-use crate::error::Overload;
 use crate::peers::forward::Forwarded;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::test_states::routed_version;

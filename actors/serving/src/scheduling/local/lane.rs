@@ -5,17 +5,18 @@
 //! request takes the ordinary queue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use starling_engine::InferError;
+use starling_engine::runtime::panic_text;
+use starling_engine::session::ModelSession;
 
 use super::core;
 use super::lanes::SlowRuns;
 use super::long_runs::LongRuns;
-use crate::InferError;
-use crate::engine::runtime::panic_text;
-use crate::engine::session::ModelSession;
 use crate::scheduling::queue::{Arrival, QueueRules, QueuedRequest, RequestQueue};
 use crate::scheduling::run_slot::RunSlot;
 use crate::scheduling::worker::{BatchOutcome, BatchWorker, TimingScope};

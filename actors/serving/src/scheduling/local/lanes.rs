@@ -1,12 +1,14 @@
 //! The lanes of a version, one for each core of the data plane, and the reasons to close them for good.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
+
+use starling_engine::InferError;
+use starling_engine::session::ModelSession;
 
 use super::core;
 use super::lane::Lane;
-use crate::InferError;
-use crate::engine::session::ModelSession;
 use crate::scheduling::queue::{Arrival, QueueRules};
 use crate::scheduling::watch_signal::WatchSignal;
 use crate::timed_response::TimedResponse;

@@ -7,10 +7,10 @@ use std::task::Poll;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use starling_engine::InferError;
 use tokio::sync::oneshot;
 
 use super::core;
-use crate::InferError;
 use crate::timed_response::TimedResponse;
 
 /// Cores beyond this number get their answers one by one.

@@ -4,8 +4,7 @@
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-
-use crate::engine::tensor::check::CheckedRequest;
+use starling_engine::tensor::check::CheckedRequest;
 
 /// Rows up to this size in bytes are always usual. With 64 numbers on each side, even an operator that
 /// multiplies every number with every other takes little time.
@@ -38,11 +37,11 @@ impl UsualSize {
 
 #[cfg(test)]
 mod tests {
+    use starling_engine::tensor::check::check;
     use starling_proto::inference::ModelInferRequest;
     use starling_proto::inference::model_infer_request::InferInputTensor;
 
     use super::*;
-    use crate::engine::tensor::check::check;
 
     /// Whether a core runs a request of `rows` rows with `length` numbers each.
     fn is_usual(shape: &[i64], batchable: bool, rows: i64, length: i64) -> bool {

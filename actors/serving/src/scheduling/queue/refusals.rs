@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::time_limits::DeadlineTooShort;
+use starling_engine::InferError;
+use starling_engine::error::Overload;
 
-use crate::InferError;
-use crate::error::Overload;
+use super::time_limits::DeadlineTooShort;
 use crate::scheduling::load_gate::WaitTooLong;
 
 /// Limits for the delay that a refusal recommends before the next attempt.

@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
+use starling_engine::error::Overload;
+use starling_engine::tensor::check::{CheckedInput, InputData};
+
 use super::*;
-use crate::engine::tensor::check::{CheckedInput, InputData};
-use crate::error::Overload;
 
 const NO_DELAY: BatchLimits = BatchLimits { max_rows: 2, max_bytes: None, max_delay: Duration::ZERO };
 

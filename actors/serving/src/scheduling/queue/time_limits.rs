@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::InferError;
+use starling_engine::InferError;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TimeLimits {

@@ -8,9 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use starling_domain::Ordinal;
+use starling_engine::VersionKey;
 use starling_raft::atomic_file;
-
-use crate::VersionKey;
 
 const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
 /// Most crashes that are remembered. Older ones are forgotten.

@@ -13,8 +13,7 @@ use std::sync::OnceLock;
 use std::{io, ptr};
 
 use libc::{c_int, c_void, siginfo_t};
-
-use crate::VersionKey;
+use starling_engine::VersionKey;
 
 /// Longest line with the name of a model, an ordinal, the space between them and the end of the line.
 const NAME_BYTES_MAX: usize = 152;

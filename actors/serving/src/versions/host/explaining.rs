@@ -5,16 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use starling_engine::InferError;
+use starling_engine::bundle::ModelKind;
+use starling_engine::error::RunFault;
+use starling_engine::factors::{
+    Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner,
+};
+use starling_engine::tensor::check::CheckedRequest;
+use starling_engine::thread_priority::{at_low_priority, in_background};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use tokio::sync::Semaphore;
 
 use super::LoadedVersion;
-use crate::InferError;
-use crate::engine::bundle::ModelKind;
-use crate::engine::tensor::check::CheckedRequest;
-use crate::engine::thread_priority::{at_low_priority, in_background};
-use crate::error::RunFault;
-use crate::factors::{Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner};
 use crate::queue_policy::QueuePolicy;
 use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, ArrivalKind, COPY_CLASS};

@@ -8,6 +8,7 @@ mod counts;
 mod ends;
 mod explaining;
 mod faults;
+mod golden;
 mod health;
 mod local;
 mod oversize;

@@ -1,8 +1,8 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
 use starling_domain::models::TensorSpec;
+use starling_engine::factors::{OutputChoice, default_output, find_output, is_float, is_label};
 use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
-use starling_serving::factors::{OutputChoice, default_output, find_output, is_float, is_label};
 
 use super::report::Check;
 

@@ -13,14 +13,17 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanCount;
 use starling_control::duration;
+use starling_engine::devices::Device;
+use starling_engine::{OnnxRuntime, OrtOptions, text_locale};
+use starling_node::percent::Percent;
+use starling_node::scratch;
+use starling_node::signature_diff::incompatibility;
+use starling_node::version_settings::ModelOptions;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::MapOptions;
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::quality::ScoreCollector;
 use starling_rows::single_request;
-use starling_serving::engine::devices::Device;
-use starling_serving::engine::text_locale;
-use starling_serving::{OnnxRuntime, OrtOptions};
 use tempfile::NamedTempFile;
 use tonic::Code;
 
@@ -34,10 +37,6 @@ use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
 use super::scored_by::{ClusterModelOptions, ScoredBy};
 use super::{CliError, equipment};
-use starling_node::percent::Percent;
-use starling_node::scratch;
-use starling_node::signature_diff::incompatibility;
-use starling_node::version_settings::ModelOptions;
 
 /// Name of the check that asks the live version and the new one the same.
 const ANSWERS: &str = "answers";

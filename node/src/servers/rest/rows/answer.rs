@@ -8,18 +8,18 @@ use bytes::Bytes;
 use half::{bf16, f16};
 use serde_json::{Map, Value};
 use starling_domain::models::DataType;
+use starling_engine::tensor::respond::MLFLOW_FORM_PARAMETER;
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
-use starling_serving::engine::tensor::data_type::{element_bytes, from_name};
-use starling_serving::engine::tensor::respond::MLFLOW_FORM_PARAMETER;
 use starling_serving::explaining::{FACTORS, MISSING};
+use starling_tensors::data_type::{element_bytes, from_name};
+use starling_tensors::nested_json::singles;
+use starling_tensors::tensor_json::write_json;
 
-use crate::input_tensors::singles;
 use crate::json_rows::{AnswerForm, Dialect, KeptField};
 use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat, push_quoted};
 use crate::servers::starling_headers::{PARAMETER_PREFIX, choices};
-use crate::tensor_json::write_json;
 
 /// Initial size of the buffer, enough for one row of a classifier.
 const JSON_BYTES_USUAL: usize = 128;

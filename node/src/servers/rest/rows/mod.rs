@@ -16,9 +16,9 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use hyper::body::Body as HttpBody;
+use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::InferError;
 use starling_serving::explaining::WANTED;
 use starling_serving::spans::OpenSpan;
 

@@ -15,10 +15,11 @@ use bytes::Bytes;
 use http::Request;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use starling_engine::text::{PROMPT_NAME, input_type_prompt};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
-use starling_serving::engine::text::{PROMPT_NAME, input_type_prompt};
-use starling_serving::python_json::without_value;
+use starling_tensors::python_json::without_value;
+use starling_tensors::tensor_json::write_json;
 
 use super::texts_json::Texts;
 use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
@@ -28,7 +29,6 @@ use crate::servers::limits::BodyLimit;
 use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat, push_quoted};
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
-use crate::tensor_json::write_json;
 
 /// Body of a request. Other fields of OpenAI's, such as `user`, change nothing.
 #[derive(Debug, Deserialize)]

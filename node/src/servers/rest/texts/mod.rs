@@ -12,10 +12,10 @@ use axum::Extension;
 use axum::body::Body;
 use axum::response::Response;
 use http::{Request, StatusCode};
+use starling_engine::InferError;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelMetadataResponse};
-use starling_serving::InferError;
 use starling_serving::spans::OpenSpan;
 
 use self::texts_json::without_lone_surrogates;

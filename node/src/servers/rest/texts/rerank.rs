@@ -11,7 +11,7 @@ use http::Request;
 use serde::{Deserialize, Serialize};
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
-use starling_serving::python_json::without_value;
+use starling_tensors::python_json::without_value;
 
 use super::texts_json::Texts;
 use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};

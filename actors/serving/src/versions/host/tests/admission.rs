@@ -1,11 +1,11 @@
 //! Tests requests that end before they run: the queue is full, the deadline has passed, or the caller has
 //! gone.
 
+use starling_engine::error::Overload;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::*;
-use crate::error::Overload;
 use crate::testing::{host, load};
 
 const HALF_A_SECOND: i64 = 120_000;

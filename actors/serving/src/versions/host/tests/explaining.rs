@@ -1,10 +1,10 @@
 //! Tests that answers are explained, and that explanations let requests go first.
 
 use starling_domain::models::InstanceMode;
+use starling_engine::factors::{Attribution, Background, Explainer, FactorOptions, Scale};
+use starling_engine::local_model::TableInput;
 
 use super::*;
-use crate::engine::local_model::TableInput;
-use crate::factors::{Attribution, Background, Explainer, FactorOptions, Scale};
 use crate::testing::{PATIENCE, host, host_for_a_core, load};
 
 /// Explains requests to `slow_loop` against one that makes 20 trips.

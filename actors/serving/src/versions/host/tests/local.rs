@@ -3,9 +3,9 @@
 use futures::future::join_all;
 use futures::poll;
 use starling_domain::models::InstanceMode;
+use starling_engine::error::Overload;
 
 use super::*;
-use crate::error::Overload;
 use crate::scheduling::worker::PANICKING_ID;
 use crate::testing::{
     PATIENCE, fp32_bytes, host, host_for_a_core, host_for_cores, inspect, int64_values, key, load,

@@ -3,13 +3,14 @@
 
 use bytes::Bytes;
 use starling_domain::models::VersionSettings;
+use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::spawn_infer;
+use crate::LoadedVersion;
 use crate::testing::{fp32_bytes, fp32_values, host, int64_values, load, raw_request};
-use crate::{InferError, LoadedVersion};
 
 async fn answer(model: &str, request: ModelInferRequest) -> ModelInferResponse {
     let host = host().await;

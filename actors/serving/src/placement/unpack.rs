@@ -1,0 +1,85 @@
+//! Unpacks a stored bundle into the folder from which its version is loaded.
+
+use std::path::PathBuf;
+
+use starling_domain::ArtefactDigest;
+use starling_engine::bundle::{BundleError, is_bundle, is_unpacked_in, unpack};
+use starling_raft::artefacts::ArtefactStore;
+
+/// Returns the path from which an artefact can be read as a model: the file itself or, for a bundle, the
+/// folder into which it is unpacked. A bundle is unpacked only once, unless the files in the folder have
+/// changed since. Blocking.
+pub fn settle(
+    artefacts: &ArtefactStore,
+    digest: ArtefactDigest,
+    file: PathBuf,
+) -> Result<PathBuf, BundleError> {
+    if !is_bundle(&file)? {
+        return Ok(file);
+    }
+    let place = artefacts.unpacked_place(digest);
+    let io = |error| BundleError::io(&place, error);
+    if place.is_dir() {
+        if is_unpacked_in(&file, &place)? {
+            return Ok(place);
+        }
+        tracing::error!(folder = %place.display(), "files of an unpacked model are damaged; it is unpacked anew");
+        std::fs::remove_dir_all(&place).map_err(io)?;
+    }
+    let size_bytes = file.metadata().map_err(io)?.len();
+    let scratch = artefacts.scratch_folder(size_bytes).map_err(io)?;
+    unpack(&file, scratch.path())?;
+    scratch.settle(&place).map_err(|error| BundleError::io(&place, error))?;
+    Ok(place)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use starling_engine::bundle::Contents;
+
+    use super::*;
+    use crate::testing::{inspect, model_file};
+
+    #[tokio::test]
+    async fn an_artefact_is_unpacked_once_and_again_if_its_folder_is_gone() {
+        let data = tempfile::tempdir().unwrap();
+        let artefacts = ArtefactStore::open(data.path(), 1 << 20).unwrap();
+        let keep = async |bytes: Vec<u8>| {
+            let mut upload = artefacts.upload(0).await.unwrap();
+            upload.write(bytes.into()).await.unwrap();
+            upload.keep(None).await.unwrap().0
+        };
+        let mut tar = Vec::new();
+        Contents::of(model_file("external/model").parent().unwrap(), &[]).unwrap().write(&mut tar).unwrap();
+        let digest = keep(tar).await;
+        let settled = || settle(&artefacts, digest, artefacts.path(digest).unwrap()).unwrap();
+        let place = settled();
+        assert_eq!(place, artefacts.unpacked_place(digest));
+        let unpacked_at = place.metadata().unwrap().modified().unwrap();
+        assert_eq!(settled(), place);
+        assert_eq!(place.metadata().unwrap().modified().unwrap(), unpacked_at);
+
+        fs::remove_dir_all(&place).unwrap();
+        assert_eq!(settled(), place);
+        inspect(&place).unwrap();
+
+        // Imitates a failing disk: one bit of the weights changes, or the file is cut.
+        let weights = place.join("weights/w.bin");
+        let sound = fs::read(&weights).unwrap();
+        let mut rotten = sound.clone();
+        rotten[3] ^= 1;
+        for damaged in [&rotten[..], &sound[..sound.len() - 1]] {
+            fs::write(&weights, damaged).unwrap();
+            settled();
+            assert_eq!(fs::read(&weights).unwrap(), sound);
+        }
+        let scratch = data.path().join("artefacts/incoming");
+        assert_eq!(fs::read_dir(scratch).unwrap().count(), 0);
+
+        let whole_in_itself = keep(fs::read(model_file("matmul")).unwrap()).await;
+        let file = artefacts.path(whole_in_itself).unwrap();
+        assert_eq!(settle(&artefacts, whole_in_itself, file.clone()).unwrap(), file);
+    }
+}

@@ -1,0 +1,171 @@
+//! Packs files into a tar. The same contents make the same tar, because names are sorted, and times and
+//! owners are left out.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
+
+use super::python_form::is_compressed_pickle;
+use super::text_files::has_text_config;
+use super::{
+    BundleError, CODE, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE, IgnoreRules, MODEL, ModelFiles,
+    ModelKind, TextFiles, golden_in, golden_samples, python_files,
+};
+use crate::named_columns::naming;
+use crate::{SAMPLE_TABLES, text, trees};
+
+/// Files that are sent as one artefact.
+#[derive(Debug, Clone)]
+pub struct Contents {
+    model: PathBuf,
+    /// Files by their names in the bundle.
+    members: BTreeMap<String, PathBuf>,
+}
+
+impl Contents {
+    /// Collects an ONNX file with the external data beside it, or the files of a folder, and golden samples.
+    /// Other files in the folder are left out, unless
+    /// it is a Python model. `.starlingignore` leaves out more. Blocking.
+    ///
+    /// # Errors
+    /// Fails like [`ModelFiles::at`], and if two golden samples have the same name.
+    pub fn of(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        Self::of_kind(ModelKind::of(path)?, path, golden)
+    }
+
+    /// Like [`Self::of`], for a folder that the user declares to be a text model, whatever its architecture is.
+    pub fn of_text_model(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        let kind = ModelKind::of(path)?;
+        let is_text = kind == ModelKind::Onnx && has_text_config(path);
+        Self::of_kind(if is_text { ModelKind::Text } else { kind }, path, golden)
+    }
+
+    fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        let ignored = IgnoreRules::of(path)?;
+        let (model, mut members, mut own_golden) = match kind {
+            ModelKind::Onnx => {
+                let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
+                let mut members = members_of_graph(&files)?;
+                let has_options = trees::requested_engine(path).is_some() || naming::option(path) != Ok(None);
+                let options = has_options.then(|| path.join(super::OPTIONS_FILE));
+                members.extend(options.map(|file| (super::OPTIONS_FILE.to_owned(), file)));
+                (files.model, members, files.golden)
+            }
+            ModelKind::Text => {
+                let files = TextFiles::at(path)?;
+                text::check(&files).map_err(BundleError::NoModel)?;
+                let mut members = files.others;
+                if let Some(graph) = &files.graph {
+                    members.extend(members_of_graph(graph)?);
+                }
+                let golden = golden_in(&files.folder)?;
+                (files.folder, members, golden)
+            }
+            ModelKind::Python | ModelKind::Trees if path.is_dir() => {
+                let own_golden = golden_samples(path)?;
+                let mut members = python_files(path, &ignored)?;
+                members.retain(|_, file| !own_golden.contains(file));
+                (path.join(CODE), members, own_golden)
+            }
+            ModelKind::Python | ModelKind::Trees => {
+                let name = utf8_name(path.file_name().map(Path::new).unwrap_or(path))?;
+                (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
+            }
+        };
+        let is_ignored =
+            |file: &PathBuf| file.strip_prefix(path).is_ok_and(|name| ignored.leaves_out(name, false));
+        own_golden.retain(|file| !is_ignored(file));
+        if let Some(needed) = members.values().chain([&model]).find(|file| file.is_file() && is_ignored(file))
+        {
+            let reason = format!("the model needs this file, and {IGNORE_FILE} leaves it out");
+            return Err(BundleError::Member { name: needed.display().to_string(), reason });
+        }
+        for sample in own_golden.iter().chain(golden) {
+            let file_name = sample.file_name().map(Path::new).unwrap_or(sample);
+            let name = format!("{GOLDEN_FOLDER}/{}", utf8_name(&file_name.with_extension("json"))?);
+            if members.insert(name.clone(), sample.clone()).is_some() {
+                return Err(BundleError::Member {
+                    name,
+                    reason: "there are two files of this name".to_owned(),
+                });
+            }
+        }
+        if own_golden.len() + golden.len() > GOLDEN_SAMPLES_MAX {
+            return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
+        }
+        Ok(Self { model, members })
+    }
+
+    /// Adds a file under this name, which replaces one of the same name.
+    pub fn add(&mut self, name: &str, file: &Path) {
+        self.members.insert(name.to_owned(), file.to_owned());
+    }
+
+    /// Returns the file with this name in the bundle.
+    pub fn file(&self, name: &str) -> Option<&Path> {
+        self.members.get(name).map(PathBuf::as_path)
+    }
+
+    /// The files by their names in the bundle.
+    pub fn files(&self) -> &BTreeMap<String, PathBuf> {
+        &self.members
+    }
+
+    pub fn golden_samples(&self) -> usize {
+        self.members.keys().filter(|name| Path::new(name).starts_with(GOLDEN_FOLDER)).count()
+    }
+
+    /// Adds rows of the input for a Python model, in the place of those that the folder has. The name is
+    /// `sample.json` or one of [`SAMPLE_TABLES`].
+    pub fn add_sample(&mut self, name: &str, file: &Path) {
+        self.members.retain(|known, _| known != "sample.json" && !SAMPLE_TABLES.contains(&known.as_str()));
+        self.members.insert(name.to_owned(), file.to_owned());
+    }
+
+    /// Returns the model if there is no other file. It is sent as it is, without a tar.
+    pub fn single_file(&self) -> Option<&Path> {
+        let needs_name = self.members.keys().any(|name| is_compressed_pickle(Path::new(name)));
+        (self.members.len() == 1 && !needs_name).then_some(self.model.as_path())
+    }
+
+    /// Writes the tar. Blocking.
+    pub fn write(&self, out: impl Write) -> Result<(), BundleError> {
+        let mut builder = tar::Builder::new(BufWriter::new(out));
+        for (name, path) in &self.members {
+            append(&mut builder, name, path).map_err(|error| BundleError::io(path, error))?;
+        }
+        let finish = || builder.into_inner()?.flush();
+        finish().map_err(|error| BundleError::io(Path::new("the bundle"), error))
+    }
+}
+
+/// Gives the graph the name that it has in every bundle.
+fn members_of_graph(files: &ModelFiles) -> Result<BTreeMap<String, PathBuf>, BundleError> {
+    let mut members = BTreeMap::from([(MODEL.to_owned(), files.model.clone())]);
+    for external in &files.external {
+        let name = utf8_name(external)?;
+        if members.insert(name.clone(), files.folder().join(external)).is_some() {
+            let reason = format!("the model itself is called {MODEL} there; rename its data");
+            return Err(BundleError::Member { name, reason });
+        }
+    }
+    Ok(members)
+}
+
+fn append(builder: &mut tar::Builder<impl Write>, name: &str, path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    let size_bytes = file.metadata()?.len();
+    let mut header = tar::Header::new_gnu();
+    header.set_size(size_bytes);
+    header.set_mode(0o644);
+    // If the file grows meanwhile, it must not run into the next one.
+    builder.append_data(&mut header, name, file.take(size_bytes))
+}
+
+fn utf8_name(path: &Path) -> Result<String, BundleError> {
+    path.to_str().map(str::to_owned).ok_or_else(|| BundleError::Member {
+        name: path.to_string_lossy().into_owned(),
+        reason: "its name is not UTF-8".to_owned(),
+    })
+}

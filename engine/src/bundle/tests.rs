@@ -1,0 +1,405 @@
+//! Tests that folders become tars and tars folders, and that paths leading out of them are refused.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+
+use super::*;
+use crate::testing::{inspect, model_file};
+
+fn external_folder() -> PathBuf {
+    model_file("external/model").parent().unwrap().to_owned()
+}
+
+/// A copy that the test may change.
+fn copied_folder() -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join("weights")).unwrap();
+    for name in ["model.onnx", "weights/w.bin"] {
+        fs::copy(external_folder().join(name), folder.path().join(name)).unwrap();
+    }
+    folder
+}
+
+fn packed(path: &Path, golden: &[PathBuf]) -> Vec<u8> {
+    let mut tar = Vec::new();
+    Contents::of(path, golden).unwrap().write(&mut tar).unwrap();
+    tar
+}
+
+fn refusal<T: std::fmt::Debug>(result: Result<T, BundleError>) -> String {
+    result.unwrap_err().to_string()
+}
+
+#[test]
+fn a_model_with_its_data_in_another_file_is_served_from_its_folder() {
+    let signature = inspect(&external_folder()).unwrap();
+    assert_eq!(signature.inputs[0].shape, [-1, 2]);
+    assert!(signature.batchable);
+    let files = ModelFiles::at(&external_folder()).unwrap();
+    assert_eq!(files.external, [Path::new("weights/w.bin")]);
+    let model_bytes = fs::metadata(model_file("external/model")).unwrap().len();
+    assert_eq!(files.size_bytes().unwrap(), model_bytes + 16);
+}
+
+#[test]
+fn a_folder_survives_being_packed_and_unpacked() {
+    let source = copied_folder();
+    fs::create_dir(source.path().join("golden")).unwrap();
+    fs::write(source.path().join("golden/one.json"), "{}").unwrap();
+    fs::write(source.path().join("README.md"), "stays out").unwrap();
+    let bundle = source.path().join("bundle.tar");
+    fs::write(&bundle, packed(source.path(), &[])).unwrap();
+    assert!(is_bundle(&bundle).unwrap());
+    assert!(!is_bundle(&source.path().join("model.onnx")).unwrap());
+
+    let target = tempfile::tempdir().unwrap();
+    unpack(&bundle, target.path()).unwrap();
+    let files = ModelFiles::at(target.path()).unwrap();
+    assert_eq!(files.model, target.path().join("model.onnx"));
+    assert_eq!(files.golden, [target.path().join("golden/one.json")]);
+    assert_eq!(
+        fs::read(target.path().join("weights/w.bin")).unwrap(),
+        fs::read(external_folder().join("weights/w.bin")).unwrap()
+    );
+    assert!(!target.path().join("README.md").exists());
+    fs::remove_dir_all(target.path().join("golden")).unwrap();
+    inspect(target.path()).unwrap();
+}
+
+#[test]
+fn equal_contents_make_equal_tars_whatever_their_times_and_names() {
+    let first = copied_folder();
+    let second = copied_folder();
+    let later = std::time::SystemTime::now() + std::time::Duration::from_secs(1_000);
+    File::open(second.path().join("model.onnx")).unwrap().set_modified(later).unwrap();
+    fs::rename(second.path().join("model.onnx"), second.path().join("net.onnx")).unwrap();
+    assert_eq!(packed(first.path(), &[]), packed(second.path(), &[]));
+    // A file with its data beside it gives the same tar as their folder.
+    assert_eq!(packed(&second.path().join("net.onnx"), &[]), packed(first.path(), &[]));
+}
+
+#[test]
+fn a_python_model_is_packed_whole_without_what_tools_leave_beside_it() {
+    let source = tempfile::tempdir().unwrap();
+    let files = ["model.py", "golden/one.json", "weights/a.bin", "weights/__pycache__/x.pyc", ".git/HEAD"];
+    for name in files {
+        let place = source.path().join(name);
+        fs::create_dir_all(place.parent().unwrap()).unwrap();
+        fs::write(place, name).unwrap();
+    }
+    let bundle = tempfile::NamedTempFile::new().unwrap();
+    fs::write(bundle.path(), packed(source.path(), &[])).unwrap();
+    let target = tempfile::tempdir().unwrap();
+    unpack(bundle.path(), target.path()).unwrap();
+    let names: Vec<String> =
+        python_files(target.path(), &IgnoreRules::default()).unwrap().into_keys().collect();
+    assert_eq!(names, ["golden/one.json", "model.py", "weights/a.bin"]);
+    assert_eq!(ModelKind::of(target.path()).unwrap(), ModelKind::Python);
+
+    symlink("nowhere", source.path().join("data")).unwrap();
+    assert_eq!(
+        refusal(Contents::of(source.path(), &[])),
+        "'data' may not be in a bundle: it is no file; `cp -rL FOLDER COPY` copies a folder with what its links lead to"
+    );
+}
+
+#[test]
+fn a_file_of_a_library_keeps_its_name_beside_samples() {
+    let source = tempfile::tempdir().unwrap();
+    let (file, sample) = (source.path().join("fraud.ubj"), source.path().join("one.json"));
+    fs::write(&file, b"{L\0\0\0\0\0\0\0\x07learner").unwrap();
+    fs::write(&sample, "{}").unwrap();
+    assert_eq!(Contents::of(&file, &[]).unwrap().single_file(), Some(file.as_path()));
+    let bundle = tempfile::NamedTempFile::new().unwrap();
+    fs::write(bundle.path(), packed(&file, &[sample])).unwrap();
+    let target = tempfile::tempdir().unwrap();
+    unpack(bundle.path(), target.path()).unwrap();
+    assert!(target.path().join("golden/one.json").is_file());
+    let expected = PythonForm::File(Library::XgBoost, target.path().join("fraud.ubj"));
+    assert_eq!(PythonForm::of(target.path()).unwrap(), Some(expected));
+}
+
+#[test]
+fn a_file_that_is_whole_in_itself_stays_a_file_unless_samples_come_along() {
+    let sample = tempfile::NamedTempFile::new().unwrap();
+    let alone = Contents::of(&model_file("matmul"), &[]).unwrap();
+    assert_eq!(alone.single_file(), Some(model_file("matmul").as_path()));
+    let with_sample = Contents::of(&model_file("matmul"), &[sample.path().to_owned()]).unwrap();
+    assert_eq!(with_sample.single_file(), None);
+}
+
+#[test]
+fn data_that_points_out_of_the_folder_is_refused_before_the_runtime_reads_it() {
+    for (name, location, reason) in [
+        ("external_parent", "../../etc/passwd", "which leaves its folder by '..'"),
+        ("external_absolute", "/etc/passwd", "which is an absolute path"),
+    ] {
+        let error = inspect(&model_file(name)).unwrap_err().to_string();
+        assert_eq!(error, format!("tensor 'w' keeps its data in the file '{location}', {reason}"));
+        // The sender refuses the model as well.
+        assert_eq!(refusal(Contents::of(&model_file(name), &[])), error);
+    }
+    let hidden = inspect(&model_file("external_in_branch")).unwrap_err().to_string();
+    assert_eq!(hidden, "tensor 'hidden' keeps its data in the file '/etc/passwd', which is an absolute path");
+}
+
+#[test]
+fn data_behind_a_link_that_leads_out_is_refused() {
+    let folder = copied_folder();
+    let elsewhere = tempfile::NamedTempFile::new().unwrap();
+    fs::remove_file(folder.path().join("weights/w.bin")).unwrap();
+    symlink(elsewhere.path(), folder.path().join("weights/w.bin")).unwrap();
+    assert_eq!(
+        refusal(ModelFiles::at(folder.path())),
+        "tensor 'w' keeps its data in the file 'weights/w.bin', which is a link to somewhere outside the folder of the model; `cp -rL FOLDER COPY` copies it with what its links lead to"
+    );
+}
+
+/// Creates a cache like that of huggingface_hub: `blobs/` with files named by digest, and a snapshot of
+/// links.
+fn hugging_face_cache() -> (tempfile::TempDir, PathBuf) {
+    let cache = tempfile::tempdir().unwrap();
+    let (blobs, snapshot) = (cache.path().join("blobs"), cache.path().join("snapshots/1f/onnx"));
+    fs::create_dir_all(&blobs).unwrap();
+    fs::create_dir_all(snapshot.join("weights")).unwrap();
+    fs::copy(external_folder().join("model.onnx"), blobs.join("aa11")).unwrap();
+    fs::copy(external_folder().join("weights/w.bin"), blobs.join("bb22")).unwrap();
+    symlink("../../../blobs/aa11", snapshot.join("model.onnx")).unwrap();
+    symlink("../../../../blobs/bb22", snapshot.join("weights/w.bin")).unwrap();
+    (cache, snapshot)
+}
+
+#[test]
+fn a_model_of_links_into_the_cache_of_hugging_face_is_as_good_as_a_copy() {
+    let (cache, snapshot) = hugging_face_cache();
+    let expected = packed(&external_folder(), &[]);
+    assert_eq!(packed(&snapshot.join("model.onnx"), &[]), expected);
+    assert_eq!(packed(&snapshot, &[]), expected);
+    let link = cache.path().join("latest");
+    symlink(&snapshot, &link).unwrap();
+    assert_eq!(packed(&link, &[]), expected);
+
+    // Data that does not lie beside the model's own file is still refused.
+    let elsewhere = tempfile::NamedTempFile::new().unwrap();
+    fs::remove_file(snapshot.join("weights/w.bin")).unwrap();
+    symlink(elsewhere.path(), snapshot.join("weights/w.bin")).unwrap();
+    let reason = refusal(Contents::of(&snapshot.join("model.onnx"), &[]));
+    assert!(reason.contains("a link to somewhere outside the folder of the model"), "{reason}");
+}
+
+#[test]
+fn a_link_to_a_model_finds_the_data_beside_that_model() {
+    let folder = tempfile::tempdir().unwrap();
+    let link = folder.path().join("net.onnx");
+    symlink(external_folder().join("model.onnx"), &link).unwrap();
+    assert_eq!(packed(&link, &[]), packed(&external_folder(), &[]));
+}
+
+#[test]
+fn data_that_is_missing_is_named() {
+    let folder = copied_folder();
+    fs::remove_file(folder.path().join("weights/w.bin")).unwrap();
+    assert_eq!(
+        refusal(Contents::of(&folder.path().join("model.onnx"), &[])),
+        "tensor 'w' keeps its data in the file 'weights/w.bin', which is not in the folder of the model: 'weights/w.bin' is missing"
+    );
+    let alone = inspect(&model_file("external/model")).unwrap_err().to_string();
+    assert_eq!(
+        alone,
+        "tensor 'w' keeps its data in the file 'weights/w.bin', which did not come with it; push the folder that holds both, or the file where the other lies beside it"
+    );
+}
+
+#[test]
+fn data_that_is_not_all_there_is_refused() {
+    let folder = copied_folder();
+    for (data, expected) in [
+        (&b"\0\0\x80\x3f"[..], "which has 4 of 16 bytes; copy or download it again"),
+        (
+            b"version https://git-lfs.github.com/spec/v1\n",
+            "of which only the pointer of Git LFS is there; fetch it with `git lfs pull`",
+        ),
+    ] {
+        fs::write(folder.path().join("weights/w.bin"), data).unwrap();
+        assert_eq!(
+            refusal(ModelFiles::at(folder.path())),
+            format!("tensor 'w' keeps its data in the file 'weights/w.bin', {expected}")
+        );
+    }
+}
+
+#[test]
+fn which_file_is_the_model_must_be_clear() {
+    let folder = tempfile::tempdir().unwrap();
+    assert_eq!(refusal(ModelFiles::at(folder.path())), "the folder has no model.onnx and no model.py");
+    // Most repositories of Hugging Face have this file.
+    fs::write(folder.path().join("model.safetensors"), b"\x02\0\0\0\0\0\0\0{}").unwrap();
+    let reason = refusal(ModelFiles::at(folder.path()));
+    assert!(reason.contains("model.safetensors is a safetensors file, which has the weights"), "{reason}");
+    // Exports for the browser have this folder.
+    let inner = folder.path().join("onnx");
+    fs::create_dir(&inner).unwrap();
+    fs::copy(model_file("matmul"), inner.join("model_int8.onnx")).unwrap();
+    assert_eq!(
+        refusal(ModelFiles::at(folder.path())),
+        format!("the folder has no model.onnx and no model.py; there are models in {}", inner.display())
+    );
+    fs::write(folder.path().join("saved_model.pb"), "").unwrap();
+    let reason = refusal(ModelFiles::at(folder.path()));
+    assert!(reason.contains("it is a TensorFlow SavedModel; make ONNX of its folder"), "{reason}");
+    for name in ["a.onnx", "b.onnx"] {
+        fs::copy(model_file("matmul"), folder.path().join(name)).unwrap();
+    }
+    assert_eq!(
+        refusal(ModelFiles::at(folder.path())),
+        "the folder has 2 files that end in .onnx; call the model model.onnx"
+    );
+}
+
+#[test]
+fn files_that_are_no_onnx_are_refused_and_say_why() {
+    assert_eq!(
+        refusal(external_data(&model_file("truncated"))),
+        "the file is cut off: it ends after 1085 bytes, within a part of the model that goes on to byte 2165; copy or download it again"
+    );
+    assert_eq!(
+        refusal(external_data(&model_file("not_onnx"))),
+        "the file is no ONNX model: it is a text that begins with 'this is a text file, not a model'; push the .onnx file, or the folder of a model.py"
+    );
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), b"\x08\x08\xff").unwrap();
+    assert_eq!(
+        refusal(external_data(file.path())),
+        "the file is no ONNX model: a number is cut off at byte 3"
+    );
+}
+
+/// Creates a tar with one member, without the checks of the library.
+fn hostile(name: &str, kind: tar::EntryType, link: Option<&str>) -> tempfile::NamedTempFile {
+    let mut header = tar::Header::new_gnu();
+    let field = &mut header.as_old_mut().name;
+    field[..name.len()].copy_from_slice(name.as_bytes());
+    header.set_entry_type(kind);
+    header.set_size(0);
+    if let Some(link) = link {
+        header.set_link_name(link).unwrap();
+    }
+    header.set_cksum();
+    let mut builder = tar::Builder::new(Vec::new());
+    builder.append(&header, std::io::empty()).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), builder.into_inner().unwrap()).unwrap();
+    file
+}
+
+#[test]
+fn members_that_lead_out_or_are_no_files_are_refused_by_name() {
+    use tar::EntryType;
+    let cases = [
+        (
+            "../evil",
+            EntryType::Regular,
+            None,
+            "'../evil' may not be in a bundle: it leaves its folder by '..'",
+        ),
+        (
+            "a/../../evil",
+            EntryType::Regular,
+            None,
+            "'a/../../evil' may not be in a bundle: it leaves its folder by '..'",
+        ),
+        ("/etc/evil", EntryType::Regular, None, "'/etc/evil' may not be in a bundle: it is an absolute path"),
+        ("w.bin", EntryType::Symlink, Some("/etc/passwd"), "'w.bin' may not be in a bundle: it is a link"),
+        ("w.bin", EntryType::Link, Some("model.onnx"), "'w.bin' may not be in a bundle: it is a link"),
+        ("tty", EntryType::Char, None, "'tty' may not be in a bundle: it is a device"),
+        ("sda", EntryType::Block, None, "'sda' may not be in a bundle: it is a device"),
+        ("pipe", EntryType::Fifo, None, "'pipe' may not be in a bundle: it is a pipe"),
+        ("holes", EntryType::Continuous, None, "'holes' may not be in a bundle: it is no plain file"),
+    ];
+    for (name, kind, link, expected) in cases {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(refusal(unpack(hostile(name, kind, link).path(), folder.path())), expected);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0, "{name}");
+    }
+}
+
+#[test]
+fn a_bundle_that_is_cut_off_or_has_a_member_twice_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let whole = packed(&external_folder(), &[]);
+    let bundle = folder.path().join("bundle.tar");
+    fs::write(&bundle, &whole[..700]).unwrap();
+    let target = tempfile::tempdir().unwrap();
+    assert!(unpack(&bundle, target.path()).is_err());
+
+    let twice = [&whole[..whole.len() - 1_024], &whole].concat();
+    fs::write(&bundle, twice).unwrap();
+    let target = tempfile::tempdir().unwrap();
+    assert_eq!(
+        refusal(unpack(&bundle, target.path())),
+        "'model.onnx' may not be in a bundle: it is there twice"
+    );
+}
+
+#[test]
+fn a_long_name_is_kept_and_an_endless_one_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let bundle = folder.path().join("bundle.tar");
+    let write = |name: &str| {
+        let mut builder = tar::Builder::new(File::create(&bundle).unwrap());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(1);
+        builder.append_data(&mut header, name, &b"x"[..]).unwrap();
+        builder.finish().unwrap();
+    };
+    let long = format!("{}/w.bin", "d".repeat(200));
+    write(&long);
+    let target = tempfile::tempdir().unwrap();
+    unpack(&bundle, target.path()).unwrap();
+    assert_eq!(fs::read(target.path().join(&long)).unwrap(), b"x");
+
+    write(&"e".repeat(20_000));
+    let target = tempfile::tempdir().unwrap();
+    assert_eq!(
+        refusal(unpack(&bundle, target.path())),
+        "'a member' may not be in a bundle: its name takes more than 16384 bytes"
+    );
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::prelude::ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn whatever_stands_in_a_file_is_walked_to_an_end(
+        noise in proptest::collection::vec(proptest::num::u8::ANY, 0..200),
+        places in proptest::collection::vec((0_usize..400, proptest::num::u8::ANY), 0..8),
+    ) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), &noise).unwrap();
+        let _ = external_data(file.path());
+        let mut model = fs::read(model_file("external_in_branch")).unwrap();
+        for (place, byte) in places {
+            let place = place % model.len();
+            model[place] = byte;
+        }
+        fs::write(file.path(), &model).unwrap();
+        let _ = external_data(file.path());
+    }
+
+    #[test]
+    fn a_tar_of_whatever_bytes_stays_in_its_folder(
+        places in proptest::collection::vec((0_usize..512, proptest::num::u8::ANY), 0..8),
+    ) {
+        let outer = tempfile::tempdir().unwrap();
+        let folder = outer.path().join("folder");
+        fs::create_dir(&folder).unwrap();
+        let mut bytes = packed(&external_folder(), &[]);
+        for (place, byte) in places {
+            bytes[place] = byte;
+        }
+        let bundle = tempfile::NamedTempFile::new().unwrap();
+        fs::write(bundle.path(), &bytes).unwrap();
+        let _ = unpack(bundle.path(), &folder);
+        proptest::prop_assert_eq!(fs::read_dir(outer.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,338 @@
+//! Finds the files of a model that reads texts. They lie in a folder as Hugging Face and
+//! sentence-transformers save it:
+//!
+//! ```text
+//! config.json            kind of the model
+//! model.safetensors      its weights, or an index of shards; not needed beside model.onnx or onnx/model.onnx
+//! tokenizer.json         how texts become tokens; older folders have vocab.txt
+//! modules.json           what follows the graph, with a folder for each step, such as 1_Pooling
+//! starling.json          what the other files leave open
+//! ```
+//!
+//! A folder must keep its digest from release to release, or `starling apply` would take it for a changed file. So a
+//! further file may join the bundle only if it changes the answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use starling_tensors::python_json;
+
+use super::{BundleError, MODEL, ModelFiles, SafeTensors, check_whole, inner_path, lies_with};
+use crate::text::EXPORT_ADVICE;
+use crate::text_file;
+
+pub(crate) const CONFIG: &str = "config.json";
+pub(crate) const WEIGHTS: &str = "model.safetensors";
+pub(crate) const TOKENIZER: &str = "tokenizer.json";
+pub(crate) const VOCABULARY: &str = "vocab.txt";
+pub(crate) const MODULES: &str = "modules.json";
+pub(crate) const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
+pub(crate) const SPECIAL_TOKENS: &str = "special_tokens_map.json";
+pub(crate) const ADDED_TOKENS: &str = "added_tokens.json";
+pub(crate) const TRANSFORMER_CONFIG: &str = "sentence_bert_config.json";
+pub(crate) const PIPELINE_CONFIG: &str = "config_sentence_transformers.json";
+pub(crate) const OPTIONS: &str = super::OPTIONS_FILE;
+/// Files of other libraries. They are sent along so that the node can refuse the folder, and are never read.
+pub(crate) const SETFIT_FILES: [&str; 2] = ["config_setfit.json", "model_head.pkl"];
+pub(crate) const ADAPTER_CONFIG: &str = "adapter_config.json";
+const SHARD_INDEX: &str = "model.safetensors.index.json";
+/// Early versions of sentence-transformers put these words in the name of `sentence_bert_config.json`.
+const EARLY_CONFIG_KINDS: [&str; 6] =
+    ["roberta", "distilbert", "camembert", "albert", "xlm-roberta", "xlnet"];
+/// The special tokens that a list of words has by default.
+const BERT_TOKENS: [(&str, &str); 5] = [
+    ("cls_token", "[CLS]"),
+    ("sep_token", "[SEP]"),
+    ("pad_token", "[PAD]"),
+    ("unk_token", "[UNK]"),
+    ("mask_token", "[MASK]"),
+];
+/// Folder in which repositories keep their ONNX files.
+const GRAPHS_FOLDER: &str = "onnx";
+/// Weights in formats that are not read here.
+const OTHER_WEIGHTS: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
+/// Largest file beside the weights. Tokenizers for many languages take 17 MiB.
+const TEXT_BYTES_MAX: u64 = 64 << 20;
+
+/// The files of one model, after all checks.
+#[derive(Debug)]
+pub(crate) struct TextFiles {
+    /// Graph with its external data; `None` if it has to be written from the configuration.
+    pub graph: Option<ModelFiles>,
+    /// Folder of the golden samples.
+    pub folder: PathBuf,
+    /// All other files, by their names in a bundle.
+    pub others: BTreeMap<String, PathBuf>,
+}
+
+impl TextFiles {
+    /// Blocking.
+    ///
+    /// # Errors
+    /// A file is a link that leads out of the folder, or is not all there, or there are no weights.
+    pub(crate) fn at(path: &Path) -> Result<Self, BundleError> {
+        let Some(TextFolder { folder, encoder, graph }) = TextFolder::of(path) else {
+            return Err(BundleError::NoModel("a model that reads texts is a folder".to_owned()));
+        };
+        let graph = graph.map(|graph| ModelFiles::beside(&graph)).transpose()?;
+        let mut paths = files_of_encoder(&encoder, graph.is_none()).map_err(BundleError::NoModel)?;
+        let around = [MODULES, PIPELINE_CONFIG, OPTIONS].into_iter().chain(SETFIT_FILES).map(str::to_owned);
+        for name in around.chain(files_of_steps(&folder)?) {
+            let path = folder.join(&name);
+            if encoder == folder || !path.starts_with(&encoder) {
+                paths.insert(name, path);
+            }
+        }
+        paths.retain(|_, path| path.exists());
+        for (name, path) in &paths {
+            let refuse =
+                |reason: String| BundleError::NoModel(format!("the folder has the file '{name}', {reason}"));
+            let inner = path.strip_prefix(&folder).unwrap_or(path);
+            let file = lies_with(&encoder.join(CONFIG), &folder, inner).map_err(refuse)?;
+            check_whole(&file, 0).map_err(refuse)?;
+        }
+        if graph.is_none() && !paths.contains_key(WEIGHTS) && !paths.contains_key(SHARD_INDEX) {
+            return Err(BundleError::NoModel(format!(
+                "the folder has no {WEIGHTS} and no {MODEL}; load and save the model again in Python, or {EXPORT_ADVICE}"
+            )));
+        }
+        Ok(Self { graph, folder, others: paths })
+    }
+
+    /// Opens the weights of a folder without a graph. Blocking.
+    pub(crate) fn weights(&self) -> Result<SafeTensors, String> {
+        let names = match self.others.get(SHARD_INDEX) {
+            Some(index) => shard_names(index)?,
+            None => BTreeSet::from([WEIGHTS.to_owned()]),
+        };
+        let open = |name: &String| match self.others.get(name) {
+            Some(file) => SafeTensors::open(file),
+            None => Err(format!("{SHARD_INDEX} names the shard {name}, which is not in the folder")),
+        };
+        let mut shards = names.iter().map(open);
+        let first = shards.next().ok_or_else(|| format!("{SHARD_INDEX} names no shards"))??;
+        shards.try_fold(first, |all, shard| all.with_shard(shard?))
+    }
+
+    /// Reads a text file; `None` if the folder does not have it. Blocking. The error names the file.
+    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, String> {
+        let read = |path: &PathBuf| read(path).map_err(|error| format!("{name} cannot be read: {error}"));
+        self.others.get(name).map(read).transpose()
+    }
+
+    /// Reads a JSON file like [`Self::text`].
+    pub(crate) fn json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
+        let parse = |text: String| parse(&text).map_err(|error| format!("{name} cannot be read: {error}"));
+        self.text(name)?.map(parse).transpose()
+    }
+}
+
+/// Whether the path is a model that reads texts: its folder, or a graph in the folder `onnx` of it. Blocking.
+pub(super) fn is_text_model(path: &Path) -> bool {
+    let Some(TextFolder { folder, encoder, graph }) = TextFolder::of(path) else { return false };
+    let Some(config) = json_if_valid::<Config>(&encoder.join(CONFIG)) else { return false };
+    let has = |names: &[&str]| names.iter().any(|name| encoder.join(name).is_file());
+    let found = Found {
+        graph: graph.is_some(),
+        tokenizer: has(&[TOKENIZER, VOCABULARY]),
+        weights: has(&[WEIGHTS, SHARD_INDEX]) || has(&OTHER_WEIGHTS),
+        modules: folder.join(MODULES).is_file(),
+    };
+    let has_task =
+        json_if_valid::<Value>(&folder.join(OPTIONS)).is_some_and(|options| options["task"].is_string());
+    has_task || config.reads_texts(found)
+}
+
+/// Whether the path leads to a folder with a `config.json`, which a text model needs. Blocking.
+pub(super) fn has_text_config(path: &Path) -> bool {
+    TextFolder::of(path).is_some_and(|folder| folder.encoder.join(CONFIG).is_file())
+}
+
+/// Returns the class of the first module of sentence-transformers, unless it is a transformer. Blocking.
+pub(super) fn unsupported_first_module(folder: &Path) -> Option<String> {
+    let modules: Value = json_if_valid(&folder.join(MODULES))?;
+    let class = modules[0]["type"].as_str()?.rsplit('.').next()?;
+    (class != "Transformer").then(|| class.to_owned())
+}
+
+/// The folder that a path stands for, and the graph in it.
+struct TextFolder {
+    folder: PathBuf,
+    /// The folder with `config.json`. Early versions of sentence-transformers used a subfolder, `0_Transformer`.
+    encoder: PathBuf,
+    /// The graph that was named or, if the path is a folder, the one that is not quantised.
+    graph: Option<PathBuf>,
+}
+
+impl TextFolder {
+    /// Returns `None` for a file that is not in a folder `onnx`. It is served as it is, whatever lies beside
+    /// it.
+    fn of(path: &Path) -> Option<Self> {
+        let (folder, graph) = if path.is_dir() {
+            let graphs = [path.join(MODEL), path.join(GRAPHS_FOLDER).join(MODEL)];
+            (path.to_owned(), graphs.into_iter().find(|graph| graph.is_file()))
+        } else {
+            let graph = std::path::absolute(path).ok()?;
+            (
+                graph.parent().filter(|graphs| graphs.ends_with(GRAPHS_FOLDER))?.parent()?.to_owned(),
+                Some(graph),
+            )
+        };
+        let has_encoder = |folder: &Path| {
+            json_if_valid::<Config>(&folder.join(CONFIG)).is_some_and(|config| config.vocab_size.is_some())
+        };
+        let subfolder = || {
+            let modules: Value = json_if_valid(&folder.join(MODULES))?;
+            Some(folder.join(inner_path(modules[0]["path"].as_str()?).ok()?))
+        };
+        let subfolder = subfolder().filter(|subfolder| !has_encoder(&folder) && has_encoder(subfolder));
+        Some(Self { encoder: subfolder.unwrap_or_else(|| folder.clone()), folder, graph })
+    }
+}
+
+/// Returns the files that the transformer and its tokenizer may have, by their names in a bundle.
+fn files_of_encoder(folder: &Path, with_weights: bool) -> Result<BTreeMap<String, PathBuf>, String> {
+    let has = |name: &str| folder.join(name).is_file();
+    let mut names = vec![CONFIG, TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, ADAPTER_CONFIG];
+    if !has(TOKENIZER) {
+        let entries =
+            |name: &str| json_if_valid::<Map<String, Value>>(&folder.join(name)).unwrap_or_default();
+        let is_default = |(field, token): (&String, &Value)| {
+            let content = token.as_str().or_else(|| token["content"].as_str()).unwrap_or_default();
+            BERT_TOKENS.contains(&(field.as_str(), content))
+        };
+        names.push(VOCABULARY);
+        names.extend((!entries(ADDED_TOKENS).is_empty()).then_some(ADDED_TOKENS));
+        names.extend((!entries(SPECIAL_TOKENS).iter().all(is_default)).then_some(SPECIAL_TOKENS));
+    }
+    let is_sharded = with_weights && !has(WEIGHTS) && has(SHARD_INDEX);
+    let shards = if is_sharded { shard_names(&folder.join(SHARD_INDEX))? } else { BTreeSet::new() };
+    names.extend(with_weights.then_some(if is_sharded { SHARD_INDEX } else { WEIGHTS }));
+    names.extend(shards.iter().map(String::as_str));
+    let mut files: BTreeMap<String, PathBuf> =
+        names.iter().map(|name| ((*name).to_owned(), folder.join(name))).collect();
+    let mut early_configs = EARLY_CONFIG_KINDS.iter().map(|kind| format!("sentence_{kind}_config.json"));
+    if let Some(name) = early_configs.find(|name| has(name) && !has(TRANSFORMER_CONFIG)) {
+        files.insert(TRANSFORMER_CONFIG.to_owned(), folder.join(name));
+    }
+    Ok(files)
+}
+
+fn shard_names(index: &Path) -> Result<BTreeSet<String>, String> {
+    #[derive(Deserialize)]
+    struct ShardIndex {
+        weight_map: BTreeMap<String, String>,
+    }
+
+    let index = read(index).and_then(|text| parse::<ShardIndex>(&text));
+    let index = index.map_err(|error| format!("{SHARD_INDEX} cannot be read: {error}"))?;
+    let names: BTreeSet<String> = index.weight_map.into_values().collect();
+    if let Some(name) = names.iter().find(|name| name.contains('/') || !name.ends_with(".safetensors")) {
+        return Err(format!(
+            "{SHARD_INDEX} names the shard '{name}', which is no safetensors file beside it"
+        ));
+    }
+    Ok(names)
+}
+
+/// Files beside `config.json` that decide how a folder is served.
+#[derive(Debug, Clone, Copy)]
+struct Found {
+    graph: bool,
+    tokenizer: bool,
+    weights: bool,
+    modules: bool,
+}
+
+/// Fields of `config.json` that tell models for texts from others.
+#[derive(Deserialize)]
+struct Config {
+    architectures: Option<Vec<String>>,
+    vocab_size: Option<u64>,
+}
+
+impl Config {
+    /// A graph without a tokenizer takes tokens, as its callers expect.
+    fn reads_texts(&self, found: Found) -> bool {
+        let architecture = self.architectures.as_ref().and_then(|all| all.first());
+        let is_one =
+            |kinds: &[&str]| architecture.is_some_and(|name| kinds.iter().any(|kind| name.ends_with(kind)));
+        // A graph of such a model gives words, unless it was made for sentence-transformers.
+        let is_encoder = match is_one(&["ForMaskedLM", "ForPreTraining"]) {
+            _ if found.modules => true,
+            true => !found.graph,
+            false if is_one(&["LMHeadModel"]) => false,
+            false => architecture.is_none() || is_one(&["Model", "ForSequenceClassification"]),
+        };
+        let is_complete = if found.graph { found.tokenizer } else { found.weights };
+        self.vocab_size.is_some() && is_encoder && is_complete
+    }
+}
+
+/// Names of the files in folders such as `2_Dense`, in which sentence-transformers keeps the steps after the
+/// graph.
+fn files_of_steps(folder: &Path) -> Result<Vec<String>, BundleError> {
+    let read = |error| BundleError::io(folder, error);
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(folder).map_err(read)? {
+        let name = entry.map_err(read)?.file_name().to_string_lossy().into_owned();
+        if name.starts_with(|first: char| first.is_ascii_digit()) && name.contains('_') {
+            files.extend([CONFIG, WEIGHTS].map(|file| format!("{name}/{file}")));
+        }
+    }
+    Ok(files)
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    text_file::read_file(path, TEXT_BYTES_MAX).map_err(|error| error.to_string())
+}
+
+fn json_if_valid<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    parse(&read(path).ok()?).ok()
+}
+
+fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
+    python_json::from_slice(json.as_bytes()).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_and_what_lies_beside_it_tell_models_for_texts_from_others() {
+        let none = Found { graph: false, tokenizer: false, weights: false, modules: false };
+        let (weights, graph) =
+            (Found { weights: true, ..none }, Found { graph: true, tokenizer: true, ..none });
+        let bert = r#"{"architectures": ["BertModel"], "vocab_size": 9}"#;
+        let words = r#"{"architectures": ["MPNetForMaskedLM"], "vocab_size": 9}"#;
+        let cases = [
+            (bert, weights, true),
+            (bert, graph, true),
+            (words, weights, true),
+            (words, Found { modules: true, ..graph }, true),
+            (r#"{"architectures": ["BertForSequenceClassification"], "vocab_size": 9}"#, graph, true),
+            (r#"{"architectures": null, "vocab_size": 9}"#, weights, true),
+            (
+                r#"{"architectures": ["Qwen3ForCausalLM"], "vocab_size": 9}"#,
+                Found { modules: true, ..graph },
+                true,
+            ),
+            // The callers of these graphs send tokens.
+            (bert, Found { graph: true, ..weights }, false),
+            (words, graph, false),
+            (r#"{"architectures": ["BertForTokenClassification"], "vocab_size": 9}"#, graph, false),
+            (r#"{"architectures": ["GPT2LMHeadModel"], "vocab_size": 9}"#, graph, false),
+            (r#"{"architectures": ["ViTModel"]}"#, graph, false),
+            (bert, Found { tokenizer: true, ..none }, false),
+            ("{}", graph, false),
+        ];
+        for (config, found, expected) in cases {
+            let config_read: Config = serde_json::from_str(config).unwrap();
+            assert_eq!(config_read.reads_texts(found), expected, "{config} {found:?}");
+        }
+    }
+}

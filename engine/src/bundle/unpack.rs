@@ -1,0 +1,140 @@
+//! Unpacks a tar into a folder. The tar comes from outside: if a member is not a plain file or a folder
+//! inside, the whole tar is refused.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, Read};
+use std::path::Path;
+
+use tar::EntryType;
+
+use super::{BundleError, MEMBERS_MAX, inner_path};
+
+/// Every header of a tar has this text at `MAGIC_OFFSET`.
+const MAGIC: &[u8] = b"ustar";
+const MAGIC_OFFSET: usize = 257;
+/// Largest size of a member that only carries the long name of the next one.
+const EXTENSION_BYTES_MAX: u64 = 16 * 1024;
+const COMPARED_BYTES: usize = 256 * 1024;
+
+/// Whether a file is a tar. Blocking.
+pub fn is_bundle(file: &Path) -> Result<bool, BundleError> {
+    let mut head = Vec::with_capacity(MAGIC_OFFSET + MAGIC.len());
+    let opened = File::open(file).map_err(|error| BundleError::io(file, error))?;
+    let head_bytes = (MAGIC_OFFSET + MAGIC.len()) as u64;
+    opened.take(head_bytes).read_to_end(&mut head).map_err(|error| BundleError::io(file, error))?;
+    Ok(head.get(MAGIC_OFFSET..) == Some(MAGIC))
+}
+
+/// Writes the members of a tar into an empty folder, and syncs them. They need no more space than the tar
+/// itself. Blocking.
+///
+/// # Errors
+/// A member is not a plain file, its name leads out of the folder, or there are too many members. Files that
+/// were written before the error stay.
+pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
+    check_extensions(bundle)?;
+    let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
+    let mut archive = tar::Archive::new(io::BufReader::new(opened));
+    for (index, member) in archive.entries().map_err(damaged)?.enumerate() {
+        if index >= MEMBERS_MAX {
+            return Err(BundleError::TooMany { what: "files in the bundle", limit: MEMBERS_MAX });
+        }
+        let mut member = member.map_err(damaged)?;
+        let name = String::from_utf8_lossy(&member.path_bytes()).into_owned();
+        let refuse = |reason: String| BundleError::Member { name: name.clone(), reason };
+        let kind = member.header().entry_type();
+        if kind == EntryType::Directory && matches!(name.as_str(), "." | "./") {
+            continue;
+        }
+        let inner = inner_path(&name).map_err(|reason| refuse(format!("it {reason}")))?;
+        match kind {
+            EntryType::Directory => continue,
+            EntryType::Regular => {}
+            other => return Err(refuse(format!("it is {}", describe(other)))),
+        }
+        let place = folder.join(inner);
+        let parent = place.parent().unwrap_or(folder);
+        fs::create_dir_all(parent).map_err(|error| BundleError::io(parent, error))?;
+        let mut file = File::create_new(&place).map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => refuse("it is there twice".to_owned()),
+            _ => BundleError::io(&place, error),
+        })?;
+        let announced = member.size();
+        let written = io::copy(&mut member, &mut file).map_err(damaged)?;
+        if written != announced {
+            return Err(refuse(format!("{written} of its {announced} bytes are there")));
+        }
+        file.sync_all().map_err(|error| BundleError::io(&place, error))?;
+    }
+    Ok(())
+}
+
+/// Whether every file of a tar is still unchanged in the folder into which the tar was unpacked. Blocking.
+pub fn is_unpacked_in(bundle: &Path, folder: &Path) -> Result<bool, BundleError> {
+    let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
+    let mut archive = tar::Archive::new(io::BufReader::new(opened));
+    for member in archive.entries().map_err(damaged)? {
+        let member = member.map_err(damaged)?;
+        if member.header().entry_type() != EntryType::Regular {
+            continue;
+        }
+        let name = String::from_utf8_lossy(&member.path_bytes()).into_owned();
+        let is_same = inner_path(&name).is_ok_and(|inner| {
+            File::open(folder.join(inner)).is_ok_and(|file| has_same_bytes(member, file).unwrap_or(false))
+        });
+        if !is_same {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn has_same_bytes(one: impl Read, other: impl Read) -> io::Result<bool> {
+    let mut one = io::BufReader::with_capacity(COMPARED_BYTES, one);
+    let mut other = io::BufReader::with_capacity(COMPARED_BYTES, other);
+    loop {
+        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let shared = left.len().min(right.len());
+        if shared == 0 {
+            return Ok(left.len() == right.len());
+        }
+        if left[..shared] != right[..shared] {
+            return Ok(false);
+        }
+        one.consume(shared);
+        other.consume(shared);
+    }
+}
+
+/// Limits the members that carry long names, because they are read into memory.
+fn check_extensions(bundle: &Path) -> Result<(), BundleError> {
+    let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
+    let mut archive = tar::Archive::new(opened);
+    for member in archive.entries_with_seek().map_err(damaged)?.raw(true) {
+        let member = member.map_err(damaged)?;
+        let kind = member.header().entry_type();
+        let extends = kind.is_gnu_longname()
+            || kind.is_gnu_longlink()
+            || kind.is_pax_local_extensions()
+            || kind.is_pax_global_extensions();
+        if extends && member.size() > EXTENSION_BYTES_MAX {
+            let reason = format!("its name takes more than {EXTENSION_BYTES_MAX} bytes");
+            return Err(BundleError::Member { name: "a member".to_owned(), reason });
+        }
+    }
+    Ok(())
+}
+
+fn damaged(error: io::Error) -> BundleError {
+    BundleError::NoModel(format!("the bundle is damaged: {error}"))
+}
+
+fn describe(kind: EntryType) -> &'static str {
+    match kind {
+        EntryType::Symlink | EntryType::Link => "a link",
+        EntryType::Char | EntryType::Block => "a device",
+        EntryType::Fifo => "a pipe",
+        EntryType::GNUSparse => "a sparse file",
+        _ => "no plain file",
+    }
+}

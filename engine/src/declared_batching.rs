@@ -1,0 +1,49 @@
+//! Decides whether rows of different callers may share a call of a Python model. Pure.
+//!
+//! A trial on a few rows can show that code mixes rows, but never that it does not: `predict` may sort, group
+//! or fill them. So the model's process says whether it has a reason for doubt (`runner/independence.py`), and
+//! only the version's settings can overrule that. The decision is made whenever the model is loaded, and is not
+//! stored, so it also applies to versions that earlier releases have registered as batchable.
+
+use starling_domain::models::VersionSettings;
+
+/// Most rows in one call that the settings allow; `None` if they declare nothing about batches.
+pub fn declared_rows(settings: &VersionSettings) -> Option<u32> {
+    match (settings.max_batch, settings.max_queue_delay_micros) {
+        _ if settings.batching_disabled => None,
+        (0, 0) => None,
+        (0, _) => Some(u32::MAX),
+        (rows, _) => Some(rows),
+    }
+}
+
+/// Says why requests are not batched and how to change that. `None` if there is no reason why the model
+/// `may_mix_rows`, or if the settings decide.
+pub fn notice(may_mix_rows: Option<&str>, settings: &VersionSettings) -> Option<String> {
+    let reason = may_mix_rows.filter(|_| !settings.batching_disabled && declared_rows(settings).is_none())?;
+    Some(format!(
+        "requests are not batched, because {reason}. If a prediction never depends on the other rows or on their order, push the model with --max-batch 64 (maxBatch in a manifest) to turn batching on"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_doubtful_model_is_batched_only_as_far_as_its_settings_declare() {
+        let silent = VersionSettings::default();
+        let sized = VersionSettings { max_batch: 8, ..silent };
+        for (settings, rows, has_notice) in [
+            (silent, None, true),
+            (sized, Some(8), false),
+            (VersionSettings { max_batch: 1, ..silent }, Some(1), false),
+            (VersionSettings { max_queue_delay_micros: 500, ..silent }, Some(u32::MAX), false),
+            (VersionSettings { batching_disabled: true, ..sized }, None, false),
+        ] {
+            assert_eq!(declared_rows(&settings), rows, "{settings:?}");
+            assert_eq!(notice(Some("it is code"), &settings).is_some(), has_notice, "{settings:?}");
+            assert_eq!(notice(None, &settings), None);
+        }
+    }
+}

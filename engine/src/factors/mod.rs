@@ -1,0 +1,351 @@
+//! Factors: how far each input of a row moved the model's answer away from the mean answer to other rows, the
+//! background.
+//!
+//! They are Shapley values. A set of inputs is worth the mean answer to rows that take these inputs from the
+//! explained row, and the others from each row of the background. So the factors add up to the answer minus
+//! the mean answer to the background.
+//!
+//! ```text
+//! trees         exactly, from the splits in the model's file  trees/
+//! other models  from their answers to mixtures of rows        mixtures.rs, coalitions.rs
+//! ```
+
+mod batch_size;
+mod coalitions;
+mod columns;
+mod mixtures;
+mod shares;
+mod table;
+mod target;
+#[cfg(test)]
+mod tests;
+mod trees;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use batch_size::GrowingBatch;
+use coalitions::Draws;
+use columns::Columns;
+use mixtures::Mixtures;
+pub use mixtures::ModelRunner;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use starling_domain::Signature;
+use starling_domain::models::DataType;
+pub use table::Background;
+use table::InputRows;
+pub use target::{OutputChoice, default_output, find_output, is_label, is_probability};
+use trees::PreparedTrees;
+
+use crate::bundle::ModelKind;
+use crate::named_columns::checked;
+use crate::oversize::SplitRequest;
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::{InferError, OnnxRuntime, message_tensors};
+
+/// Inputs that count as one feature, by the name of that feature. An input with several elements can be named as a
+/// whole (`x`) or by an element, counted from 1 (`x[3]`).
+pub type Groups = BTreeMap<String, Vec<String>>;
+
+/// Selects what is explained, and which factors are listed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FactorOptions {
+    /// An output, or a column of it such as `quantiles[2]`; `None` for [`default_output`].
+    pub output: Option<String>,
+    /// The name of a class or, if the output names none, its index from 0.
+    pub class: Option<String>,
+    pub direction: FactorSign,
+    pub groups: Groups,
+}
+
+/// The sign of the factors that an explanation lists.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FactorSign {
+    #[default]
+    Both,
+    /// Factors that raised the explained number.
+    Positive,
+    /// Factors that lowered it.
+    Negative,
+}
+
+impl FactorSign {
+    const ALL: [Self; 3] = [Self::Both, Self::Positive, Self::Negative];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Both => "both",
+            Self::Positive => "positive",
+            Self::Negative => "negative",
+        }
+    }
+
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|direction| direction.name() == name)
+    }
+
+    pub fn includes(self, value: f64) -> bool {
+        match self {
+            Self::Both => value != 0.0,
+            Self::Positive => value > 0.0,
+            Self::Negative => value < 0.0,
+        }
+    }
+}
+
+/// Explains the answers of one version against one background.
+#[derive(Debug)]
+pub struct Explainer {
+    signature: Signature,
+    background: InputRows,
+    columns: Columns,
+    trees: Option<PreparedTrees>,
+    choice: OutputChoice,
+    class: Option<String>,
+    direction: FactorSign,
+    /// Classes of the explained output, if the model's file names them. For trees, the first call does.
+    classes: OnceLock<Vec<String>>,
+    /// Set for a Python model. Each explanation starts with the size that the last one has found.
+    batch_size: Option<Mutex<GrowingBatch>>,
+    /// Reason why a node no longer runs the model for explanations.
+    pub halted: Mutex<Option<String>>,
+}
+
+/// The number of an answer that is explained.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExplainedOutput {
+    pub output: String,
+    /// Place in the row of the output, counted from 0. For probabilities, this is the class.
+    pub element: usize,
+    /// Name of that class, if the model names its classes.
+    pub class: Option<String>,
+}
+
+/// The number that the factors of an answer add up to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scale {
+    /// The number in the answer.
+    Answer,
+    /// The logarithm of the odds, of which the model makes the probability in the answer.
+    LogOdds,
+    /// The raw score of trees before another link function, such as softmax or the exponential of a Poisson model.
+    Score,
+}
+
+/// How far an input, or a group of them, moved the answer.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Factor {
+    /// Name of the input or the group. Elements of an input are counted from 1: `x[3]`.
+    pub input: String,
+    /// Negative if the input made the number smaller.
+    pub value: f64,
+}
+
+/// The explanation of one number. `base` and all values add up to it, on its scale.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Attribution {
+    pub target: ExplainedOutput,
+    pub scale: Scale,
+    /// Mean over the background.
+    pub base: f64,
+    /// In the order of the inputs.
+    pub values: Vec<Factor>,
+    /// Distance from the exact value that hardly any of the values exceeds; `None` if they are exact.
+    pub error: Option<f64>,
+}
+
+/// Reason why the answers of a version cannot be explained.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExplainerError {
+    #[error("the model reads texts, whose words have no factors yet")]
+    Texts,
+    #[error(
+        "input '{0}' has more than one axis in each row, as images have, whose parts have no factors yet"
+    )]
+    Images(String),
+    #[error("the model has no probability or other floating-point output to explain, apart from labels")]
+    NoNumbers,
+    #[error("the output cannot be explained: {0}")]
+    Output(String),
+    /// The text names the input.
+    #[error("the background cannot be used: {0}")]
+    Background(String),
+    /// The text names the group.
+    #[error("the groups cannot be used: {0}")]
+    Groups(String),
+    #[error(
+        "{columns} inputs and {rows} background rows need too many runs of the model; take fewer background rows"
+    )]
+    TooWide { columns: usize, rows: usize },
+    #[error("the model cannot be read: {0}")]
+    Model(String),
+}
+
+impl Explainer {
+    /// Reads the trees of the model, if it has any and its inputs reach them unchanged, and tries whether they
+    /// give the model's answers. Otherwise, answers will be explained by more runs of the model. Blocking.
+    pub fn open(
+        runtime: &OnnxRuntime,
+        path: &Path,
+        signature: &Signature,
+        background: Background,
+        options: &FactorOptions,
+    ) -> Result<Self, ExplainerError> {
+        let kind = ModelKind::of(path).map_err(|error| ExplainerError::Model(error.to_string()))?;
+        if kind == ModelKind::Text {
+            return Err(ExplainerError::Texts);
+        }
+        let choice = match &options.output {
+            Some(output) => find_output(&signature.outputs, output).map_err(ExplainerError::Output)?,
+            None => {
+                let output = default_output(&signature.outputs).ok_or(ExplainerError::NoNumbers)?;
+                OutputChoice { output, column: None }
+            }
+        };
+        if choice.column.is_some() && options.class.is_some() {
+            return Err(ExplainerError::Output(
+                "both a column and a class are named; leave one out".to_owned(),
+            ));
+        }
+        let Background(background) = background;
+        let columns = Columns::of(signature, &background, &options.groups)?;
+        let trees = PreparedTrees::find(runtime, path, signature, &background, choice.output);
+        if trees.is_none() {
+            mixtures::pairs(&columns, &background)?;
+        }
+        let classes = match kind {
+            ModelKind::Onnx => target::classes_in_graph(path, &signature.outputs[choice.output]),
+            _ => None,
+        };
+        Ok(Self {
+            signature: signature.clone(),
+            background,
+            columns,
+            trees,
+            choice,
+            class: options.class.clone(),
+            direction: options.direction,
+            classes: classes.map(OnceLock::from).unwrap_or_default(),
+            batch_size: (kind == ModelKind::Python).then(|| Mutex::new(GrowingBatch::FIRST)),
+            halted: Mutex::default(),
+        })
+    }
+
+    pub fn direction(&self) -> FactorSign {
+        self.direction
+    }
+
+    /// Required inputs that the background lacks. They have no factors, and stay as they are in the row.
+    pub fn left_out(&self) -> &[String] {
+        &self.columns.left_out
+    }
+
+    /// Explains each row of a request. The same row and `seed` have the same factors; further rows count the
+    /// seed up. The request, and those that the runner gets, have the form that the model takes.
+    pub fn explain(
+        &self,
+        request: CheckedRequest,
+        seed: u64,
+        runner: &mut ModelRunner<'_>,
+    ) -> Result<Vec<Attribution>, InferError> {
+        let mut request = checked::to_listed(&self.signature, request);
+        let (rows_max, call_time_max) = (runner.rows_max, runner.call_time_max);
+        let mut run = |rows: CheckedRequest| (runner.run)(checked::to_native(&self.signature, rows)?);
+        let runner = &mut ModelRunner { rows_max, call_time_max, run: &mut run };
+        for (input, spec) in request.inputs.iter_mut().zip(&self.signature.inputs) {
+            if let InputData::Typed(contents) = &input.data {
+                input.data =
+                    InputData::Raw(message_tensors::encode(spec.data_type, contents).unwrap_or_default());
+            }
+        }
+        let parameters = request.inputs.split_off(self.signature.inputs.len());
+        let mut rows = self.rows_of(request);
+        rows.iter_mut().for_each(|row| row.inputs.extend(parameters.iter().map(table::copy_of_raw)));
+        let seeds = (0_u64..).map(|row| seed.wrapping_add(row));
+        rows.iter().zip(seeds).map(|(row, seed)| self.explain_row(row, seed, runner)).collect()
+    }
+
+    /// Divides a request into its rows, also where they may not run together.
+    fn rows_of(&self, request: CheckedRequest) -> Vec<CheckedRequest> {
+        let mut inputs = request.inputs.iter().zip(&self.background.inputs);
+        let rows =
+            inputs.find_map(|(input, cells)| Some(input.elements / cells.as_ref()?.width)).unwrap_or(1);
+        let has_them =
+            |input: &CheckedInput| input.is_absent() || input.shape.first() == Some(&(rows as i64));
+        if rows < 2 || !request.inputs.iter().all(has_them) {
+            return vec![request];
+        }
+        let request = CheckedRequest { rows, ..request };
+        SplitRequest::new(&request, &self.signature).parts(1).collect()
+    }
+
+    fn explain_row(
+        &self,
+        row: &CheckedRequest,
+        seed: u64,
+        runner: &mut ModelRunner<'_>,
+    ) -> Result<Attribution, InferError> {
+        let (signature, output) = (&self.signature, self.choice.output);
+        let rows = self.background.with_row(signature, row)?;
+        let known_size = || self.batch_size.as_ref().map(|size| size.lock());
+        let batch_size = known_size().map(|size| *size);
+        let mut mixtures = Mixtures { signature, row, rows: &rows, output, runner, batch_size };
+        let (target, scale, shared) = match &self.trees {
+            Some(trees) => {
+                let own = trees.numbers(&rows, |_| self.background.rows);
+                let values = trees.answer(&own);
+                if values.len() > 1 && self.classes.get().is_none() {
+                    let _ = self.classes.set(mixtures.predict_row()?.classes);
+                }
+                let target = self.target(&values, &[])?;
+                let shared = trees.share_out(&own, target.element, &self.columns);
+                (target, trees.scale(), shared)
+            }
+            None => {
+                let pairs = mixtures::pairs(&self.columns, &self.background)
+                    .map_err(|error| InferError::InvalidArgument(error.to_string()))?;
+                let alone = mixtures.predict_row()?;
+                let target = self.target(&alone.values, &alone.classes)?;
+                let shared =
+                    mixtures.share_out(&alone, target.element, &self.columns, Draws { pairs, seed })?;
+                if let Some((mut known, found)) = known_size().zip(mixtures.batch_size) {
+                    *known = found;
+                }
+                (target, Scale::Answer, shared)
+            }
+        };
+        if !shared.values.iter().chain([&shared.base]).all(|value| value.is_finite()) {
+            return Err(InferError::InvalidArgument(format!(
+                "output '{}' has no factors here, because it is not a finite number for all rows that the explanation needs",
+                target.output
+            )));
+        }
+        let factor = |(name, value): (&String, f64)| Factor { input: name.clone(), value };
+        Ok(Attribution {
+            target,
+            scale,
+            base: shared.base,
+            values: self.columns.names.iter().zip(shared.values).map(factor).collect(),
+            error: shared.error,
+        })
+    }
+
+    /// Chooses among the `values` of one row. `classes` are those of the response, if there is one.
+    fn target(&self, values: &[f64], classes: &[String]) -> Result<ExplainedOutput, InferError> {
+        let output = self.signature.outputs[self.choice.output].name.clone();
+        let mut lists = [classes].into_iter().chain(self.classes.get().map(Vec::as_slice));
+        let classes = lists.find(|classes| classes.len() == values.len()).unwrap_or_default();
+        match target::choose_column(values, classes, self.choice.column, self.class.as_deref()) {
+            Ok(element) => Ok(ExplainedOutput { output, element, class: classes.get(element).cloned() }),
+            Err(problem) => Err(InferError::InvalidArgument(format!("output '{output}' {problem}"))),
+        }
+    }
+}
+
+/// Whether the type holds floating-point numbers.
+pub fn is_float(data_type: DataType) -> bool {
+    matches!(data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64)
+}

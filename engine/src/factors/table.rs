@@ -1,0 +1,289 @@
+//! Rows of a model's inputs, and requests that are put together from them, element by element.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use starling_domain::Signature;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::bytes_elements::{self, LENGTH_BYTES};
+use starling_tensors::data_type::element_bytes;
+use starling_tensors::elements::{float, integer};
+
+use super::ExplainerError;
+use crate::local_model::TableInput;
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::{InferError, message_tensors};
+
+/// A longer value is a text and not a category. Its words would need factors of their own.
+const CATEGORY_BYTES_MAX: usize = 128;
+
+/// Rows with which explained rows are compared: a sample of what the model is asked.
+#[derive(Debug, Clone)]
+pub struct Background(pub(super) InputRows);
+
+impl Background {
+    /// Most rows.
+    pub const ROWS_MAX: usize = 100;
+
+    /// Takes inputs of the model, each with a row on its first axis for every row of the sample. A missing
+    /// number is NaN. Inputs that the sample lacks have no factors, as have inputs with a default.
+    pub fn new(signature: &Signature, inputs: Vec<TableInput>) -> Result<Self, ExplainerError> {
+        let mut table = InputRows { rows: 0, inputs: vec![None; signature.inputs.len()] };
+        for TableInput { name, shape, raw } in inputs {
+            let refuse = |reason: &str| ExplainerError::Background(format!("input '{name}' {reason}"));
+            let Some(place) = signature.inputs.iter().position(|spec| spec.name == name) else {
+                return Err(refuse("is not one of the model's"));
+            };
+            let spec = &signature.inputs[place];
+            if spec.optional {
+                continue;
+            }
+            if spec.shape.len() > 2 || shape.len() > 2 {
+                return Err(ExplainerError::Images(spec.name.clone()));
+            }
+            if !message_tensors::fits(spec.data_type, &shape, &raw) {
+                return Err(refuse("has contents that do not fit its type and shape"));
+            }
+            let rows = shape.first().map_or(0, |rows| *rows as usize);
+            if !(1..=Self::ROWS_MAX).contains(&rows) {
+                return Err(refuse(&format!("has {rows} rows; 1 to {} are allowed", Self::ROWS_MAX)));
+            }
+            if table.rows != 0 && table.rows != rows {
+                return Err(refuse(&format!("has {rows} rows, and another one {}", table.rows)));
+            }
+            let width = shape.get(1).map_or(1, |width| *width as usize);
+            if width == 0 {
+                return Err(refuse("has no elements"));
+            }
+            if let Some(declared) =
+                spec.shape.get(1).filter(|declared| ![-1, width as i64].contains(*declared))
+            {
+                return Err(refuse(&format!(
+                    "has {width} elements in a row, and the model takes {declared}"
+                )));
+            }
+            let cells = Cells::new(spec.data_type, width, raw);
+            if spec.data_type == DataType::Bytes && cells.longest() > CATEGORY_BYTES_MAX {
+                return Err(ExplainerError::Texts);
+            }
+            table.rows = rows;
+            table.inputs[place] = Some(cells);
+        }
+        match table.columns() {
+            0 => Err(ExplainerError::Background("it has none of the model's inputs".to_owned())),
+            _ => Ok(Self(table)),
+        }
+    }
+}
+
+/// Rows of a model's inputs. Their elements, side by side, are the columns.
+#[derive(Debug, Clone)]
+pub(super) struct InputRows {
+    pub rows: usize,
+    /// By place in the signature. `None` if the rows lack the input, or if it has a default.
+    pub inputs: Vec<Option<Cells>>,
+}
+
+/// The elements of one input.
+#[derive(Debug, Clone)]
+pub(super) struct Cells {
+    /// FP64 instead of the type of the input if integers or booleans have missing values.
+    pub data_type: DataType,
+    /// Number of elements in a row.
+    pub width: usize,
+    raw: Bytes,
+    /// Size of an element; 0 for BYTES.
+    size: usize,
+    /// Offset of each element, and the end of the last one; only for BYTES.
+    starts: Vec<usize>,
+}
+
+impl Cells {
+    /// The contents must fit the type and have whole rows.
+    fn new(data_type: DataType, width: usize, raw: Bytes) -> Self {
+        let size = element_bytes(data_type);
+        let starts = if size.is_none() { bytes_elements::starts(&raw) } else { Vec::new() };
+        Self { data_type, width, raw, size: size.unwrap_or(0), starts }
+    }
+
+    /// An element as it stands in raw contents.
+    fn get(&self, row: usize, element: usize) -> &[u8] {
+        let index = row * self.width + element;
+        match self.size {
+            0 => &self.raw[self.starts[index]..self.starts[index + 1]],
+            size => &self.raw[index * size..(index + 1) * size],
+        }
+    }
+
+    /// NaN for types that are no numbers.
+    fn number(&self, row: usize, element: usize) -> f64 {
+        let element = self.get(row, element);
+        let whole = || match self.data_type {
+            DataType::Bool => Some(f64::from(element != [0])),
+            _ => integer(self.data_type, element).map(|number| number as f64),
+        };
+        float(self.data_type, element).or_else(whole).unwrap_or(f64::NAN)
+    }
+
+    /// The elements of all rows as FP64.
+    fn as_floats(&self) -> Vec<u8> {
+        let rows = self.raw.len() / (self.size * self.width).max(1);
+        let elements = (0..rows).flat_map(|row| (0..self.width).map(move |element| (row, element)));
+        elements.flat_map(|(row, element)| self.number(row, element).to_le_bytes()).collect()
+    }
+
+    fn longest(&self) -> usize {
+        self.starts.windows(2).map(|pair| pair[1] - pair[0] - LENGTH_BYTES).max().unwrap_or(0)
+    }
+}
+
+impl InputRows {
+    pub(super) fn columns(&self) -> usize {
+        self.inputs.iter().flatten().map(|cells| cells.width).sum()
+    }
+
+    /// Columns of one input.
+    pub(super) fn columns_of(&self, place: usize) -> Range<usize> {
+        let width = |cells: &Option<Cells>| cells.as_ref().map_or(0, |cells| cells.width);
+        let first = self.inputs.iter().take(place).map(width).sum();
+        first..first + self.inputs.get(place).map_or(0, width)
+    }
+
+    /// Returns these rows, and after them the only row of a request with raw contents.
+    pub(super) fn with_row(&self, signature: &Signature, row: &CheckedRequest) -> Result<Self, InferError> {
+        let mut inputs = Vec::with_capacity(self.inputs.len());
+        for ((spec, cells), input) in signature.inputs.iter().zip(&self.inputs).zip(&row.inputs) {
+            let Some(cells) = cells else {
+                inputs.push(None);
+                continue;
+            };
+            let own = match &input.data {
+                InputData::Raw(raw) if input.elements == cells.width => {
+                    Cells::new(spec.data_type, cells.width, raw.clone())
+                }
+                InputData::Floats(raw) if input.elements == cells.width => {
+                    Cells::new(DataType::Fp64, cells.width, raw.clone())
+                }
+                _ => {
+                    return Err(InferError::InvalidArgument(format!(
+                        "input '{}' has {} elements, but a row of the background has {}; factors are for one row at a time",
+                        spec.name, input.elements, cells.width
+                    )));
+                }
+            };
+            let (data_type, joined) = match own.data_type == cells.data_type {
+                true => (cells.data_type, [&*cells.raw, &*own.raw].concat()),
+                false => (DataType::Fp64, [cells.as_floats(), own.as_floats()].concat()),
+            };
+            inputs.push(Some(Cells::new(data_type, cells.width, joined.into())));
+        }
+        Ok(Self { rows: self.rows + 1, inputs })
+    }
+
+    /// The inputs and elements of all columns, in order.
+    fn elements(&self) -> impl Iterator<Item = (&Cells, usize)> {
+        let cells = self.inputs.iter().flatten();
+        cells.flat_map(|cells| (0..cells.width).map(move |element| (cells, element)))
+    }
+
+    /// For each column, whether the last row differs there from any other.
+    pub(super) fn last_row_differs(&self) -> Vec<bool> {
+        let last = self.rows - 1;
+        let differs = |(cells, element): (&Cells, usize)| {
+            (0..last).any(|row| cells.get(row, element) != cells.get(last, element))
+        };
+        self.elements().map(differs).collect()
+    }
+
+    /// Numbers of a row whose columns come from the rows that `pick` returns.
+    pub(super) fn numbers(&self, pick: impl Fn(usize) -> usize) -> Vec<f64> {
+        let number =
+            |(column, (cells, element)): (usize, (&Cells, usize))| cells.number(pick(column), element);
+        self.elements().enumerate().map(number).collect()
+    }
+
+    /// Returns one element with its type. A string comes without its length.
+    pub(super) fn element(&self, row: usize, column: usize) -> Option<(DataType, &[u8])> {
+        let (cells, element) = self.elements().nth(column)?;
+        let length_bytes = if cells.data_type == DataType::Bytes { LENGTH_BYTES } else { 0 };
+        Some((cells.data_type, &cells.get(row, element)[length_bytes..]))
+    }
+
+    /// Puts a request together whose columns come from the rows that `pick` returns for each row of the request
+    /// and each column. All else is as in the only row of `like`.
+    pub(super) fn request(
+        &self,
+        signature: &Signature,
+        like: &CheckedRequest,
+        rows: Range<usize>,
+        pick: impl Fn(usize, usize) -> usize,
+    ) -> CheckedRequest {
+        let mut inputs = Vec::with_capacity(like.inputs.len());
+        let mut first_column = 0;
+        for ((spec, given), cells) in signature.inputs.iter().zip(&like.inputs).zip(&self.inputs) {
+            let Some(cells) = cells else {
+                inputs.push(for_all_rows(spec, given, rows.len()));
+                continue;
+            };
+            let mut raw = BytesMut::new();
+            for row in rows.clone() {
+                for element in 0..cells.width {
+                    raw.put_slice(cells.get(pick(row, first_column + element), element));
+                }
+            }
+            first_column += cells.width;
+            let data = if cells.data_type == spec.data_type { InputData::Raw } else { InputData::Floats };
+            inputs.push(stacked(given, rows.len(), data(raw.freeze())));
+        }
+        inputs.extend(like.inputs.iter().skip(signature.inputs.len()).map(copy_of_raw));
+        let (rows, concatenable) = (rows.len(), like.concatenable);
+        CheckedRequest { id: String::new(), inputs, rows, concatenable, raw: true, wanted: None }
+    }
+
+    /// The first row as a request. `None` if the rows lack an input that the model requires.
+    pub(super) fn first_row(&self, signature: &Signature) -> Option<CheckedRequest> {
+        let input = |(spec, cells): (&TensorSpec, &Option<Cells>)| match cells {
+            Some(cells) => {
+                let width = cells.width as i64;
+                let shape = match spec.shape.as_slice() {
+                    [-1] | [1] => vec![1],
+                    [_] => vec![width],
+                    _ => vec![1, width],
+                };
+                Some(CheckedInput { shape, elements: cells.width, data: InputData::Absent })
+            }
+            None => spec.optional.then(CheckedInput::absent),
+        };
+        let inputs = signature.inputs.iter().zip(&self.inputs).map(input).collect::<Option<Vec<_>>>()?;
+        let concatenable = signature.batchable;
+        let like =
+            CheckedRequest { id: String::new(), inputs, rows: 1, concatenable, raw: true, wanted: None };
+        Some(self.request(signature, &like, 0..1, |_, _| 0))
+    }
+}
+
+/// Gives all rows of a request the same value of an input that has no columns.
+fn for_all_rows(spec: &TensorSpec, given: &CheckedInput, rows: usize) -> CheckedInput {
+    match &given.data {
+        // A value that replaces a default applies to the whole run, unless it is a column.
+        InputData::Raw(_) if spec.optional && spec.shape.first() != Some(&-1) => copy_of_raw(given),
+        InputData::Raw(raw) => stacked(given, rows, InputData::Raw(raw.repeat(rows).into())),
+        InputData::Floats(raw) => stacked(given, rows, InputData::Floats(raw.repeat(rows).into())),
+        InputData::Typed(_) | InputData::Absent => CheckedInput::absent(),
+    }
+}
+
+/// Copies an input that applies to a whole run, such as the model's parameters, which follow its inputs.
+pub(super) fn copy_of_raw(given: &CheckedInput) -> CheckedInput {
+    let InputData::Raw(raw) = &given.data else { return CheckedInput::absent() };
+    CheckedInput { shape: given.shape.clone(), elements: given.elements, data: InputData::Raw(raw.clone()) }
+}
+
+/// Gives a request with one row this many. A single row may have no axis for them.
+fn stacked(given: &CheckedInput, rows: usize, data: InputData) -> CheckedInput {
+    let mut shape = given.shape.clone();
+    if let Some(first) = shape.first_mut().filter(|_| rows > 1) {
+        *first = rows as i64;
+    }
+    CheckedInput { shape, elements: given.elements * rows, data }
+}

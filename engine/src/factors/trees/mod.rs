@@ -1,0 +1,237 @@
+//! Factors of tree ensembles, exactly. They add up to the score before its last transformation: for a
+//! probability, the logarithm of the odds.
+
+mod shapley;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shapley::{Rows, ShapleyWalk};
+use starling_domain::Signature;
+use starling_domain::models::DataType;
+use starling_tensors::elements::{Elements, float};
+use starling_trees::formats::Booster;
+use starling_trees::{Ensemble, Link, Precision, Score, Split};
+
+use super::Scale;
+use super::coalitions::{Random, ShapValues};
+use super::columns::Columns;
+use super::shares::ShapleyWeights;
+use super::table::InputRows;
+use crate::OnnxRuntime;
+use crate::named_columns::checked;
+use crate::onnx_messages::graph_of;
+use crate::run_stop::RunStop;
+use crate::session::ModelSession;
+use crate::session_options::SessionOptions;
+use crate::time_limit::with_time_limit;
+use crate::trees::onnx::operator;
+use crate::trees::onnx::source::{self, EnsembleFeatures};
+use crate::trees::{CategoryCodes, read_booster};
+
+/// Rows on which the trees must answer what the model answers.
+const TRIED_ROWS: usize = 100;
+/// Longest time of that trial.
+const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
+/// Allowed difference from the model, which adds up in single precision: absolute, and relative.
+const TOLERANCE: f64 = 1e-4;
+
+/// The columns whose values are categories, with their codes.
+type Categories = Vec<(usize, CategoryCodes)>;
+
+/// The trees of a model, prepared for one background.
+#[derive(Debug)]
+pub(super) struct PreparedTrees {
+    trees: Ensemble,
+    categories: Categories,
+    shares: ShapleyWeights,
+    /// The background rows that pass each split.
+    passing: Vec<Rows>,
+    /// Mean of each score over the background.
+    bases: Vec<f64>,
+    background_rows: usize,
+}
+
+impl PreparedTrees {
+    /// Reads the trees of an ONNX graph or of an XGBoost or LightGBM file, and compares them with the model's
+    /// predictions. `None` if they do not explain this output. Blocking.
+    pub(super) fn find(
+        runtime: &OnnxRuntime,
+        path: &Path,
+        signature: &Signature,
+        background: &InputRows,
+        output: usize,
+    ) -> Option<Self> {
+        let (mut trees, categories) = match read_booster(path) {
+            Some(booster) => of_booster(booster, signature, background)?,
+            None => (of_graph(path, signature, background)?, Vec::new()),
+        };
+        if let ([score], [_, 2]) = (&trees.scores[..], &signature.outputs[output].shape[..]) {
+            // The probabilities of both classes come from one score.
+            trees.scores = vec![Score { base: -score.base, factor: -score.factor, ..*score }, *score];
+        }
+        let found = Self::new(trees, categories, background);
+        found.try_on(runtime, path, signature, background, output).map(|()| found)
+    }
+
+    fn new(trees: Ensemble, categories: Categories, background: &InputRows) -> Self {
+        let rows: Vec<Vec<f64>> =
+            (0..background.rows).map(|row| numbers(background, &trees, &categories, |_| row)).collect();
+        let passing = |split: &Split| {
+            let passes = rows.iter().enumerate().filter(|(_, row)| split.passes(row));
+            passes.fold(0, |passing: Rows, (place, _)| passing | (1 << place))
+        };
+        let mut bases = vec![0.0; trees.scores.len()];
+        for row in &rows {
+            for (base, score) in bases.iter_mut().zip(trees.scores(row)) {
+                *base += score / rows.len() as f64;
+            }
+        }
+        Self {
+            categories,
+            shares: ShapleyWeights::up_to(trees.depth.min(background.columns())),
+            passing: trees.splits.iter().map(passing).collect(),
+            bases,
+            background_rows: background.rows,
+            trees,
+        }
+    }
+
+    pub(super) fn scale(&self) -> Scale {
+        match self.trees.link {
+            Link::Identity => Scale::Answer,
+            Link::Logistic => Scale::LogOdds,
+            _ => Scale::Score,
+        }
+    }
+
+    /// The columns of a row as the trees compare them. The row takes each from the row that `pick` returns.
+    pub(super) fn numbers(&self, rows: &InputRows, pick: impl Fn(usize) -> usize) -> Vec<f64> {
+        numbers(rows, &self.trees, &self.categories, pick)
+    }
+
+    /// The output for such a row.
+    pub(super) fn answer(&self, row: &[f64]) -> Vec<f64> {
+        self.trees.predict(row)
+    }
+
+    /// Shares one score of a row out among the columns.
+    pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> ShapValues {
+        let score = self.trees.scores[element];
+        let (trees, shares, passing) = (&self.trees, &self.shares, &self.passing);
+        let walk = ShapleyWalk { trees, shares, passing, row, players: &columns.factors, sum: score.sum };
+        let all = Rows::MAX >> (Rows::BITS as usize - self.background_rows);
+        let sums = walk.values(all).into_iter().take(columns.names.len());
+        let values = sums.map(|sum| score.factor * sum / self.background_rows as f64).collect();
+        ShapValues { base: self.bases[element], values, error: None }
+    }
+
+    /// Returns `None` unless the trees predict the output as the model does, on rows that are mixed from those of the
+    /// background.
+    fn try_on(
+        &self,
+        runtime: &OnnxRuntime,
+        path: &Path,
+        signature: &Signature,
+        background: &InputRows,
+        output: usize,
+    ) -> Option<()> {
+        let like = background.first_row(signature)?;
+        let mut session = ModelSession::open(runtime, path, &SessionOptions::INSPECTION).ok()?;
+        let mut random = Random(0);
+        let mut try_row = |stop: &RunStop| -> Option<()> {
+            let picked: Vec<usize> =
+                (0..background.columns()).map(|_| random.below(background.rows)).collect();
+            let expected = self.answer(&self.numbers(background, |column| picked[column]));
+            let request = background.request(signature, &like, 0..1, |_, column| picked[column]);
+            session.fill(&[Arc::new(checked::to_native(signature, request).ok()?)]);
+            let ran = session.run(stop).ok()?;
+            let column = ran.columns.get(output)?;
+            let elements = Elements::of(column.data_type, &column.raw);
+            let answer = elements.iter().filter_map(|element| float(column.data_type, element));
+            are_close(&answer.collect::<Vec<_>>(), &expected).then_some(())
+        };
+        with_time_limit(TRIAL_TIME_MAX, |stop| (0..TRIED_ROWS).try_for_each(|_| try_row(stop)))?
+    }
+}
+
+fn of_graph(path: &Path, signature: &Signature, background: &InputRows) -> Option<Ensemble> {
+    let graph = graph_of(path)?;
+    let mut inputs = columns_of_inputs(background);
+    if let Some(matrix) = signature.matrix.as_ref().filter(|matrix| matrix.is_renamed) {
+        // The graph knows only the matrix.
+        let parts = inputs.drain(..matrix.columns.len()).collect::<Option<Vec<EnsembleFeatures>>>()?;
+        let columns = parts.into_iter().flat_map(|part| part.columns).collect();
+        inputs.insert(0, Some(EnsembleFeatures { columns, data_type: matrix.input.data_type }));
+    }
+    let (node, features) = source::find(&graph, &signature.native(), &inputs)?;
+    let mut trees = operator::read(node, &features.columns)?;
+    trees.precision =
+        if features.data_type == DataType::Fp32 { Precision::Single } else { Precision::Double };
+    Some(trees)
+}
+
+fn columns_of_inputs(background: &InputRows) -> Vec<Option<EnsembleFeatures>> {
+    let inputs = background.inputs.iter().enumerate().map(|(place, cells)| {
+        Some(EnsembleFeatures {
+            columns: background.columns_of(place).collect(),
+            data_type: cells.as_ref()?.data_type,
+        })
+    });
+    inputs.collect()
+}
+
+/// Matches features with inputs by name, because a sample may have given the inputs another order.
+fn of_booster(
+    booster: Booster,
+    signature: &Signature,
+    background: &InputRows,
+) -> Option<(Ensemble, Categories)> {
+    let Booster {
+        ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, ..
+    } = booster;
+    if predicts_best_class {
+        // The trees can explain only the probabilities that `XGBClassifier` adds to such a model.
+        trees.link = Link::Softmax;
+    }
+    // LightGBM writes underscores for spaces.
+    let input_of = |name: &String| {
+        signature.inputs.iter().position(|spec| spec.name == *name || spec.name.replace(' ', "_") == *name)
+    };
+    let by_name = feature_names.and_then(|names| names.iter().map(input_of).collect::<Option<Vec<_>>>());
+    let columns: Vec<usize> = match by_name {
+        Some(inputs) => {
+            inputs.into_iter().map(|input| background.columns_of(input).next()).collect::<Option<_>>()?
+        }
+        None => (background.columns() == feature_count).then(|| (0..feature_count).collect())?,
+    };
+    trees.splits.iter_mut().for_each(|split| split.column = columns[split.column]);
+    let categories = categories
+        .iter()
+        .map(|(feature, values)| Some((*columns.get(*feature)?, CategoryCodes::new(values))));
+    Some((trees, categories.collect::<Option<_>>()?))
+}
+
+fn numbers(
+    rows: &InputRows,
+    trees: &Ensemble,
+    categories: &Categories,
+    pick: impl Fn(usize) -> usize,
+) -> Vec<f64> {
+    let mut numbers = rows.numbers(&pick);
+    for (column, codes) in categories {
+        let code = rows
+            .element(pick(*column), *column)
+            .and_then(|(data_type, element)| codes.code(data_type, element));
+        numbers[*column] = code.unwrap_or(f64::NAN);
+    }
+    numbers.into_iter().map(|number| trees.precision.round(number)).collect()
+}
+
+fn are_close(answer: &[f64], expected: &[f64]) -> bool {
+    let close = |(one, other): (&f64, &f64)| (one - other).abs() <= TOLERANCE * (1.0 + other.abs());
+    answer.len() == expected.len() && answer.iter().zip(expected).all(close)
+}

@@ -1,0 +1,62 @@
+//! Opens and runs models: ONNX, Python, tree ensembles and text models. It knows nothing of the cluster, so nodes,
+//! workers and `starling run` use the same code.
+
+// `testing.rs` names this crate as the other crates do.
+#[cfg(test)]
+extern crate self as starling_engine;
+
+pub mod bundle;
+pub mod category_rows;
+mod cuda_libraries;
+pub mod declared_batching;
+pub mod devices;
+pub mod error;
+pub mod factors;
+pub mod golden;
+pub mod input_lengths;
+mod library_search;
+pub mod local_model;
+pub mod memory;
+pub mod message_tensors;
+mod named_axes;
+pub mod named_columns;
+mod onnx_messages;
+mod onnx_session;
+mod output_kind;
+pub mod oversize;
+pub mod preload;
+pub mod probe_request;
+mod python;
+pub mod row_batching;
+mod row_influence;
+pub mod run_error;
+pub mod run_stop;
+pub mod runtime;
+mod runtime_log;
+pub mod session;
+pub mod session_options;
+mod session_pool;
+mod shared_session;
+mod signature;
+mod telemetry_opt_out;
+pub mod tensor;
+pub mod text;
+pub mod text_file;
+pub mod text_locale;
+pub mod thread_priority;
+pub mod time_limit;
+pub mod trees;
+mod trial;
+mod unused_settings;
+pub mod version_key;
+mod zip_map;
+
+#[cfg(test)]
+mod testing;
+
+pub use error::InferError;
+pub use python::sample_file::{SAMPLE_TABLES, SampleReader, set_sample_reader};
+pub use python::settings::PythonSettings;
+pub use runtime::{OnnxRuntime, OrtOptions};
+pub use signature::Inspection;
+pub use version_key::VersionKey;

@@ -1,0 +1,376 @@
+//! Runs a model outside a node: opens it from its file, and answers requests of the protocol.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use starling_domain::Signature;
+use starling_domain::models::{DataType, TensorSpec, VersionSettings};
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+
+use super::bundle::ModelKind;
+use super::devices::Device;
+use super::named_columns::checked;
+use super::oversize::SplitRequest;
+use super::row_batching::RowBatching;
+use super::row_influence::RowInfluence;
+use super::run_error::RunError;
+use super::run_stop::RunStop;
+use super::runtime::NotAModel;
+use super::session::{ModelSession, RunOutput};
+use super::session_options::SessionOptions;
+use super::session_pool::{Processes, SessionPool, processes_max};
+pub use super::tensor::check::TableInput;
+use super::tensor::check::{CheckedInput, CheckedRequest, InputData, check_rows};
+pub use super::tensor::columns_out::OutputColumn;
+use super::tensor::input_rules::InputRules;
+use super::tensor::respond::{keep_lists, respond, shape_of};
+use super::trees::TreeSession;
+use super::{probe_request, signature, trial};
+use crate::factors::{Attribution, Explainer, ModelRunner};
+use crate::row_batching::row_ranges;
+use crate::{InferError, Inspection, OnnxRuntime};
+
+/// A model and its sessions, which several threads may use.
+pub struct LocalModel {
+    name: String,
+    signature: Signature,
+    /// The same signature in the form that the model takes, which all checked requests have.
+    native: Signature,
+    input_rules: InputRules,
+    /// The first row of a Python model's sample, in the form of `signature`.
+    sample: Option<CheckedRequest>,
+    device: Device,
+    /// Most rows in one run, as far as the user or the version has limited them.
+    rows_max: usize,
+    /// Reason why rows run one by one until somebody declares that they are independent.
+    undeclared: Option<String>,
+    /// Set if the model declares a single answer, but gave one for each of a few rows.
+    rows_together: Option<RowBatching>,
+    /// Number of sessions that share a batch of a table. Texts take so long that a table of a single batch
+    /// would leave the others without work.
+    sessions_per_batch: usize,
+    /// Set if the tree engine runs the model.
+    trees: Option<TreeSession>,
+    stop: RunStop,
+    sessions: SessionPool,
+}
+
+/// Most requests in one run. More requests gain nothing, and large inputs take memory.
+const REQUESTS_TOGETHER_MAX: usize = 64;
+/// Size of the inputs of a run on the CPU. Intermediate results of this size stay in the cache of a core.
+const CPU_RUN_BYTES: usize = 128 << 10;
+/// Other devices are faster with large runs.
+const DEVICE_RUN_BYTES: usize = 16 << 20;
+/// Most sessions that share a batch. Each part of a batch has a thread, and a large table has many batches.
+const SESSIONS_PER_BATCH_MAX: usize = 16;
+/// Most rows of a batch that a session answers before it gets the next part. Long texts may stand together.
+const PART_ROWS_MAX: usize = 512;
+
+impl LocalModel {
+    /// Loads the model from its file or folder, and tries whether rows may run together. Allows `runs` runs
+    /// at the same time, if the device lets sessions be shared, or there is memory for as many processes.
+    /// Python models run on the devices of their own settings, and not on this one. Blocking.
+    pub fn open(runtime: &OnnxRuntime, path: &Path, device: Device, runs: usize) -> Result<Self, NotAModel> {
+        Self::open_with_max_batch(runtime, path, device, runs, None)
+    }
+
+    /// Like [`Self::open`]. A `max_batch` limits the rows of a run, and declares that they are independent.
+    /// Without it, a Python model that may mix rows is limited to what its version declares, or to one row.
+    pub fn open_with_max_batch(
+        runtime: &OnnxRuntime,
+        path: &Path,
+        device: Device,
+        runs: usize,
+        max_batch: Option<u32>,
+    ) -> Result<Self, NotAModel> {
+        let begun = Instant::now();
+        let python = runtime.python().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
+        let declared = max_batch.or_else(|| python?.declared_rows);
+        let settings = VersionSettings { max_batch: declared.unwrap_or(0), ..VersionSettings::default() };
+        let (Inspection { mut signature, .. }, inspected) = runtime.inspect_and_keep(path, &settings)?;
+        let may_mix_rows = inspected.may_mix_rows().filter(|_| signature.batchable);
+        let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
+        let undeclared = may_mix_rows.filter(|_| declared.is_none()).map(str::to_owned);
+        signature.batchable &= rows_max != Some(1);
+        let (options, mut first, processes) = match inspected.process_bytes() {
+            Some(process_bytes) => {
+                let options = signature::inspection_options(runtime, path, &settings);
+                let processes = Processes {
+                    runtime: runtime.clone(),
+                    path: path.to_owned(),
+                    options,
+                    count_max: processes_max(runs, process_bytes, crate::memory::memory_bytes()),
+                    one_until: Instant::now() + begun.elapsed(),
+                };
+                (options, inspected, Some(processes))
+            }
+            None => {
+                drop(inspected);
+                let options = SessionOptions { device, ..SessionOptions::INSPECTION };
+                let first = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
+                (options, first, None)
+            }
+        };
+        let may_run_together = signature::declares_one_answer(&first)
+            && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
+        let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
+        let sessions_per_batch =
+            if first.is_fully_declared() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
+        let input_rules = first.input_rules();
+        let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
+        let trees = first.trees().cloned();
+        idle.push(first);
+        Ok(Self {
+            name: path.display().to_string(),
+            native: signature.native().into_owned(),
+            signature,
+            input_rules,
+            sample,
+            device: options.device,
+            rows_max: rows_max.map_or(usize::MAX, |rows| rows.max(1) as usize),
+            undeclared,
+            rows_together: may_run_together.then(RowBatching::untried),
+            sessions_per_batch,
+            trees,
+            stop: RunStop::new().map_err(|error| NotAModel(error.to_string()))?,
+            sessions: SessionPool::new(idle, processes),
+        })
+    }
+
+    pub fn signature(&self) -> &Signature {
+        &self.signature
+    }
+
+    /// Whether every input may have missing values, and integers may have fractions.
+    pub fn takes_gaps(&self) -> bool {
+        self.input_rules.is_table
+    }
+
+    /// Whether a table has an output with several values as a list, also if it has a column for each class.
+    pub fn keeps_lists(&self) -> bool {
+        self.input_rules.accepts_null
+    }
+
+    /// Whether the rows of a table may run together. Requests share runs by the signature alone, as in a
+    /// node.
+    pub fn takes_many_rows(&self) -> bool {
+        self.signature.batchable || self.rows_together.as_ref().is_some_and(RowBatching::are_allowed)
+    }
+
+    /// Most rows in one run, if they may run together.
+    pub fn rows_max(&self) -> usize {
+        self.rows_max
+    }
+
+    /// Reason why the rows of a Python model run one by one, if a declaration would let them run together.
+    pub fn undeclared(&self) -> Option<&str> {
+        self.undeclared.as_deref()
+    }
+
+    /// Size of the inputs with which a run is fastest, if the rows may run together.
+    pub fn run_bytes(&self) -> usize {
+        match self.device {
+            Device::Cpu if self.sessions_per_batch == 1 => CPU_RUN_BYTES,
+            _ => DEVICE_RUN_BYTES,
+        }
+    }
+
+    /// Returns the first row of the model's own sample or else made-up values, to try the model without real
+    /// rows. `None` if an input is too large for that.
+    pub fn synthetic_row(&self) -> Option<Vec<TableInput>> {
+        let synthetic = probe_request::synthetic(&self.signature);
+        let is_raw = |sample: &&CheckedRequest| {
+            !sample.inputs.iter().any(|input| matches!(input.data, InputData::Floats(_)))
+        };
+        let made_up = &self.sample.as_ref().filter(is_raw).or(synthetic.as_ref())?.inputs;
+        let given = |(spec, input): (&TensorSpec, &CheckedInput)| match &input.data {
+            InputData::Raw(raw) => {
+                Some(TableInput { name: spec.name.clone(), shape: input.shape.clone(), raw: raw.clone() })
+            }
+            InputData::Typed(_) | InputData::Floats(_) | InputData::Absent => None,
+        };
+        Some(self.signature.inputs.iter().zip(made_up).filter_map(given).collect())
+    }
+
+    /// Answers rows of a table with all outputs, in the order of the signature. An `InvalidArgument` may also
+    /// ask for fewer rows at once; a single row is always run. Blocking, also while all sessions are busy.
+    pub fn infer_rows(&self, inputs: Vec<TableInput>) -> Result<Vec<OutputColumn>, InferError> {
+        self.infer_checked_rows(self.check_table(inputs)?)
+    }
+
+    /// Like [`Self::infer_rows`], for the raw columns of the model's only input. Returns `None` if the model needs
+    /// them as a matrix.
+    pub fn infer_columns(
+        &self,
+        data_type: DataType,
+        columns: &[Bytes],
+    ) -> Option<Result<Vec<OutputColumn>, InferError>> {
+        let outputs = self.trees.as_ref()?.run_columns(data_type, columns, &self.stop)?;
+        Some(outputs.map(|outputs| self.with_declared_shapes(outputs)).map_err(as_answer))
+    }
+
+    /// Like [`Self::infer_rows`], for rows whose types differ from those of the signature.
+    pub fn infer_converted_rows(&self, rows: ModelInferRequest) -> Result<Vec<OutputColumn>, InferError> {
+        self.infer_checked_rows(self.input_rules.check(&self.name, &self.native, rows)?)
+    }
+
+    fn check_table(&self, inputs: Vec<TableInput>) -> Result<CheckedRequest, InferError> {
+        checked::to_native(&self.signature, check_rows(&self.name, &self.signature, inputs)?)
+    }
+
+    fn infer_checked_rows(&self, request: CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
+        let request = Arc::new(request);
+        let run = |request: &Arc<CheckedRequest>| self.run_alone(request);
+        let columns = match &self.rows_together {
+            Some(rows_together) => rows_together.answer(&self.native.inputs, &request, run)?,
+            None if self.sessions_per_batch > 1 && request.concatenable => self.run_in_parts(&request)?,
+            None => run(&request)?,
+        };
+        Ok(self.with_declared_shapes(columns))
+    }
+
+    fn with_declared_shapes(&self, mut columns: Vec<OutputColumn>) -> Vec<OutputColumn> {
+        for (column, declared) in columns.iter_mut().zip(&self.signature.outputs) {
+            column.shape = shape_of(column, declared);
+        }
+        columns
+    }
+
+    /// Explains the answer to each row of a table. Further rows count the `seed` up. Blocking.
+    pub fn explain(
+        &self,
+        explainer: &Explainer,
+        inputs: Vec<TableInput>,
+        seed: u64,
+    ) -> Result<Vec<Attribution>, InferError> {
+        self.explain_checked(explainer, self.check_table(inputs)?, seed)
+    }
+
+    /// Like [`Self::explain`], for rows whose types may differ from those of the signature.
+    pub fn explain_request(
+        &self,
+        explainer: &Explainer,
+        rows: ModelInferRequest,
+        seed: u64,
+    ) -> Result<Vec<Attribution>, InferError> {
+        self.explain_checked(explainer, self.input_rules.check(&self.name, &self.native, rows)?, seed)
+    }
+
+    fn explain_checked(
+        &self,
+        explainer: &Explainer,
+        request: CheckedRequest,
+        seed: u64,
+    ) -> Result<Vec<Attribution>, InferError> {
+        let row_bytes = request.bytes() / request.rows.max(1);
+        let rows_max = self.rows_max.min(self.run_bytes() / row_bytes.max(1));
+        let mut run = |rows: CheckedRequest| {
+            let (rows, began) = (Arc::new(rows), Instant::now());
+            let columns = self.run_alone(&rows)?;
+            Ok((respond(&self.signature, &rows, &columns, None), began.elapsed()))
+        };
+        let mut runner = ModelRunner { rows_max, call_time_max: Duration::MAX, run: &mut run };
+        explainer.explain(request, seed, &mut runner)
+    }
+
+    fn run_in_parts(&self, whole: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
+        let rounds = whole.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
+        let max_rows = whole.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
+        let parts: Vec<_> = SplitRequest::new(whole, &self.native).parts(max_rows).map(Arc::new).collect();
+        let answers = thread::scope(|scope| {
+            let running: Vec<_> =
+                parts.iter().map(|part| scope.spawn(move || self.run_alone(part))).collect();
+            let ended = running.into_iter().map(|part| part.join().unwrap_or(Err(InferError::Cancelled)));
+            ended.collect::<Result<Vec<_>, _>>()
+        })?;
+        let joined = (0..self.signature.outputs.len()).map(|output| {
+            let of_parts: Vec<&OutputColumn> = answers.iter().filter_map(|part| part.get(output)).collect();
+            OutputColumn::join_rows(&of_parts)
+        });
+        let differ =
+            || InferError::Internal("the answers to parts of the table have other shapes".to_owned());
+        joined.collect::<Option<_>>().ok_or_else(differ)
+    }
+
+    /// Answers each request as if it were alone. Adjacent requests that fit together share a run. Blocking.
+    pub fn infer_all(&self, requests: Vec<ModelInferRequest>) -> Vec<Result<ModelInferResponse, InferError>> {
+        let check = |request| self.input_rules.check(&self.name, &self.native, request).map(Arc::new);
+        let checked: Vec<Result<Arc<CheckedRequest>, InferError>> = requests.into_iter().map(check).collect();
+        let fitting: Vec<Arc<CheckedRequest>> = checked.iter().flatten().cloned().collect();
+        let together = fitting.chunk_by(|one, next| one.fits_with(next));
+        let runs = together.flat_map(|requests| {
+            let largest = requests.iter().map(|request| request.rows).fold(1, usize::max);
+            requests.chunks((self.rows_max / largest).clamp(1, REQUESTS_TOGETHER_MAX))
+        });
+        let mut answers = runs.flat_map(|requests| self.run_together(requests));
+        let answer = |request: Result<_, _>| {
+            let mut response = request.and_then(|_| answers.next().unwrap_or(Err(InferError::Cancelled)))?;
+            if self.keeps_lists() {
+                keep_lists(&mut response);
+            }
+            Ok(response)
+        };
+        checked.into_iter().map(answer).collect()
+    }
+
+    fn run_together(&self, requests: &[Arc<CheckedRequest>]) -> Vec<Result<ModelInferResponse, InferError>> {
+        let Some(ran) = self.run(requests) else {
+            return requests.iter().map(|_| Err(InferError::Cancelled)).collect();
+        };
+        let ranges = row_ranges(requests.iter().map(|request| request.rows));
+        let rows = ranges.last().map(|last| last.end);
+        match (ran, requests) {
+            (Ok(ran), [alone]) => vec![Ok(respond(&self.signature, alone, &ran.columns, None))],
+            (Ok(ran), _) if ran.columns.iter().all(|column| column.rows() == rows) => {
+                let one = |(request, rows): (&Arc<_>, _)| {
+                    Ok(respond(&self.signature, request, &ran.columns, Some(rows)))
+                };
+                requests.iter().zip(&ranges).map(one).collect()
+            }
+            (Err(error), [_]) => vec![Err(as_answer(error))],
+            // Each request runs alone, so that the one that caused the failure does not fail the others.
+            _ => requests.iter().flat_map(|alone| self.run_together(std::slice::from_ref(alone))).collect(),
+        }
+    }
+
+    fn run_alone(&self, request: &Arc<CheckedRequest>) -> Result<Vec<OutputColumn>, InferError> {
+        let ran = self.run(std::slice::from_ref(request)).ok_or(InferError::Cancelled)?;
+        ran.map(|ran| ran.columns).map_err(as_answer)
+    }
+
+    /// Returns `None` after `stop`.
+    fn run(&self, requests: &[Arc<CheckedRequest>]) -> Option<Result<RunOutput, RunError>> {
+        let mut session = match self.sessions.take()? {
+            Ok(session) => session,
+            Err(reason) => return Some(Err(RunError::Failed(reason.into()))),
+        };
+        session.fill(requests);
+        let ran = session.run(&self.stop);
+        let has_raised = ran.is_err() && session.process_bytes().is_some() && session.loss().is_none();
+        let is_replaced = self.sessions.give_back(session);
+        Some(match ran {
+            // Rows that raise any exception or end the process are found like those that the model refuses.
+            Err(RunError::Failed(reason)) if has_raised || is_replaced => Err(RunError::Invalid(reason)),
+            ran => ran,
+        })
+    }
+
+    /// Ends the current runs, and lets no others begin. If a process ends during a run, ONNX Runtime aborts
+    /// it. Blocking, for a few seconds at most.
+    pub fn stop(&self) {
+        self.sessions.stop(|| drop(self.stop.end()));
+    }
+}
+
+/// Includes the quotation, because a local model has a single user.
+fn as_answer(error: RunError) -> InferError {
+    let text = error.to_string();
+    match error {
+        RunError::Invalid(_) => InferError::RefusedByModel(text),
+        RunError::WrongInput(_) => InferError::InvalidArgument(text),
+        RunError::Failed(_) => InferError::Internal(text),
+    }
+}

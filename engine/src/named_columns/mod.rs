@@ -1,0 +1,267 @@
+//! Converts requests between the two forms of a [`NamedMatrix`]: one matrix, or one input for each column. A request
+//! that has the form which the model takes is left untouched.
+
+pub(crate) mod checked;
+mod contents;
+pub(super) mod naming;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+use std::collections::{HashMap, HashSet};
+
+use bytes::Bytes;
+use starling_domain::Signature;
+use starling_domain::models::{DataType, NamedMatrix};
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_tensors::data_type::from_name;
+use starling_tensors::missing::NULL_PARAMETER;
+
+use super::tensor::check::typed_field;
+use super::tensor::input_rules::make_raw;
+use super::tensor::respond::typed;
+use crate::InferError;
+use crate::message_tensors::{self, MessageTensor};
+
+/// Converts a request to a form that a version accepts, with the names that other versions of its model have. Columns
+/// are joined for a version that takes their matrix without names, and a matrix that the version does not take is split.
+pub fn adapt<'a>(
+    request: &mut ModelInferRequest,
+    signature: &Signature,
+    matrices: impl Iterator<Item = &'a NamedMatrix>,
+) -> Result<(), InferError> {
+    let mut incomplete = None;
+    for matrix in matrices {
+        let is_accepted = accepts(signature, matrix);
+        match request.inputs.iter().find(|input| input.name == matrix.input.name) {
+            Some(sent) => {
+                let has_use = || matrix.columns.iter().any(|column| signature.knows_input(column));
+                if !is_accepted && matrix.is(&sent.name, &sent.shape) && has_use() {
+                    split(request, matrix)?;
+                }
+            }
+            None if is_accepted && signature.matrix.is_none() => {
+                let sent = request.inputs.iter().filter(|input| matrix.has_column(&input.name)).count();
+                if sent >= matrix.columns.len() {
+                    return join(request, matrix, signature);
+                }
+                if sent > 0 {
+                    incomplete.get_or_insert(matrix);
+                }
+            }
+            None => {}
+        }
+    }
+    // Joining names the column that is missing.
+    incomplete.map_or(Ok(()), |matrix| join(request, matrix, signature))
+}
+
+/// Returns the request in the form that the signature lists, as the prediction log stores it. A request that cannot be
+/// converted is returned as it is.
+pub fn to_listed_form<'r, 'a>(
+    request: &'r ModelInferRequest,
+    signature: &Signature,
+    matrices: impl Iterator<Item = &'a NamedMatrix>,
+) -> Cow<'r, ModelInferRequest> {
+    let mut matrices = matrices.peekable();
+    let is_listed = |input: &InferInputTensor| {
+        signature.inputs.iter().any(|spec| spec.name == input.name && spec.data_type.name() == input.datatype)
+    };
+    let has_names = signature.matrix.is_some() || matrices.peek().is_some();
+    if !has_names || request.inputs.iter().all(is_listed) {
+        return Cow::Borrowed(request);
+    }
+    let mut converted = request.clone();
+    match adapt(&mut converted, signature, matrices).and_then(|()| to_form_of(&mut converted, signature)) {
+        Ok(()) => Cow::Owned(with_listed_types(converted, signature)),
+        Err(_) => Cow::Borrowed(request),
+    }
+}
+
+/// Converts the numbers that a version with named columns accepts in other types than its own.
+fn with_listed_types(mut request: ModelInferRequest, signature: &Signature) -> ModelInferRequest {
+    if signature.matrix.is_none() || !make_raw(&mut request) {
+        return request;
+    }
+    for (input, raw) in request.inputs.iter_mut().zip(&mut request.raw_input_contents) {
+        let spec = signature.inputs.iter().find(|spec| spec.name == input.name);
+        let sent_type =
+            from_name(&input.datatype).filter(|sent| message_tensors::fits(*sent, &input.shape, raw));
+        if let Some((spec, sent_type)) = spec.zip(sent_type)
+            && let Some(converted) = contents::cast(sent_type, raw.clone(), spec.data_type)
+        {
+            (input.datatype, *raw) = (spec.data_type.name().to_owned(), converted);
+        }
+    }
+    request
+}
+
+/// Converts a request to the form that this signature lists, with the signature's own names.
+pub fn to_form_of(request: &mut ModelInferRequest, signature: &Signature) -> Result<(), InferError> {
+    let Some(matrix) = &signature.matrix else { return Ok(()) };
+    let is_matrix = |name: &str| name == matrix.input.name;
+    if signature.inputs.iter().any(|spec| is_matrix(&spec.name)) {
+        if request.inputs.iter().any(|input| !is_matrix(&input.name) && matrix.has_column(&input.name)) {
+            return join(request, matrix, signature);
+        }
+    } else if request.inputs.iter().any(|input| is_matrix(&input.name)) {
+        return split(request, matrix);
+    }
+    Ok(())
+}
+
+fn accepts(signature: &Signature, matrix: &NamedMatrix) -> bool {
+    let own = signature.matrix.iter().map(|own| &own.input);
+    own.chain(&signature.inputs).any(|spec| {
+        let has_open_width = matches!(spec.shape[..], [] | [_, -1]);
+        spec.name == matrix.input.name && (has_open_width || matrix.is(&spec.name, &spec.shape))
+    })
+}
+
+/// An input that replaces others.
+struct NewInput {
+    name: String,
+    data_type: DataType,
+    shape: Vec<i64>,
+    raw: Bytes,
+}
+
+/// Replaces the matrix in a request by its columns.
+pub fn split(request: &mut ModelInferRequest, matrix: &NamedMatrix) -> Result<(), InferError> {
+    let (name, width) = (&matrix.input.name, matrix.columns.len());
+    let inputs = by_name(request)?;
+    require_one_form(&inputs, matrix)?;
+    let Some(sent) = inputs.get(name.as_str()) else { return Ok(()) };
+    if !matrix.is(name, sent.shape) {
+        return Err(InferError::InvalidArgument(format!(
+            "unexpected shape for input '{name}' for model '{}'. Expected [-1,{width}], got {:?}",
+            request.model_name, sent.shape
+        )));
+    }
+    let (data_type, raw) = contents_of(name, sent)?;
+    let column = |(name, raw): (&String, Bytes)| NewInput {
+        name: name.clone(),
+        data_type,
+        shape: vec![sent.shape[0]],
+        raw,
+    };
+    let columns = matrix.columns.iter().zip(contents::split(data_type, &raw, width)).map(column).collect();
+    replace(request, &HashSet::from([name.as_str()]), columns);
+    Ok(())
+}
+
+/// Columns that `signature` lists as inputs of their own stay in the request.
+fn join(
+    request: &mut ModelInferRequest,
+    matrix: &NamedMatrix,
+    signature: &Signature,
+) -> Result<(), InferError> {
+    let (model, data_type) = (&request.model_name, matrix.input.data_type);
+    let refuse = InferError::InvalidArgument;
+    let inputs = by_name(request)?;
+    require_one_form(&inputs, matrix)?;
+    let mut columns = Vec::with_capacity(matrix.columns.len());
+    let mut row_count = None;
+    for name in &matrix.columns {
+        let sent = inputs.get(name.as_str()).ok_or_else(|| {
+            let is_unknown = |sent: &&&str| !matrix.has_column(sent) && !signature.knows_input(sent);
+            let unknown = inputs.keys().filter(is_unknown).min();
+            let unknown = unknown.map(|sent| format!(", and has the unexpected input '{sent}'"));
+            refuse(format!(
+                "the request for model '{model}' lacks input '{name}'{}",
+                unknown.unwrap_or_default()
+            ))
+        })?;
+        let (&[rows] | &[rows, 1]) = sent.shape else {
+            return Err(refuse(format!(
+                "unexpected shape for input '{name}' for model '{model}'. Expected [-1], got {:?}",
+                sent.shape
+            )));
+        };
+        let (first, first_rows) = *row_count.get_or_insert((name, rows));
+        if rows != first_rows {
+            return Err(refuse(format!(
+                "all columns must have the same number of rows, but '{first}' has {first_rows} and '{name}' has {rows}"
+            )));
+        }
+        let (sent_type, raw) = contents_of(name, sent)?;
+        columns.push(contents::cast(sent_type, raw, data_type).ok_or_else(|| {
+            refuse(format!(
+                "inference input '{name}' has {} values that are not {}, which model '{model}' expects",
+                sent_type.name(),
+                data_type.name()
+            ))
+        })?);
+    }
+    let joined = NewInput {
+        name: matrix.input.name.clone(),
+        data_type,
+        shape: vec![row_count.map_or(0, |(_, rows)| rows), columns.len() as i64],
+        raw: contents::join(data_type, &columns),
+    };
+    let is_own = |name: &&str| signature.inputs.iter().any(|spec| spec.name == *name);
+    let removed = matrix.columns.iter().map(String::as_str).filter(|name| !is_own(name)).collect();
+    replace(request, &removed, vec![joined]);
+    Ok(())
+}
+
+fn by_name(request: &ModelInferRequest) -> Result<HashMap<&str, MessageTensor<'_>>, InferError> {
+    let (model, raw_count) = (&request.model_name, request.raw_input_contents.len());
+    let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
+    if raw_count > 0 && (raw_count != request.inputs.len() || !is_raw) {
+        return Err(InferError::InvalidArgument(format!(
+            "the request for model '{model}' must have raw_input_contents for each of its inputs, or typed contents only"
+        )));
+    }
+    let mut inputs = HashMap::with_capacity(request.inputs.len());
+    for (name, tensor) in message_tensors::inputs(request) {
+        if inputs.insert(name, tensor).is_some() {
+            let reason = format!("inference input '{name}' for model '{model}' came twice");
+            return Err(InferError::InvalidArgument(reason));
+        }
+    }
+    Ok(inputs)
+}
+
+fn require_one_form(
+    inputs: &HashMap<&str, MessageTensor<'_>>,
+    matrix: &NamedMatrix,
+) -> Result<(), InferError> {
+    let name = matrix.input.name.as_str();
+    let column = || matrix.columns.iter().find(|column| inputs.contains_key(column.as_str()));
+    match inputs.contains_key(name).then(column).flatten() {
+        Some(column) => Err(InferError::InvalidArgument(format!(
+            "the request has both the matrix '{name}' and its column '{column}'; send either the matrix or its columns"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn contents_of(name: &str, tensor: &MessageTensor<'_>) -> Result<(DataType, Bytes), InferError> {
+    tensor.data_type().zip(tensor.raw.clone()).ok_or_else(|| {
+        InferError::InvalidArgument(format!("the contents of input '{name}' do not fit its type and shape"))
+    })
+}
+
+/// A request with typed contents keeps them, because they decide the form of the response.
+fn replace(request: &mut ModelInferRequest, removed: &HashSet<&str>, added: Vec<NewInput>) {
+    let is_removed = |input: &InferInputTensor| removed.contains(input.name.as_str());
+    let null = request.inputs.iter().filter(|input| is_removed(input));
+    let null = null.filter_map(|input| input.parameters.get(NULL_PARAMETER)).next().cloned();
+    let can_be_typed = added.iter().all(|input| typed_field(input.data_type).is_some());
+    let is_raw = !request.raw_input_contents.is_empty() || (!can_be_typed && make_raw(request));
+    let mut kept = request.inputs.iter().map(|input| !is_removed(input));
+    request.raw_input_contents.retain(|_| kept.next().unwrap_or(false));
+    request.inputs.retain(|input| !is_removed(input));
+    for NewInput { name, data_type, shape, raw } in added {
+        request.inputs.push(InferInputTensor {
+            name,
+            datatype: data_type.name().to_owned(),
+            shape,
+            contents: (!is_raw).then(|| typed(data_type, &raw)),
+            parameters: null.iter().map(|null| (NULL_PARAMETER.to_owned(), null.clone())).collect(),
+        });
+        request.raw_input_contents.extend(is_raw.then_some(raw));
+    }
+}

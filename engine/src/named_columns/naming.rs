@@ -1,0 +1,152 @@
+//! Finds the names of a new version's columns: in its option `columns`, or else in the model's own file.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use serde_json::Value;
+use starling_domain::Signature;
+use starling_domain::models::{DataType, NamedMatrix, TENSOR_NAME_BYTES_MAX, TENSORS_MAX, TensorSpec};
+
+use crate::bundle::OPTIONS_FILE;
+
+/// The Python runner and the tree engine give this name to the matrix of a model without feature names.
+const DEFAULT_MATRIX: &str = "input";
+/// Keys of an ONNX file's metadata that may hold the names.
+pub(crate) const METADATA_KEYS: [&str; 2] = ["feature_names", "feature_names_in_"];
+
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct ColumnNaming {
+    pub matrix: Option<NamedMatrix>,
+    /// Explains why the names in the model's file are not used.
+    pub notice: Option<String>,
+}
+
+/// Reads the option `columns` from the model's folder. Blocking.
+pub(crate) fn option(path: &Path) -> Result<Option<Vec<String>>, String> {
+    let file = std::fs::read(path.join(OPTIONS_FILE)).ok();
+    let options = file.and_then(|file| serde_json::from_slice::<Value>(&file).ok()).unwrap_or_default();
+    let columns = options.get("columns").cloned().unwrap_or_default();
+    serde_json::from_value(columns).map_err(|_| format!("columns in {OPTIONS_FILE} must be a list of names"))
+}
+
+/// Reads a metadata value: a JSON list, or names separated by commas.
+pub(crate) fn parse_metadata(text: &str) -> Vec<String> {
+    serde_json::from_str(text).unwrap_or_else(|_| {
+        // The brackets and quotes are those of Python's `str(list)`.
+        let names = text.trim().trim_start_matches('[').trim_end_matches(']').split(',');
+        names.map(|name| name.trim().trim_matches('\'').to_owned()).collect()
+    })
+}
+
+/// `in_file` is empty if the model's file has no names. An error means that the option is wrong.
+pub(crate) fn find(
+    declared: &Signature,
+    option: Option<Vec<String>>,
+    in_file: &[String],
+) -> Result<ColumnNaming, String> {
+    let required: Vec<&TensorSpec> = declared.inputs.iter().filter(|spec| !spec.optional).collect();
+    let named = |input: &TensorSpec, columns: &[String], is_renamed| {
+        check(declared, input, columns)?;
+        Ok::<_, String>(NamedMatrix { input: input.clone(), columns: columns.to_vec(), is_renamed })
+    };
+    let refused = |reason: String| format!("columns (--columns): {reason}");
+    match (&required[..], option) {
+        ([input], Some(columns)) if input.shape.len() == 2 => {
+            let matrix = named(input, &columns, true).map_err(refused)?;
+            if check(declared, input, in_file).is_ok() {
+                require_same(&columns, in_file).map_err(refused)?;
+            }
+            Ok(ColumnNaming { matrix: Some(matrix), notice: None })
+        }
+        (_, None) if in_file.is_empty() => Ok(ColumnNaming::default()),
+        ([input], None) if input.shape.len() == 2 => Ok(match named(input, in_file, false) {
+            Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
+            Err(reason) => ColumnNaming {
+                matrix: None,
+                notice: Some(format!("the file's feature names are not used: {reason}")),
+            },
+        }),
+        (_, Some(_)) if in_file.is_empty() => {
+            let inputs = required.iter().take(4).map(|spec| format!("'{}' {:?}", spec.name, spec.shape));
+            let more = if required.len() > 4 { " and more" } else { "" };
+            Err(refused(format!(
+                "this option is for a model with one input of shape [rows, columns], and this model takes {}{more}",
+                inputs.collect::<Vec<_>>().join(", ")
+            )))
+        }
+        (_, option) => {
+            option.map_or(Ok(()), |columns| require_same(&columns, in_file)).map_err(refused)?;
+            Ok(ColumnNaming { matrix: matrix_of_table(declared, in_file), notice: None })
+        }
+    }
+}
+
+/// A model that takes its numeric features by name also accepts the matrix that it would take without names.
+fn matrix_of_table(declared: &Signature, features: &[String]) -> Option<NamedMatrix> {
+    let inputs = &declared.inputs;
+    let is_feature = |spec: &TensorSpec| {
+        let is_number = !matches!(spec.data_type, DataType::Bytes | DataType::Fp16 | DataType::Bf16);
+        is_number && spec.shape == [-1] && !spec.optional && spec.name != DEFAULT_MATRIX
+    };
+    let names: HashSet<&String> = features.iter().collect();
+    let are_features = inputs.iter().all(|spec| is_feature(spec) && names.contains(&spec.name));
+    let is_single = inputs.iter().all(|spec| spec.data_type == DataType::Fp32);
+    let input = TensorSpec {
+        name: DEFAULT_MATRIX.to_owned(),
+        data_type: if is_single { DataType::Fp32 } else { DataType::Fp64 },
+        shape: vec![-1, features.len() as i64],
+        optional: false,
+    };
+    (are_features && inputs.len() == features.len()).then(|| NamedMatrix {
+        input,
+        columns: features.to_vec(),
+        is_renamed: false,
+    })
+}
+
+fn check(declared: &Signature, input: &TensorSpec, columns: &[String]) -> Result<(), String> {
+    let (matrix, count) = (&input.name, columns.len());
+    match input.shape[..] {
+        [_, -1] => {
+            return Err(format!("input '{matrix}' has no fixed number of columns; export it with one"));
+        }
+        [_, width] if width != count as i64 => {
+            return Err(format!("there are {count} names, but input '{matrix}' has {width} columns"));
+        }
+        _ if count == 0 || count + declared.inputs.len() - 1 > TENSORS_MAX => {
+            return Err(format!("there are {count} names; 1 to {TENSORS_MAX} are allowed"));
+        }
+        _ => {}
+    }
+    let mut seen = HashSet::new();
+    for (number, name) in (1..).zip(columns) {
+        if name.is_empty() || name.len() > TENSOR_NAME_BYTES_MAX {
+            return Err(format!("name {number} must have 1 to {TENSOR_NAME_BYTES_MAX} bytes"));
+        }
+        if !seen.insert(name) {
+            return Err(format!("'{name}' is named twice"));
+        }
+        if declared.inputs.iter().any(|spec| spec.name == *name) {
+            return Err(format!(
+                "'{name}' is already the name of an input of the model; choose another name"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn require_same(columns: &[String], in_file: &[String]) -> Result<(), String> {
+    if columns.len() != in_file.len() {
+        return Err(format!(
+            "there are {} names, but the model has {} features",
+            columns.len(),
+            in_file.len()
+        ));
+    }
+    match (1..).zip(columns.iter().zip(in_file)).find(|(_, (name, own))| name != own) {
+        Some((number, (name, own))) => Err(format!(
+            "column {number} is '{name}', but the model calls it '{own}'; correct the names or leave the option out"
+        )),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,51 @@
+//! Builds the command that starts the process of a model.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::path::{PathBuf, absolute};
+use std::process::Command;
+
+use super::run_folder::{RUNNER, RunFolder};
+use super::settings::PythonSettings;
+use super::variables::Variables;
+use crate::bundle::{Library, PythonForm};
+use crate::session_options::SessionOptions;
+
+/// The process works in `folder`, and gets an order in JSON as its argument.
+pub(super) fn command(
+    settings: &PythonSettings,
+    form: &PythonForm,
+    folder: &RunFolder,
+    options: &SessionOptions,
+) -> Command {
+    let of_node: BTreeMap<_, _> =
+        env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
+    let Variables { all, of_installers } =
+        Variables::choose(of_node, settings, options.threads, options.device);
+    let (kind, file) = match form {
+        PythonForm::Code => ("code", None),
+        PythonForm::MlFlow => ("mlflow", None),
+        PythonForm::File(Library::Joblib, file) => ("joblib", Some(file)),
+        PythonForm::File(Library::XgBoost, file) => ("xgboost", Some(file)),
+        PythonForm::File(Library::LightGbm, file) => ("lightgbm", Some(file)),
+        PythonForm::File(Library::CatBoost, file) => ("catboost", Some(file)),
+    };
+    let text =
+        |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();
+    let order = serde_json::json!({
+        "kind": kind,
+        "file": file.map(text),
+        "environments": settings.environments.as_ref().map(text),
+        "byte_code": settings.byte_code.as_ref().map(text),
+        "of_installers": of_installers,
+        "max_memory_bytes": options.max_memory_bytes.or(settings.max_memory_bytes),
+    });
+    let mut command = Command::new(&settings.interpreter);
+    command
+        .args(["-u", "-X", "faulthandler", "-m", RUNNER, &order.to_string()])
+        .current_dir(folder.path())
+        .env_clear()
+        .envs(all)
+        .env("TMPDIR", folder.temporary());
+    command
+}

@@ -1,0 +1,206 @@
+//! The process of a model: started, watched, and ended with all its children.
+
+use std::io::{self, IoSlice, PipeWriter};
+use std::mem::MaybeUninit;
+use std::net::Shutdown;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, ExitStatus};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use rustix::io::retry_on_intr;
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+
+use super::model_log::ModelLog;
+use super::run_folder::RunFolder;
+use crate::VersionKey;
+
+/// Longest time that a killed process takes to end, unless the system itself hangs.
+const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The process and its children are killed when this is dropped, and also when the node ends or crashes.
+pub(crate) struct ModelProcess {
+    group: Pid,
+    fate: Arc<Fate>,
+    /// The kernel kills the group when no process holds this end of the pipe any more.
+    _lifeline: PipeWriter,
+}
+
+struct Fate {
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// Whether the system may give the number of the process to another one.
+    is_reaped: bool,
+    is_killed_here: bool,
+    /// Reason for the end, once everything about it is known.
+    ending: Option<String>,
+    /// What the process printed last. It may be any caller's data, so it is no part of `ending`.
+    last_words: String,
+    when_lost: Option<Box<dyn FnOnce(String) + Send>>,
+}
+
+impl ModelProcess {
+    /// Starts the `command`, which gets the `memory` and works in the `folder`. Returns the process, and
+    /// the socket to it.
+    pub(super) fn start(
+        command: Command,
+        memory: BorrowedFd<'_>,
+        folder: RunFolder,
+        about: Option<VersionKey>,
+    ) -> io::Result<(Arc<Self>, UnixStream)> {
+        let (socket, its_socket) = UnixStream::pair()?;
+        let (its_lifeline, lifeline) = io::pipe()?;
+        let (output, its_output) = io::pipe()?;
+        let log = ModelLog::follow(output, folder.before_names(), about)?;
+        send_files(&socket, &[memory, its_lifeline.as_fd()])?;
+        let child = spawn(command, its_socket, its_output)?;
+        let group = Pid::from_child(&child);
+        let fate = Arc::new(Fate { state: Mutex::default(), ended: Condvar::new() });
+        let process = Self { group, fate: Arc::clone(&fate), _lifeline: lifeline };
+        let watched = socket.try_clone()?;
+        thread::Builder::new().name("python watch".to_owned()).spawn(move || {
+            fate.watch(child, &log, folder);
+            // A child that has left the group may hold the other end. A run would wait for its answer
+            // forever.
+            let _ = watched.shutdown(Shutdown::Both);
+        })?;
+        Ok((Arc::new(process), socket))
+    }
+
+    /// Kills the process and its children.
+    pub(crate) fn kill(&self) {
+        let mut state = self.fate.state.lock();
+        if !state.is_reaped {
+            state.is_killed_here = true;
+            let _ = kill_process_group(self.group, Signal::KILL);
+        }
+    }
+
+    /// Kills the process, if it still lives, and returns the reason for its end.
+    pub(super) fn end(&self) -> String {
+        self.kill();
+        let mut state = self.fate.state.lock();
+        self.fate.ended.wait_while_for(&mut state, |state| state.ending.is_none(), ENDING_TIME_MAX);
+        state.ending.clone().unwrap_or_else(|| "its process was killed, and does not end".to_owned())
+    }
+
+    /// Like [`Self::end`], for a process that has not seen a request. Adds what it printed last, for the user who
+    /// pushes the model.
+    pub(super) fn end_loading(&self) -> String {
+        let ending = self.end();
+        match self.fate.state.lock().last_words.as_str() {
+            "" => ending,
+            words => format!("{ending}: {words}"),
+        }
+    }
+
+    /// Reason why the process has ended; `None` while it lives.
+    pub(super) fn ending(&self) -> Option<String> {
+        self.fate.state.lock().ending.clone()
+    }
+
+    /// Memory of the process without that of its children; 0 if it has ended.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        crate::memory::resident_bytes(self.group).unwrap_or_default()
+    }
+
+    /// Has `act` called with the reason if the process ends before this is dropped.
+    pub(super) fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
+        let mut state = self.fate.state.lock();
+        match state.ending.clone() {
+            Some(reason) => {
+                drop(state);
+                act(reason);
+            }
+            None => state.when_lost = Some(Box::new(act)),
+        }
+    }
+}
+
+impl Drop for ModelProcess {
+    fn drop(&mut self) {
+        self.fate.state.lock().when_lost = None;
+        self.end();
+    }
+}
+
+impl Fate {
+    /// Waits until the process has ended, and removes what is left of it.
+    fn watch(&self, mut child: Child, log: &ModelLog, folder: RunFolder) {
+        let group = Pid::from_child(&child);
+        let _ = retry_on_intr(|| waitid(WaitId::Pid(group), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT));
+        let (status, is_killed_here) = {
+            let mut state = self.state.lock();
+            // Its children remain. No other group has this number before the process is reaped.
+            let _ = kill_process_group(group, Signal::KILL);
+            state.is_reaped = true;
+            (child.wait(), state.is_killed_here)
+        };
+        let ending = match status {
+            Ok(status) => describe(status, is_killed_here),
+            Err(error) => format!("nothing is known about its process: {error}"),
+        };
+        let last_words = log.last_error_lines();
+        drop(folder);
+        let when_lost = {
+            let mut state = self.state.lock();
+            (state.ending, state.last_words) = (Some(ending.clone()), last_words);
+            state.when_lost.take()
+        };
+        self.ended.notify_all();
+        if let Some(act) = when_lost {
+            act(ending);
+        }
+    }
+}
+
+/// The command holds the ends of the process until it is dropped here. Otherwise their end would never be
+/// seen.
+fn spawn(mut command: Command, socket: UnixStream, output: PipeWriter) -> io::Result<Child> {
+    command.stdout(output.try_clone()?).stderr(output).stdin(OwnedFd::from(socket)).process_group(0).spawn()
+}
+
+/// Sends files by the socket, so that no other process that starts meanwhile inherits them.
+fn send_files(socket: &UnixStream, files: &[BorrowedFd<'_>; 2]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut message = SendAncillaryBuffer::new(&mut space);
+    message.push(SendAncillaryMessage::ScmRights(files));
+    sendmsg(socket, &[IoSlice::new(&[0])], &mut message, SendFlags::empty())?;
+    Ok(())
+}
+
+fn describe(status: ExitStatus, is_killed_here: bool) -> String {
+    let reason = match status.signal() {
+        Some(9) if is_killed_here => "it was ended".to_owned(),
+        Some(9) => "something has killed it, perhaps because the machine has no memory left".to_owned(),
+        _ => status.to_string(),
+    };
+    format!("its process has ended: {reason}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ending_says_what_is_known_about_it() {
+        for (status, is_killed_here, expected) in [
+            (9, true, "it was ended"),
+            (9, false, "something has killed it, perhaps because the machine has no memory left"),
+            (11, true, "signal: 11 (SIGSEGV)"),
+            (3 << 8, false, "exit status: 3"),
+        ] {
+            let ending = describe(ExitStatus::from_raw(status), is_killed_here);
+            assert_eq!(ending, format!("its process has ended: {expected}"));
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The folder in which the process of a model works. The model may write there: the files that were pushed
+//! stay as they are, and temporary files go with the process.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde_json::{Value, json};
+use starling_domain::Signature;
+use tempfile::TempDir;
+
+use crate::bundle::{IgnoreRules, python_files};
+
+/// Larger files need not be copied if they are the user's own.
+const COPIED_BYTES_MAX: u64 = 16 << 20;
+/// Package that runs the model, as `python3 -m` finds it in the folder.
+pub(super) const RUNNER: &str = "starling_runner";
+const MODEL: &str = "model";
+const TEMPORARY: &str = "tmp";
+/// A signature may be too long for an argument of the process.
+const VERSION: &str = "version.json";
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
+}
+
+const RUNNER_FILES: [(&str, &str); 23] = files![
+    "__init__.py",
+    "__main__.py",
+    "arrays.py",
+    "boosters.py",
+    "byte_code.py",
+    "columns.py",
+    "environments.py",
+    "errors.py",
+    "estimators.py",
+    "features.py",
+    "forms.py",
+    "independence.py",
+    "lists.py",
+    "loaded.py",
+    "mlflow_models.py",
+    "models.py",
+    "packages.py",
+    "process.py",
+    "runs.py",
+    "samples.py",
+    "signature.py",
+    "versions.py",
+    "wire.py",
+];
+
+/// Deleted when it is dropped.
+pub(super) struct RunFolder {
+    folder: TempDir,
+}
+
+impl RunFolder {
+    /// Fills the folder with the files of `model`, which may also be a single file that is read where it
+    /// lies. If `may_link` is set, large files are linked and not copied, so the model can change them.
+    pub(super) fn make(model: &Path, may_link: bool) -> Result<Self, String> {
+        let folder = tempfile::Builder::new().prefix("python-").tempdir();
+        let folder = folder.map_err(|error| format!("no folder can be made for its process: {error}"))?;
+        let cannot_fill = |error: io::Error| {
+            format!("the folder {} for its process cannot be filled: {error}", folder.path().display())
+        };
+        let fill = || -> io::Result<()> {
+            for inner in [RUNNER, MODEL, TEMPORARY] {
+                fs::create_dir(folder.path().join(inner))?;
+            }
+            let runner = folder.path().join(RUNNER);
+            RUNNER_FILES.iter().try_for_each(|(name, text)| fs::write(runner.join(name), text))
+        };
+        fill().map_err(cannot_fill)?;
+        if model.is_dir() {
+            // The user's own folder has the files that a push would send. A stored version has them already.
+            let ignored = if may_link { IgnoreRules::of(model) } else { Ok(IgnoreRules::default()) };
+            let files = ignored.and_then(|ignored| python_files(model, &ignored));
+            for (name, file) in files.map_err(|error| error.to_string())? {
+                lend(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
+            }
+        }
+        Ok(Self { folder })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// Folder with the model's files.
+    pub(super) fn model(&self) -> PathBuf {
+        self.path().join(MODEL)
+    }
+
+    /// Says which signature the model must have, if it is registered, and whether it may have more than before.
+    pub(super) fn describe_version(
+        &self,
+        registered: Option<&Signature>,
+        has_older_nodes: bool,
+    ) -> Result<(), String> {
+        self.write(VERSION, &json!({ "registered": registered, "has_older_nodes": has_older_nodes }))
+    }
+
+    /// Writes a file for the runner.
+    pub(super) fn write(&self, name: &str, contents: &Value) -> Result<(), String> {
+        let file = self.path().join(name);
+        fs::write(&file, contents.to_string())
+            .map_err(|error| format!("{} cannot be written: {error}", file.display()))
+    }
+
+    /// Folder for the model's temporary files.
+    pub(super) fn temporary(&self) -> PathBuf {
+        self.path().join(TEMPORARY)
+    }
+
+    /// Path before the names of the model's files, as Python shows them.
+    pub(super) fn before_names(&self) -> String {
+        let folder = self.model();
+        format!("{}/", folder.canonicalize().unwrap_or(folder).display())
+    }
+}
+
+fn lend(file: &Path, place: &Path, may_link: bool) -> io::Result<()> {
+    if let Some(folder) = place.parent() {
+        fs::create_dir_all(folder)?;
+    }
+    if may_link && file.metadata()?.len() > COPIED_BYTES_MAX {
+        return symlink(file.canonicalize()?, place);
+    }
+    // Where the file system can, the copy takes no space of its own until it is changed.
+    fs::copy(file, place).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+
+    #[test]
+    fn what_a_model_writes_does_not_change_what_was_pushed() {
+        let pushed = tempfile::tempdir().unwrap();
+        fs::create_dir(pushed.path().join("data")).unwrap();
+        fs::create_dir(pushed.path().join("__pycache__")).unwrap();
+        fs::write(pushed.path().join("data/counts.db"), "0").unwrap();
+        fs::write(pushed.path().join("__pycache__/model.pyc"), "").unwrap();
+        File::create(pushed.path().join("weights")).unwrap().set_len(COPIED_BYTES_MAX + 1).unwrap();
+        let folder = RunFolder::make(pushed.path(), false).unwrap();
+        let model = folder.path().join("model");
+        for name in ["data/counts.db", "weights"] {
+            let before = fs::read(pushed.path().join(name)).unwrap();
+            fs::write(model.join(name), "1").unwrap();
+            assert!(fs::read(pushed.path().join(name)).unwrap() == before, "{name}");
+        }
+        assert!(!model.join("__pycache__").exists());
+        assert!(folder.path().join("starling_runner/__main__.py").is_file());
+        let place = folder.path().to_owned();
+        drop(folder);
+        assert!(!place.exists());
+        let linked = RunFolder::make(pushed.path(), true).unwrap();
+        assert!(linked.path().join("model/weights").is_symlink());
+        assert!(!linked.path().join("model/data/counts.db").is_symlink());
+        drop(linked);
+        assert!(pushed.path().join("weights").exists());
+    }
+}

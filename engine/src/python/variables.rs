@@ -1,0 +1,147 @@
+//! Chooses the environment variables for the process of a model. Pure.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use super::settings::PythonSettings;
+use crate::devices::Device;
+
+/// Variables of the node without which programs and libraries are not found.
+const OF_EVERY_PROGRAM: [&str; 5] = ["HOME", "LANG", "LD_LIBRARY_PATH", "PATH", "TZ"];
+/// Variables by which installers reach their packages, besides those that begin with `PIP_` and `UV_`.
+const OF_INSTALLERS: [&str; 11] = [
+    "ALL_PROXY",
+    "HTTPS_PROXY",
+    "HTTP_PROXY",
+    "NO_PROXY",
+    "REQUESTS_CA_BUNDLE",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+    "all_proxy",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+];
+/// Libraries read their number of threads here, once, when they are imported.
+const OF_THREADS: [&str; 6] = [
+    "LOKY_MAX_CPU_COUNT",
+    "MKL_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "RAYON_NUM_THREADS",
+];
+/// Switches by which libraries are kept from sending usage reports to their makers.
+const TELEMETRY_OFF: [(&str, &str); 6] = [
+    ("DISABLE_TELEMETRY", "1"),
+    ("DO_NOT_TRACK", "1"),
+    ("HF_HUB_DISABLE_TELEMETRY", "1"),
+    ("MLFLOW_DISABLE_TELEMETRY", "true"),
+    ("ORT_DISABLE_TELEMETRY", "1"),
+    ("SCARF_NO_ANALYTICS", "true"),
+];
+const GPUS: &str = "CUDA_VISIBLE_DEVICES";
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Variables {
+    pub all: BTreeMap<String, OsString>,
+    /// Names of the variables that are only for installing packages. The model must not get them.
+    pub of_installers: Vec<String>,
+}
+
+impl Variables {
+    /// Chooses among the variables `of_node` for a model that runs on `device` with so many `threads`.
+    pub(super) fn choose(
+        of_node: BTreeMap<String, OsString>,
+        settings: &PythonSettings,
+        threads: usize,
+        device: Device,
+    ) -> Self {
+        let gpu = visible_gpu(device, of_node.get(GPUS).and_then(|gpus| gpus.to_str()));
+        let is_for_model =
+            |name: &String| OF_EVERY_PROGRAM.contains(&name.as_str()) || settings.variables.contains(name);
+        let is_for_installers = |name: &String| {
+            settings.environments.is_some()
+                && (name.starts_with("PIP_")
+                    || name.starts_with("UV_")
+                    || OF_INSTALLERS.contains(&name.as_str()))
+        };
+        let (mut all, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            of_node.into_iter().partition(|(name, _)| is_for_model(name));
+        let of_installers: BTreeMap<_, _> =
+            others.into_iter().filter(|(name, _)| is_for_installers(name)).collect();
+        let names = of_installers.keys().cloned().collect();
+        all.extend(of_installers);
+        all.extend(OF_THREADS.map(|name| (name.to_owned(), threads.to_string().into())));
+        all.insert(GPUS.to_owned(), gpu.into());
+        // The node's own value is in `all` only if the settings name the variable.
+        for (name, value) in TELEMETRY_OFF {
+            all.entry(name.to_owned()).or_insert_with(|| value.into());
+        }
+        Self { all, of_installers: names }
+    }
+}
+
+/// Names the only GPU that the process sees; empty for none. The node counts only the GPUs that it sees
+/// itself.
+fn visible_gpu(device: Device, of_node: Option<&str>) -> String {
+    let (Device::Cuda(number) | Device::TensorRt(number)) = device else { return String::new() };
+    let named = of_node.and_then(|gpus| gpus.split(',').nth(number as usize));
+    named.map_or_else(|| number.to_string(), |name| name.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_gets_what_programs_need_and_what_the_settings_name() {
+        let node = ["PATH", "AWS_SECRET_ACCESS_KEY", "HF_HOME", "PIP_INDEX_URL", "HTTPS_PROXY"];
+        let of_node = || node.map(|name| (name.to_owned(), OsString::from("x"))).into();
+        let settings = |environments| PythonSettings {
+            variables: vec!["HF_HOME".to_owned(), "HTTPS_PROXY".to_owned()],
+            environments,
+            ..PythonSettings::new("python3".into())
+        };
+        let installed = Variables::choose(of_node(), &settings(None), 2, Device::Cpu);
+        let names: Vec<&str> = installed.all.keys().map(String::as_str).collect();
+        assert_eq!(
+            names,
+            [
+                "CUDA_VISIBLE_DEVICES",
+                "DISABLE_TELEMETRY",
+                "DO_NOT_TRACK",
+                "HF_HOME",
+                "HF_HUB_DISABLE_TELEMETRY",
+                "HTTPS_PROXY",
+                "LOKY_MAX_CPU_COUNT",
+                "MKL_NUM_THREADS",
+                "MLFLOW_DISABLE_TELEMETRY",
+                "NUMEXPR_NUM_THREADS",
+                "OMP_NUM_THREADS",
+                "OPENBLAS_NUM_THREADS",
+                "ORT_DISABLE_TELEMETRY",
+                "PATH",
+                "RAYON_NUM_THREADS",
+                "SCARF_NO_ANALYTICS",
+            ]
+        );
+        assert_eq!(installed.all["OMP_NUM_THREADS"], "2");
+        assert_eq!(installed.of_installers, Vec::<String>::new());
+        let installing = Variables::choose(of_node(), &settings(Some("/envs".into())), 1, Device::Cpu);
+        assert_eq!(installing.of_installers, ["PIP_INDEX_URL"]);
+        assert!(installing.all.contains_key("PIP_INDEX_URL"));
+    }
+
+    #[test]
+    fn a_model_sees_the_gpu_of_its_instance_as_the_node_counts_them() {
+        for (device, of_node, expected) in [
+            (Device::Cpu, None, ""),
+            (Device::Cuda(1), None, "1"),
+            (Device::TensorRt(1), Some("2, 5"), "5"),
+            (Device::Cuda(0), Some("GPU-3f"), "GPU-3f"),
+        ] {
+            assert_eq!(visible_gpu(device, of_node), expected, "{device} of {of_node:?}");
+        }
+    }
+}

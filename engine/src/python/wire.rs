@@ -1,0 +1,156 @@
+//! The frames between the node and the process of a model. `runner/wire.py` is the other side, and
+//! describes them.
+
+use std::io::{self, Read};
+
+use serde::Serialize;
+use starling_reason::Reason;
+
+use crate::tensor::check::{CheckedInput, CheckedRequest};
+use crate::tensor::input_rules::parameters_json;
+
+const RUN: u32 = 1;
+const ANSWER: u32 = 2;
+const REFUSED: u32 = 3;
+const WRONG_INPUT: u32 = 5;
+/// Largest frame that a process may send. Tensors lie in the shared memory.
+const FRAME_BYTES_MAX: u32 = 64 << 20;
+
+/// Where a tensor lies in the shared memory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct TensorLocation {
+    pub offset: u64,
+    pub bytes: u64,
+    pub shape: Vec<i64>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Reply {
+    Answer(Vec<u8>),
+    /// The model does not take the request.
+    Refused(Reason),
+    /// The request is malformed, and the model has not seen it.
+    WrongInput(Reason),
+    /// The model itself has failed.
+    Failed(Reason),
+}
+
+/// Follows the tensors of a run as JSON, unless it is empty.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct RunExtras {
+    /// Places of the optional inputs that are left out.
+    pub absent: Vec<usize>,
+    /// Places of the inputs that are FP64 instead of their own type.
+    floats: Vec<usize>,
+    /// A JSON object.
+    parameters: Option<String>,
+}
+
+impl RunExtras {
+    /// Describes a request to a model that has this number of inputs.
+    pub(super) fn of(inputs: usize, request: &CheckedRequest) -> Self {
+        let places = |is_it: fn(&CheckedInput) -> bool| {
+            (0..inputs).filter(|place| is_it(&request.inputs[*place])).collect()
+        };
+        let parameters =
+            parameters_json(inputs, request).map(|json| String::from_utf8_lossy(json).into_owned());
+        Self { absent: places(CheckedInput::is_absent), floats: places(CheckedInput::has_floats), parameters }
+    }
+}
+
+pub(super) fn run_frame(inputs: &[TensorLocation], extras: &RunExtras) -> Vec<u8> {
+    let mut frame = vec![0; 8];
+    for TensorLocation { offset, bytes, shape } in inputs {
+        frame.extend(offset.to_le_bytes());
+        frame.extend(bytes.to_le_bytes());
+        frame.extend((shape.len() as u32).to_le_bytes());
+        frame.extend(shape.iter().flat_map(|length| length.to_le_bytes()));
+    }
+    if *extras != RunExtras::default() {
+        frame.extend(serde_json::to_vec(extras).unwrap_or_default());
+    }
+    let contents_bytes = (frame.len() - 8) as u32;
+    frame[..4].copy_from_slice(&contents_bytes.to_le_bytes());
+    frame[4..8].copy_from_slice(&RUN.to_le_bytes());
+    frame
+}
+
+pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
+    let bytes = read_u32(socket)?;
+    let kind = read_u32(socket)?;
+    if bytes > FRAME_BYTES_MAX {
+        return Err(io::Error::other("a frame is too long"));
+    }
+    let mut contents = vec![0; bytes as usize];
+    socket.read_exact(&mut contents)?;
+    Ok(match kind {
+        ANSWER => Reply::Answer(contents),
+        REFUSED => Reply::Refused(reason(&contents)),
+        WRONG_INPUT => Reply::WrongInput(reason(&contents)),
+        _ => Reply::Failed(reason(&contents)),
+    })
+}
+
+/// An error is a description, and after a zero byte the whole message if that has a quotation.
+fn reason(contents: &[u8]) -> Reason {
+    let text = String::from_utf8_lossy(contents);
+    match text.split_once('\0') {
+        Some((description, message)) => Reason::quoting(description, message),
+        None => text.into_owned().into(),
+    }
+}
+
+fn read_u32(socket: &mut impl Read) -> io::Result<u32> {
+    let mut number = [0; 4];
+    socket.read_exact(&mut number)?;
+    Ok(u32::from_le_bytes(number))
+}
+
+/// Reads the contents of an answer. Returns `None` if they are damaged.
+pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
+    let mut tensors = Vec::new();
+    while !contents.is_empty() {
+        let offset = u64::from_le_bytes(take(&mut contents)?);
+        let bytes = u64::from_le_bytes(take(&mut contents)?);
+        let axes = u32::from_le_bytes(take(&mut contents)?);
+        let shape = (0..axes).map(|_| take(&mut contents).map(i64::from_le_bytes)).collect::<Option<_>>()?;
+        tensors.push(TensorLocation { offset, bytes, shape });
+    }
+    Some(tensors)
+}
+
+fn take<const N: usize>(contents: &mut &[u8]) -> Option<[u8; N]> {
+    let whole = *contents;
+    let (taken, rest) = whole.split_first_chunk()?;
+    *contents = rest;
+    Some(*taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tensors_survive_the_wire_and_damaged_ones_are_none() {
+        let tensors = [
+            TensorLocation { offset: 0, bytes: 24, shape: vec![2, 3] },
+            TensorLocation { offset: 64, bytes: 0, shape: vec![] },
+        ];
+        let frame = run_frame(&tensors, &RunExtras::default());
+        assert_eq!(frame[..8], [56, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(placed(&frame[8..]).unwrap(), tensors);
+        assert_eq!(placed(&frame[8..30]), None);
+        assert_eq!(placed(&[0xff; 20]), None, "more axes than bytes");
+    }
+
+    #[test]
+    fn a_reply_is_an_answer_or_says_who_is_at_fault() {
+        let reply = |kind: u8| read_reply(&mut &[2, 0, 0, 0, kind, 0, 0, 0, b'n', b'o'][..]).unwrap();
+        assert_eq!(reply(2), Reply::Answer(b"no".to_vec()));
+        assert_eq!(reply(3), Reply::Refused("no".into()));
+        assert_eq!(reply(4), Reply::Failed("no".into()));
+        assert_eq!(reply(5), Reply::WrongInput("no".into()));
+        assert!(read_reply(&mut &[2, 0, 0, 0, 2][..]).is_err(), "it is cut off");
+        assert!(read_reply(&mut &[0xff; 20][..]).is_err(), "it is too long");
+    }
+}

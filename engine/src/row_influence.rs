@@ -1,0 +1,312 @@
+//! Decides whether rows that run together change each other's outputs, and so whether requests may share
+//! runs. Pure.
+
+use bytes::Bytes;
+use starling_domain::models::{DataType, VersionSettings};
+use starling_tensors::elements::{Elements, float};
+
+use super::tensor::columns_out::OutputColumn;
+
+/// Largest difference that counts as rounding, as a part of the largest number of an output. Kernels may sum
+/// in another order if the number of rows changes. The limit refers to the largest number, because sums that
+/// cancel out have larger errors of their own.
+const ROUNDING_MAX: f64 = 1e-5;
+/// The same limit for FP16 and BF16, which are rounded after every operator.
+const HALF_ROUNDING_MAX: f64 = 2e-2;
+/// Largest difference that counts as a loss of precision. Dynamic quantisation causes such a loss, because it
+/// takes its scale from the whole batch. Beyond this limit, rows change each other's answers.
+const SLIGHT_MAX: f64 = 0.1;
+
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
+pub(crate) enum RowInfluence {
+    /// Each row gives the same output, whatever runs beside it.
+    Absent,
+    /// No trial could show whether there is an effect.
+    Unknown,
+    /// Numbers change by this part of the largest one.
+    Slight(f64),
+    /// Answers change, or an output does not have one entry per row.
+    Gross,
+}
+
+impl RowInfluence {
+    /// Influence on one row, as shown by three runs: with the row `alone`, with copies of the row, and with
+    /// the row among others. The last two runs have the same number of rows.
+    pub(crate) fn on(
+        row: usize,
+        alone: &[OutputColumn],
+        beside_itself: &[OutputColumn],
+        beside_others: &[OutputColumn],
+    ) -> Self {
+        let outputs = alone.iter().zip(beside_itself.iter().zip(beside_others));
+        let influence =
+            |(alone, (beside_itself, beside_others))| on_output(row, alone, beside_itself, beside_others);
+        outputs.map(influence).fold(Self::Absent, Self::worse)
+    }
+
+    /// Influence on one row, as shown by a run with copies of the row, and one in which the other rows have
+    /// far larger numbers. The difference is compared with the row's own numbers, because the large ones say
+    /// nothing about its precision.
+    pub(crate) fn on_row_beside_large(
+        row: usize,
+        beside_itself: &[OutputColumn],
+        beside_large: &[OutputColumn],
+    ) -> Self {
+        let outputs = beside_itself.iter().zip(beside_large);
+        let influence = |(beside_itself, beside_large): (&OutputColumn, &OutputColumn)| {
+            if beside_large.shape != beside_itself.shape || beside_itself.rows() <= Some(row) {
+                return Self::Gross;
+            }
+            let [one, other] = [beside_itself, beside_large].map(|column| column.raw_rows(&(row..row + 1)));
+            let data_type = beside_itself.data_type;
+            match largest_difference(data_type, &one, &other) {
+                Some(0.0) => Self::Absent,
+                Some(difference) => {
+                    Self::of_part(data_type, difference / largest_number(data_type, &one).unwrap_or_default())
+                }
+                None => Self::Gross,
+            }
+        };
+        outputs.map(influence).fold(Self::Absent, Self::worse)
+    }
+
+    /// Influence that changes numbers by this part of the largest one.
+    fn of_part(data_type: DataType, part: f64) -> Self {
+        match part {
+            part if part <= rounding_max(data_type) => Self::Absent,
+            part if part <= SLIGHT_MAX => Self::Slight(part),
+            _ => Self::Gross,
+        }
+    }
+
+    /// Combines the results of two trials. An `Unknown` result does not count.
+    pub(crate) fn and(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Unknown, shown) | (shown, Self::Unknown) => shown,
+            _ => self.worse(other),
+        }
+    }
+
+    pub(crate) fn worse(self, other: Self) -> Self {
+        if other > self { other } else { self }
+    }
+
+    /// Whether requests share runs, and a notice for the user who pushes the version. Settings that have no
+    /// meaning without shared runs say that rows may run together. They are believed unless a trial shows
+    /// other answers.
+    pub(crate) fn lets_requests_share_runs(self, settings: &VersionSettings) -> (bool, Option<String>) {
+        if settings.batching_disabled {
+            return (self == Self::Absent, None);
+        }
+        let asked_for = settings.max_batch > 1 || settings.max_queue_delay_micros > 0;
+        let found = match self {
+            Self::Absent => return (true, None),
+            Self::Unknown => "no trial could show that rows leave each other's answers alone".to_owned(),
+            Self::Slight(part) => format!(
+                "rows that run together change each other's numbers by up to {:.2} %, as dynamic quantisation does",
+                (part * 100.0).max(0.01)
+            ),
+            Self::Gross => {
+                let notice = "requests run one by one, whatever max_batch says: rows that run together change each other's answers";
+                return (false, Some(notice.to_owned()));
+            }
+        };
+        let notice = match asked_for {
+            true => {
+                format!("requests share runs because max_batch or max_queue_delay asks for it, but {found}")
+            }
+            false => format!(
+                "requests run one by one, because {found}; a max_batch above 1 has them share runs all the same"
+            ),
+        };
+        (asked_for, Some(notice))
+    }
+}
+
+fn on_output(
+    row: usize,
+    alone: &OutputColumn,
+    beside_itself: &OutputColumn,
+    beside_others: &OutputColumn,
+) -> RowInfluence {
+    let stacks = alone.rows() == Some(1)
+        && beside_others.rows() > Some(row)
+        && beside_others.shape == beside_itself.shape
+        && beside_others.shape[1..] == alone.shape[1..];
+    if !stacks {
+        return RowInfluence::Gross;
+    }
+    let rounding_max = rounding_max(alone.data_type);
+    let largest = largest_number(beside_others.data_type, &beside_others.raw);
+    if rounding_max > 0.0 && largest.is_none() && !beside_others.raw.is_empty() {
+        // If no finite number comes out, the trial cannot show that rows change any.
+        return RowInfluence::Unknown;
+    }
+    let of_row = |column: &OutputColumn| column.raw_rows(&(row..row + 1));
+    let difference_to = |other: &Bytes| {
+        let difference = largest_difference(alone.data_type, &of_row(beside_others), other)?;
+        Some(if difference == 0.0 { 0.0 } else { difference / largest.unwrap_or_default() })
+    };
+    // Runs with the same number of rows use the same kernels in the same way, so their results must be equal.
+    match (difference_to(&of_row(beside_itself)), difference_to(&alone.raw)) {
+        (Some(0.0), Some(part)) if part <= rounding_max => RowInfluence::Absent,
+        (Some(one), Some(other)) if one.max(other) <= SLIGHT_MAX => RowInfluence::Slight(one.max(other)),
+        _ => RowInfluence::Gross,
+    }
+}
+
+/// Largest rounding error as a part of the largest number; 0 for types that are not rounded.
+fn rounding_max(data_type: DataType) -> f64 {
+    match data_type {
+        DataType::Fp32 | DataType::Fp64 => ROUNDING_MAX,
+        DataType::Fp16 | DataType::Bf16 => HALF_ROUNDING_MAX,
+        _ => 0.0,
+    }
+}
+
+/// Largest magnitude among the finite numbers; `None` if there are none.
+fn largest_number(data_type: DataType, raw: &Bytes) -> Option<f64> {
+    let elements = Elements::of(data_type, raw);
+    let numbers = elements.iter().filter_map(|element| float(data_type, element));
+    numbers.filter(|number| number.is_finite()).map(f64::abs).reduce(f64::max)
+}
+
+/// Largest difference between two numbers; `None` if the elements differ in another way.
+fn largest_difference(data_type: DataType, one: &Bytes, other: &Bytes) -> Option<f64> {
+    if one == other {
+        return Some(0.0);
+    }
+    let (one, other) = (Elements::of(data_type, one), Elements::of(data_type, other));
+    let mut largest = 0.0;
+    for (one, other) in one.iter().zip(other.iter()).filter(|(one, other)| one != other) {
+        let (one, other) = (float(data_type, one)?, float(data_type, other)?);
+        if one == other || (one.is_nan() && other.is_nan()) {
+            continue;
+        }
+        let difference = (one - other).abs();
+        if !difference.is_finite() {
+            return None;
+        }
+        largest = f64::max(largest, difference);
+    }
+    Some(largest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INFINITE: f32 = f32::INFINITY;
+
+    fn column(data_type: DataType, shape: &[i64], raw: Vec<u8>) -> OutputColumn {
+        OutputColumn { data_type, shape: shape.to_vec(), raw: raw.into(), starts: None, classes: None }
+    }
+
+    /// An output with two numbers in each row.
+    fn floats(values: &[f32]) -> Vec<OutputColumn> {
+        let raw = values.iter().flat_map(|value| value.to_le_bytes()).collect();
+        vec![column(DataType::Fp32, &[values.len() as i64 / 2, 2], raw)]
+    }
+
+    fn labels(values: &[u8]) -> Vec<OutputColumn> {
+        vec![column(DataType::Uint8, &[values.len() as i64], values.to_vec())]
+    }
+
+    /// Influence on the first of two rows.
+    fn on_numbers(alone: [f32; 2], beside_itself: [f32; 2], beside_another: [f32; 2]) -> RowInfluence {
+        let twice = [beside_itself, beside_itself].concat();
+        let both = [beside_another, [100.0, 50.0]].concat();
+        RowInfluence::on(0, &floats(&alone), &floats(&twice), &floats(&both))
+    }
+
+    #[test]
+    fn another_number_of_rows_may_round_otherwise_and_other_rows_may_change_nothing() {
+        let (row, rounded, small, large) = ([1.0, 2.0], [1.0005, 2.0], [1.5, 2.0], [1.0, 22.0]);
+        assert_eq!(on_numbers(row, row, row), RowInfluence::Absent);
+        assert_eq!(on_numbers(rounded, row, row), RowInfluence::Absent);
+        assert_eq!(on_numbers(small, row, row), RowInfluence::Slight(0.005));
+        assert_eq!(on_numbers(row, small, row), RowInfluence::Slight(0.005));
+        assert!(matches!(on_numbers(row, rounded, row), RowInfluence::Slight(part) if part < 1e-5));
+        assert_eq!(on_numbers(large, row, row), RowInfluence::Gross);
+        assert_eq!(on_numbers(row, large, row), RowInfluence::Gross);
+    }
+
+    #[test]
+    fn what_is_no_number_must_stay_as_it_is() {
+        let row = [f32::NAN, INFINITE];
+        assert_eq!(on_numbers(row, row, row), RowInfluence::Absent);
+        assert_eq!(on_numbers([0.0, INFINITE], row, row), RowInfluence::Gross);
+        assert_eq!(on_numbers([f32::NAN, 0.0], row, row), RowInfluence::Gross);
+        let (one, two) = (floats(&[f32::NAN; 2]), floats(&[f32::NAN; 4]));
+        assert_eq!(RowInfluence::on(0, &one, &two, &two), RowInfluence::Unknown, "no number came out");
+        assert_eq!(
+            RowInfluence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 4])),
+            RowInfluence::Absent
+        );
+        assert_eq!(
+            RowInfluence::on(1, &labels(&[4]), &labels(&[4, 4]), &labels(&[3, 5])),
+            RowInfluence::Gross
+        );
+    }
+
+    #[test]
+    fn outputs_that_do_not_stack_belong_to_nobody() {
+        let found = |alone: &[u8], beside_itself: &[u8], beside_others: &[u8]| {
+            RowInfluence::on(0, &labels(alone), &labels(beside_itself), &labels(beside_others))
+        };
+        assert_eq!(found(&[7], &[7, 7], &[7, 8, 9]), RowInfluence::Gross);
+        assert_eq!(found(&[], &[], &[8, 9]), RowInfluence::Gross, "as many as rows, by accident");
+        assert_eq!(found(&[7], &[7], &[7]), RowInfluence::Absent, "one row of one");
+    }
+
+    #[test]
+    fn the_worst_output_counts_and_a_trial_that_shows_nothing_does_not() {
+        let (absent, unknown, slight) =
+            (RowInfluence::Absent, RowInfluence::Unknown, RowInfluence::Slight(0.01));
+        assert_eq!(absent.worse(slight).worse(absent), slight);
+        assert_eq!(absent.worse(unknown), unknown);
+        for (made_up, sampled, both) in [
+            (absent, unknown, absent),
+            (unknown, absent, absent),
+            (unknown, unknown, unknown),
+            (absent, slight, slight),
+            (RowInfluence::Gross, absent, RowInfluence::Gross),
+        ] {
+            assert_eq!(made_up.and(sampled), both, "{made_up:?} and {sampled:?}");
+        }
+    }
+
+    #[test]
+    fn requests_share_runs_where_it_is_shown_or_asked_for_and_not_refuted() {
+        let silent = VersionSettings::default();
+        let asks = VersionSettings { max_batch: 8, ..silent };
+        let waits = VersionSettings { max_queue_delay_micros: 500, ..silent };
+        let one = VersionSettings { max_batch: 1, ..silent };
+        let off = VersionSettings { batching_disabled: true, ..asks };
+        let slight = RowInfluence::Slight(0.0123);
+        for (influence, settings, shared, said) in [
+            (RowInfluence::Absent, silent, true, None),
+            (RowInfluence::Absent, off, true, None),
+            (RowInfluence::Unknown, silent, false, Some("no trial could show")),
+            (RowInfluence::Unknown, one, false, Some("no trial could show")),
+            (RowInfluence::Unknown, asks, true, Some("because max_batch or max_queue_delay asks for it")),
+            (RowInfluence::Unknown, waits, true, Some("because max_batch or max_queue_delay asks for it")),
+            (RowInfluence::Unknown, off, false, None),
+            (
+                slight,
+                silent,
+                false,
+                Some(
+                    "one by one, because rows that run together change each other's numbers by up to 1.23 %",
+                ),
+            ),
+            (slight, asks, true, Some("asks for it, but rows that run together change")),
+            (RowInfluence::Gross, asks, false, Some("whatever max_batch says")),
+        ] {
+            let (decided, notice) = influence.lets_requests_share_runs(&settings);
+            assert_eq!(decided, shared, "{influence:?} {settings:?}");
+            assert_eq!(notice.is_some(), said.is_some(), "{influence:?} {settings:?}: {notice:?}");
+            assert!(notice.unwrap_or_default().contains(said.unwrap_or_default()), "{influence:?}");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Decides whether the request caused the error of a run, and removes source locations from the runtime's
+//! reason. Pure.
+
+use ort::ErrorCode;
+use starling_reason::Reason;
+
+/// `Display` includes the quotation, for the runs with made-up rows and samples while a model is loaded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RunError {
+    /// The model cannot take the contents of the request.
+    #[error("{}", .0.with_quotation())]
+    Invalid(Reason),
+    /// The request is the caller's mistake, so it does not count against the model.
+    #[error("{}", .0.with_quotation())]
+    WrongInput(Reason),
+    /// Any other error, including termination.
+    #[error("{}", .0.with_quotation())]
+    Failed(Reason),
+}
+
+impl From<ort::Error> for RunError {
+    fn from(error: ort::Error) -> Self {
+        Self::of_runtime(error.code(), &error.to_string())
+    }
+}
+
+/// The runtime's message about a failed operator has this text before the name of the operator, and the next
+/// one after it.
+const OPERATOR_FAILED: &str = "Non-zero status code returned while running ";
+const ITS_REASON: &str = "Status Message: ";
+/// Causes that lie outside the request. If an operator fails for any other reason, its inputs caused the
+/// failure, because everything else in a model is the same in every run.
+const BEYOND_THE_REQUEST: [&str; 6] =
+    ["terminate flag", "allocate memory", "bad_alloc", "CUDA", "CUBLAS", "CUDNN"];
+
+impl RunError {
+    pub fn into_reason(self) -> Reason {
+        match self {
+            Self::Invalid(reason) | Self::WrongInput(reason) | Self::Failed(reason) => reason,
+        }
+    }
+
+    fn of_runtime(code: ErrorCode, text: &str) -> Self {
+        // If operators are nested, the innermost one has failed.
+        let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
+        let reason = |text| Reason::quoting("ONNX Runtime has reported an error", in_words(text));
+        let Some((operator, why)) = operator.and_then(|operator| operator.split_once(ITS_REASON)) else {
+            return match code {
+                ErrorCode::InvalidArgument => Self::Invalid(reason(text)),
+                _ => Self::Failed(reason(text)),
+            };
+        };
+        let operator = operator.split_whitespace().next().unwrap_or("?");
+        let said = Reason::quoting("an operator has failed", in_words(why));
+        let said = said.map(|text| format!("{text} (operator {operator})"));
+        match BEYOND_THE_REQUEST.iter().any(|cause| why.contains(cause)) {
+            true => Self::Failed(said),
+            false => Self::Invalid(said),
+        }
+    }
+}
+
+/// Removes the text that the runtime puts before a reason: its error codes, the file and line, the function,
+/// and the condition that did not hold.
+fn in_words(text: &str) -> &str {
+    let mut words = text.split("\nStacktrace:").next().unwrap_or(text).trim();
+    if let Some((_, coded)) = words.rsplit_once("[ONNXRuntimeError] : ") {
+        words = coded.splitn(3, " : ").last().unwrap_or(coded);
+    }
+    let (place, rest) = words.split_once(' ').unwrap_or((words, ""));
+    if !is_place_in_source(place) {
+        return words;
+    }
+    let reason = match rest.rsplit_once(" was false. ") {
+        Some((_, reason)) => reason,
+        None => without_function(rest),
+    };
+    if reason.is_empty() { rest } else { reason }
+}
+
+/// Whether the word is a source location such as `matmul_helper.h:59`, with or without folders.
+fn is_place_in_source(word: &str) -> bool {
+    let Some((file, line)) = word.rsplit_once(':') else { return false };
+    let is_source = [".h", ".hpp", ".cc", ".cpp", ".cu", ".cuh"].iter().any(|end| file.ends_with(end));
+    is_source && line.parse::<u32>().is_ok()
+}
+
+/// Removes the function, which is either a plain name or a full declaration.
+fn without_function(text: &str) -> &str {
+    let name_ends = text.find(' ').unwrap_or(text.len());
+    let declared = text.find(')').filter(|end| text[..*end].contains("::") && text[..*end].contains('('));
+    let rest = &text[declared.map_or(name_ends, |end| end + 1)..];
+    rest.strip_prefix(" const").unwrap_or(rest).trim_start()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The messages are those of ONNX Runtime 1.32.
+    #[test]
+    fn what_an_operator_refuses_is_told_without_the_source_of_the_runtime() {
+        let refused = [
+            (
+                ErrorCode::InvalidArgument,
+                "Non-zero status code returned while running Gather node. Name:'' Status Message: indices element out of data bounds, idx=7 must be within the inclusive range [-3,2]",
+                "indices element out of data bounds, idx=7 must be within the inclusive range [-3,2] (operator Gather)",
+            ),
+            (
+                ErrorCode::GenericFailure,
+                "Non-zero status code returned while running Reshape node. Name:'' Status Message: /onnxruntime_src/onnxruntime/core/providers/cpu/tensor/reshape_helper.h:84 onnxruntime::ReshapeHelper::ReshapeHelper(const onnxruntime::TensorShape&, onnxruntime::TensorShapeVector&, bool) size != 0 && (input_shape_size % size) == 0 was false. The input tensor cannot be reshaped to the requested shape. Input shape:{6}, requested shape:{-1,4}\n",
+                "The input tensor cannot be reshaped to the requested shape. Input shape:{6}, requested shape:{-1,4} (operator Reshape)",
+            ),
+            (
+                ErrorCode::GenericFailure,
+                "Non-zero status code returned while running MatMul node. Name:'' Status Message: matmul_helper.h:59 Compute MatMul dimension mismatch",
+                "MatMul dimension mismatch (operator MatMul)",
+            ),
+            (
+                ErrorCode::GenericFailure,
+                "Non-zero status code returned while running ConstantOfShape node. Name:'' Status Message: /onnxruntime_src/onnxruntime/core/framework/op_kernel.cc:87 virtual OrtValue* onnxruntime::OpKernelContext::OutputMLValue(int, const onnxruntime::TensorShape&) [ONNXRuntimeError] : 1 : FAIL : tensor.cc:57 CalculateTensorStorageSize Tensor shape.Size() must be >= 0\n",
+                "Tensor shape.Size() must be >= 0 (operator ConstantOfShape)",
+            ),
+            (
+                ErrorCode::GenericFailure,
+                "Non-zero status code returned while running Loop node. Name:'l' Status Message: Non-zero status code returned while running Split node. Name:'' Status Message: Input cannot be split evenly on selected axis. Input shape={3} Axis=0 NumOutputs=2",
+                "Input cannot be split evenly on selected axis. Input shape={3} Axis=0 NumOutputs=2 (operator Split)",
+            ),
+        ];
+        for (code, said, expected) in refused {
+            let RunError::Invalid(reason) = RunError::of_runtime(code, said) else { panic!("{said}") };
+            assert_eq!(reason.with_quotation(), expected);
+            assert!(reason.has_quotation());
+        }
+    }
+
+    #[test]
+    fn what_no_other_request_would_have_changed_is_not_held_against_it() {
+        let failed = [
+            (
+                "Non-zero status code returned while running ConstantOfShape node. Name:'' Status Message: /onnxruntime_src/onnxruntime/core/framework/bfc_arena.cc:360 void* onnxruntime::BFCArena::AllocateRawInternal(size_t, bool, onnxruntime::Stream*) Failed to allocate memory for requested buffer of size 4503599627370496\n",
+                "Failed to allocate memory for requested buffer of size 4503599627370496 (operator ConstantOfShape)",
+            ),
+            (
+                "Exiting due to terminate flag being set to true.",
+                "Exiting due to terminate flag being set to true.",
+            ),
+        ];
+        for (said, expected) in failed {
+            let error = RunError::of_runtime(ErrorCode::GenericFailure, said);
+            assert!(
+                matches!(&error, RunError::Failed(reason) if reason.with_quotation() == expected),
+                "{error:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Ends runs early from another thread, whatever engine runs the model.
+
+use std::sync::Arc;
+
+use ort::logging::LogLevel;
+use ort::session::RunOptions;
+use parking_lot::Mutex;
+
+use super::python::ModelProcess;
+
+/// Every run in one place, such as an instance, is given the same stop.
+pub struct RunStop {
+    runtime: RunOptions,
+    freeing_runtime: RunOptions,
+    processes: Mutex<Processes>,
+}
+
+#[derive(Default)]
+struct Processes {
+    running: Vec<Arc<ModelProcess>>,
+    are_ended: bool,
+}
+
+impl RunStop {
+    /// Failures of the runs are returned, but not logged. Otherwise clients could fill the log with them.
+    pub fn new() -> ort::Result<Self> {
+        let mut runtime = RunOptions::new()?;
+        runtime.set_log_level(LogLevel::Fatal)?;
+        let mut freeing_runtime = RunOptions::new()?;
+        freeing_runtime.set_log_level(LogLevel::Fatal)?;
+        freeing_runtime.set("memory.enable_memory_arena_shrinkage", "cpu:0")?;
+        Ok(Self { runtime, freeing_runtime, processes: Mutex::default() })
+    }
+
+    /// Ends the current run and all later ones with an error. A process that is in a run ends with it.
+    pub fn end(&self) -> ort::Result<()> {
+        let mut processes = self.processes.lock();
+        processes.are_ended = true;
+        processes.running.iter().for_each(|process| process.kill());
+        drop(processes);
+        self.terminate()
+    }
+
+    fn terminate(&self) -> ort::Result<()> {
+        self.runtime.terminate().and_then(|()| self.freeing_runtime.terminate())
+    }
+
+    /// Ends the current run because nobody waits for it, if the session can go on afterwards. The answer says
+    /// whether [`Self::allow_again`] must be called before the next run.
+    pub fn end_abandoned(&self) -> bool {
+        // To load a model into another process takes longer than most runs.
+        self.processes.lock().running.is_empty() && self.terminate().is_ok()
+    }
+
+    /// Allows runs after [`Self::end_abandoned`].
+    pub fn allow_again(&self) -> ort::Result<()> {
+        self.runtime.unterminate().and_then(|()| self.freeing_runtime.unterminate())
+    }
+
+    /// Whether [`Self::end`] was called.
+    pub(super) fn has_ended(&self) -> bool {
+        self.processes.lock().are_ended
+    }
+
+    pub(super) fn runtime_options(&self) -> &RunOptions {
+        &self.runtime
+    }
+
+    /// Options for runs that free their memory at the end.
+    pub(super) fn freeing_runtime_options(&self) -> &RunOptions {
+        &self.freeing_runtime
+    }
+
+    /// Has [`Self::end`] kill the process for as long as `run` takes. Returns `None` if runs were ended before.
+    pub(super) fn run_in<T>(&self, process: &Arc<ModelProcess>, run: impl FnOnce() -> T) -> Option<T> {
+        let mut processes = self.processes.lock();
+        if processes.are_ended {
+            return None;
+        }
+        processes.running.push(Arc::clone(process));
+        drop(processes);
+        let result = run();
+        self.processes.lock().running.retain(|other| !Arc::ptr_eq(other, process));
+        Some(result)
+    }
+}

@@ -1,0 +1,346 @@
+//! Finds and loads ONNX Runtime, once per process, and inspects model files.
+
+use std::any::Any;
+use std::fs::File;
+use std::io::Read;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ort::environment::Environment;
+use ort::logging::LogLevel;
+use parking_lot::Mutex;
+use prometheus::IntCounter;
+use starling_domain::models::VersionSettings;
+use starling_domain::{FeatureLevel, Signature};
+
+use super::bundle::{BundleError, ModelKind};
+use super::devices::Device;
+use super::library_search::{self, Candidates};
+use super::python::settings::PythonSettings;
+use super::runtime_log::RuntimeLog;
+use super::session::ModelSession;
+use super::session_options;
+use super::signature::{self, Inspection};
+use super::trees::TREE_ENGINE_SINCE;
+use crate::VersionKey;
+
+/// Feature level from which nodes load a version with the signature that it was registered with.
+const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
+
+/// The loaded library, and the equipment of its sessions. Cheap to clone.
+#[derive(Clone)]
+pub struct OnnxRuntime {
+    loaded: Arc<Loaded>,
+    equipment: Arc<OrtOptions>,
+    pub(super) words: Arc<RuntimeLog>,
+    /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
+    pub(super) texts_cut: Option<IntCounter>,
+    has_older_nodes: bool,
+    /// False while some nodes of the cluster lack the tree engine.
+    pub has_tree_engine: bool,
+}
+
+/// Devices and libraries that the sessions of a node may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OrtOptions {
+    /// Devices in order of preference. There is at least one.
+    pub devices: Vec<Device>,
+    /// Whether CUDA may compute FP32 products in the faster and less precise format TF32.
+    pub cuda_tf32: bool,
+    /// Libraries of custom operators, registered with every session.
+    pub custom_op_libraries: Vec<PathBuf>,
+    /// Whether a model file may refer to data files beside it, because the user chose the folder. In a node
+    /// this is false, because one folder holds the files of all models.
+    pub has_data_beside: bool,
+    /// `None` if no Python model may run here.
+    pub python: Option<PythonSettings>,
+    /// Signature of the registered version that is opened; `None` for a new push or a local file.
+    pub registered: Option<Arc<Signature>>,
+}
+
+impl Default for OrtOptions {
+    fn default() -> Self {
+        let custom_op_libraries = Vec::new();
+        Self {
+            devices: vec![Device::Cpu],
+            cuda_tf32: false,
+            custom_op_libraries,
+            has_data_beside: false,
+            python: None,
+            registered: None,
+        }
+    }
+}
+
+/// A device or library from the configuration cannot be used. The text names it, with the reason of the
+/// loader.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct RuntimeSetupError(String);
+
+struct Loaded {
+    environment: Environment,
+    path: PathBuf,
+    version: String,
+}
+
+/// ONNX Runtime was not found, or cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+#[error("ONNX Runtime was not found; looked at: {}. Set ORT_DYLIB_PATH to libonnxruntime.so, or `pip install onnxruntime`{}", .looked_at.join(", "), .reason)]
+pub struct RuntimeNotFound {
+    /// All places that were searched, in order.
+    pub looked_at: Vec<String>,
+    /// Reason why a library that was found could not be loaded; else empty.
+    pub reason: String,
+}
+
+/// The file is not a model that can be served. The text is the runtime's own reason.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NotAModel(pub String);
+
+/// ONNX Runtime allows one environment per process, so all callers get the first one.
+static LOADED: Mutex<Option<OnnxRuntime>> = Mutex::new(None);
+
+impl OnnxRuntime {
+    /// Searches `ORT_DYLIB_PATH`, the folder of the binary, installed `onnxruntime` Python packages and the
+    /// system's library path, and loads the first library that works. If `ORT_DYLIB_PATH` is set, no other
+    /// place is searched. Blocking: may ask `python3`, for 5 seconds at most.
+    pub fn find_and_load() -> Result<Self, RuntimeNotFound> {
+        load_once(library_search::candidates)
+    }
+
+    pub fn load_from_folder(folder: &Path) -> Result<Self, RuntimeNotFound> {
+        load_once(|| library_search::in_folder(folder))
+    }
+
+    /// Returns the same library with this equipment, after trying every device and library. Blocking.
+    pub fn with_options(&self, equipment: OrtOptions) -> Result<Self, RuntimeSetupError> {
+        let equipped = Self { equipment: Arc::new(equipment), ..self.clone() };
+        session_options::check_custom_operators(&equipped).map_err(RuntimeSetupError)?;
+        for device in equipped.devices() {
+            session_options::check_device(&equipped, *device).map_err(RuntimeSetupError)?;
+        }
+        Ok(equipped)
+    }
+
+    /// Tries whether sessions can run on the device. The error is the reason. Blocking.
+    pub fn try_device(&self, device: Device) -> Result<(), String> {
+        session_options::check_device(self, device)
+    }
+
+    /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
+    /// carry the name of the version.
+    pub fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
+        let words = Arc::new(RuntimeLog::about(version));
+        Self { words, texts_cut: Some(texts_cut), ..self.clone() }
+    }
+
+    /// Returns the same library for opening a version that was registered with this signature, perhaps by an
+    /// earlier release.
+    pub fn with_registered(self, signature: Arc<Signature>) -> Self {
+        let equipment = Arc::new(OrtOptions { registered: Some(signature), ..(*self.equipment).clone() });
+        Self { equipment, ..self }
+    }
+
+    /// The signature of the registered version that is being opened. An engine must then declare exactly these
+    /// inputs and outputs, and must not refuse anything that an earlier release accepted.
+    pub(crate) fn registered(&self) -> Option<&Signature> {
+        self.equipment.registered.as_deref()
+    }
+
+    /// Returns the same library for inspecting a push to a cluster whose lowest feature level is `lowest`.
+    pub fn for_cluster_at(self, lowest: FeatureLevel) -> Self {
+        Self {
+            has_older_nodes: lowest < REGISTERED_SIGNATURES_SINCE,
+            has_tree_engine: lowest >= TREE_ENGINE_SINCE,
+            ..self
+        }
+    }
+
+    /// Whether some nodes load a version only if their own engine declares the same signature. An engine must then
+    /// add no inputs or outputs.
+    pub(crate) fn has_older_nodes(&self) -> bool {
+        self.has_older_nodes
+    }
+
+    /// Returns the engine that runs the model here. Blocking.
+    pub fn kind_of(&self, path: &Path) -> Result<ModelKind, BundleError> {
+        ModelKind::running(path, self.registered(), self.has_tree_engine)
+    }
+
+    /// Devices for sessions, in order of preference.
+    pub fn devices(&self) -> &[Device] {
+        &self.equipment.devices
+    }
+
+    /// Devices for models of this kind, in order of preference.
+    pub fn devices_for(&self, kind: ModelKind) -> &[Device] {
+        match (kind, self.python()) {
+            (ModelKind::Python, Some(python)) => &python.devices,
+            (ModelKind::Trees, _) => &[Device::Cpu],
+            _ => self.devices(),
+        }
+    }
+
+    pub(super) fn cuda_tf32(&self) -> bool {
+        self.equipment.cuda_tf32
+    }
+
+    pub(crate) fn custom_op_libraries(&self) -> &[PathBuf] {
+        &self.equipment.custom_op_libraries
+    }
+
+    pub(crate) fn has_data_beside(&self) -> bool {
+        self.equipment.has_data_beside
+    }
+
+    /// Returns the version of the library, and its path.
+    pub fn describe(&self) -> (String, PathBuf) {
+        (self.loaded.version.clone(), self.loaded.path.clone())
+    }
+
+    /// Loads a model from its file or folder, and reads its signature. Runs rows alone and together, so that
+    /// `batchable` says what the trial has shown or the `settings` ask for, and not only what the model
+    /// declares. For a Python model that is not enough: see [`super::declared_batching`]. Then runs the golden
+    /// samples of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
+    pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, NotAModel> {
+        self.inspect_and_keep(path, settings).map(|(inspection, _)| inspection)
+    }
+
+    /// Inspects a model like [`Self::inspect`], and also returns the session.
+    pub(super) fn inspect_and_keep(
+        &self,
+        path: &Path,
+        settings: &VersionSettings,
+    ) -> Result<(Inspection, ModelSession), NotAModel> {
+        match catch_unwind(AssertUnwindSafe(|| signature::read(self, path, settings))) {
+            Ok(result) => result,
+            Err(panic) => Err(NotAModel(format!("the model cannot be read: {}", panic_text(panic.as_ref())))),
+        }
+    }
+
+    /// How Python models run here; `None` if none may.
+    pub fn python(&self) -> Option<&PythonSettings> {
+        self.equipment.python.as_ref()
+    }
+
+    pub(crate) fn environment(&self) -> &Environment {
+        &self.loaded.environment
+    }
+}
+
+fn load_once(candidates: impl FnOnce() -> Candidates) -> Result<OnnxRuntime, RuntimeNotFound> {
+    let mut loaded = LOADED.lock();
+    if let Some(runtime) = loaded.as_ref() {
+        return Ok(runtime.clone());
+    }
+    let runtime = load_first(candidates())?;
+    *loaded = Some(runtime.clone());
+    Ok(runtime)
+}
+
+fn load_first(candidates: Candidates) -> Result<OnnxRuntime, RuntimeNotFound> {
+    let mut reason = String::new();
+    for path in candidates.found {
+        match load(&path) {
+            Ok(runtime) => return Ok(runtime),
+            Err(why) if reason.is_empty() => reason = format!(". {} was found, but: {why}", path.display()),
+            Err(_) => {}
+        }
+    }
+    Err(RuntimeNotFound { looked_at: candidates.looked_at, reason })
+}
+
+/// The binding panics if a file has the right name and the wrong content, so a panic becomes an error.
+fn load(path: &Path) -> Result<OnnxRuntime, String> {
+    let environment = catch_unwind(|| -> Result<Environment, String> {
+        let builder = ort::init_from(path).map_err(|error| error.to_string())?;
+        builder
+            .with_name("starling")
+            .with_telemetry(false)
+            .build()
+            .map_err(|error| format!("its environment cannot be made: {error}"))
+    })
+    .map_err(|panic| panic_text(panic.as_ref()))??;
+    environment.set_log_level(LogLevel::Warning);
+    let version = version_of(path);
+    tracing::info!(path = %path.display(), version, "loaded ONNX Runtime");
+    let loaded = Arc::new(Loaded { environment, path: path.to_owned(), version });
+    Ok(OnnxRuntime {
+        loaded,
+        equipment: Arc::default(),
+        words: Arc::default(),
+        texts_cut: None,
+        has_older_nodes: false,
+        has_tree_engine: true,
+    })
+}
+
+/// Reads the version from the names of the library's symbols, such as `VERS_1.32.0`, which stand near the
+/// beginning of the file. The C interface of the library has the version as well, but the binding does not
+/// offer it.
+fn version_of(path: &Path) -> String {
+    const MARK: &[u8] = b"VERS_";
+    const SEARCHED_BYTES: u64 = 1 << 20;
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(SEARCHED_BYTES).read_to_end(&mut head));
+    let marked = head.windows(MARK.len()).position(|window| window == MARK);
+    let (Ok(_), Some(place)) = (read, marked) else { return "unknown".to_owned() };
+    let digits = head[place + MARK.len()..].iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'.');
+    digits.map(|byte| char::from(*byte)).collect()
+}
+
+pub fn panic_text(panic: &(dyn Any + Send)) -> String {
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        return (*text).to_owned();
+    }
+    panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "an unknown panic".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::runtime;
+
+    #[test]
+    fn says_version_and_path() {
+        let (version, path) = runtime().describe();
+        assert!(version.starts_with("1."), "{version}");
+        assert!(path.is_file(), "{}", path.display());
+    }
+
+    #[test]
+    fn the_version_is_read_whatever_the_file_is_called() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("libonnxruntime.so");
+        assert_eq!(version_of(&path), "unknown");
+        std::fs::write(&path, b"\x7fELF\0libc.so\0VERS_1.32.0\0OrtGetApiBase\0").unwrap();
+        assert_eq!(version_of(&path), "1.32.0");
+        std::fs::write(&path, b"\x7fELF\0libc.so\0").unwrap();
+        assert_eq!(version_of(&path), "unknown");
+    }
+
+    #[test]
+    fn a_library_that_is_something_else_gives_its_reason() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("libonnxruntime.so");
+        std::fs::write(&path, b"no library").unwrap();
+        let candidates =
+            Candidates { looked_at: vec!["here".to_owned(), "there".to_owned()], found: vec![path.clone()] };
+        let error = load_first(candidates).err().expect("must not load").to_string();
+        assert!(error.contains("looked at: here, there. Set ORT_DYLIB_PATH"), "{error}");
+        assert!(error.contains(&format!(". {} was found, but:", path.display())), "{error}");
+    }
+
+    #[test]
+    fn nothing_found_lists_the_places_only() {
+        let candidates = Candidates { looked_at: vec!["here".to_owned()], found: vec![] };
+        let error = load_first(candidates).err().expect("must not load").to_string();
+        assert_eq!(
+            error,
+            "ONNX Runtime was not found; looked at: here. Set ORT_DYLIB_PATH to libonnxruntime.so, or `pip install onnxruntime`"
+        );
+    }
+}

@@ -1,0 +1,287 @@
+//! An open model, whatever engine runs it. Workers, trials, golden samples and warming up know only this.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use starling_domain::Signature;
+use starling_trees::TreeError;
+
+use super::bundle::ModelKind;
+use super::devices::Device;
+use super::onnx_session::{OnnxSession, without_path};
+use super::output_kind::OutputKind;
+use super::python::PythonSession;
+use super::run_error::RunError;
+use super::run_stop::RunStop;
+use super::session_options::SessionOptions;
+use super::tensor::check::CheckedRequest;
+use super::tensor::columns_in::SyntheticRow;
+use super::tensor::columns_out::OutputColumn;
+use super::tensor::input_rules::InputRules;
+use super::text::TextSession;
+use super::trees::{self, TreeSession};
+use crate::OnnxRuntime;
+
+pub struct RunOutput {
+    pub columns: Vec<OutputColumn>,
+    pub began: Instant,
+    pub ended: Instant,
+}
+
+/// One session. Call `fill` first, then `run`.
+pub struct ModelSession {
+    engine: Engine,
+    engine_note: Option<String>,
+}
+
+enum Engine {
+    Onnx(OnnxSession),
+    Python(Box<PythonSession>),
+    Text(TextSession),
+    Trees(TreeSession),
+}
+
+impl ModelSession {
+    /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
+    /// path.
+    pub fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, String> {
+        let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
+        if runtime.registered().is_none() {
+            trees::check_requested_engine(path, kind)?;
+        }
+        let with = |engine, engine_note| Self { engine, engine_note };
+        let with_trees =
+            |session: TreeSession| with(Engine::Trees(session.clone()), Some(session.engine_name()));
+        let instead =
+            |engine: &str, reason: TreeError| format!("{engine} and not the tree engine, because {reason}");
+        match kind {
+            ModelKind::Text => Ok(with(Engine::Text(TextSession::open(runtime, path, options)?), None)),
+            ModelKind::Onnx => {
+                let mut session = OnnxSession::open(runtime, path, options)?;
+                let is_on_cpu = options.device == Device::Cpu;
+                let trees = is_on_cpu.then(|| {
+                    trees::onnx::take_over(&mut session, path, options.threads, runtime.has_tree_engine)
+                });
+                Ok(match trees.flatten().transpose() {
+                    Ok(Some(trees)) => with_trees(trees),
+                    other => {
+                        with(Engine::Onnx(session), other.err().map(|reason| instead("ONNX Runtime", reason)))
+                    }
+                })
+            }
+            ModelKind::Python | ModelKind::Trees => {
+                let note = match trees::open_booster(path, runtime.registered(), runtime.has_tree_engine)
+                    .transpose()
+                {
+                    Ok(Some(model)) => return Ok(with_trees(TreeSession::new(model, options.threads))),
+                    Err(TreeError::Invalid(reason)) => return Err(reason),
+                    other => other.err().map(|reason| instead("Python", reason)),
+                };
+                let session = PythonSession::open(runtime, path, options).map_err(|error| match &note {
+                    Some(note) => format!("{error} (it needs {note})"),
+                    None => error,
+                })?;
+                Ok(with(Engine::Python(Box::new(session)), note))
+            }
+        }
+    }
+
+    /// For a tree model: the engine that runs it and, if that is not the tree engine, the reason.
+    pub fn engine_note(&self) -> Option<&str> {
+        self.engine_note.as_deref()
+    }
+
+    pub(super) fn trees(&self) -> Option<&TreeSession> {
+        if let Engine::Trees(session) = &self.engine { Some(session) } else { None }
+    }
+
+    /// Returns the same session with its own buffers, which may run at the same time. Returns `None` if the
+    /// session cannot be shared.
+    pub fn another(&self) -> Option<Self> {
+        let another = match &self.engine {
+            Engine::Onnx(session) => session.another().map(Engine::Onnx),
+            Engine::Text(session) => session.another().map(Engine::Text),
+            Engine::Trees(session) => session.runs_on_one_thread().then(|| Engine::Trees(session.clone())),
+            Engine::Python(_) => None,
+        };
+        another.map(|engine| Self { engine, engine_note: self.engine_note.clone() })
+    }
+
+    /// Whether a run uses only the thread that calls it.
+    pub fn runs_on_one_thread(&self) -> bool {
+        match &self.engine {
+            Engine::Onnx(session) => session.runs_on_one_thread(),
+            Engine::Text(session) => session.runs_on_one_thread(),
+            Engine::Trees(session) => session.runs_on_one_thread(),
+            Engine::Python(_) => false,
+        }
+    }
+
+    pub fn declared(&self) -> &Signature {
+        match &self.engine {
+            Engine::Onnx(session) => session.declared(),
+            Engine::Python(session) => session.declared(),
+            Engine::Trees(session) => session.declared(),
+            Engine::Text(session) => session.declared(),
+        }
+    }
+
+    /// The names that the model's file gives its features, in the order of its training data; empty if it has none.
+    pub(crate) fn feature_names(&self) -> Vec<String> {
+        match &self.engine {
+            Engine::Onnx(session) => session.feature_names(),
+            Engine::Python(session) => session.feature_names().to_vec(),
+            Engine::Trees(session) => session.feature_names().to_vec(),
+            Engine::Text(_) => Vec::new(),
+        }
+    }
+
+    /// Whether the declaration says everything, so that no trial has to show what it leaves open.
+    pub(crate) fn is_fully_declared(&self) -> bool {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Python(_) | Engine::Trees(_) => false,
+            Engine::Text(_) => true,
+        }
+    }
+
+    /// Whether the first axis of all inputs is the rows, and their number is open.
+    pub(crate) fn takes_any_number_of_rows(&self) -> bool {
+        match &self.engine {
+            Engine::Onnx(session) => session.takes_any_number_of_rows(),
+            Engine::Text(_) | Engine::Python(_) | Engine::Trees(_) => true,
+        }
+    }
+
+    /// Reason why rows may change each other's answers whatever a trial shows, as in arbitrary code.
+    pub fn may_mix_rows(&self) -> Option<&str> {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,
+            Engine::Python(session) => session.may_mix_rows(),
+        }
+    }
+
+    /// Whether the model is known or declared to treat rows independently, so that a trial can only refute it.
+    pub(crate) fn has_independent_rows(&self) -> bool {
+        matches!(self.engine, Engine::Python(_) | Engine::Trees(_)) && self.may_mix_rows().is_none()
+    }
+
+    /// See [`super::tensor::respond::MLFLOW_FORM_PARAMETER`].
+    pub fn mlflow_form(&self) -> Option<&str> {
+        match &self.engine {
+            Engine::Python(session) => session.mlflow_form(),
+            _ => None,
+        }
+    }
+
+    /// Explains why the model may now answer differently than in a release that had a fault; `None` if it does not.
+    /// Golden samples that such a release recorded must not keep a registered version from loading.
+    pub fn correction(&self) -> Option<&str> {
+        match &self.engine {
+            Engine::Python(session) => session.correction(),
+            Engine::Trees(session) => session.correction(),
+            Engine::Text(session) => session.correction(),
+            _ => None,
+        }
+    }
+
+    /// The forms of input that the model accepts besides those of its signature.
+    pub fn input_rules(&self) -> InputRules {
+        match &self.engine {
+            Engine::Python(session) => session.input_rules().clone(),
+            Engine::Trees(session) => session.input_rules().clone(),
+            _ => InputRules::default(),
+        }
+    }
+
+    /// Most bytes of requests that run together; `None` if only their rows count.
+    pub fn shared_bytes_max(&self) -> Option<usize> {
+        matches!(self.engine, Engine::Text(_)).then_some(TextSession::SHARED_BYTES_MAX)
+    }
+
+    /// Kinds of the outputs, in the model's order.
+    pub(crate) fn output_kinds(&self) -> &[OutputKind] {
+        match &self.engine {
+            Engine::Onnx(session) => session.output_kinds(),
+            Engine::Text(session) => session.output_kinds(),
+            Engine::Python(session) => session.output_kinds(),
+            Engine::Trees(session) => session.output_kinds(),
+        }
+    }
+
+    /// Explains after a failed run which shapes of the request contradict the names of the model's axes;
+    /// `None` if the names show no contradiction.
+    pub fn disagreement(&self, request: &CheckedRequest) -> Option<String> {
+        match &self.engine {
+            Engine::Onnx(session) => session.disagreement(request),
+            Engine::Text(_) | Engine::Python(_) | Engine::Trees(_) => None,
+        }
+    }
+
+    /// Fills the buffers for the next run with the contents of the requests.
+    pub fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
+        match &mut self.engine {
+            Engine::Onnx(session) => session.fill(requests),
+            Engine::Text(session) => session.fill(requests),
+            Engine::Python(session) => session.fill(requests),
+            Engine::Trees(session) => session.fill(requests),
+        }
+    }
+
+    /// A request that the model itself gives as an example; `None` if it has none.
+    pub fn sample(&self) -> Option<CheckedRequest> {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Text(_) => None,
+            Engine::Python(session) => Some(session.sample()),
+            Engine::Trees(session) => session.sample(),
+        }
+    }
+
+    /// Reason why the session can run no more, because its process has ended; `None` while it can.
+    pub fn loss(&self) -> Option<String> {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,
+            Engine::Python(session) => session.loss(),
+        }
+    }
+
+    /// Memory that the session's own process takes; `None` if it runs in this process.
+    pub(crate) fn process_bytes(&self) -> Option<u64> {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,
+            Engine::Python(session) => Some(session.process_bytes()),
+        }
+    }
+
+    /// Has `act` called with the reason if the session is lost before it is dropped.
+    pub fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
+        match &self.engine {
+            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => {}
+            Engine::Python(session) => session.when_lost(act),
+        }
+    }
+
+    /// Fills the buffers for the next run with made-up rows, one for each item of `kinds`. Other dynamic axes
+    /// have length 1. If the model has a sample, the rows are taken from there.
+    pub fn fill_with_samples<R: Into<SyntheticRow>>(
+        &mut self,
+        kinds: impl ExactSizeIterator<Item = R> + Clone,
+    ) {
+        match &mut self.engine {
+            Engine::Onnx(session) => session.fill_with_samples(kinds),
+            Engine::Text(session) => session.fill_with_samples(kinds.len()),
+            Engine::Python(session) => session.fill_with_samples(kinds),
+            Engine::Trees(session) => session.fill_with_samples(kinds.len()),
+        }
+    }
+
+    /// Runs the model on the filled buffers. Blocking; `stop` ends the run early with an error.
+    pub fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        match &mut self.engine {
+            Engine::Onnx(session) => session.run(stop),
+            Engine::Text(session) => session.run(stop),
+            Engine::Python(session) => session.run(stop),
+            Engine::Trees(session) => session.run(stop),
+        }
+    }
+}

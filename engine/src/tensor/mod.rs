@@ -1,0 +1,17 @@
+//! Converts tensors between the protocol and the runtime: checks requests, joins their contents to a batch,
+//! and divides the outputs into answers.
+//!
+//! ```text
+//! request → check → (queue) → columns_in → session → columns_out → responses
+//! ```
+
+pub mod data_type;
+
+pub mod check;
+pub(crate) mod columns_in;
+pub(crate) mod columns_out;
+pub mod input_rules;
+pub mod respond;
+pub(crate) mod string_tensor;
+
+pub use respond::KEEP_LIST_PARAMETER;

@@ -1,0 +1,157 @@
+//! Creates the answer to one request from the outputs of a run.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use starling_domain::Signature;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferResponse};
+use starling_tensors::bytes_elements;
+
+use super::check::{CheckedRequest, typed_field};
+use super::columns_out::OutputColumn;
+
+/// Name of the parameter with the classes that the columns of a matrix of probabilities stand for.
+pub(crate) const CLASSES_PARAMETER: &str = "classes";
+
+/// Reads the JSON list in that parameter.
+pub fn class_names(classes: &str) -> Vec<String> {
+    let name = |class| match class {
+        serde_json::Value::String(name) => name,
+        other => other.to_string(),
+    };
+    let classes: Vec<serde_json::Value> = serde_json::from_str(classes).unwrap_or_default();
+    classes.into_iter().map(name).collect()
+}
+/// Name of the parameter which says that a table has the probabilities as a list too, besides a column for each class.
+pub const KEEP_LIST_PARAMETER: &str = "as_list";
+
+/// Parameter of an MLflow model's answer with the form in which its `predict` returned the outputs: `value`, `values`,
+/// `record`, `records`, `columns` or `series:NAME`. MLflow's own server writes each of them differently.
+pub const MLFLOW_FORM_PARAMETER: &str = "mlflow_form";
+
+pub fn note_mlflow_form(form: &str, response: &mut ModelInferResponse) {
+    let parameter = InferParameter { parameter_choice: Some(ParameterChoice::StringParam(form.to_owned())) };
+    response.parameters.insert(MLFLOW_FORM_PARAMETER.to_owned(), parameter);
+}
+
+/// Marks the probabilities of a Python model. Streams wrote them as a list before their classes were known, and
+/// consumers still read that field.
+pub fn keep_lists(response: &mut ModelInferResponse) {
+    for output in
+        response.outputs.iter_mut().filter(|output| output.parameters.contains_key(CLASSES_PARAMETER))
+    {
+        let parameter = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
+        output.parameters.insert(KEEP_LIST_PARAMETER.to_owned(), parameter);
+    }
+}
+
+/// Answers a request with its rows of every output that it wants; without `rows`, with the whole outputs. The
+/// answer is raw if the request was raw, or if an output has no typed field, because one answer must not mix
+/// the two kinds.
+pub fn respond(
+    signature: &Signature,
+    request: &CheckedRequest,
+    columns: &[OutputColumn],
+    rows: Option<&Range<usize>>,
+) -> ModelInferResponse {
+    let wanted = |index: usize| request.wanted.as_ref().map_or(index, |wanted| wanted[index]);
+    let count = request.wanted.as_ref().map_or(columns.len(), Vec::len);
+    let raw = request.raw || (0..count).any(|index| typed_field(columns[wanted(index)].data_type).is_none());
+    let mut response = ModelInferResponse { id: request.id.clone(), ..ModelInferResponse::default() };
+    response.outputs.reserve_exact(count);
+    if raw {
+        response.raw_output_contents.reserve_exact(count);
+    }
+    for index in 0..count {
+        let column = &columns[wanted(index)];
+        let mut shape = shape_of(column, &signature.outputs[wanted(index)]);
+        let contents = match rows {
+            None => column.raw.clone(),
+            Some(rows) => {
+                shape[0] = rows.len() as i64;
+                column.raw_rows(rows)
+            }
+        };
+        let mut output = InferOutputTensor {
+            name: signature.outputs[wanted(index)].name.clone(),
+            datatype: column.data_type.name().to_owned(),
+            shape,
+            ..InferOutputTensor::default()
+        };
+        if let Some(classes) = &column.classes {
+            let parameter =
+                InferParameter { parameter_choice: Some(ParameterChoice::StringParam(classes.to_string())) };
+            output.parameters.insert(CLASSES_PARAMETER.to_owned(), parameter);
+        }
+        if raw {
+            response.raw_output_contents.push(contents);
+        } else {
+            output.contents = Some(typed(column.data_type, &contents));
+        }
+        response.outputs.push(output);
+    }
+    response
+}
+
+pub(crate) fn shape_of(column: &OutputColumn, declared: &TensorSpec) -> Vec<i64> {
+    match column.shape.first() {
+        Some(0) => shape_without_rows(&column.shape, &declared.shape),
+        _ => column.shape.clone(),
+    }
+}
+
+/// An empty sequence does not show the shape of its elements, so the signature supplies it.
+fn shape_without_rows(found: &[i64], declared: &[i64]) -> Vec<i64> {
+    if declared.len() < found.len() {
+        return found.to_vec();
+    }
+    let known = declared.iter().map(|length| (*length).max(0));
+    let length =
+        |(axis, known)| found.get(axis).copied().filter(|length| axis == 0 || *length > 0).unwrap_or(known);
+    known.enumerate().map(length).collect()
+}
+
+pub fn typed(data_type: DataType, raw: &Bytes) -> InferTensorContents {
+    let mut contents = InferTensorContents::default();
+    match data_type {
+        DataType::Bool => contents.bool_contents = raw.iter().map(|byte| *byte != 0).collect(),
+        DataType::Uint8 => contents.uint_contents = decode(raw, |bytes| u8::from_le_bytes(bytes).into()),
+        DataType::Uint16 => contents.uint_contents = decode(raw, |bytes| u16::from_le_bytes(bytes).into()),
+        DataType::Uint32 => contents.uint_contents = decode(raw, u32::from_le_bytes),
+        DataType::Uint64 => contents.uint64_contents = decode(raw, u64::from_le_bytes),
+        DataType::Int8 => contents.int_contents = decode(raw, |bytes| i8::from_le_bytes(bytes).into()),
+        DataType::Int16 => contents.int_contents = decode(raw, |bytes| i16::from_le_bytes(bytes).into()),
+        DataType::Int32 => contents.int_contents = decode(raw, i32::from_le_bytes),
+        DataType::Int64 => contents.int64_contents = decode(raw, i64::from_le_bytes),
+        DataType::Fp32 => contents.fp32_contents = decode(raw, f32::from_le_bytes),
+        DataType::Fp64 => contents.fp64_contents = decode(raw, f64::from_le_bytes),
+        DataType::Bytes => contents.bytes_contents = bytes_elements::split(raw).collect(),
+        DataType::Fp16 | DataType::Bf16 => {}
+    }
+    contents
+}
+
+fn decode<T, const N: usize>(raw: &[u8], from_le_bytes: impl Fn([u8; N]) -> T) -> Vec<T> {
+    let (elements, _) = raw.as_chunks::<N>();
+    elements.iter().map(|element| from_le_bytes(*element)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_without_rows_keep_their_columns() {
+        for (found, declared, shape) in [
+            (&[0, 0][..], &[-1, 3][..], &[0, 3][..]),
+            (&[0], &[-1, 2, -1], &[0, 2, 0]),
+            (&[0, 4], &[-1, -1], &[0, 4]),
+            (&[0], &[], &[0]),
+        ] {
+            assert_eq!(shape_without_rows(found, declared), shape, "{found:?} of {declared:?}");
+        }
+    }
+}

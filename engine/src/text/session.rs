@@ -1,0 +1,347 @@
+//! A session that takes texts, around one of ONNX Runtime that takes their tokens.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use prometheus::IntCounter;
+use starling_domain::Signature;
+use starling_reason::Reason;
+use starling_tensors::bytes_elements;
+
+use super::attention::WHOLE_TOKENS_MAX;
+use super::feeds::{self, Feed};
+use super::folder::ModelFolder;
+use super::head::Head;
+use super::task::QueryInput;
+use super::tokenizer::{TextTokenizer, TokenizedText};
+use super::{encoder, fields, runs};
+use crate::OnnxRuntime;
+use crate::bundle::{TextFiles, quantises_while_running};
+use crate::onnx_session::OnnxSession;
+use crate::output_kind::OutputKind;
+use crate::run_error::RunError;
+use crate::run_stop::RunStop;
+use crate::session::RunOutput;
+use crate::session_options::SessionOptions;
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+
+/// Optional input for the name of a prompt, which models with prompts have.
+pub const PROMPT_NAME: &str = "prompt_name";
+/// Most texts whose tokens are held at once. That is enough to find texts of similar length.
+const TEXTS_TOGETHER_MAX: usize = 1_024;
+/// Length of the run that frees the memory after a long text.
+const FREEING_RUN_TOKENS: usize = 4;
+/// Text for warming up, and for measuring how many texts should run together. It is as short as a query,
+/// since longer texts gain little by company.
+const SAMPLE: &str = "a a a a a a";
+
+/// One session. Call `fill` first, then `run`.
+pub(crate) struct TextSession {
+    graph: OnnxSession,
+    model: Arc<TextModel>,
+    /// Texts for the next run, or the reason why the requests cannot be run.
+    rows: Result<Vec<TextRow>, String>,
+}
+
+/// The parts of a model beside its graph, which do not change.
+struct TextModel {
+    tokenizer: TextTokenizer,
+    head: Head,
+    feeds: Vec<Feed>,
+    /// Number of tokens for which the model has an embedding, if it is known.
+    vocabulary: Option<usize>,
+    /// Why the answers can differ from those of release 4f25d02.
+    correction: Option<&'static str>,
+    /// Token that fills up shorter texts.
+    filling: i64,
+    /// Most tokens in a run; 0 if each text runs alone.
+    tokens_per_run: usize,
+    declared: Signature,
+    kinds: Vec<OutputKind>,
+    /// Counts texts that were longer than the model reads.
+    texts_cut: Option<IntCounter>,
+}
+
+/// A text with what was sent beside it.
+#[derive(Clone)]
+struct TextRow {
+    text: Bytes,
+    query: Option<Bytes>,
+    prompt_name: Option<Bytes>,
+}
+
+impl TextSession {
+    /// Size of the texts of different callers in one run: about 512 tokens. All of them wait for its end, and
+    /// more would hardly make it cheaper for each.
+    pub(crate) const SHARED_BYTES_MAX: usize = 2_048;
+
+    /// Loads a model from its folder, or from a graph in the folder `onnx` of it. Blocking.
+    pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, String> {
+        let files = TextFiles::at(path).map_err(|error| error.to_string())?;
+        let folder = ModelFolder::read(&files, runtime.registered().is_some())?;
+        if runtime.registered().is_none() {
+            fields::check(&folder)?;
+        }
+        if runtime.has_older_nodes()
+            && (folder.settings.task.is_some() || folder.settings.max_tokens.is_some())
+        {
+            return Err(
+                "older nodes know neither --task nor --max-tokens; use them when all nodes are upgraded"
+                    .to_owned(),
+            );
+        }
+        let without_path = |reason: String| reason.replace(&*files.folder.to_string_lossy(), "the folder");
+        let (session, tokens_per_run) = match &files.graph {
+            Some(graph) => {
+                let quantises = quantises_while_running(&graph.model).map_err(|error| error.to_string())?;
+                let session = options.open(runtime, &graph.model).map_err(without_path)?;
+                (session, if quantises { 0 } else { runs::TOKENS_MAX })
+            }
+            None => {
+                let graph = encoder::write(&folder)?;
+                let session = options.open_graph(runtime, &graph.bytes, &graph.weights_folder);
+                (session.map_err(without_path)?, runs::TOKENS_MAX)
+            }
+        };
+        let graph = OnnxSession::around(session, options.may_be_shared(runtime))?;
+        let mut model = TextModel::open(runtime, &folder, graph.declared())?;
+        model.tokens_per_run = model.tokens_per_run.min(tokens_per_run);
+        model.texts_cut = runtime.texts_cut.clone();
+        Ok(Self { graph, model: Arc::new(model), rows: Ok(Vec::new()) })
+    }
+
+    /// Returns the same session with its own buffers, which may run at the same time. Returns `None` if the
+    /// session cannot be shared.
+    pub(crate) fn another(&self) -> Option<Self> {
+        let graph = self.graph.another()?;
+        Some(Self { graph, model: Arc::clone(&self.model), rows: Ok(Vec::new()) })
+    }
+
+    /// Whether a run uses only the thread that calls it.
+    pub(crate) fn runs_on_one_thread(&self) -> bool {
+        self.graph.runs_on_one_thread()
+    }
+
+    pub(crate) fn declared(&self) -> &Signature {
+        &self.model.declared
+    }
+
+    /// Explains why the answers can differ from those of release 4f25d02; `None` if they cannot.
+    pub(crate) fn correction(&self) -> Option<&str> {
+        self.model.correction
+    }
+
+    pub(crate) fn output_kinds(&self) -> &[OutputKind] {
+        &self.model.kinds
+    }
+
+    /// Takes the texts of the requests for the next run.
+    pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
+        let rows = requests.iter().map(|request| self.model.rows(request)).collect::<Result<Vec<_>, _>>();
+        self.rows = rows.map(|rows| rows.into_iter().flatten().collect());
+    }
+
+    /// Takes made-up texts of usual length for the next run.
+    pub(crate) fn fill_with_samples(&mut self, texts: usize) {
+        let text = Bytes::from_static(SAMPLE.as_bytes());
+        let has_query = self.model.head.query == QueryInput::Required;
+        let sample = TextRow { query: has_query.then(|| text.clone()), text, prompt_name: None };
+        self.rows = Ok(vec![sample; texts]);
+    }
+
+    /// Answers the texts in their order. They run in several runs of the graph, so that texts of like length
+    /// run together. Blocking.
+    pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        let Self { graph, model, rows } = self;
+        let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone().into()))?;
+        let mut vectors = vec![Vec::new(); rows.len()];
+        let mut began = None;
+        for (rows, vectors) in rows.chunks(TEXTS_TOGETHER_MAX).zip(vectors.chunks_mut(TEXTS_TOGETHER_MAX)) {
+            let texts = rows.iter().map(|row| model.tokens(row)).collect::<Result<Vec<_>, _>>();
+            let texts =
+                texts.map_err(|why| RunError::Invalid(Reason::quoting("a text cannot be read", why)))?;
+            began.get_or_insert_with(Instant::now);
+            let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
+            for places in runs::plan(&lengths, model.tokens_per_run) {
+                let together: Vec<&TokenizedText> = places.iter().map(|place| &texts[*place]).collect();
+                graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.filling))]);
+                let ran = graph.run(stop)?;
+                let numbers =
+                    model.numbers(&ran, places.len()).map_err(|why| RunError::Failed(why.into()))?;
+                for (place, numbers) in places.iter().zip(numbers.chunks(numbers.len() / places.len())) {
+                    vectors[*place] = model.head.embedding.vector(numbers, lengths[*place]);
+                }
+            }
+            if let Some(long) = texts.iter().find(|text| text.ids.len() > WHOLE_TOKENS_MAX) {
+                // The runtime frees memory only at the end of a run, and not the block that holds that run's output.
+                let short = TokenizedText {
+                    ids: long.ids[..FREEING_RUN_TOKENS].to_vec(),
+                    types: Vec::new(),
+                    was_cut: true,
+                };
+                graph.fill(&[Arc::new(feeds::request(&model.feeds, &[&short], model.filling))]);
+                // The answers are complete, so a failure costs only the memory.
+                drop(graph.run_and_free_memory(stop));
+            }
+        }
+        let columns = model.head.columns(&vectors);
+        Ok(RunOutput { columns, began: began.unwrap_or_else(Instant::now), ended: Instant::now() })
+    }
+}
+
+/// Opens the head that the folder describes, unless the version has to keep the signature that release 4f25d02 gave it.
+/// Also returns whether that release made other outputs of the graph's output.
+fn open_head(
+    runtime: &OnnxRuntime,
+    folder: &ModelFolder<'_>,
+    graph: &Signature,
+) -> Result<(Head, bool), String> {
+    let current = Head::open(folder, &graph.outputs);
+    let Ok(legacy) = Head::open(&folder.with_legacy_signature(), &graph.outputs) else {
+        return Ok((current?, false));
+    };
+    let declares = |head: &Head, signature: &Signature| {
+        let own = head.signature();
+        own.inputs == signature.inputs && own.outputs == signature.outputs
+    };
+    if let Some(registered) = runtime.registered()
+        && declares(&legacy, registered)
+        && !current.as_ref().is_ok_and(|current| declares(current, registered))
+    {
+        return Ok((legacy, false));
+    }
+    let current = current?;
+    let is_corrected = !current.has_outputs_of(&legacy) || current.prompts != legacy.prompts;
+    if runtime.has_older_nodes() && !declares(&current, &legacy.signature()) {
+        if is_corrected {
+            let reason = "older nodes would ignore its truncate_dim, activation_fn, model_type or prompts";
+            return Err(format!("{reason}; push this folder when all nodes are upgraded"));
+        }
+        return Ok((legacy, false));
+    }
+    Ok((current, is_corrected))
+}
+
+impl TextModel {
+    fn open(runtime: &OnnxRuntime, folder: &ModelFolder<'_>, graph: &Signature) -> Result<Self, String> {
+        let config = &folder.model;
+        let feeds = feeds::of(&graph.inputs, config.first_position())?;
+        let (head, is_head_corrected) = open_head(runtime, folder, graph)?;
+        let tokenizer = TextTokenizer::open(folder, head.query != QueryInput::Absent)?;
+        let is_graph_corrected = folder.files.graph.is_none()
+            && (config.unpositioned_token().is_some()
+                || (config.dim.is_some() && config.layer_norm_eps.is_some()));
+        let corrections = [
+            (is_head_corrected, "the settings in config_sentence_transformers.json are now applied"),
+            (head.embedding.has_dense_layer_with_default_function(), "its dense layer now applies Tanh"),
+            (tokenizer.is_corrected, "texts are now tokenized as in Python"),
+            (is_graph_corrected, "positions and normalization are now computed as in Python"),
+        ];
+        // Without a mask, padding would change an answer. A decoder that classifies finds the end of a text by the
+        // padding token.
+        let can_pad = feeds.contains(&Feed::Mask)
+            && (config.pad_token_id.is_some()
+                || folder.files.graph.is_none()
+                || !folder.graph_gives_scores());
+        let declared = head.signature();
+        Ok(Self {
+            tokenizer,
+            head,
+            tokens_per_run: if can_pad { runs::TOKENS_MAX } else { 0 },
+            feeds,
+            vocabulary: config.vocab_size.filter(|_| folder.files.graph.is_none()),
+            correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
+            filling: config.pad_token_id.unwrap_or_default().max(0),
+            kinds: vec![OutputKind::Tensor; declared.outputs.len()],
+            declared,
+            texts_cut: None,
+        })
+    }
+
+    /// Divides a request into its texts. A single query, or name of a prompt, is for all of them.
+    fn rows(&self, request: &CheckedRequest) -> Result<Vec<TextRow>, String> {
+        let of_input = |name: &str| {
+            let place = self.declared.inputs.iter().position(|input| input.name == name)?;
+            elements(request.inputs.get(place)?)
+        };
+        let texts = of_input("text").unwrap_or_default();
+        let (queries, names) = (of_input("query"), of_input(PROMPT_NAME));
+        for (name, beside) in [("query", &queries), (PROMPT_NAME, &names)] {
+            let count = beside.as_ref().map_or(1, Vec::len);
+            if count != 1 && count != texts.len() {
+                return Err(format!(
+                    "'{name}' has {count} elements and 'text' {}; send one for all texts, or one for each",
+                    texts.len()
+                ));
+            }
+        }
+        let beside = |all: &Option<Vec<Bytes>>, place: usize| {
+            let all = all.as_ref()?;
+            all.get(place).or_else(|| all.first()).cloned()
+        };
+        let row = |(place, text): (usize, &Bytes)| TextRow {
+            text: text.clone(),
+            query: beside(&queries, place),
+            prompt_name: beside(&names, place),
+        };
+        Ok(texts.iter().enumerate().map(row).collect())
+    }
+
+    /// Returns the numbers that answer this many texts. Each text has equally many.
+    fn numbers(&self, ran: &RunOutput, texts: usize) -> Result<Vec<f32>, String> {
+        let output = &ran.columns[self.head.graph_output];
+        let (rows, width) = (output.shape.first(), output.shape.last());
+        if output.raw.is_empty()
+            || (rows, width) != (Some(&(texts as i64)), Some(&(self.head.graph_width as i64)))
+        {
+            return Err(format!(
+                "the graph gives an output of the shape {:?} for {texts} texts, and {} numbers for each were expected",
+                output.shape, self.head.graph_width
+            ));
+        }
+        Ok(output.raw.as_chunks::<4>().0.iter().map(|number| f32::from_le_bytes(*number)).collect())
+    }
+
+    fn tokens(&self, row: &TextRow) -> Result<TokenizedText, String> {
+        let text = utf8(&row.text)?;
+        let (first, second) = match &row.query {
+            Some(query) => (utf8(query)?, Some(text)),
+            None => (text, None),
+        };
+        let prompt = match &row.prompt_name {
+            Some(name) => self.head.prompts.named(utf8(name)?)?,
+            None => self.head.prompts.unnamed(),
+        };
+        let tokens = match prompt {
+            "" => self.tokenizer.tokenize(first, second)?,
+            prompt => self.tokenizer.tokenize(&format!("{prompt}{first}"), second)?,
+        };
+        if let Some(id) =
+            tokens.ids.iter().find(|id| self.vocabulary.is_some_and(|size| **id as usize >= size))
+        {
+            return Err(format!("a text has the added token {id}, for which the model has no embedding"));
+        }
+        if tokens.ids.is_empty() {
+            return Err("a text without a word cannot be answered by this model".to_owned());
+        }
+        if let Some(counter) = self.texts_cut.as_ref().filter(|_| tokens.was_cut) {
+            counter.inc();
+        }
+        Ok(tokens)
+    }
+}
+
+/// Returns `None` if the request leaves the input out.
+fn elements(input: &CheckedInput) -> Option<Vec<Bytes>> {
+    match &input.data {
+        InputData::Raw(raw) => Some(bytes_elements::split(raw).collect()),
+        InputData::Typed(contents) => Some(contents.bytes_contents.clone()),
+        InputData::Absent | InputData::Floats(_) => None,
+    }
+}
+
+fn utf8(text: &Bytes) -> Result<&str, String> {
+    std::str::from_utf8(text).map_err(|error| format!("a text is not UTF-8: {error}"))
+}

@@ -1,0 +1,100 @@
+//! Runs threads with a lower priority than those that answer requests.
+
+#![allow(unsafe_code)]
+
+use std::panic::resume_unwind;
+use std::{io, thread};
+
+use tokio::task::JoinError;
+
+/// Niceness of such a thread, added to that of the node. If others want the core too, the thread gets about a
+/// tenth of it. It must not get less, because a node that is never idle has to load versions as well.
+const NICENESS: i32 = 10;
+
+/// Lets the calling thread run only while no other thread wants its core. A thread that wakes up takes the
+/// core at once. From a thread that is merely nice, it would get the core only at the end of a time slice,
+/// milliseconds later.
+#[cfg(target_os = "linux")]
+pub fn set_idle_priority() -> io::Result<()> {
+    let no_priority = libc::sched_param { sched_priority: 0 };
+    // SAFETY: 0 means the calling thread, and the parameter outlives the call.
+    match unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const no_priority) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Sets the highest niceness, because other systems offer nothing stronger.
+#[cfg(not(target_os = "linux"))]
+pub fn set_idle_priority() -> io::Result<()> {
+    Ok(rustix::process::setpriority_process(None, 19)?)
+}
+
+fn be_nice() -> io::Result<()> {
+    rustix::process::nice(NICENESS)?;
+    Ok(())
+}
+
+/// Runs long work that no request waits for on a nice thread. Threads that the work starts are nice as well,
+/// for as long as they live. The work continues if the caller stops waiting. Returns an error if the work
+/// panics.
+pub async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    on_its_own_thread(be_nice, work).await
+}
+
+/// Runs work like [`in_background`], but on a thread that runs only while no other thread wants its core.
+pub async fn at_low_priority<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    on_its_own_thread(set_idle_priority, work).await
+}
+
+async fn on_its_own_thread<T: Send + 'static>(
+    give_way: fn() -> io::Result<()>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    // The thread ends with the work, because only the administrator can make a thread less nice again.
+    // `spawn_blocking` waits for it, so a node that stops waits for the work as well.
+    let on_its_own_thread = move || {
+        let giving_way = move || {
+            if let Err(error) = give_way() {
+                tracing::warn!(%error, "work beside requests cannot give way to them");
+            }
+            work()
+        };
+        thread::scope(|scope| scope.spawn(giving_way).join()).unwrap_or_else(|panic| resume_unwind(panic))
+    };
+    tokio::task::spawn_blocking(on_its_own_thread).await
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::getpriority_process;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn work_beside_requests_is_nice_and_leaves_nobody_else_so() {
+        let nicenesses = || getpriority_process(None).unwrap();
+        let before = tokio::task::spawn_blocking(nicenesses).await.unwrap();
+        assert_eq!(in_background(nicenesses).await.unwrap(), (before + 10).min(19));
+        assert_eq!(tokio::task::spawn_blocking(nicenesses).await.unwrap(), before);
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_it_is_told() {
+        assert!(in_background(|| panic!("as asked for")).await.unwrap_err().is_panic());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn work_behind_requests_yields_to_everyone() {
+        // SAFETY: 0 means the calling thread.
+        let policy = || unsafe { libc::sched_getscheduler(0) };
+        let before = tokio::task::spawn_blocking(policy).await.unwrap();
+        assert_eq!(at_low_priority(policy).await.unwrap(), libc::SCHED_IDLE);
+        assert_eq!(tokio::task::spawn_blocking(policy).await.unwrap(), before);
+    }
+}

@@ -1,0 +1,24 @@
+//! Ends runs outside an instance if they take too long.
+
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use crate::run_stop::RunStop;
+
+/// Calls `runs` with a stop that every run inside must use. Runs that exceed the limit fail. Returns `None`
+/// if the runtime provides none. Blocking.
+pub fn with_time_limit<T>(limit: Duration, runs: impl FnOnce(&RunStop) -> T) -> Option<T> {
+    let stop = Arc::new(RunStop::new().ok()?);
+    let (finished, wait_for_end) = mpsc::channel::<()>();
+    let watched = Arc::clone(&stop);
+    let watchdog = thread::spawn(move || {
+        if wait_for_end.recv_timeout(limit) == Err(mpsc::RecvTimeoutError::Timeout) {
+            let _ = watched.end();
+        }
+    });
+    let result = runs(&stop);
+    drop(finished);
+    let _ = watchdog.join();
+    Some(result)
+}

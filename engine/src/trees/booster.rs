@@ -1,0 +1,201 @@
+//! Opens an XGBoost or LightGBM file with the signature that the Python loader gives it, so that a version on one
+//! engine can be rolled out against a version on the other.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use starling_domain::Signature;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::bytes_elements;
+use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
+use starling_trees::{Link, Scorer, TreeError, unsupported};
+
+use super::CategoryCodes;
+use super::model::{Output, OutputContents, TreeModel, encode};
+use super::session::request;
+use crate::bundle::{GOLDEN_FOLDER, Library, OPTIONS_FILE, PythonForm};
+use crate::output_kind::OutputKind;
+use crate::tensor::input_rules::InputRules;
+
+/// Reading takes several times the file's size in memory.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+const BEST_ITERATION: &str = "it now stops at its best iteration, as the class that saved it does";
+
+pub(super) struct BoosterFile {
+    file: PathBuf,
+    is_xgboost: bool,
+}
+
+/// Reads the trees of an XGBoost or LightGBM file, whatever engine runs it. Blocking.
+pub(crate) fn read_booster(path: &Path) -> Option<Booster> {
+    BoosterFile::at(path)?.read().ok()
+}
+
+impl BoosterFile {
+    pub(super) fn at(path: &Path) -> Option<Self> {
+        match PythonForm::of(path).ok()?? {
+            PythonForm::File(Library::XgBoost, file) => Some(Self { file, is_xgboost: true }),
+            PythonForm::File(Library::LightGbm, file) => Some(Self { file, is_xgboost: false }),
+            _ => None,
+        }
+    }
+
+    fn read(&self) -> Result<Booster, TreeError> {
+        if self.file.metadata().is_ok_and(|metadata| metadata.len() > FILE_BYTES_MAX) {
+            return Err(unsupported(format!("its file is larger than {} MiB", FILE_BYTES_MAX >> 20)));
+        }
+        let bytes = std::fs::read(&self.file).map_err(|error| TreeError::Invalid(error.to_string()))?;
+        let (library, booster) = if self.is_xgboost {
+            ("XGBoost", read_xgboost(&bytes))
+        } else {
+            ("LightGBM", read_lightgbm(&bytes))
+        };
+        booster.map_err(|error| match error {
+            TreeError::Invalid(reason) => {
+                TreeError::Invalid(format!("the {library} model is damaged: {reason}; save or copy it again"))
+            }
+            unsupported @ TreeError::Unsupported(_) => unsupported,
+        })
+    }
+
+    /// A sample changes the signature. Requirements and modules are code, which must not come along with a model that
+    /// needs no right to push code.
+    pub(super) fn check_is_alone(&self, path: &Path) -> Result<(), TreeError> {
+        if self.file == path {
+            return Ok(());
+        }
+        let entries = std::fs::read_dir(path).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+        let entries = entries.map_err(|error| unsupported(format!("its folder cannot be read: {error}")))?;
+        let files = entries.iter().map(std::fs::DirEntry::path);
+        let mut others =
+            files.filter(|file| *file != self.file && file.extension().is_none_or(|ending| ending != "md"));
+        match others.find(|file| !file.ends_with(OPTIONS_FILE) && !file.ends_with(GOLDEN_FOLDER)) {
+            Some(other) => {
+                Err(unsupported(format!("it comes with {}", other.file_name().unwrap_or_default().display())))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn compile(
+        &self,
+        path: &Path,
+        registered: Option<&Signature>,
+    ) -> Result<TreeModel, TreeError> {
+        let booster = self.read()?;
+        self.check_is_alone(path)?;
+        let inputs = inputs(&booster)?;
+        let mut outputs = outputs(&booster, if self.is_xgboost { DataType::Fp32 } else { DataType::Fp64 })?;
+        // Earlier releases gave classifiers only the first output.
+        outputs.truncate(registered.map_or(usize::MAX, |registered| registered.outputs.len()));
+        let spec = |(name, output): &(&str, Output)| {
+            let shape = [-1].into_iter().chain(output.row_shape.iter().copied()).collect();
+            tensor(name, output.data_type, shape)
+        };
+        let declared =
+            Signature { inputs, outputs: outputs.iter().map(spec).collect(), batchable: true, matrix: None };
+        if registered
+            .map(Signature::native)
+            .is_some_and(|known| (&known.inputs, &known.outputs) != (&declared.inputs, &declared.outputs))
+        {
+            return Err(unsupported("it was registered with another signature; push it again"));
+        }
+        let values_of = |input: usize| {
+            let found = booster.categories.binary_search_by_key(&input, |(feature, _)| *feature);
+            found.ok().map(|index| &booster.categories[index].1)
+        };
+        let sample = declared.inputs.iter().enumerate().map(|(input, spec)| {
+            let shape: Vec<i64> = spec.shape.iter().map(|length| length.abs()).collect();
+            let raw = match values_of(input) {
+                Some(CategoryValues::Strings(all)) => {
+                    bytes_elements::join(all.iter().take(1).map(String::as_bytes)).0
+                }
+                Some(CategoryValues::Integers(all)) => {
+                    all.iter().take(1).flat_map(|code| code.to_le_bytes()).collect()
+                }
+                None => encode(spec.data_type, vec![0.0; shape.iter().product::<i64>() as usize]),
+            };
+            (shape, raw)
+        });
+        Ok(TreeModel {
+            scorer: Scorer::new(&booster.ensemble)?,
+            link: booster.ensemble.link,
+            scores_per_row: booster.ensemble.scores.len(),
+            output_kinds: vec![OutputKind::Tensor; outputs.len()],
+            outputs: outputs.into_iter().map(|(_, output)| output).collect(),
+            categories: (0..declared.inputs.len())
+                .map(|input| values_of(input).map(CategoryCodes::new))
+                .collect(),
+            refuses_unknown_categories: self.is_xgboost,
+            input_rules: InputRules {
+                accepts_null: true,
+                is_table: booster.feature_names.is_some(),
+                ..InputRules::default()
+            },
+            sample: Arc::new(request(sample.collect())),
+            feature_names: booster.feature_names.clone().unwrap_or_default(),
+            correction: booster.stops_early.then_some(BEST_ITERATION),
+            declared,
+        })
+    }
+}
+
+fn tensor(name: &str, data_type: DataType, shape: Vec<i64>) -> TensorSpec {
+    TensorSpec { name: name.to_owned(), data_type, shape, optional: false }
+}
+
+/// One input for each named feature, or else one matrix.
+fn inputs(booster: &Booster) -> Result<Vec<TensorSpec>, TreeError> {
+    let Some(names) = &booster.feature_names else {
+        let matrix = vec![tensor("input", DataType::Fp64, vec![-1, booster.feature_count as i64])];
+        return if booster.categories.is_empty() {
+            Ok(matrix)
+        } else {
+            Err(unsupported("its categorical features have no names"))
+        };
+    };
+    if names.iter().collect::<HashSet<_>>().len() < names.len() {
+        return Err(unsupported("two of its features have the same name"));
+    }
+    let mut inputs: Vec<_> = names.iter().map(|name| tensor(name, DataType::Fp64, vec![-1])).collect();
+    for (feature, values) in &booster.categories {
+        let input = inputs
+            .get_mut(*feature)
+            .ok_or_else(|| unsupported("it has categories for a feature that it lacks"))?;
+        input.data_type = match values {
+            CategoryValues::Strings(all) if !all.is_empty() => DataType::Bytes,
+            CategoryValues::Integers(all) if !all.is_empty() => DataType::Int64,
+            _ => return Err(unsupported("one of its categorical features has no categories")),
+        };
+    }
+    Ok(inputs)
+}
+
+/// `output` is the result of `Booster.predict`. A file of `XGBClassifier` also has that class's labels and probabilities.
+fn outputs(booster: &Booster, data_type: DataType) -> Result<Vec<(&'static str, Output)>, TreeError> {
+    let scores = booster.ensemble.scores.len();
+    let class_count = scores.max(2);
+    let label = |data_type| {
+        let labels = (0..class_count).map(|class| encode(data_type, vec![class as f64]).to_vec()).collect();
+        Output { contents: OutputContents::Label(labels), data_type, row_shape: Vec::new(), classes: None }
+    };
+    let row_shape = if scores == 1 { Vec::new() } else { vec![scores as i64] };
+    let predictions = Output { contents: OutputContents::Predictions, data_type, row_shape, classes: None };
+    let mut outputs =
+        vec![("output", if booster.predicts_best_class { label(data_type) } else { predictions })];
+    let has_one_label = match booster.ensemble.link {
+        Link::Logistic => scores == 1,
+        link => scores > 1 && (link == Link::Softmax || booster.predicts_best_class),
+    };
+    if !has_one_label && (booster.is_classifier || booster.predicts_best_class) {
+        return Err(unsupported("it is a classifier without one probability for each class"));
+    }
+    if booster.is_classifier {
+        let classes = serde_json::to_string(&(0..class_count).collect::<Vec<_>>()).ok().map(Arc::from);
+        let row_shape = vec![class_count as i64];
+        let probabilities = Output { contents: OutputContents::Probabilities, data_type, row_shape, classes };
+        outputs.extend([("label", label(DataType::Int64)), ("probabilities", probabilities)]);
+    }
+    Ok(outputs)
+}

@@ -1,0 +1,93 @@
+//! Finds the ensemble of a graph, and the columns that reach it as they are.
+
+use starling_domain::Signature;
+use starling_domain::models::DataType;
+
+use crate::onnx_messages::{GraphProto, NodeProto};
+
+/// Operators after an ensemble that keep the order of its scores. A trial shows whether they change the
+/// numbers.
+const PASSED_ON_BY: [&str; 8] =
+    ["ArgMax", "ArrayFeatureExtractor", "Cast", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
+
+/// Most features of an ensemble.
+const FEATURES_MAX: usize = 1 << 16;
+/// Most operators between an input and the ensemble. They are followed by recursion.
+const DEPTH_MAX: usize = 64;
+
+/// Number of FP32 among the element types of ONNX.
+const FP32: i64 = 1;
+
+/// The features of an ensemble.
+#[derive(Clone)]
+pub(crate) struct EnsembleFeatures {
+    /// Column of each feature.
+    pub columns: Vec<usize>,
+    pub data_type: DataType,
+}
+
+/// Returns the only ensemble of a graph with its features. `None` if other operators change the inputs before
+/// it or the scores after it. `inputs` has the columns of each input of the signature.
+pub(crate) fn find<'a>(
+    graph: &'a GraphProto,
+    signature: &Signature,
+    inputs: &[Option<EnsembleFeatures>],
+) -> Option<(&'a NodeProto, EnsembleFeatures)> {
+    let mut ensembles =
+        graph.node.iter().enumerate().filter(|(_, node)| node.op_type.starts_with("TreeEnsemble"));
+    let (place, ensemble) = ensembles.next()?;
+    if ensembles.next().is_some() {
+        return None;
+    }
+    let (before, after) = (&graph.node[..place], &graph.node[place + 1..]);
+    let features = features(before, signature, inputs, ensemble.input.first()?, 0)?;
+    // A classifier gives the class first.
+    let scores = ensemble.output.last()?;
+    are_passed_on(after, scores).then_some((ensemble, features))
+}
+
+/// Follows a value back to the inputs. Only `nodes` can have made it, because ONNX keeps them in order.
+fn features(
+    nodes: &[NodeProto],
+    signature: &Signature,
+    inputs: &[Option<EnsembleFeatures>],
+    value: &str,
+    depth: usize,
+) -> Option<EnsembleFeatures> {
+    if let Some(place) = signature.inputs.iter().position(|spec| spec.name == value) {
+        return inputs[place]
+            .clone()
+            .filter(|input| !matches!(input.data_type, DataType::Bytes | DataType::Bool));
+    }
+    let place = nodes.iter().rposition(|node| node.output.iter().any(|output| output == value))?;
+    let node = nodes.get(place).filter(|_| depth < DEPTH_MAX)?;
+    let mut operands =
+        node.input.iter().map(|input| features(&nodes[..place], signature, inputs, input, depth + 1));
+    let attribute = |name: &str| node.attribute.iter().find(|attribute| attribute.name == name);
+    match node.op_type.as_str() {
+        "Identity" => operands.next()?,
+        "Cast" if attribute("to")?.i == FP32 => {
+            Some(EnsembleFeatures { data_type: DataType::Fp32, ..operands.next()?? })
+        }
+        "Concat" if [1, -1].contains(&attribute("axis")?.i) => {
+            let inputs = operands.collect::<Option<Vec<_>>>()?;
+            let data_type = inputs.first()?.data_type;
+            let columns: Vec<usize> = inputs.into_iter().flat_map(|input| input.columns).collect();
+            (columns.len() <= FEATURES_MAX).then_some(EnsembleFeatures { columns, data_type })
+        }
+        _ => None,
+    }
+}
+
+fn are_passed_on(nodes: &[NodeProto], scores: &str) -> bool {
+    let mut passed_on = vec![scores];
+    for node in nodes {
+        if node.input.iter().any(|input| passed_on.contains(&input.as_str())) {
+            if !PASSED_ON_BY.contains(&node.op_type.as_str()) {
+                return false;
+            }
+            passed_on.extend(node.output.iter().map(String::as_str));
+        }
+    }
+    true
+}

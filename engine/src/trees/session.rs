@@ -1,0 +1,161 @@
+//! A session of the tree engine. Sessions of one model share its compiled trees.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use starling_domain::Signature;
+use starling_domain::models::DataType;
+
+use super::model::{Input, TreeModel, float_column};
+use crate::input_lengths::uneven_columns;
+use crate::message_tensors;
+use crate::output_kind::OutputKind;
+use crate::run_error::RunError;
+use crate::run_stop::RunStop;
+use crate::session::RunOutput;
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::tensor::columns_out::OutputColumn;
+use crate::tensor::input_rules::InputRules;
+
+/// Call `fill` first, then `run`.
+#[derive(Clone)]
+pub(crate) struct TreeSession {
+    model: Arc<TreeModel>,
+    threads: usize,
+    requests: Vec<Arc<CheckedRequest>>,
+}
+
+impl TreeSession {
+    pub(crate) fn new(model: TreeModel, threads: usize) -> Self {
+        Self { model: Arc::new(model), threads, requests: Vec::new() }
+    }
+
+    /// Names the engine for `describe`.
+    pub(crate) fn engine_name(&self) -> String {
+        format!("trees ({})", self.model.scorer.instruction_set.name())
+    }
+
+    pub(crate) fn runs_on_one_thread(&self) -> bool {
+        self.threads <= 1
+    }
+
+    pub(crate) fn declared(&self) -> &Signature {
+        &self.model.declared
+    }
+
+    pub(crate) fn output_kinds(&self) -> &[OutputKind] {
+        &self.model.output_kinds
+    }
+
+    pub(crate) fn input_rules(&self) -> &InputRules {
+        &self.model.input_rules
+    }
+
+    pub(crate) fn feature_names(&self) -> &[String] {
+        &self.model.feature_names
+    }
+
+    pub(crate) fn correction(&self) -> Option<&str> {
+        self.model.correction
+    }
+
+    /// Made-up rows would not do for a model that refuses unknown categories.
+    pub(crate) fn sample(&self) -> Option<CheckedRequest> {
+        let input = |place: usize| {
+            (self.model.sample.inputs[place].shape.clone(), self.input_of(&self.model.sample, place))
+        };
+        let inputs = (0..self.model.declared.inputs.len()).map(input);
+        self.model.categories.iter().any(Option::is_some).then(|| request(inputs.collect()))
+    }
+
+    pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
+        requests.clone_into(&mut self.requests);
+    }
+
+    pub(crate) fn fill_with_samples(&mut self, rows: usize) {
+        self.requests = vec![Arc::clone(&self.model.sample); rows];
+    }
+
+    pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        let output = self.run_filled(stop);
+        self.requests.clear();
+        output
+    }
+
+    /// Scores a matrix that is given as the raw contents of each column, so that nobody has to transpose it.
+    /// Returns `None` unless the model takes one matrix of exactly these floats.
+    pub(crate) fn run_columns(
+        &self,
+        data_type: DataType,
+        columns: &[Bytes],
+        stop: &RunStop,
+    ) -> Option<Result<Vec<OutputColumn>, RunError>> {
+        let [matrix] = &self.model.declared.inputs[..] else { return None };
+        let bytes = columns.first()?.len();
+        let rows = match data_type {
+            DataType::Fp32 => bytes / 4,
+            DataType::Fp64 => bytes / 8,
+            _ => return None,
+        };
+        let fits = matrix.data_type == data_type
+            && columns.len() == self.model.width(0)
+            && columns.iter().all(|column| column.len() == bytes)
+            && self.model.categories.iter().all(Option::is_none);
+        fits.then(|| {
+            let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, 0, 1)).collect();
+            self.model.predict_columns(&columns, rows, self.threads, stop)
+        })
+    }
+
+    fn run_filled(&self, stop: &RunStop) -> Result<RunOutput, RunError> {
+        let specs = &self.model.declared.inputs;
+        if let Some(reason) = self.requests.iter().find_map(|request| uneven_columns(specs, request)) {
+            return Err(RunError::WrongInput(reason.into()));
+        }
+        let began = Instant::now();
+        let rows = self.requests.iter().map(|request| request.inputs[0].elements / self.model.width(0)).sum();
+        let inputs: Vec<Input> = (0..specs.len()).map(|place| self.joined_input(place)).collect();
+        let columns = self.model.predict(&inputs, rows, self.threads, stop)?;
+        Ok(RunOutput { columns, began, ended: Instant::now() })
+    }
+
+    /// Requests share a run only if they agree in the types of their contents.
+    fn joined_input(&self, place: usize) -> Input {
+        let has_floats = self.requests.first().is_some_and(|first| first.inputs[place].has_floats());
+        let data_type = if has_floats { DataType::Fp64 } else { self.model.declared.inputs[place].data_type };
+        let raw = match &self.requests[..] {
+            [alone] => self.input_of(alone, place),
+            several => several
+                .iter()
+                .map(|request| self.input_of(request, place))
+                .collect::<Vec<_>>()
+                .concat()
+                .into(),
+        };
+        Input { data_type, raw }
+    }
+
+    fn input_of(&self, request: &CheckedRequest, place: usize) -> Bytes {
+        match &request.inputs[place].data {
+            InputData::Raw(raw) | InputData::Floats(raw) => raw.clone(),
+            InputData::Typed(contents) => {
+                message_tensors::encode(self.model.declared.inputs[place].data_type, contents)
+                    .unwrap_or_default()
+            }
+            InputData::Absent => Bytes::new(),
+        }
+    }
+}
+
+/// Makes a request from the shape and the raw contents of each input.
+pub(super) fn request(inputs: Vec<(Vec<i64>, Bytes)>) -> CheckedRequest {
+    let rows = inputs.first().map_or(0, |(shape, _)| shape[0] as usize);
+    let input = |(shape, raw): (Vec<i64>, Bytes)| CheckedInput {
+        elements: shape.iter().product::<i64>() as usize,
+        shape,
+        data: InputData::Raw(raw),
+    };
+    let inputs = inputs.into_iter().map(input).collect();
+    CheckedRequest { id: String::new(), inputs, rows, concatenable: true, raw: true, wanted: None }
+}

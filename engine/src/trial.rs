@@ -1,0 +1,109 @@
+//! Tries a model with a few rows, each alone and all together, to learn what its declaration leaves open.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::row_influence::RowInfluence;
+use super::session::ModelSession;
+use super::tensor::check::CheckedRequest;
+use super::tensor::columns_in::SyntheticRow;
+use crate::time_limit::with_time_limit;
+
+/// Longest time of a trial. Results that are missing by then count as unknown.
+const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
+const MADE_UP_ROWS: usize = 2;
+const LARGE_ROWS: usize = 2;
+/// Longest time of a trial with large numbers. It is shorter, because a model may take a number for a size or
+/// a count of steps, and then runs for long.
+const LARGE_TIME_MAX: Duration = Duration::from_secs(1);
+
+pub(crate) struct TrialResult {
+    /// Shapes from a run with one row; empty if no row could be run.
+    pub output_shapes: Vec<Vec<i64>>,
+    pub influence: RowInfluence,
+}
+
+/// Tries made-up rows, and `samples` of one row each, which must fit together. If `large_numbers_allowed` is
+/// set, also tries rows with larger numbers than most models are made for. Blocking.
+pub(crate) fn run(
+    session: &mut ModelSession,
+    samples: &[Arc<CheckedRequest>],
+    large_numbers_allowed: bool,
+) -> TrialResult {
+    let made_up = try_rows(session, MADE_UP_ROWS, |session, rows| {
+        session.fill_with_samples(rows.iter().copied());
+    });
+    let made_up = match made_up.influence {
+        RowInfluence::Absent if large_numbers_allowed => {
+            TrialResult { influence: of_large_numbers(session), ..made_up }
+        }
+        _ => made_up,
+    };
+    let sampled = try_rows(session, samples.len(), |session, rows| {
+        let rows: Vec<_> = rows.iter().map(|row| Arc::clone(&samples[*row])).collect();
+        session.fill(&rows);
+    });
+    let output_shapes =
+        if made_up.output_shapes.is_empty() { sampled.output_shapes } else { made_up.output_shapes };
+    TrialResult { output_shapes, influence: made_up.influence.and(sampled.influence) }
+}
+
+/// Influence of rows with far larger numbers on another row. A model may derive the range of the numbers from
+/// all rows together. If the model does not take such numbers, the result is `Absent`.
+fn of_large_numbers(session: &mut ModelSession) -> RowInfluence {
+    let mut influence = RowInfluence::Absent;
+    with_time_limit(LARGE_TIME_MAX, |stop| {
+        let mut run = |rows: [SyntheticRow; 1 + LARGE_ROWS]| {
+            session.fill_with_samples(rows.into_iter());
+            session.run(stop).ok().map(|ran| ran.columns)
+        };
+        let usual = SyntheticRow::Usual(0);
+        let beside_itself = run([usual; 1 + LARGE_ROWS]);
+        let beside_large = run([usual, SyntheticRow::Large(0), SyntheticRow::Large(1)]);
+        if let (Some(beside_itself), Some(beside_large)) = (beside_itself, beside_large) {
+            influence = RowInfluence::on_row_beside_large(0, &beside_itself, &beside_large);
+        }
+    });
+    influence
+}
+
+/// Tries `count` rows. `fill` puts the rows with the given numbers into the next run.
+fn try_rows(
+    session: &mut ModelSession,
+    count: usize,
+    fill: impl Fn(&mut ModelSession, &[usize]),
+) -> TrialResult {
+    let mut finding = TrialResult { output_shapes: Vec::new(), influence: RowInfluence::Unknown };
+    if count == 0 {
+        return finding;
+    }
+    with_time_limit(TRIAL_TIME_MAX, |stop| {
+        let give_up_at = Instant::now() + TRIAL_TIME_MAX;
+        let mut run = |rows: &[usize]| {
+            fill(session, rows);
+            session.run(stop).ok().map(|ran| ran.columns)
+        };
+        let mut alone = Vec::with_capacity(count);
+        for row in 0..count {
+            // The model does not accept these rows, or takes too long.
+            let Some(columns) = run(&[row]) else { return };
+            if row == 0 {
+                finding.output_shapes = columns.iter().map(|column| column.shape.clone()).collect();
+            }
+            alone.push(columns);
+        }
+        let mut influence = RowInfluence::Absent;
+        let together = run(&(0..count).collect::<Vec<_>>());
+        for (row, alone) in alone.iter().enumerate() {
+            influence = match (&together, run(&vec![row; count])) {
+                (Some(beside_others), Some(beside_itself)) => {
+                    influence.worse(RowInfluence::on(row, alone, &beside_itself, beside_others))
+                }
+                _ if Instant::now() >= give_up_at => return,
+                _ => RowInfluence::Gross,
+            };
+        }
+        finding.influence = influence;
+    });
+    finding
+}

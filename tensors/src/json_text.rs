@@ -1,0 +1,124 @@
+//! Walks through JSON text without building a tree. serde_json checks the syntax first, so the walk only has to find
+//! where each value ends. A value keeps its exact text, and may be `NaN`, `Infinity` or `-Infinity` as in Python.
+
+use std::borrow::Cow;
+
+use serde::de::IgnoredAny;
+
+use crate::python_json;
+
+/// The text of one well-formed value, without white space around it.
+#[derive(Debug, Clone, Copy)]
+pub struct Json<'a>(&'a str);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JsonKind {
+    Null,
+    Boolean,
+    Number,
+    String,
+    List,
+    Object,
+}
+
+impl JsonKind {
+    pub fn in_words(self) -> &'static str {
+        match self {
+            Self::Null => "null",
+            Self::Boolean => "a boolean",
+            Self::Number => "a number",
+            Self::String => "a string",
+            Self::List => "a list",
+            Self::Object => "an object",
+        }
+    }
+}
+
+impl<'a> Json<'a> {
+    /// Checks the syntax, without recursion. An error gives the position, and nothing of the text.
+    pub fn parse(body: &'a [u8]) -> Result<Self, String> {
+        let text = std::str::from_utf8(body).map_err(|error| format!("the body is not UTF-8: {error}"))?;
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        python_json::from_slice::<IgnoredAny>(text.as_bytes())
+            .map_err(|error| format!("the body is not JSON: {error}"))?;
+        Ok(Self(text.trim_ascii()))
+    }
+
+    pub fn text(self) -> &'a str {
+        self.0
+    }
+
+    pub fn kind(self) -> JsonKind {
+        match self.0.as_bytes().first() {
+            Some(b'{') => JsonKind::Object,
+            Some(b'[') => JsonKind::List,
+            Some(b'"') => JsonKind::String,
+            Some(b't' | b'f') => JsonKind::Boolean,
+            Some(b'n') => JsonKind::Null,
+            _ => JsonKind::Number,
+        }
+    }
+
+    /// `None` if the value is no string, or has half of a surrogate pair.
+    pub fn as_str(self) -> Option<Cow<'a, str>> {
+        let inner = self.0.strip_prefix('"')?.strip_suffix('"')?;
+        match inner.contains('\\') {
+            false => Some(Cow::Borrowed(inner)),
+            true => serde_json::from_str(self.0).ok().map(Cow::Owned),
+        }
+    }
+
+    /// The elements of a list; none for any other value.
+    pub fn elements(self) -> JsonValues<'a> {
+        JsonValues(self.0.strip_prefix('[').unwrap_or_default())
+    }
+
+    /// The keys and values of an object; none for any other value.
+    pub fn entries(self) -> impl Iterator<Item = (Cow<'a, str>, Self)> {
+        let mut values = JsonValues(self.0.strip_prefix('{').unwrap_or_default());
+        std::iter::from_fn(move || {
+            let key = values.next()?;
+            Some((key.as_str().unwrap_or(Cow::Borrowed(key.0)), values.next()?))
+        })
+    }
+}
+
+/// The values that follow an opening bracket. The keys of an object count as values.
+pub struct JsonValues<'a>(&'a str);
+
+impl<'a> Iterator for JsonValues<'a> {
+    type Item = Json<'a>;
+
+    fn next(&mut self) -> Option<Json<'a>> {
+        let start = self.0.bytes().position(|byte| !is_separator(byte))?;
+        let rest = self.0.get(start..)?;
+        let length = match rest.as_bytes().first()? {
+            b']' | b'}' => return None,
+            b'"' => python_json::string_bytes(rest.as_bytes()),
+            b'[' | b'{' => container_bytes(rest.as_bytes()),
+            _ => rest.bytes().position(|byte| is_separator(byte) || matches!(byte, b']' | b'}'))?,
+        };
+        let (value, rest) = rest.split_at_checked(length)?;
+        self.0 = rest;
+        Some(Json(value))
+    }
+}
+
+fn is_separator(byte: u8) -> bool {
+    matches!(byte, b',' | b':' | b' ' | b'\n' | b'\r' | b'\t')
+}
+
+/// Length of the list or object at the beginning of a text.
+fn container_bytes(json: &[u8]) -> usize {
+    let (mut at, mut depth) = (0, 0_usize);
+    while let Some(byte) = json.get(at) {
+        at += if *byte == b'"' { python_json::string_bytes(&json[at..]) } else { 1 };
+        match byte {
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' if depth == 1 => break,
+            b']' | b'}' => depth -= 1,
+            _ => {}
+        }
+    }
+    at
+}

@@ -1,0 +1,241 @@
+//! Converts tensors between JSON, as people write it, and the raw bytes of the wire. Pure. The nesting gives
+//! the shape. Axes that are clear from the signature may be left out.
+
+use half::{bf16, f16};
+use serde_json::{Value, json};
+
+use crate::tensor_json::{TensorJson, write_json};
+
+/// An input, ready for the wire.
+#[derive(Debug, PartialEq)]
+pub struct RawTensor {
+    pub shape: Vec<i64>,
+    /// Row-major, little-endian.
+    pub bytes: Vec<u8>,
+}
+
+/// Reads a JSON value, flat or nested, as a tensor of exactly this shape.
+pub fn as_written(value: Value, datatype: &str, shape: Vec<i64>) -> Result<RawTensor, String> {
+    let data: TensorJson = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let bytes = raw(data, datatype, &shape)?;
+    Ok(RawTensor { shape, bytes })
+}
+
+/// Reads a JSON value as a tensor of `datatype`. `expected` is the signature's shape, with -1 for a dynamic
+/// axis. A flat list is folded into it if there is only one way, and a single row may lack its batch axis.
+pub fn from_json(value: Value, datatype: &str, expected: &[i64]) -> Result<RawTensor, String> {
+    let is_scalar = !value.is_array();
+    let list = if is_scalar { Value::Array(vec![value]) } else { value };
+    let data: TensorJson = serde_json::from_value(list).map_err(|error| error.to_string())?;
+    let written = if is_scalar { Vec::new() } else { data.nesting() };
+    let count = i64::try_from(data.count()).unwrap_or(i64::MAX);
+    let shape = fold_shape(written.clone(), count, expected);
+    let bytes = raw(data, datatype, &written)?;
+    Ok(RawTensor { shape, bytes })
+}
+
+fn raw(data: TensorJson, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, String> {
+    match datatype {
+        "FP16" => Ok(halves(data.into_raw("FP32", shape)?, |value| f16::from_f32(value).to_le_bytes())),
+        "BF16" => Ok(halves(data.into_raw("FP32", shape)?, |value| bf16::from_f32(value).to_le_bytes())),
+        datatype => data.into_raw(datatype, shape),
+    }
+}
+
+fn halves(singles: Vec<u8>, narrow: impl Fn(f32) -> [u8; 2]) -> Vec<u8> {
+    let (singles, _) = singles.as_chunks::<4>();
+    singles.iter().flat_map(|single| narrow(f32::from_le_bytes(*single))).collect()
+}
+
+/// Adds the axes that are clear from the signature to the shape in which `count` elements were written.
+pub(crate) fn fold_shape(written: Vec<i64>, count: i64, expected: &[i64]) -> Vec<i64> {
+    if written.len() == expected.len() {
+        return written;
+    }
+    if written.is_empty() && expected.iter().all(|length| matches!(length, -1 | 1)) {
+        return vec![1; expected.len()];
+    }
+    let has_rows = matches!(expected.first(), Some(-1 | 1));
+    let rest = expected.get(1..).unwrap_or_default();
+    let one_row = written.len() + 1 == expected.len();
+    let fits_row = one_row && rest.iter().zip(&written).all(|(wanted, has)| *wanted == -1 || wanted == has);
+    if has_rows && fits_row {
+        return [&[1], &written[..]].concat();
+    }
+    let row: i64 = rest.iter().product();
+    let fixed = rest.iter().all(|axis| *axis > 0);
+    if has_rows && fixed && written.len() == 1 && count % row == 0 {
+        return [&[count / row], rest].concat();
+    }
+    written
+}
+
+/// Converts raw output bytes to nested JSON lists. Bytes that are not UTF-8 become replacement characters.
+/// NaN and the infinities become null.
+pub fn to_json(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, String> {
+    nested(elements(bytes, datatype)?, shape)
+}
+
+/// Like [`to_json`], but writes NaN and the infinities by name, so that they can be read back.
+pub fn to_json_with_names(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, String> {
+    let mut elements = elements(bytes, datatype)?;
+    for (element, value) in elements.iter_mut().zip(floats(bytes, datatype)) {
+        match value {
+            f64::INFINITY => *element = json!("Infinity"),
+            f64::NEG_INFINITY => *element = json!("-Infinity"),
+            value if value.is_nan() => *element = json!("NaN"),
+            _ => {}
+        }
+    }
+    nested(elements, shape)
+}
+
+fn elements(bytes: &[u8], datatype: &str) -> Result<Vec<Value>, String> {
+    match datatype {
+        "FP16" => written("FP32", &singles(bytes, |half| f16::from_le_bytes(half).to_f32())),
+        "BF16" => written("FP32", &singles(bytes, |half| bf16::from_le_bytes(half).to_f32())),
+        "BYTES" => strings(bytes),
+        datatype => written(datatype, bytes),
+    }
+}
+
+/// Returns the elements of a type that has NaN and infinities; none for any other type.
+fn floats(bytes: &[u8], datatype: &str) -> Vec<f64> {
+    match datatype {
+        "FP16" => bytes.as_chunks().0.iter().map(|half| f16::from_le_bytes(*half).to_f64()).collect(),
+        "BF16" => bytes.as_chunks().0.iter().map(|half| bf16::from_le_bytes(*half).to_f64()).collect(),
+        "FP32" => bytes.as_chunks().0.iter().map(|single| f32::from_le_bytes(*single).into()).collect(),
+        "FP64" => bytes.as_chunks().0.iter().map(|double| f64::from_le_bytes(*double)).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn nested(elements: Vec<Value>, shape: &[i64]) -> Result<Value, String> {
+    let expected: i64 = shape.iter().product();
+    if elements.len() as i64 != expected {
+        return Err(format!("the node sent {} elements for shape {shape:?}", elements.len()));
+    }
+    Ok(nest(&mut elements.into_iter(), shape))
+}
+
+fn written(datatype: &str, bytes: &[u8]) -> Result<Vec<Value>, String> {
+    let mut json = String::new();
+    write_json(datatype, bytes, &mut json)?;
+    serde_json::from_str(&json).map_err(|error| error.to_string())
+}
+
+pub fn singles(halves: &[u8], widen: impl Fn([u8; 2]) -> f32) -> Vec<u8> {
+    let (halves, _) = halves.as_chunks::<2>();
+    halves.iter().flat_map(|half| widen(*half).to_le_bytes()).collect()
+}
+
+fn nest(elements: &mut impl Iterator<Item = Value>, shape: &[i64]) -> Value {
+    match shape.split_first() {
+        None => elements.next().unwrap_or(Value::Null),
+        Some((length, inner)) => (0..*length).map(|_| nest(elements, inner)).collect(),
+    }
+}
+
+fn strings(mut bytes: &[u8]) -> Result<Vec<Value>, String> {
+    let mut strings = Vec::new();
+    while !bytes.is_empty() {
+        let cut = || "the node sent a BYTES tensor that is cut short".to_owned();
+        let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(cut)?;
+        let length = u32::from_le_bytes(*length) as usize;
+        let (text, rest) = rest.split_at_checked(length).ok_or_else(cut)?;
+        strings.push(json!(String::from_utf8_lossy(text)));
+        bytes = rest;
+    }
+    Ok(strings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shape_is_read_off_the_nesting_and_the_signature() {
+        let cases = [
+            (json!([[1, 2], [3, 4], [5, 6]]), vec![-1, 2], vec![3, 2]),
+            (json!([1, 2]), vec![-1, 2], vec![1, 2]),
+            (json!([1, 2, 3, 4]), vec![-1, 2], vec![2, 2]),
+            (json!([1, 2, 3]), vec![1, -1], vec![1, 3]),
+            (json!([1, 2, 3, 4]), vec![1, 2, 2], vec![1, 2, 2]),
+            (json!([1, 2, 3]), vec![-1], vec![3]),
+            (json!(7), vec![], vec![]),
+            (json!([1, 2, 3]), vec![-1, 2], vec![3]),
+        ];
+        for (value, expected, shape) in cases {
+            assert_eq!(from_json(value.clone(), "FP32", &expected).unwrap().shape, shape, "{value}");
+        }
+    }
+
+    #[test]
+    fn a_shape_that_is_written_is_kept() {
+        for data in [json!([1, 2, 3, 4, 5, 6]), json!([[1, 2, 3], [4, 5, 6]])] {
+            assert_eq!(as_written(data, "FP16", vec![2, 3]).unwrap().shape, [2, 3]);
+        }
+        let refused = as_written(json!([[1, 2], [3, 4], [5, 6]]), "FP32", vec![2, 3]).unwrap_err();
+        assert_eq!(refused, "data is nested as [3, 2], shape says [2, 3]");
+    }
+
+    #[test]
+    fn every_datatype_survives_the_way_there_and_back() {
+        let cases = [
+            ("BOOL", json!([true, false])),
+            ("UINT8", json!([0, 255])),
+            ("UINT16", json!([0, 65_535])),
+            ("UINT32", json!([0, 4_294_967_295_u64])),
+            ("UINT64", json!([0, u64::MAX])),
+            ("INT8", json!([-128, 127])),
+            ("INT16", json!([-32_768, 32_767])),
+            ("INT32", json!([i32::MIN, i32::MAX])),
+            ("INT64", json!([i64::MIN, i64::MAX])),
+            ("FP64", json!([0.1, -1e300])),
+            ("BYTES", json!(["", "grüße"])),
+        ];
+        for (datatype, value) in cases {
+            let tensor = from_json(value.clone(), datatype, &[-1]).unwrap();
+            assert_eq!(to_json(&tensor.bytes, datatype, &tensor.shape).unwrap(), value, "{datatype}");
+        }
+        for datatype in ["FP16", "BF16", "FP32"] {
+            let tensor = from_json(json!([0.5, -2.0]), datatype, &[-1]).unwrap();
+            assert_eq!(to_json(&tensor.bytes, datatype, &[2]).unwrap(), json!([0.5, -2.0]), "{datatype}");
+        }
+    }
+
+    #[test]
+    fn floats_are_shown_with_the_digits_that_they_have() {
+        let tensor = from_json(json!([0.1]), "FP32", &[-1]).unwrap();
+        assert_eq!(to_json(&tensor.bytes, "FP32", &[1]).unwrap().to_string(), "[0.1]");
+    }
+
+    #[test]
+    fn what_is_no_number_is_null_to_people_and_has_a_name_where_it_is_read_back() {
+        let values = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 1.5];
+        let named = json!([["NaN", "Infinity"], ["-Infinity", 1.5]]);
+        let singles: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
+        let doubles: Vec<u8> = values.iter().flat_map(|value| f64::from(*value).to_le_bytes()).collect();
+        let f16s: Vec<u8> = values.iter().flat_map(|value| f16::from_f32(*value).to_le_bytes()).collect();
+        let bf16s: Vec<u8> = values.iter().flat_map(|value| bf16::from_f32(*value).to_le_bytes()).collect();
+        for (datatype, bytes) in [("FP32", singles), ("FP64", doubles), ("FP16", f16s), ("BF16", bf16s)] {
+            assert_eq!(to_json_with_names(&bytes, datatype, &[2, 2]).unwrap(), named, "{datatype}");
+            let shown = json!([[null, null], [null, 1.5]]);
+            assert_eq!(to_json(&bytes, datatype, &[2, 2]).unwrap(), shown, "{datatype}");
+        }
+        assert_eq!(to_json_with_names(&[7, 8], "UINT8", &[2]).unwrap(), json!([7, 8]));
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        let refused = |value: Value, datatype: &str| from_json(value, datatype, &[-1]).unwrap_err();
+        assert_eq!(refused(json!([256]), "UINT8"), "a number is out of the range of UINT8");
+        assert_eq!(refused(json!([1.5]), "INT64"), "a value is no whole number, INT64 needs one");
+        assert_eq!(refused(json!(["a"]), "FP32"), "datatype is FP32, data has strings");
+        assert_eq!(
+            refused(json!([[1, 2], [3]]), "FP32"),
+            "data is nested unevenly: a list of 1 stands beside one of 2"
+        );
+        assert_eq!(refused(json!([[1], 2]), "FP32"), "data is nested unevenly");
+    }
+}
