@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::bytes_elements;
 
 use super::onnx_messages::{AttributeProto, GraphProto, NodeProto, TensorProto, graph_of, has_operator};
 use super::tensor::check::{CheckedRequest, TableInput, check_rows};
@@ -109,7 +110,7 @@ fn value(data_type: DataType, categories: Option<&AttributeProto>, turn: usize) 
         DataType::Bytes => {
             let text = categories.and_then(|known| known.strings.get(turn.checked_rem(known.strings.len())?));
             let text = text.map_or_else(|| number.to_string().into_bytes(), |text| text.to_vec());
-            [&(text.len() as u32).to_le_bytes()[..], &text].concat()
+            bytes_elements::single(text)
         }
         _ => return None,
     })

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::elements::Elements;
+use starling_tensors::{bytes_elements, element_count};
 
 use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::message_tensors;
@@ -99,7 +100,7 @@ fn repeated(
     if shape == input.shape {
         return Some(CheckedInput { shape, elements: input.elements, data: InputData::Raw(raw) });
     }
-    let elements = shape.iter().try_fold(1_usize, |count, length| count.checked_mul(*length as usize))?;
+    let elements = element_count(&shape)?;
     let (given, mut contents) = (Elements::of(data_type, &raw), Vec::new());
     for index in 0..elements {
         let (mut rest, mut source, mut stride) = (index, 0, 1);
@@ -109,10 +110,10 @@ fn repeated(
             stride *= *given_length as usize;
         }
         let element = given.get(source)?;
-        if data_type == DataType::Bytes {
-            contents.extend((element.len() as u32).to_le_bytes());
+        match data_type {
+            DataType::Bytes => bytes_elements::push(&mut contents, element),
+            _ => contents.extend(element),
         }
-        contents.extend(element);
         if contents.len() > *room {
             return None;
         }

@@ -7,8 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
-use starling_tensors::bytes_elements;
-use starling_tensors::data_type::{element_bytes, from_name};
+use starling_tensors::{bytes_elements, element_count, elements};
 
 use crate::tensor::check::typed_field;
 use crate::tensor::respond::typed;
@@ -24,7 +23,7 @@ pub struct MessageTensor<'a> {
 
 impl MessageTensor<'_> {
     pub fn data_type(&self) -> Option<DataType> {
-        from_name(self.datatype)
+        DataType::from_name(self.datatype)
     }
 }
 
@@ -93,7 +92,7 @@ fn tensor<'a>(
     raw: Option<&Bytes>,
     contents: Option<&InferTensorContents>,
 ) -> MessageTensor<'a> {
-    let data_type = from_name(datatype);
+    let data_type = DataType::from_name(datatype);
     let raw = match (raw, contents, data_type) {
         (Some(raw), _, _) => Some(Cow::Borrowed(raw)),
         (None, Some(contents), Some(data_type)) => encode(data_type, contents).map(Cow::Owned),
@@ -105,14 +104,7 @@ fn tensor<'a>(
 
 /// Whether raw contents have the size that type and shape ask for.
 pub(crate) fn fits(data_type: DataType, shape: &[i64], raw: &Bytes) -> bool {
-    let count = shape.iter().try_fold(1_usize, |count, length| {
-        usize::try_from(*length).ok().and_then(|length| count.checked_mul(length))
-    });
-    let Some(count) = count else { return false };
-    match element_bytes(data_type) {
-        Some(size) => count.checked_mul(size) == Some(raw.len()),
-        None => bytes_elements::check(raw, count).is_ok(),
-    }
+    element_count(shape).is_some_and(|count| elements::count(data_type, raw) == Some(count))
 }
 
 /// Converts typed contents to raw ones. `None` if the type has no typed contents, or a value does not fit it.
@@ -131,10 +123,7 @@ pub(crate) fn encode(data_type: DataType, contents: &InferTensorContents) -> Opt
         DataType::Fp32 => contents.fp32_contents.iter().for_each(|value| raw.put_f32_le(*value)),
         DataType::Fp64 => contents.fp64_contents.iter().for_each(|value| raw.put_f64_le(*value)),
         DataType::Bytes => {
-            for element in &contents.bytes_contents {
-                raw.put_u32_le(u32::try_from(element.len()).ok()?);
-                raw.put_slice(element);
-            }
+            return Some(bytes_elements::join(contents.bytes_contents.iter().map(|element| &element[..])).0);
         }
         DataType::Fp16 | DataType::Bf16 => return None,
     }

@@ -86,15 +86,7 @@ pub fn part_rows(rows: usize, max_rows: usize) -> impl ExactSizeIterator<Item = 
 
 /// Returns the offset of each row, and the end of the last one.
 fn row_starts(raw: &Bytes, elements_per_row: usize) -> Vec<usize> {
-    let mut starts = vec![0];
-    let mut end = 0;
-    for (index, element) in bytes_elements::split(raw).enumerate() {
-        end += bytes_elements::LENGTH_BYTES + element.len();
-        if (index + 1).is_multiple_of(elements_per_row.max(1)) {
-            starts.push(end);
-        }
-    }
-    starts
+    bytes_elements::starts(raw).into_iter().step_by(elements_per_row.max(1)).collect()
 }
 
 /// Only one of the fields has values. The others stay empty.

@@ -1,10 +1,9 @@
 //! Creates a request that shows whether a version works. Pure.
 
 use bytes::Bytes;
-use half::{bf16, f16};
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_tensors::bytes_elements;
+use starling_tensors::{Scalar, element_count};
 
 use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
@@ -38,7 +37,7 @@ fn input(spec: &TensorSpec) -> Option<CheckedInput> {
         return Some(CheckedInput::absent());
     }
     let shape: Vec<i64> = spec.shape.iter().map(|length| if *length < 0 { 1 } else { *length }).collect();
-    let elements = shape.iter().try_fold(1_usize, |count, length| count.checked_mul(*length as usize))?;
+    let elements = element_count(&shape)?;
     if elements > ELEMENTS_MAX {
         return None;
     }
@@ -47,18 +46,12 @@ fn input(spec: &TensorSpec) -> Option<CheckedInput> {
 
 /// Fills an input with small values, which most models accept whatever they mean.
 fn contents(data_type: DataType, elements: usize) -> Bytes {
-    let repeat = |element: &[u8]| Bytes::from(element.repeat(elements));
-    match data_type {
-        DataType::Bool | DataType::Uint8 | DataType::Int8 => repeat(&[0]),
-        DataType::Uint16 | DataType::Int16 => repeat(&[0; 2]),
-        DataType::Uint32 | DataType::Int32 => repeat(&[0; 4]),
-        DataType::Uint64 | DataType::Int64 => repeat(&[0; 8]),
-        DataType::Fp16 => repeat(&f16::from_f32(NUMBER).to_le_bytes()),
-        DataType::Bf16 => repeat(&bf16::from_f32(NUMBER).to_le_bytes()),
-        DataType::Fp32 => repeat(&NUMBER.to_le_bytes()),
-        DataType::Fp64 => repeat(&f64::from(NUMBER).to_le_bytes()),
-        DataType::Bytes => bytes_elements::join(std::iter::repeat_n(b"a".as_slice(), elements)).0,
-    }
+    let value = match data_type {
+        DataType::Bytes => Scalar::Text("a"),
+        float if float.is_float() => Scalar::Float(NUMBER.into()),
+        _ => Scalar::Integer(0),
+    };
+    value.to_element(data_type).unwrap_or_default().repeat(elements).into()
 }
 
 #[cfg(test)]

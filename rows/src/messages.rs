@@ -204,8 +204,7 @@ fn ask(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Element;
-    use crate::model::spec;
+    use crate::model::{Element, spec};
 
     fn answer(question: &RowRequest, output: &Tensor) -> String {
         let mut answers = write(&[question], std::slice::from_ref(output)).unwrap();
@@ -214,7 +213,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_message_has_its_question_and_a_bad_one_spoils_no_other() {
-        let inputs = [spec("x", Element::named("FP32").unwrap(), &[-1, 1])];
+        let inputs = [spec("x", Element::from_name("FP32").unwrap(), &[-1, 1])];
         let messages: [&[u8]; 5] = [
             b"{\"id\": 1, \"x\": 2}",
             b"nonsense",
@@ -302,7 +301,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_needs_no_conversion_is_read_as_what_does() {
-        let input = |element: &str, shape: &[i64]| [spec("x", Element::named(element).unwrap(), shape)];
+        let input = |element: &str, shape: &[i64]| [spec("x", Element::from_name(element).unwrap(), shape)];
         let number =
             ["2", "-0.1", "16777217", "1e39", "true", "null", "\"3.5\"", "[4]", "[1, 2]", "{}", "9e18"];
         let pair = ["[1, 2.5]", "[[1], [2]]", "[1]", "[1, null]", "[]", "7"];

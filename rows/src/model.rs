@@ -3,63 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-/// The element that stands for a missing text. It is not UTF-8, so no text equals it.
-pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
-
-/// Type of a tensor's elements, as in the Open Inference Protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Element {
-    Bool,
-    Uint8,
-    Uint16,
-    Uint32,
-    Uint64,
-    Int8,
-    Int16,
-    Int32,
-    Int64,
-    Fp16,
-    Bf16,
-    Fp32,
-    Fp64,
-    /// Text or binary data.
-    Bytes,
-}
-
-impl Element {
-    const NAMES: [(Self, &str); 14] = [
-        (Self::Bool, "BOOL"),
-        (Self::Uint8, "UINT8"),
-        (Self::Uint16, "UINT16"),
-        (Self::Uint32, "UINT32"),
-        (Self::Uint64, "UINT64"),
-        (Self::Int8, "INT8"),
-        (Self::Int16, "INT16"),
-        (Self::Int32, "INT32"),
-        (Self::Int64, "INT64"),
-        (Self::Fp16, "FP16"),
-        (Self::Bf16, "BF16"),
-        (Self::Fp32, "FP32"),
-        (Self::Fp64, "FP64"),
-        (Self::Bytes, "BYTES"),
-    ];
-
-    /// Finds the type by its name in the protocol.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::NAMES.iter().find(|(_, known)| *known == name).map(|(element, _)| *element)
-    }
-
-    /// Name of the type in the protocol.
-    pub fn name(self) -> &'static str {
-        Self::NAMES.iter().find(|(element, _)| *element == self).map_or("", |(_, name)| name)
-    }
-
-    /// Whether the type holds fractions, and so also NaN for missing values.
-    pub fn is_float(self) -> bool {
-        matches!(self, Self::Fp16 | Self::Bf16 | Self::Fp32 | Self::Fp64)
-    }
-}
+/// Arrow has a `DataType` too.
+pub use starling_tensors::DataType as Element;
 
 /// An input or output of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +16,7 @@ pub struct ColumnSpec {
     pub shape: Vec<i64>,
     /// The model has a default for this input.
     pub optional: bool,
-    /// The input takes missing values whatever its type. A missing text is then [`MISSING_TEXT`], and integers or
+    /// The input takes missing values whatever its type. A missing text is then `MISSING_TEXT`, and integers or
     /// booleans are sent as FP64 if they have gaps or fractions.
     pub takes_gaps: bool,
 }

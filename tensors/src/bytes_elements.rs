@@ -1,7 +1,7 @@
 //! Reads and writes BYTES contents. Each element follows its length in four bytes, little-endian. Elements
 //! may hold any byte, including NUL.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 pub const LENGTH_BYTES: usize = 4;
 
@@ -9,74 +9,87 @@ pub const LENGTH_BYTES: usize = 4;
 pub enum BadFraming {
     #[error("element {element} has no complete length of 4 bytes at byte {offset}")]
     Length { element: usize, offset: usize },
-    #[error("element {element} says it has {said} bytes, but {left} are left")]
-    Content { element: usize, said: usize, left: usize },
+    #[error("element {element} says it has {length} bytes, but {left} are left")]
+    Content { element: usize, length: usize, left: usize },
     #[error("expected {expected} elements, got {got}")]
     Count { expected: usize, got: usize },
 }
 
 /// Checks the framing and the number of elements.
 pub fn check(raw: &[u8], expected: usize) -> Result<(), BadFraming> {
-    let mut offset = 0;
-    let mut element = 0;
-    while offset < raw.len() {
-        let Some(said) = length_at(raw, offset) else { return Err(BadFraming::Length { element, offset }) };
-        let left = raw.len() - offset - LENGTH_BYTES;
-        if said > left {
-            return Err(BadFraming::Content { element, said, left });
-        }
-        offset += LENGTH_BYTES + said;
-        element += 1;
+    let (mut rest, mut element) = (raw, 0);
+    while let Some((_, after)) = split_first(rest) {
+        (rest, element) = (after, element + 1);
     }
-    if element != expected {
-        return Err(BadFraming::Count { expected, got: element });
+    match rest.split_first_chunk() {
+        Some((length, left)) => Err(BadFraming::Content {
+            element,
+            length: u32::from_le_bytes(*length) as usize,
+            left: left.len(),
+        }),
+        None if !rest.is_empty() => Err(BadFraming::Length { element, offset: raw.len() - rest.len() }),
+        None if element != expected => Err(BadFraming::Count { expected, got: element }),
+        None => Ok(()),
     }
-    Ok(())
 }
 
-/// Returns the elements, which share the memory of `raw`. Stops at the first error in the framing.
-pub fn split(raw: &Bytes) -> impl Iterator<Item = Bytes> + '_ {
-    let mut offset = 0;
+/// Returns the first element and the contents after it; `None` if there is no complete element.
+#[inline]
+pub fn split_first(raw: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = raw.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+}
+
+/// Returns the elements. Stops at the first error in the framing.
+pub fn slices(mut raw: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
     std::iter::from_fn(move || {
-        let start = offset + LENGTH_BYTES;
-        let end = start.checked_add(length_at(raw, offset)?)?;
-        if end > raw.len() {
-            return None;
-        }
-        offset = end;
-        Some(raw.slice(start..end))
+        let (element, rest) = split_first(raw)?;
+        raw = rest;
+        Some(element)
     })
 }
 
-/// Returns the offset of each element, and the end of the last one.
-pub fn starts(raw: &Bytes) -> Vec<usize> {
-    let mut starts = vec![0];
-    let mut end = 0;
-    for element in split(raw) {
-        end += LENGTH_BYTES + element.len();
-        starts.push(end);
-    }
-    starts
+/// Like [`slices`], with elements that share the memory of `raw`.
+pub fn split(raw: &Bytes) -> impl Iterator<Item = Bytes> + '_ {
+    slices(raw).map(|element| raw.slice_ref(element))
 }
 
-fn length_at(raw: &[u8], offset: usize) -> Option<usize> {
-    let length = raw.get(offset..)?.first_chunk::<LENGTH_BYTES>()?;
-    Some(u32::from_le_bytes(*length) as usize)
+/// Returns the offset of each element, and the end of the last one.
+pub fn starts(raw: &[u8]) -> Vec<usize> {
+    let ends = slices(raw).scan(0, |end, element| {
+        *end += LENGTH_BYTES + element.len();
+        Some(*end)
+    });
+    std::iter::once(0).chain(ends).collect()
+}
+
+/// Appends an element, which must be shorter than 4 GiB.
+#[inline]
+pub fn push(raw: &mut Vec<u8>, element: &[u8]) {
+    raw.reserve(LENGTH_BYTES + element.len());
+    raw.put_u32_le(element.len() as u32);
+    raw.put_slice(element);
+}
+
+/// The contents of a tensor with one element.
+pub fn single(element: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut raw = Vec::new();
+    push(&mut raw, element.as_ref());
+    raw
 }
 
 /// Joins elements, each after its length. Also returns the offset of each element, and the end of the last
 /// one.
 pub fn join<'a>(elements: impl Iterator<Item = &'a [u8]> + Clone) -> (Bytes, Vec<usize>) {
     let size = elements.clone().map(|element| LENGTH_BYTES + element.len()).sum();
-    let mut raw = BytesMut::with_capacity(size);
+    let mut raw = Vec::with_capacity(size);
     let mut starts = Vec::with_capacity(elements.clone().count() + 1);
     for element in elements {
         starts.push(raw.len());
-        raw.put_u32_le(element.len() as u32);
-        raw.put_slice(element);
+        push(&mut raw, element);
     }
     starts.push(raw.len());
-    (raw.freeze(), starts)
+    (raw.into(), starts)
 }
 
 #[cfg(test)]
@@ -97,7 +110,10 @@ mod tests {
     #[test]
     fn broken_framing_is_named() {
         assert_eq!(check(&[3, 0, 0], 1), Err(BadFraming::Length { element: 0, offset: 0 }));
-        assert_eq!(check(&[9, 0, 0, 0, b'x'], 1), Err(BadFraming::Content { element: 0, said: 9, left: 1 }));
+        assert_eq!(
+            check(&[9, 0, 0, 0, b'x'], 1),
+            Err(BadFraming::Content { element: 0, length: 9, left: 1 })
+        );
         assert_eq!(check(&[1, 0, 0, 0, b'x'], 2), Err(BadFraming::Count { expected: 2, got: 1 }));
         assert_eq!(check(&[], 0), Ok(()));
         assert_eq!(

@@ -60,21 +60,33 @@ impl DataType {
             Self::Bytes => "BYTES",
         }
     }
-}
 
-/// Bytes of one element in raw contents; `None` for BYTES, whose elements carry
-/// their own length.
-pub fn element_bytes(data_type: DataType) -> Option<usize> {
-    match data_type {
-        DataType::Bool | DataType::Uint8 | DataType::Int8 => Some(1),
-        DataType::Uint16 | DataType::Int16 | DataType::Fp16 | DataType::Bf16 => Some(2),
-        DataType::Uint32 | DataType::Int32 | DataType::Fp32 => Some(4),
-        DataType::Uint64 | DataType::Int64 | DataType::Fp64 => Some(8),
-        DataType::Bytes => None,
+    /// Finds a type by its name in the protocol.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|data_type| data_type.name() == name)
     }
-}
 
-/// Finds a type by its name in the protocol. Returns `None` if the protocol has no such name.
-pub fn from_name(name: &str) -> Option<DataType> {
-    DataType::ALL.into_iter().find(|data_type| data_type.name() == name)
+    /// Bytes of one element in raw contents; `None` for BYTES, whose elements carry their own length.
+    #[inline]
+    pub fn element_bytes(self) -> Option<usize> {
+        match self {
+            Self::Bool | Self::Uint8 | Self::Int8 => Some(1),
+            Self::Uint16 | Self::Int16 | Self::Fp16 | Self::Bf16 => Some(2),
+            Self::Uint32 | Self::Int32 | Self::Fp32 => Some(4),
+            Self::Uint64 | Self::Int64 | Self::Fp64 => Some(8),
+            Self::Bytes => None,
+        }
+    }
+
+    /// Whether the type holds fractions, and so also NaN for missing values.
+    #[inline]
+    pub fn is_float(self) -> bool {
+        matches!(self, Self::Fp16 | Self::Bf16 | Self::Fp32 | Self::Fp64)
+    }
+
+    /// Whether the type is one of the 16-bit floats, which the protocol has only as raw contents.
+    #[inline]
+    pub fn is_half(self) -> bool {
+        matches!(self, Self::Fp16 | Self::Bf16)
+    }
 }

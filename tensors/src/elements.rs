@@ -1,49 +1,53 @@
 //! Reads single elements of raw contents, as numbers or as text for people.
 
-use bytes::Bytes;
+use std::borrow::Cow;
+
 use half::{bf16, f16};
 
 use super::bytes_elements::{self, LENGTH_BYTES};
-use super::data_type::element_bytes;
-use crate::DataType;
+use crate::{DataType, Scalar};
 
 /// Most bytes of a text that a message shows.
 const SHOWN_BYTES_MAX: usize = 64;
 
 pub struct Elements<'a> {
     raw: &'a [u8],
-    cut: Cut,
+    layout: Layout,
 }
 
-enum Cut {
+enum Layout {
     /// Size of every element in bytes.
-    Every(usize),
+    Fixed(usize),
     /// Offset of each BYTES element, and the end of the last one.
-    At(Vec<usize>),
+    Offsets(Vec<usize>),
 }
 
 impl<'a> Elements<'a> {
     /// If the contents do not fit the type, only the elements that are complete count.
-    pub fn of(data_type: DataType, raw: &'a Bytes) -> Self {
-        let cut = match element_bytes(data_type) {
-            Some(size) => Cut::Every(size),
-            None => Cut::At(bytes_elements::starts(raw)),
+    pub fn of(data_type: DataType, raw: &'a [u8]) -> Self {
+        let layout = match data_type.element_bytes() {
+            Some(size) => Layout::Fixed(size),
+            None => Layout::Offsets(bytes_elements::starts(raw)),
         };
-        Self { raw, cut }
+        Self { raw, layout }
     }
 
+    #[expect(clippy::len_without_is_empty, reason = "no caller needs it")]
     pub fn len(&self) -> usize {
-        match &self.cut {
-            Cut::Every(size) => self.raw.len() / size,
-            Cut::At(starts) => starts.len() - 1,
+        match &self.layout {
+            Layout::Fixed(size) => self.raw.len() / size,
+            Layout::Offsets(starts) => starts.len() - 1,
         }
     }
 
     /// Returns `None` if there are fewer elements.
+    #[inline]
     pub fn get(&self, index: usize) -> Option<&'a [u8]> {
-        match &self.cut {
-            Cut::Every(size) => self.raw.get(index * size..(index + 1) * size),
-            Cut::At(starts) => self.raw.get(starts.get(index)? + LENGTH_BYTES..*starts.get(index + 1)?),
+        match &self.layout {
+            Layout::Fixed(size) => self.raw.get(index * size..(index + 1) * size),
+            Layout::Offsets(starts) => {
+                self.raw.get(starts.get(index)? + LENGTH_BYTES..*starts.get(index + 1)?)
+            }
         }
     }
 
@@ -52,7 +56,38 @@ impl<'a> Elements<'a> {
     }
 }
 
+/// Number of elements in raw contents; `None` if the last one is cut off.
+pub fn count(data_type: DataType, raw: &[u8]) -> Option<usize> {
+    match data_type.element_bytes() {
+        Some(size) => raw.len().is_multiple_of(size).then_some(raw.len() / size),
+        None => Some(bytes_elements::slices(raw).count())
+            .filter(|count| bytes_elements::check(raw, *count).is_ok()),
+    }
+}
+
+#[inline]
+pub fn read(data_type: DataType, element: &[u8]) -> Scalar<'_> {
+    let flag = || (data_type == DataType::Bool).then(|| Scalar::Bool(element != [0]));
+    let number = float(data_type, element).map(Scalar::Float);
+    number
+        .or_else(|| integer(data_type, element).map(Scalar::Integer))
+        .or_else(flag)
+        .unwrap_or(Scalar::Bytes(element))
+}
+
+/// Value of a number or a boolean, which may be rounded; `None` for BYTES.
+#[inline]
+pub fn number(data_type: DataType, element: &[u8]) -> Option<f64> {
+    match read(data_type, element) {
+        Scalar::Float(number) => Some(number),
+        Scalar::Integer(number) => Some(number as f64),
+        Scalar::Bool(flag) => Some(flag.into()),
+        _ => None,
+    }
+}
+
 /// Value of a floating-point element; `None` if it has another type.
+#[inline]
 pub fn float(data_type: DataType, element: &[u8]) -> Option<f64> {
     Some(match data_type {
         DataType::Fp16 => f16::from_le_bytes(element.try_into().ok()?).to_f64(),
@@ -64,6 +99,7 @@ pub fn float(data_type: DataType, element: &[u8]) -> Option<f64> {
 }
 
 /// Value of an integer element; `None` if it has another type.
+#[inline]
 pub fn integer(data_type: DataType, element: &[u8]) -> Option<i128> {
     let signed = match data_type {
         DataType::Int8 | DataType::Int16 | DataType::Int32 | DataType::Int64 => true,
@@ -76,24 +112,26 @@ pub fn integer(data_type: DataType, element: &[u8]) -> Option<i128> {
     Some(i128::from_le_bytes(wide))
 }
 
+/// A number or a boolean as people write it, and a BYTES element as it is. The inference log hashes these texts.
+pub fn text(data_type: DataType, element: &[u8]) -> Cow<'_, [u8]> {
+    Cow::Owned(String::into_bytes(match read(data_type, element) {
+        Scalar::Float(number) if data_type == DataType::Fp64 => number.to_string(),
+        Scalar::Float(number) => (number as f32).to_string(),
+        Scalar::Integer(number) => number.to_string(),
+        Scalar::Bool(flag) => flag.to_string(),
+        _ => return element.into(),
+    }))
+}
+
 /// Formats an element for messages. Long texts are cut.
 pub fn show(data_type: DataType, element: &[u8]) -> String {
-    if data_type == DataType::Fp32
-        && let Ok(bytes) = element.try_into()
-    {
-        return f32::from_le_bytes(bytes).to_string();
+    match read(data_type, element) {
+        Scalar::Bytes(bytes) => {
+            format!("{:?}", String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_BYTES_MAX)]))
+        }
+        Scalar::Float(number) if data_type.is_half() => number.to_string(),
+        _ => String::from_utf8_lossy(&text(data_type, element)).into_owned(),
     }
-    if let Some(number) = float(data_type, element) {
-        return number.to_string();
-    }
-    if let Some(number) = integer(data_type, element) {
-        return number.to_string();
-    }
-    if data_type == DataType::Bool {
-        return (element != [0]).to_string();
-    }
-    let shown = &element[..element.len().min(SHOWN_BYTES_MAX)];
-    format!("{:?}", String::from_utf8_lossy(shown))
 }
 
 #[cfg(test)]

@@ -7,6 +7,14 @@ use serde::de::IgnoredAny;
 
 use crate::python_json;
 
+#[derive(Debug, thiserror::Error)]
+pub enum SyntaxError {
+    #[error("the body is not UTF-8: {0}")]
+    NotUtf8(#[from] std::str::Utf8Error),
+    #[error("the body is not JSON: {0}")]
+    NotJson(#[from] serde_json::Error),
+}
+
 /// The text of one well-formed value, without white space around it.
 #[derive(Debug, Clone, Copy)]
 pub struct Json<'a>(&'a str);
@@ -36,18 +44,24 @@ impl JsonKind {
 
 impl<'a> Json<'a> {
     /// Checks the syntax, without recursion. An error gives the position, and nothing of the text.
-    pub fn parse(body: &'a [u8]) -> Result<Self, String> {
-        let text = std::str::from_utf8(body).map_err(|error| format!("the body is not UTF-8: {error}"))?;
+    pub fn parse(body: &'a [u8]) -> Result<Self, SyntaxError> {
+        let text = str::from_utf8(body)?;
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        python_json::from_slice::<IgnoredAny>(text.as_bytes())
-            .map_err(|error| format!("the body is not JSON: {error}"))?;
+        python_json::from_slice::<IgnoredAny>(text.as_bytes())?;
         Ok(Self(text.trim_ascii()))
     }
 
+    #[inline]
     pub fn text(self) -> &'a str {
         self.0
     }
 
+    /// Whether a number is written without a point or an exponent.
+    pub fn is_integer(self) -> bool {
+        self.0.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
+    }
+
+    #[inline]
     pub fn kind(self) -> JsonKind {
         match self.0.as_bytes().first() {
             Some(b'{') => JsonKind::Object,
@@ -89,6 +103,7 @@ pub struct JsonValues<'a>(&'a str);
 impl<'a> Iterator for JsonValues<'a> {
     type Item = Json<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Json<'a>> {
         let start = self.0.bytes().position(|byte| !is_separator(byte))?;
         let rest = self.0.get(start..)?;
@@ -104,6 +119,7 @@ impl<'a> Iterator for JsonValues<'a> {
     }
 }
 
+#[inline]
 fn is_separator(byte: u8) -> bool {
     matches!(byte, b',' | b':' | b' ' | b'\n' | b'\r' | b'\t')
 }

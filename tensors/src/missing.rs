@@ -1,5 +1,11 @@
 //! The forms in which a missing value travels.
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::bytes_elements;
+
 /// The element that stands for a missing string on its way to the model. It is not UTF-8, so no string equals it.
 pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
 /// Parameter of a BYTES input with the positions of its missing elements, such as `0,7`. A model without missing
@@ -13,3 +19,23 @@ pub const NULL_PARAMETER: &str = "starling_null";
 pub const FRACTION_PARAMETER: &str = "starling_fraction";
 pub const NULL_REFUSED: &str =
     "data has a null; a value that is missing is NaN in floats, and other types have no word for it";
+
+/// Replaces [`MISSING_TEXT`] by empty strings in well-formed BYTES contents, and returns their positions.
+pub fn without_missing_texts(raw: &[u8]) -> (Bytes, Vec<usize>) {
+    let (mut replaced, mut positions) = (Vec::with_capacity(raw.len()), Vec::new());
+    for (position, element) in bytes_elements::slices(raw).enumerate() {
+        let is_missing = element == MISSING_TEXT;
+        positions.extend(is_missing.then_some(position));
+        bytes_elements::push(&mut replaced, if is_missing { &[] } else { element });
+    }
+    (replaced.into(), positions)
+}
+
+/// Puts [`MISSING_TEXT`] at these positions. Returns `None` if one of them is beyond the end.
+pub fn with_missing_texts(raw: &[u8], mut positions: BTreeSet<usize>) -> Option<Bytes> {
+    let mut replaced = Vec::with_capacity(raw.len());
+    for (position, element) in bytes_elements::slices(raw).enumerate() {
+        bytes_elements::push(&mut replaced, if positions.remove(&position) { MISSING_TEXT } else { element });
+    }
+    positions.is_empty().then(|| replaced.into())
+}

@@ -1,10 +1,11 @@
 //! Converts tensors between JSON, as people write it, and the raw bytes of the wire. Pure. The nesting gives
 //! the shape. Axes that are clear from the signature may be left out.
 
-use half::{bf16, f16};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::tensor_json::{TensorJson, write_json};
+use crate::json_writer::{JsonWriter, Style, WriteError};
+use crate::tensor_json::{DataError, TensorJson};
+use crate::{DataType, TensorBuilder, coercion, element_count, elements};
 
 /// An input, ready for the wire.
 #[derive(Debug, PartialEq)]
@@ -15,18 +16,15 @@ pub struct RawTensor {
 }
 
 /// Reads a JSON value, flat or nested, as a tensor of exactly this shape.
-pub fn as_written(value: Value, datatype: &str, shape: Vec<i64>) -> Result<RawTensor, String> {
-    let data: TensorJson = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    let bytes = raw(data, datatype, &shape)?;
-    Ok(RawTensor { shape, bytes })
+pub fn as_written(value: Value, datatype: &str, shape: Vec<i64>) -> Result<RawTensor, DataError> {
+    Ok(RawTensor { bytes: raw(parse(value)?, datatype, &shape)?, shape })
 }
 
 /// Reads a JSON value as a tensor of `datatype`. `expected` is the signature's shape, with -1 for a dynamic
 /// axis. A flat list is folded into it if there is only one way, and a single row may lack its batch axis.
-pub fn from_json(value: Value, datatype: &str, expected: &[i64]) -> Result<RawTensor, String> {
+pub fn from_json(value: Value, datatype: &str, expected: &[i64]) -> Result<RawTensor, DataError> {
     let is_scalar = !value.is_array();
-    let list = if is_scalar { Value::Array(vec![value]) } else { value };
-    let data: TensorJson = serde_json::from_value(list).map_err(|error| error.to_string())?;
+    let data = parse(if is_scalar { Value::Array(vec![value]) } else { value })?;
     let written = if is_scalar { Vec::new() } else { data.nesting() };
     let count = i64::try_from(data.count()).unwrap_or(i64::MAX);
     let shape = fold_shape(written.clone(), count, expected);
@@ -34,17 +32,51 @@ pub fn from_json(value: Value, datatype: &str, expected: &[i64]) -> Result<RawTe
     Ok(RawTensor { shape, bytes })
 }
 
-fn raw(data: TensorJson, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, String> {
-    match datatype {
-        "FP16" => Ok(halves(data.into_raw("FP32", shape)?, |value| f16::from_f32(value).to_le_bytes())),
-        "BF16" => Ok(halves(data.into_raw("FP32", shape)?, |value| bf16::from_f32(value).to_le_bytes())),
-        datatype => data.into_raw(datatype, shape),
-    }
+fn parse(list: Value) -> Result<TensorJson, DataError> {
+    serde_json::from_value(list).map_err(|error| DataError::Malformed(error.to_string()))
 }
 
-fn halves(singles: Vec<u8>, narrow: impl Fn(f32) -> [u8; 2]) -> Vec<u8> {
-    let (singles, _) = singles.as_chunks::<4>();
-    singles.iter().flat_map(|single| narrow(f32::from_le_bytes(*single))).collect()
+fn raw(data: TensorJson, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, DataError> {
+    let Some(half) = DataType::from_name(datatype).filter(|data_type| data_type.is_half()) else {
+        return data.into_raw(datatype, shape);
+    };
+    let mut builder = TensorBuilder::new(half, coercion::TYPED_HALVES, data.count());
+    for single in data.into_raw("FP32", shape)?.chunks_exact(size_of::<f32>()) {
+        builder
+            .push(elements::read(DataType::Fp32, single))
+            .map_err(|_| DataError::OutOfRange(half.name()))?;
+    }
+    Ok(builder.raw)
+}
+
+/// Replaces the nulls in a request file. Floats get NaN. For other types, it does what REST does, and returns the
+/// positions.
+pub fn fill_nulls(data: &mut Value, datatype: &mut String) -> Vec<usize> {
+    fn collect<'a>(data: &'a mut Value, elements: &mut Vec<&'a mut Value>) {
+        match data {
+            Value::Array(values) => values.iter_mut().for_each(|value| collect(value, elements)),
+            element => elements.push(element),
+        }
+    }
+    let mut elements = Vec::new();
+    collect(data, &mut elements);
+    let nulls: Vec<usize> = (0..elements.len()).filter(|position| elements[*position].is_null()).collect();
+    let data_type = DataType::from_name(datatype);
+    for element in elements.into_iter().filter(|_| !nulls.is_empty()) {
+        match (data_type, &element) {
+            (Some(DataType::Bytes), Value::Null) => *element = Value::from(""),
+            (_, Value::Null) => *element = Value::from("NaN"),
+            (Some(DataType::Bool), Value::Bool(flag)) => *element = Value::from(u8::from(*flag)),
+            _ => {}
+        }
+    }
+    if nulls.is_empty() || data_type.is_some_and(DataType::is_float) {
+        return Vec::new();
+    }
+    if data_type != Some(DataType::Bytes) {
+        "FP64".clone_into(datatype);
+    }
+    nulls
 }
 
 /// Adds the axes that are clear from the signature to the shape in which `count` elements were written.
@@ -70,87 +102,33 @@ pub(crate) fn fold_shape(written: Vec<i64>, count: i64, expected: &[i64]) -> Vec
     written
 }
 
-/// Converts raw output bytes to nested JSON lists. Bytes that are not UTF-8 become replacement characters.
-/// NaN and the infinities become null.
-pub fn to_json(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, String> {
-    nested(elements(bytes, datatype)?, shape)
+/// Converts raw contents to nested lists in [`Style::ForPeople`].
+pub fn to_json(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, WriteError> {
+    nested(bytes, datatype, shape, Style::ForPeople)
 }
 
-/// Like [`to_json`], but writes NaN and the infinities by name, so that they can be read back.
-pub fn to_json_with_names(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, String> {
-    let mut elements = elements(bytes, datatype)?;
-    for (element, value) in elements.iter_mut().zip(floats(bytes, datatype)) {
-        match value {
-            f64::INFINITY => *element = json!("Infinity"),
-            f64::NEG_INFINITY => *element = json!("-Infinity"),
-            value if value.is_nan() => *element = json!("NaN"),
-            _ => {}
-        }
+/// Like [`to_json`], in [`Style::WithNames`].
+pub fn to_json_with_names(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, WriteError> {
+    nested(bytes, datatype, shape, Style::WithNames)
+}
+
+fn nested(bytes: &[u8], datatype: &str, shape: &[i64], style: Style) -> Result<Value, WriteError> {
+    let no_json = || WriteError::NoJsonForm(datatype.to_owned());
+    let data_type = DataType::from_name(datatype).ok_or_else(no_json)?;
+    let count = elements::count(data_type, bytes).ok_or(WriteError::CutOff)?;
+    if element_count(shape) != Some(count) {
+        return Err(WriteError::Count { count, shape: shape.to_vec() });
     }
-    nested(elements, shape)
-}
-
-fn elements(bytes: &[u8], datatype: &str) -> Result<Vec<Value>, String> {
-    match datatype {
-        "FP16" => written("FP32", &singles(bytes, |half| f16::from_le_bytes(half).to_f32())),
-        "BF16" => written("FP32", &singles(bytes, |half| bf16::from_le_bytes(half).to_f32())),
-        "BYTES" => strings(bytes),
-        datatype => written(datatype, bytes),
-    }
-}
-
-/// Returns the elements of a type that has NaN and infinities; none for any other type.
-fn floats(bytes: &[u8], datatype: &str) -> Vec<f64> {
-    match datatype {
-        "FP16" => bytes.as_chunks().0.iter().map(|half| f16::from_le_bytes(*half).to_f64()).collect(),
-        "BF16" => bytes.as_chunks().0.iter().map(|half| bf16::from_le_bytes(*half).to_f64()).collect(),
-        "FP32" => bytes.as_chunks().0.iter().map(|single| f32::from_le_bytes(*single).into()).collect(),
-        "FP64" => bytes.as_chunks().0.iter().map(|double| f64::from_le_bytes(*double)).collect(),
-        _ => Vec::new(),
-    }
-}
-
-fn nested(elements: Vec<Value>, shape: &[i64]) -> Result<Value, String> {
-    let expected: i64 = shape.iter().product();
-    if elements.len() as i64 != expected {
-        return Err(format!("the node sent {} elements for shape {shape:?}", elements.len()));
-    }
-    Ok(nest(&mut elements.into_iter(), shape))
-}
-
-fn written(datatype: &str, bytes: &[u8]) -> Result<Vec<Value>, String> {
     let mut json = String::new();
-    write_json(datatype, bytes, &mut json)?;
-    serde_json::from_str(&json).map_err(|error| error.to_string())
-}
-
-pub fn singles(halves: &[u8], widen: impl Fn([u8; 2]) -> f32) -> Vec<u8> {
-    let (halves, _) = halves.as_chunks::<2>();
-    halves.iter().flat_map(|half| widen(*half).to_le_bytes()).collect()
-}
-
-fn nest(elements: &mut impl Iterator<Item = Value>, shape: &[i64]) -> Value {
-    match shape.split_first() {
-        None => elements.next().unwrap_or(Value::Null),
-        Some((length, inner)) => (0..*length).map(|_| nest(elements, inner)).collect(),
-    }
-}
-
-fn strings(mut bytes: &[u8]) -> Result<Vec<Value>, String> {
-    let mut strings = Vec::new();
-    while !bytes.is_empty() {
-        let cut = || "the node sent a BYTES tensor that is cut short".to_owned();
-        let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(cut)?;
-        let length = u32::from_le_bytes(*length) as usize;
-        let (text, rest) = rest.split_at_checked(length).ok_or_else(cut)?;
-        strings.push(json!(String::from_utf8_lossy(text)));
-        bytes = rest;
-    }
-    Ok(strings)
+    JsonWriter { data_type, style, rest: bytes }.write(shape, &mut json)?;
+    serde_json::from_str(&json).map_err(|_| no_json())
 }
 
 #[cfg(test)]
 mod tests {
+    use half::{bf16, f16};
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -175,7 +153,8 @@ mod tests {
         for data in [json!([1, 2, 3, 4, 5, 6]), json!([[1, 2, 3], [4, 5, 6]])] {
             assert_eq!(as_written(data, "FP16", vec![2, 3]).unwrap().shape, [2, 3]);
         }
-        let refused = as_written(json!([[1, 2], [3, 4], [5, 6]]), "FP32", vec![2, 3]).unwrap_err();
+        let refused =
+            as_written(json!([[1, 2], [3, 4], [5, 6]]), "FP32", vec![2, 3]).unwrap_err().to_string();
         assert_eq!(refused, "data is nested as [3, 2], shape says [2, 3]");
     }
 
@@ -228,7 +207,8 @@ mod tests {
 
     #[test]
     fn mistakes_are_named() {
-        let refused = |value: Value, datatype: &str| from_json(value, datatype, &[-1]).unwrap_err();
+        let refused =
+            |value: Value, datatype: &str| from_json(value, datatype, &[-1]).unwrap_err().to_string();
         assert_eq!(refused(json!([256]), "UINT8"), "a number is out of the range of UINT8");
         assert_eq!(refused(json!([1.5]), "INT64"), "a value is no whole number, INT64 needs one");
         assert_eq!(refused(json!(["a"]), "FP32"), "datatype is FP32, data has strings");

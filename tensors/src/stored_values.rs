@@ -1,13 +1,9 @@
 //! Converts stored values to the contents of an input tensor.
 
-use bytes::{BufMut, Bytes};
-use half::{bf16, f16};
+use bytes::Bytes;
 use serde_json::Value;
 
-use crate::DataType;
-
-/// Below this magnitude, every integer has an exact FP64.
-pub const EXACT_BELOW: f64 = 9_007_199_254_740_992.0;
+use crate::{DataType, Scalar, TensorBuilder, coercion};
 
 /// Returns a JSON value in the form of a stored value, or `None` for null.
 pub fn text_of(value: &Value) -> Option<Vec<u8>> {
@@ -23,7 +19,7 @@ pub struct InputBuilder<'a> {
     data_type: DataType,
     /// The shape in the signature.
     shape: &'a [i64],
-    raw: Vec<u8>,
+    builder: TensorBuilder,
     rows: usize,
     /// The number of elements in each row, once there is a row.
     width: Option<usize>,
@@ -31,16 +27,22 @@ pub struct InputBuilder<'a> {
 
 impl<'a> InputBuilder<'a> {
     pub fn new(data_type: DataType, shape: &'a [i64]) -> Self {
-        Self { data_type, shape, raw: Vec::new(), rows: 0, width: None }
+        Self {
+            data_type,
+            shape,
+            builder: TensorBuilder::new(data_type, coercion::LOOKUP, 0),
+            rows: 0,
+            width: None,
+        }
     }
 
     /// Appends a row. Returns false, and changes nothing, if the value does not fit the type or the shape.
     pub fn push(&mut self, text: &[u8]) -> bool {
-        let before = self.raw.len();
+        let before = self.builder.raw.len();
         let width = self.write(text).filter(|width| self.fits(*width));
         match width {
             Some(_) => (self.rows, self.width) = (self.rows + 1, width),
-            None => self.raw.truncate(before),
+            None => self.builder.raw.truncate(before),
         }
         width.is_some()
     }
@@ -56,7 +58,7 @@ impl<'a> InputBuilder<'a> {
     }
 
     pub fn bytes(&self) -> usize {
-        self.raw.len()
+        self.builder.raw.len()
     }
 
     /// Returns the shape and the raw contents.
@@ -65,7 +67,7 @@ impl<'a> InputBuilder<'a> {
         // If the signature has no axis for several rows, the version's own check refuses this one.
         let rows = (self.has_row_axis() || self.rows != 1).then_some(self.rows as i64);
         let axes = self.row_shape().iter().map(|length| if *length < 0 { free } else { *length });
-        (rows.into_iter().chain(axes).collect(), self.raw.into())
+        (rows.into_iter().chain(axes).collect(), self.builder.raw.into())
     }
 
     fn has_row_axis(&self) -> bool {
@@ -107,57 +109,16 @@ impl<'a> InputBuilder<'a> {
     }
 
     fn write_nested(&mut self, value: &Value) -> Option<usize> {
-        let is_float = is_float(self.data_type);
         match value {
             Value::Array(items) => items.iter().map(|item| self.write_nested(item)).sum(),
             Value::String(text) => self.write_element(text).map(|()| 1),
             Value::Number(_) | Value::Bool(_) => self.write_element(&value.to_string()).map(|()| 1),
-            Value::Null if is_float => self.write_element("NaN").map(|()| 1),
-            Value::Null | Value::Object(_) => None,
+            Value::Null => self.builder.push(Scalar::Null).ok().map(|()| 1),
+            Value::Object(_) => None,
         }
     }
 
     fn write_element(&mut self, text: &str) -> Option<()> {
-        let raw = &mut self.raw;
-        match self.data_type {
-            DataType::Bytes => {
-                raw.put_u32_le(text.len().try_into().ok()?);
-                raw.put_slice(text.as_bytes());
-            }
-            DataType::Bool => raw.put_u8(integer::<u8>(text).filter(|flag| *flag <= 1)?),
-            DataType::Uint8 => raw.put_u8(integer(text)?),
-            DataType::Uint16 => raw.put_u16_le(integer(text)?),
-            DataType::Uint32 => raw.put_u32_le(integer(text)?),
-            DataType::Uint64 => raw.put_u64_le(integer(text)?),
-            DataType::Int8 => raw.put_i8(integer(text)?),
-            DataType::Int16 => raw.put_i16_le(integer(text)?),
-            DataType::Int32 => raw.put_i32_le(integer(text)?),
-            DataType::Int64 => raw.put_i64_le(integer(text)?),
-            DataType::Fp16 => raw.put_u16_le(f16::from_f64(float(text, f16::MAX.to_f64())?).to_bits()),
-            DataType::Bf16 => raw.put_u16_le(bf16::from_f64(float(text, bf16::MAX.to_f64())?).to_bits()),
-            DataType::Fp32 => raw.put_f32_le(float(text, f32::MAX.into())? as f32),
-            DataType::Fp64 => raw.put_f64_le(float(text, f64::MAX)?),
-        }
-        Some(())
+        self.builder.push(Scalar::Text(text)).ok()
     }
-}
-
-fn is_float(data_type: DataType) -> bool {
-    matches!(data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64)
-}
-
-/// Reads a number up to the magnitude `max`, NaN, or a boolean as 0 or 1.
-fn float(text: &str, max: f64) -> Option<f64> {
-    match text.trim() {
-        "true" | "True" => Some(1.0),
-        "false" | "False" => Some(0.0),
-        number => number.parse().ok().filter(|number: &f64| number.is_nan() || number.abs() <= max),
-    }
-}
-
-/// Also reads `41.0`, which pandas writes for an integer column that has gaps.
-fn integer<T: TryFrom<i128>>(text: &str) -> Option<T> {
-    let whole =
-        || float(text, EXACT_BELOW - 1.0).filter(|number| number.fract() == 0.0).map(|number| number as i128);
-    text.trim().parse::<i128>().ok().or_else(whole)?.try_into().ok()
 }

@@ -344,8 +344,3 @@ impl Explainer {
         }
     }
 }
-
-/// Whether the type holds floating-point numbers.
-pub fn is_float(data_type: DataType) -> bool {
-    matches!(data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64)
-}

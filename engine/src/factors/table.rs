@@ -6,8 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::bytes_elements::{self, LENGTH_BYTES};
-use starling_tensors::data_type::element_bytes;
-use starling_tensors::elements::{float, integer};
+use starling_tensors::elements::number;
 
 use super::ExplainerError;
 use crate::local_model::TableInput;
@@ -101,7 +100,7 @@ pub(super) struct Cells {
 impl Cells {
     /// The contents must fit the type and have whole rows.
     fn new(data_type: DataType, width: usize, raw: Bytes) -> Self {
-        let size = element_bytes(data_type);
+        let size = data_type.element_bytes();
         let starts = if size.is_none() { bytes_elements::starts(&raw) } else { Vec::new() };
         Self { data_type, width, raw, size: size.unwrap_or(0), starts }
     }
@@ -117,12 +116,7 @@ impl Cells {
 
     /// NaN for types that are no numbers.
     fn number(&self, row: usize, element: usize) -> f64 {
-        let element = self.get(row, element);
-        let whole = || match self.data_type {
-            DataType::Bool => Some(f64::from(element != [0])),
-            _ => integer(self.data_type, element).map(|number| number as f64),
-        };
-        float(self.data_type, element).or_else(whole).unwrap_or(f64::NAN)
+        number(self.data_type, self.get(row, element)).unwrap_or(f64::NAN)
     }
 
     /// The elements of all rows as FP64.

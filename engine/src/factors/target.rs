@@ -4,7 +4,6 @@ use std::path::Path;
 
 use starling_domain::models::TensorSpec;
 
-use super::is_float;
 use crate::onnx_messages::{AttributeProto, graph_of};
 
 /// An output, or one column of it.
@@ -22,14 +21,14 @@ pub fn default_output(outputs: &[TensorSpec]) -> Option<usize> {
     let first = |is_named: fn(&str) -> bool| {
         outputs
             .iter()
-            .position(|spec| is_float(spec.data_type) && spec.shape.len() <= 2 && is_named(&spec.name))
+            .position(|spec| spec.data_type.is_float() && spec.shape.len() <= 2 && is_named(&spec.name))
     };
     first(is_probability).or_else(|| first(|name| !is_label(name)))
 }
 
 /// Finds a floating-point output by its name, or a column of it such as `quantiles[2]`, counted from 1.
 pub fn find_output(outputs: &[TensorSpec], wanted: &str) -> Result<OutputChoice, String> {
-    let named = |name: &str| outputs.iter().position(|spec| spec.name == name && is_float(spec.data_type));
+    let named = |name: &str| outputs.iter().position(|spec| spec.name == name && spec.data_type.is_float());
     let whole = named(wanted).map(|output| OutputChoice { output, column: None });
     let column = || {
         let (name, number) = wanted.strip_suffix(']')?.rsplit_once('[')?;
@@ -40,7 +39,7 @@ pub fn find_output(outputs: &[TensorSpec], wanted: &str) -> Result<OutputChoice,
         (None, Some((_, 0))) => Err(format!("'{wanted}' does not exist; columns are counted from 1")),
         (None, Some((output, number))) => Ok(OutputChoice { output, column: Some(number - 1) }),
         (None, None) => {
-            let floats = outputs.iter().filter(|spec| is_float(spec.data_type));
+            let floats = outputs.iter().filter(|spec| spec.data_type.is_float());
             let names: Vec<&str> = floats.map(|spec| spec.name.as_str()).collect();
             let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             Err(format!("'{wanted}' is not a floating-point output; the model has {known}"))

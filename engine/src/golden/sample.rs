@@ -2,17 +2,15 @@
 
 use std::path::Path;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use half::{bf16, f16};
+use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_tensors::data_type::from_name;
 use starling_tensors::missing::MISSING_PARAMETER;
-use starling_tensors::python_json;
+use starling_tensors::{Scalar, TensorBuilder, coercion, element_count, python_json};
 
 use super::GoldenError;
 use crate::text_file;
@@ -120,68 +118,25 @@ impl GoldenSample {
 impl TensorDocument {
     fn encode(&self) -> Result<(DataType, Bytes), String> {
         let wrong = |reason: String| format!("tensor '{}': {reason}", self.name);
-        let data_type = from_name(&self.datatype)
+        let data_type = DataType::from_name(&self.datatype)
             .ok_or_else(|| wrong(format!("datatype '{}' is not known", self.datatype)))?;
-        let mut raw = BytesMut::new();
-        let mut count = 0_i64;
-        encode_nested(&self.data, data_type, &mut raw, &mut count).map_err(wrong)?;
-        let wanted = self.shape.iter().try_fold(1_i64, |product, length| product.checked_mul(*length));
-        if wanted != Some(count) || self.shape.iter().any(|length| *length < 0) {
-            return Err(wrong(format!("shape {:?} does not hold the {count} elements of data", self.shape)));
-        }
-        Ok((data_type, raw.freeze()))
-    }
-}
-
-fn encode_nested(
-    value: &Value,
-    data_type: DataType,
-    raw: &mut BytesMut,
-    count: &mut i64,
-) -> Result<(), String> {
-    let Value::Array(values) = value else {
-        *count += 1;
-        return encode(value, data_type, raw).ok_or_else(|| {
+        let mut builder = TensorBuilder::new(data_type, coercion::GOLDEN_SAMPLE, 0);
+        push_nested(&self.data, &mut builder).map_err(|value| {
             let shown = python_json::marked_value(value)
                 .map_or_else(|| value.to_string(), |number| number.to_string());
-            format!("{shown} is no {}", data_type.name())
-        });
-    };
-    values.iter().try_for_each(|value| encode_nested(value, data_type, raw, count))
-}
-
-/// Appends one element. Returns `None` if the value does not fit the type.
-fn encode(value: &Value, data_type: DataType, raw: &mut BytesMut) -> Option<()> {
-    match data_type {
-        DataType::Bool => raw.put_u8(value.as_bool()?.into()),
-        DataType::Uint8 => raw.put_u8(value.as_u64()?.try_into().ok()?),
-        DataType::Uint16 => raw.put_u16_le(value.as_u64()?.try_into().ok()?),
-        DataType::Uint32 => raw.put_u32_le(value.as_u64()?.try_into().ok()?),
-        DataType::Uint64 => raw.put_u64_le(value.as_u64()?),
-        DataType::Int8 => raw.put_i8(value.as_i64()?.try_into().ok()?),
-        DataType::Int16 => raw.put_i16_le(value.as_i64()?.try_into().ok()?),
-        DataType::Int32 => raw.put_i32_le(value.as_i64()?.try_into().ok()?),
-        DataType::Int64 => raw.put_i64_le(value.as_i64()?),
-        DataType::Fp16 => raw.put_slice(&f16::from_f64(float(value)?).to_le_bytes()),
-        DataType::Bf16 => raw.put_slice(&bf16::from_f64(float(value)?).to_le_bytes()),
-        DataType::Fp32 => raw.put_f32_le(float(value)? as f32),
-        DataType::Fp64 => raw.put_f64_le(float(value)?),
-        DataType::Bytes => {
-            let text = value.as_str()?;
-            raw.put_u32_le(text.len().try_into().ok()?);
-            raw.put_slice(text.as_bytes());
-        }
+            wrong(format!("{shown} is no {}", data_type.name()))
+        })?;
+        let count = builder.count();
+        let contents = builder.finish().ok().filter(|_| element_count(&self.shape) == Some(count));
+        let misfit = || wrong(format!("shape {:?} does not hold the {count} elements of data", self.shape));
+        Ok((data_type, contents.ok_or_else(misfit)?.raw.into()))
     }
-    Some(())
 }
 
-/// Reads a floating-point number. JSON has no NaN or infinity: NaN may be null, and both may be written by
-/// name, with quotes or without.
-fn float(value: &Value) -> Option<f64> {
+/// Fails with the first value that does not fit.
+fn push_nested<'a>(value: &'a Value, builder: &mut TensorBuilder) -> Result<(), &'a Value> {
     match value {
-        Value::Null => Some(f64::NAN),
-        Value::String(name) => python_json::named(name),
-        Value::Object(_) => python_json::marked_value(value),
-        number => number.as_f64(),
+        Value::Array(values) => values.iter().try_for_each(|value| push_nested(value, builder)),
+        _ => Scalar::from_json(value).and_then(|scalar| builder.push(scalar).ok()).ok_or(value),
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, NamedMatrix};
 
-use super::contents;
+use super::cast;
 use crate::input_lengths::uneven_columns;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::{InferError, message_tensors};
@@ -15,7 +15,7 @@ pub(crate) fn to_listed(signature: &Signature, mut request: CheckedRequest) -> C
     let Some((matrix, input)) = renamed(signature).zip(request.inputs.first()) else { return request };
     let rows = input.shape.first().copied().unwrap_or_default();
     let (data_type, raw) = contents_of(matrix, input);
-    let columns = contents::split(data_type, &raw, matrix.columns.len());
+    let columns = starling_tensors::matrix::split(data_type, &raw, matrix.columns.len());
     request.inputs.splice(..1, columns.into_iter().map(|raw| checked(matrix, vec![rows], data_type, raw)));
     request
 }
@@ -35,14 +35,14 @@ pub(crate) fn to_native(
     let data_type = if has_floats { DataType::Fp64 } else { matrix.input.data_type };
     let cast = |column| {
         let (own_type, raw) = contents_of(matrix, column);
-        contents::cast(own_type, raw, data_type)
+        cast(own_type, raw, data_type)
     };
     let raw = columns.iter().map(cast).collect::<Option<Vec<_>>>().ok_or_else(|| {
         let name = &matrix.input.name;
         InferError::InvalidArgument(format!("'{name}' has both missing values and integers beyond FP64"))
     })?;
     let shape = vec![columns.first().map_or(0, |column| column.elements as i64), width as i64];
-    let joined = checked(matrix, shape, data_type, contents::join(data_type, &raw));
+    let joined = checked(matrix, shape, data_type, starling_tensors::matrix::join(data_type, &raw));
     request.inputs.splice(..width, [joined]);
     Ok(request)
 }

@@ -2,7 +2,6 @@
 //! that has the form which the model takes is left untouched.
 
 pub(crate) mod checked;
-mod contents;
 pub(super) mod naming;
 #[cfg(test)]
 mod tests;
@@ -15,7 +14,6 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, NamedMatrix};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
-use starling_tensors::data_type::from_name;
 use starling_tensors::missing::NULL_PARAMETER;
 
 use super::tensor::check::typed_field;
@@ -86,10 +84,10 @@ fn with_listed_types(mut request: ModelInferRequest, signature: &Signature) -> M
     }
     for (input, raw) in request.inputs.iter_mut().zip(&mut request.raw_input_contents) {
         let spec = signature.inputs.iter().find(|spec| spec.name == input.name);
-        let sent_type =
-            from_name(&input.datatype).filter(|sent| message_tensors::fits(*sent, &input.shape, raw));
+        let sent_type = DataType::from_name(&input.datatype)
+            .filter(|sent| message_tensors::fits(*sent, &input.shape, raw));
         if let Some((spec, sent_type)) = spec.zip(sent_type)
-            && let Some(converted) = contents::cast(sent_type, raw.clone(), spec.data_type)
+            && let Some(converted) = cast(sent_type, raw.clone(), spec.data_type)
         {
             (input.datatype, *raw) = (spec.data_type.name().to_owned(), converted);
         }
@@ -146,7 +144,12 @@ pub fn split(request: &mut ModelInferRequest, matrix: &NamedMatrix) -> Result<()
         shape: vec![sent.shape[0]],
         raw,
     };
-    let columns = matrix.columns.iter().zip(contents::split(data_type, &raw, width)).map(column).collect();
+    let columns = matrix
+        .columns
+        .iter()
+        .zip(starling_tensors::matrix::split(data_type, &raw, width))
+        .map(column)
+        .collect();
     replace(request, &HashSet::from([name.as_str()]), columns);
     Ok(())
 }
@@ -186,7 +189,7 @@ fn join(
             )));
         }
         let (sent_type, raw) = contents_of(name, sent)?;
-        columns.push(contents::cast(sent_type, raw, data_type).ok_or_else(|| {
+        columns.push(cast(sent_type, raw, data_type).ok_or_else(|| {
             refuse(format!(
                 "inference input '{name}' has {} values that are not {}, which model '{model}' expects",
                 sent_type.name(),
@@ -198,7 +201,7 @@ fn join(
         name: matrix.input.name.clone(),
         data_type,
         shape: vec![row_count.map_or(0, |(_, rows)| rows), columns.len() as i64],
-        raw: contents::join(data_type, &columns),
+        raw: starling_tensors::matrix::join(data_type, &columns),
     };
     let is_own = |name: &&str| signature.inputs.iter().any(|spec| spec.name == *name);
     let removed = matrix.columns.iter().map(String::as_str).filter(|name| !is_own(name)).collect();
@@ -264,4 +267,9 @@ fn replace(request: &mut ModelInferRequest, removed: &HashSet<&str>, added: Vec<
         });
         request.raw_input_contents.extend(is_raw.then_some(raw));
     }
+}
+
+/// Converts numbers to another type. Returns `None` if a value would change, apart from rounding to FP32.
+fn cast(from: DataType, raw: Bytes, to: DataType) -> Option<Bytes> {
+    if from == to { Some(raw) } else { starling_tensors::cast(from, &raw, to).map(Bytes::from) }
 }

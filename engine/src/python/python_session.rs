@@ -12,8 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_tensors::bytes_elements;
-use starling_tensors::data_type::{element_bytes, from_name};
+use starling_tensors::{bytes_elements, element_count};
 
 use super::command::command;
 use super::run_folder::RunFolder;
@@ -362,15 +361,14 @@ impl Input {
 fn spec(tensor: DescribedTensor) -> Result<TensorSpec, String> {
     let DescribedTensor { name, datatype, shape, optional, .. } = tensor;
     let data_type =
-        from_name(&datatype).ok_or_else(|| format!("'{name}' has an unknown type: {datatype}"))?;
+        DataType::from_name(&datatype).ok_or_else(|| format!("'{name}' has an unknown type: {datatype}"))?;
     Ok(TensorSpec { name, data_type, shape, optional })
 }
 
 fn column(data_type: DataType, shape: Vec<i64>, raw: Bytes) -> Result<OutputColumn, String> {
-    let count =
-        shape.iter().try_fold(1_usize, |count, length| count.checked_mul(usize::try_from(*length).ok()?));
+    let count = element_count(&shape);
     let count = count.ok_or_else(|| format!("its shape is {shape:?}"))?;
-    let starts = match element_bytes(data_type) {
+    let starts = match data_type.element_bytes() {
         Some(size) if count.checked_mul(size) == Some(raw.len()) => None,
         Some(_) => return Err(format!("{} bytes are no {shape:?} of {}", raw.len(), data_type.name())),
         None => {

@@ -8,9 +8,8 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest};
-use starling_tensors::bytes_elements;
-use starling_tensors::data_type::element_bytes;
 use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, NULL_REFUSED};
+use starling_tensors::{bytes_elements, element_count};
 
 use crate::InferError;
 
@@ -346,7 +345,7 @@ impl InputChecker<'_> {
                 dimensions(shape)
             )));
         }
-        let count = shape.iter().try_fold(1_usize, |count, length| count.checked_mul(*length as usize));
+        let count = element_count(shape);
         let widest_element_bytes = 8;
         count.filter(|count| *count < isize::MAX as usize / widest_element_bytes).ok_or_else(|| {
             self.refuse(format!(
@@ -357,7 +356,7 @@ impl InputChecker<'_> {
     }
 
     fn check_raw(&self, raw: &Bytes, elements: usize) -> Result<(), InferError> {
-        let Some(size) = element_bytes(self.spec.data_type) else {
+        let Some(size) = self.spec.data_type.element_bytes() else {
             return bytes_elements::check(raw, elements).map_err(|error| {
                 self.refuse(format!(
                     "wrong raw contents of BYTES input '{}' for model '{}': {error}",

@@ -8,7 +8,6 @@ use half::{bf16, f16};
 use ort::value::{DynValue, PrimitiveTensorElementType, ValueType};
 use starling_domain::models::DataType;
 use starling_tensors::bytes_elements;
-use starling_tensors::data_type::element_bytes;
 
 use super::data_type::from_runtime;
 use super::string_tensor;
@@ -106,7 +105,7 @@ impl OutputColumn {
     pub(crate) fn raw_rows(&self, rows: &Range<usize>) -> Bytes {
         let per_row = self.shape.iter().skip(1).product::<i64>().max(0) as usize;
         let (first, end) = (rows.start * per_row, rows.end * per_row);
-        match (&self.starts, element_bytes(self.data_type)) {
+        match (&self.starts, self.data_type.element_bytes()) {
             (Some(starts), _) => self.raw.slice(starts[first]..starts[end]),
             (None, Some(size)) => self.raw.slice(first * size..end * size),
             (None, None) => Bytes::new(),

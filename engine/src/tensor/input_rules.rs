@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use starling_domain::Signature;
@@ -11,9 +11,9 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_tensors::bytes_elements;
-use starling_tensors::data_type::{element_bytes, from_name};
-use starling_tensors::missing::{MISSING_PARAMETER, MISSING_TEXT, NULL_PARAMETER};
+use starling_tensors::cast;
+use starling_tensors::elements::number;
+use starling_tensors::missing::{self, MISSING_PARAMETER, NULL_PARAMETER};
 
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use crate::{InferError, message_tensors, named_columns};
@@ -165,25 +165,11 @@ pub fn missing_parameter(positions: &[usize]) -> (String, InferParameter) {
     (MISSING_PARAMETER.to_owned(), InferParameter { parameter_choice })
 }
 
-/// Parameters of an input that had nulls at these positions. The version that answers decides whether it takes them.
-pub fn null_parameters(datatype: &str, nulls: &[usize]) -> Vec<(String, InferParameter)> {
-    if nulls.is_empty() {
-        return Vec::new();
-    }
+/// Parameters of an input that had nulls. The version that answers decides whether it takes them.
+pub fn null_parameters(missing_strings: &[usize]) -> impl Iterator<Item = (String, InferParameter)> {
     let flag = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
-    let positions = (datatype == "BYTES").then(|| missing_parameter(nulls));
-    positions.into_iter().chain([(NULL_PARAMETER.to_owned(), flag)]).collect()
-}
-
-/// Replaces [`MISSING_TEXT`] by empty strings in well-formed BYTES contents, and returns their positions.
-pub fn without_missing_texts(raw: &Bytes) -> (Bytes, Vec<usize>) {
-    let (mut replaced, mut positions) = (BytesMut::with_capacity(raw.len()), Vec::new());
-    for (position, element) in bytes_elements::split(raw).enumerate() {
-        let is_missing = element == MISSING_TEXT;
-        positions.extend(is_missing.then_some(position));
-        push_text(&mut replaced, if is_missing { &[] } else { &element });
-    }
-    (replaced.freeze(), positions)
+    let positions = (!missing_strings.is_empty()).then(|| missing_parameter(missing_strings));
+    positions.into_iter().chain([(NULL_PARAMETER.to_owned(), flag)])
 }
 
 /// Reads the value of [`MISSING_PARAMETER`]; `None` if it is malformed.
@@ -193,23 +179,14 @@ pub fn missing_positions(missing: &InferParameter) -> Option<BTreeSet<usize>> {
 }
 
 fn with_missing_texts(input: &InferInputTensor, raw: &Bytes, missing: &InferParameter) -> Option<Bytes> {
-    let mut positions = missing_positions(missing)?;
+    let positions = missing_positions(missing)?;
     if input.datatype != DataType::Bytes.name() {
         return None;
     }
     if !message_tensors::fits(DataType::Bytes, &input.shape, raw) {
         return Some(raw.clone());
     }
-    let mut replaced = BytesMut::with_capacity(raw.len());
-    for (position, element) in bytes_elements::split(raw).enumerate() {
-        push_text(&mut replaced, if positions.remove(&position) { MISSING_TEXT } else { &element });
-    }
-    positions.is_empty().then(|| replaced.freeze())
-}
-
-fn push_text(raw: &mut BytesMut, element: &[u8]) {
-    raw.put_u32_le(element.len() as u32);
-    raw.put_slice(element);
+    missing::with_missing_texts(raw, positions)
 }
 
 /// Gives every input raw contents. Returns false, and changes nothing, if the request is malformed.
@@ -226,67 +203,22 @@ pub(crate) fn make_raw(request: &mut ModelInferRequest) -> bool {
 /// Converts numbers to the type of the input or, if that cannot hold them, to FP64. Returns the new type; `None` if
 /// either is not a type of numbers, or a value would change.
 fn convert_numbers(spec: &TensorSpec, input: &mut InferInputTensor, raw: &mut Bytes) -> Option<DataType> {
-    let given =
-        from_name(&input.datatype).filter(|given| message_tensors::fits(*given, &input.shape, raw))?;
-    element_bytes(spec.data_type)?;
-    let numbers = raw.chunks_exact(element_bytes(given)?).map(|element| read_number(given, element));
-    let numbers = numbers.collect::<Option<Vec<f64>>>()?;
-    let written = |data_type| {
-        let mut written = BytesMut::new();
-        let fits = numbers.iter().all(|number| write_number(data_type, *number, &mut written).is_some());
-        fits.then(|| (data_type, written.freeze()))
+    let given = DataType::from_name(&input.datatype)
+        .filter(|given| message_tensors::fits(*given, &input.shape, raw))?;
+    let size = given.element_bytes().filter(|_| spec.data_type != DataType::Bytes)?;
+    let is_flag = |element| {
+        number(given, element).is_some_and(|number| number.is_nan() || [0.0, 1.0].contains(&number))
     };
-    let takes_floats = !matches!(spec.data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32)
-        && (spec.data_type != DataType::Bool
-            || numbers.iter().all(|number| number.is_nan() || [0.0, 1.0].contains(number)));
+    let takes_floats = || match spec.data_type {
+        DataType::Bool => raw.chunks_exact(size).all(is_flag),
+        own_type => !own_type.is_float(),
+    };
+    let cast = |data_type| Some((data_type, Bytes::from(cast(given, raw, data_type)?)));
     let (data_type, converted) =
-        written(spec.data_type).or_else(|| written(DataType::Fp64).filter(|_| takes_floats))?;
+        cast(spec.data_type).or_else(|| cast(DataType::Fp64).filter(|_| takes_floats()))?;
     data_type.name().clone_into(&mut input.datatype);
     *raw = converted;
     Some(data_type)
-}
-
-/// Below this magnitude, every integer has an exact FP64.
-const EXACT_BELOW: f64 = 9_007_199_254_740_992.0;
-
-pub(crate) fn read_number(data_type: DataType, element: &[u8]) -> Option<f64> {
-    let exact = |number: f64| (number.abs() < EXACT_BELOW).then_some(number);
-    Some(match data_type {
-        DataType::Bool => f64::from(*element.first()? != 0),
-        DataType::Uint8 => f64::from(*element.first()?),
-        DataType::Uint16 => u16::from_le_bytes(element.try_into().ok()?).into(),
-        DataType::Uint32 => u32::from_le_bytes(element.try_into().ok()?).into(),
-        DataType::Uint64 => exact(u64::from_le_bytes(element.try_into().ok()?) as f64)?,
-        DataType::Int8 => i8::from_le_bytes(element.try_into().ok()?).into(),
-        DataType::Int16 => i16::from_le_bytes(element.try_into().ok()?).into(),
-        DataType::Int32 => i32::from_le_bytes(element.try_into().ok()?).into(),
-        DataType::Int64 => exact(i64::from_le_bytes(element.try_into().ok()?) as f64)?,
-        DataType::Fp32 => f32::from_le_bytes(element.try_into().ok()?).into(),
-        DataType::Fp64 => f64::from_le_bytes(element.try_into().ok()?),
-        DataType::Fp16 | DataType::Bf16 | DataType::Bytes => return None,
-    })
-}
-
-/// Appends a number, or returns `None` if the type cannot hold it. FP32 may round, as it does in JSON.
-pub(crate) fn write_number(data_type: DataType, number: f64, raw: &mut BytesMut) -> Option<()> {
-    let whole = (number.fract() == 0.0 && number.abs() < EXACT_BELOW).then_some(number as i64);
-    match data_type {
-        DataType::Bool => raw.put_u8(whole.filter(|whole| matches!(whole, 0 | 1))? as u8),
-        DataType::Uint8 => raw.put_u8(whole?.try_into().ok()?),
-        DataType::Uint16 => raw.put_u16_le(whole?.try_into().ok()?),
-        DataType::Uint32 => raw.put_u32_le(whole?.try_into().ok()?),
-        DataType::Uint64 => raw.put_u64_le(whole?.try_into().ok()?),
-        DataType::Int8 => raw.put_i8(whole?.try_into().ok()?),
-        DataType::Int16 => raw.put_i16_le(whole?.try_into().ok()?),
-        DataType::Int32 => raw.put_i32_le(whole?.try_into().ok()?),
-        DataType::Int64 => raw.put_i64_le(whole?),
-        DataType::Fp32 => {
-            raw.put_f32_le(Some(number as f32).filter(|narrow| narrow.is_finite() || !number.is_finite())?);
-        }
-        DataType::Fp64 => raw.put_f64_le(number),
-        DataType::Fp16 | DataType::Bf16 | DataType::Bytes => return None,
-    }
-    Some(())
 }
 
 #[cfg(test)]
@@ -331,8 +263,10 @@ mod tests {
         let texts = signature(DataType::Bytes);
         for (rules, missing) in [(table(), vec![1]), (InputRules::default(), vec![])] {
             let checked = rules.check("m", &texts, request(&[1])).unwrap();
-            let found =
-                |raw: &Bytes| without_missing_texts(raw) == (Bytes::from(vec![0; 8]), missing.clone());
+            let found = |raw: &Bytes| {
+                starling_tensors::missing::without_missing_texts(raw)
+                    == (Bytes::from(vec![0; 8]), missing.clone())
+            };
             assert!(matches!(&checked.inputs[0].data, InputData::Raw(raw) if found(raw)));
         }
         assert!(table().check("m", &texts, request(&[2])).is_err());

@@ -185,10 +185,7 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
         }
     })?;
     let mut data = data.ok_or_else(|| format!("input '{name}' has no data; a file holds it as JSON"))?;
-    if matches!(&datatype[..], "FP16" | "BF16" | "FP32" | "FP64") {
-        name_gaps(&mut data);
-    }
-    let nulls = fill_nulls(&mut data, &mut datatype);
+    let nulls = nested_json::fill_nulls(&mut data, &mut datatype);
     let expected = spec.map_or(&[][..], |spec| &spec.shape);
     let RawTensor { shape, bytes } = match shape {
         Some(shape) => nested_json::as_written(data, &datatype, shape),
@@ -196,45 +193,10 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
     }
     .map_err(|reason| format!("input '{name}': {reason}"))?;
     let mut parameters = parameters(given)?;
-    parameters.extend(null_parameters(&datatype, &nulls));
+    if !nulls.is_empty() {
+        parameters.extend(null_parameters(if datatype == "BYTES" { &nulls } else { &[] }));
+    }
     Ok((InferInputTensor { name, datatype, shape, parameters, contents: None }, bytes.into()))
-}
-
-/// Replaces null by NaN, because tables and databases write null for a missing value.
-fn name_gaps(data: &mut Value) {
-    match data {
-        Value::Array(values) => values.iter_mut().for_each(name_gaps),
-        Value::Null => *data = Value::from("NaN"),
-        _ => {}
-    }
-}
-
-/// Replaces the nulls among other types as REST does, and returns their positions.
-fn fill_nulls(data: &mut Value, datatype: &mut String) -> Vec<usize> {
-    fn collect<'a>(data: &'a mut Value, elements: &mut Vec<&'a mut Value>) {
-        match data {
-            Value::Array(values) => values.iter_mut().for_each(|value| collect(value, elements)),
-            element => elements.push(element),
-        }
-    }
-    let mut elements = Vec::new();
-    collect(data, &mut elements);
-    let nulls: Vec<usize> = (0..elements.len()).filter(|position| elements[*position].is_null()).collect();
-    if nulls.is_empty() {
-        return nulls;
-    }
-    let is_text = datatype == "BYTES";
-    for element in elements {
-        match element {
-            Value::Null => *element = Value::from(if is_text { "" } else { "NaN" }),
-            Value::Bool(flag) if datatype == "BOOL" => *element = Value::from(u8::from(*flag)),
-            _ => {}
-        }
-    }
-    if !is_text {
-        "FP64".clone_into(datatype);
-    }
-    nulls
 }
 
 fn names(signature: &[TensorMetadata]) -> String {

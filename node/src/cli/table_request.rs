@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use starling_engine::tensor::input_rules::{missing_parameter, without_missing_texts};
+use starling_engine::tensor::input_rules::missing_parameter;
 use starling_engine::tensor::{KEEP_LIST_PARAMETER, respond};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
@@ -15,6 +15,7 @@ use starling_rows::model::{ColumnSpec, Element, Tensor};
 use starling_rows::single_request;
 pub use starling_rows::single_request::is_table;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
+use starling_tensors::missing::without_missing_texts;
 
 use super::CliError;
 
@@ -31,7 +32,7 @@ pub async fn read(path: &Path, inputs: &[TensorMetadata]) -> Result<ModelInferRe
 /// Converts an input or output to the type that `starling_rows` uses.
 pub fn spec(name: &str, datatype: &str, shape: &[i64], optional: bool) -> Result<ColumnSpec, String> {
     let element =
-        Element::named(datatype).ok_or_else(|| format!("'{name}' has the unknown type {datatype}"))?;
+        Element::from_name(datatype).ok_or_else(|| format!("'{name}' has the unknown type {datatype}"))?;
     Ok(ColumnSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional, takes_gaps: false })
 }
 

@@ -15,6 +15,7 @@ use starling_proto::admin::model_sample_response::Input;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_tensors::json_writer::WriteError;
 use starling_tensors::nested_json::{to_json, to_json_with_names};
 
 use crate::json_rows::{self, Dialect};
@@ -32,7 +33,7 @@ pub struct Example<'a> {
 pub type ExampleRow = Vec<(String, Value)>;
 
 /// Converts raw contents of a type and shape to JSON. A missing number is null in a row, and "NaN" in a tensor.
-type Writer = fn(&[u8], &str, &[i64]) -> Result<Value, String>;
+type Writer = fn(&[u8], &str, &[i64]) -> Result<Value, WriteError>;
 
 impl<'a> Example<'a> {
     /// `sample` is empty if the version has none, or if the caller may not read it.
@@ -87,7 +88,7 @@ impl<'a> Example<'a> {
 
     /// Whether the protocol's JSON can hold the request, which it cannot for FP16 and BF16.
     pub fn fits_protocol_json(&self) -> bool {
-        !self.fields().any(|field| matches!(field.data_type, Some(DataType::Fp16 | DataType::Bf16)))
+        !self.fields().any(|field| field.data_type.is_some_and(DataType::is_half))
     }
 
     /// Asks the reader to replace the placeholders for lookup keys; `None` if there are none.
@@ -144,7 +145,7 @@ fn placeholder(field: &RequestField) -> Value {
         DataType::Bytes if field.is_lookup_key => json!(KEY_PLACEHOLDER),
         DataType::Bytes => json!("text"),
         DataType::Bool => json!(false),
-        DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64 => json!(1.0),
+        float if float.is_float() => json!(1.0),
         _ => json!(1),
     }
 }

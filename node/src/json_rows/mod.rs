@@ -3,7 +3,7 @@
 //! TensorFlow Serving and MLflow.
 //!
 //! ```text
-//! body → json_text → envelope → table → column (inputs) or untyped (other fields) → tensors
+//! body → json_text → envelope → table → json_column → tensors
 //! ```
 
 mod table;
@@ -90,7 +90,7 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, String> {
-    let body = Json::parse(body)?;
+    let body = Json::parse(body).map_err(|error| error.to_string())?;
     let mut table = JsonTable::new(schema, dialect);
     let mut request = ModelInferRequest::default();
     let form = match (body.kind(), dialect) {
@@ -173,7 +173,7 @@ fn read_envelope<'j>(
             "parameters" | "params" | "id" | "client_request_id" if value.kind() == JsonKind::Null => {}
             "parameters" | "params" => add_parameters(of_kind(key, value, JsonKind::Object)?, request)?,
             "id" | "client_request_id" => {
-                request.id = json_column::string(of_kind(key, value, JsonKind::String)?)?.into_owned();
+                request.id = string(of_kind(key, value, JsonKind::String)?)?;
             }
             // TensorFlow Serving's clients name the signature, and a version has only one.
             "signature_name"
@@ -215,7 +215,7 @@ fn add_parameters(parameters: Json<'_>, request: &mut ModelInferRequest) -> Resu
     for (name, value) in parameters.entries() {
         let choice = match value.kind() {
             JsonKind::Null => continue,
-            JsonKind::String => ParameterChoice::StringParam(json_column::string(value)?.into_owned()),
+            JsonKind::String => ParameterChoice::StringParam(string(value)?),
             _ => parameter(value.text()),
         };
         request.parameters.insert(name.into_owned(), InferParameter { parameter_choice: Some(choice) });
@@ -236,6 +236,10 @@ pub(crate) fn parameter(text: &str) -> ParameterChoice {
     };
     let boolean = text.parse().ok().map(ParameterChoice::BoolParam);
     boolean.or_else(number).unwrap_or_else(|| ParameterChoice::StringParam(text.to_owned()))
+}
+
+fn string(value: Json<'_>) -> Result<String, String> {
+    json_column::string(value).map(Cow::into_owned).map_err(|error| error.to_string())
 }
 
 fn of_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {

@@ -11,7 +11,8 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
-use starling_tensors::json_column::{ColumnContents, JsonColumn};
+use starling_tensors::Contents;
+use starling_tensors::json_column::{self, ColumnError, JsonColumn};
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER};
 
@@ -207,14 +208,25 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         request.raw_input_contents.reserve_exact(self.width);
         let mut kept = Vec::new();
         for SentField { name, described, column, values, shape, .. } in self.fields.into_iter().flatten() {
-            let tensor = match column {
-                None => untyped::tensor(name, &values),
-                Some(column) => match shape.or_else(|| column.shape_of_rows()) {
-                    Some(shape) => column.finish().map(|contents| Some(input(name, shape, contents))),
-                    None => Err("has no axis for rows, so a request can have only one row".to_owned()),
-                },
+            let mut tensor = InferInputTensor { name: name.to_owned(), ..InferInputTensor::default() };
+            let contents = match column {
+                None => {
+                    tensor.shape = vec![values.len() as i64];
+                    json_column::untyped(&values)
+                }
+                Some(column) => {
+                    let no_rows =
+                        || located(None, name, "has no axis for rows, so a request can have only one row");
+                    tensor.shape = shape.or_else(|| column.shape_of_rows()).ok_or_else(no_rows)?;
+                    tensor.parameters.extend(first_unusual_rows(&column));
+                    column.finish().map(Some)
+                }
             };
-            if let Some((tensor, raw)) = tensor.map_err(|problem| located(None, name, problem))? {
+            if let Some(Contents { data_type, raw, missing }) =
+                contents.map_err(|problem| located(None, name, problem))?
+            {
+                data_type.name().clone_into(&mut tensor.datatype);
+                tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
                 request.inputs.push(tensor);
                 request.raw_input_contents.push(raw.into());
             }
@@ -235,7 +247,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let added = match field.rows + 1 {
             next if next > row => Err("is in the row twice".to_owned()),
             next if next < row => Err("is not in row 1; all rows must have the same fields".to_owned()),
-            _ => field.push(value, JsonColumn::push_row),
+            _ => field.push(value, JsonColumn::push_row).map_err(|error| error.to_string()),
         };
         self.values_in_row += 1;
         added.map_err(|problem| located(Some(row), name, problem))
@@ -376,8 +388,8 @@ impl<'s, 'j> SentField<'s, 'j> {
     fn push(
         &mut self,
         value: Json<'j>,
-        push: impl FnOnce(&mut JsonColumn<'s>, Json<'j>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        push: impl FnOnce(&mut JsonColumn<'s>, Json<'j>) -> Result<(), ColumnError>,
+    ) -> Result<(), ColumnError> {
         self.rows += 1;
         match &mut self.column {
             Some(column) => push(column, value)?,
@@ -390,18 +402,12 @@ impl<'s, 'j> SentField<'s, 'j> {
     }
 }
 
-fn input(name: &str, shape: Vec<i64>, contents: ColumnContents) -> (InferInputTensor, Vec<u8>) {
-    let ColumnContents { data_type, raw, missing, first_null_row, first_fraction_row } = contents;
-    let (name, datatype) = (name.to_owned(), data_type.name().to_owned());
-    let mut tensor = InferInputTensor { name, datatype, shape, ..InferInputTensor::default() };
-    // Only the version that answers knows whether its input takes missing values or fractions.
-    let marks = [(NULL_PARAMETER, first_null_row), (FRACTION_PARAMETER, first_fraction_row)];
-    for (mark, row) in marks.into_iter().filter(|(_, row)| *row > 0) {
-        let parameter_choice = Some(ParameterChoice::Uint64Param(row as u64));
-        tensor.parameters.insert(mark.to_owned(), InferParameter { parameter_choice });
-    }
-    tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
-    (tensor, raw)
+/// Only the version that answers knows whether its input takes missing values or fractions.
+fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
+    let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
+    let parameter =
+        |row: usize| InferParameter { parameter_choice: Some(ParameterChoice::Uint64Param(row as u64)) };
+    rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
 }
 
 fn only(mut places: impl Iterator<Item = usize>) -> Option<usize> {

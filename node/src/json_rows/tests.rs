@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use starling_domain::models::DataType;
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
-use starling_tensors::data_type::element_bytes;
 
 use super::*;
 
@@ -88,7 +87,7 @@ impl Random {
                 (text.to_owned(), bytes)
             }
             integer => {
-                let size = element_bytes(integer).unwrap();
+                let size = integer.element_bytes().unwrap();
                 let bits = self.pick(&[bits, 0, u64::MAX, 1 << 63, u64::MAX >> 1]);
                 let number = match integer.name().starts_with('U') {
                     true => i128::from(bits >> (64 - 8 * size)),
@@ -272,7 +271,7 @@ fn a_damaged_body_is_refused_or_read_as_serde_json_reads_it() {
                     let data_type = DataType::ALL.into_iter().find(|known| known.name() == datatype).unwrap();
                     let elements = shape.iter().product::<i64>() as usize;
                     assert!(
-                        element_bytes(data_type).is_none_or(|size| raw.len() == elements * size),
+                        data_type.element_bytes().is_none_or(|size| raw.len() == elements * size),
                         "seed {seed}"
                     );
                 }

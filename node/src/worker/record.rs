@@ -23,6 +23,7 @@ use starling_rows::record::{
 };
 use starling_rows::sink::{self, RunKey};
 use starling_rows::{RowsError, memory};
+use starling_tensors::bytes_elements;
 
 use super::{cases, drift, emit, forget, log, logged, quality, read_request};
 use crate::cli::CliError;
@@ -233,7 +234,7 @@ fn value(tensor: Tensor) -> Option<RecordedValue> {
     let shape = shape.into_iter().map(|length| length as usize).collect();
     Some(RecordedValue {
         name,
-        element: Element::named(&datatype)?,
+        element: Element::from_name(&datatype)?,
         depth: depth as usize,
         shape,
         raw,
@@ -251,9 +252,7 @@ fn parameter(name: String, choice: ParameterChoice) -> Option<RecordedValue> {
             (Element::Int64, i64::try_from(value).ok()?.to_le_bytes().to_vec())
         }
         ParameterChoice::DoubleParam(value) => (Element::Fp64, value.to_le_bytes().to_vec()),
-        ParameterChoice::StringParam(text) => {
-            (Element::Bytes, [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat())
-        }
+        ParameterChoice::StringParam(text) => (Element::Bytes, bytes_elements::single(text)),
     };
     Some(RecordedValue { name, element, depth: 0, shape: Vec::new(), raw: raw.into(), missing: Vec::new() })
 }

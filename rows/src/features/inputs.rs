@@ -6,12 +6,13 @@ use bytes::Bytes;
 use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{filter, filter_record_batch};
 use starling_statistics::drift::summary::scrambled;
+use starling_tensors::missing::without_missing_texts;
 
 use super::FeatureSet;
 use crate::RowsError;
 use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
-use crate::model::{ColumnSpec, Element, MISSING_TEXT, Tensor};
+use crate::model::{ColumnSpec, Element, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
 use crate::source::{PlacedBatch, Source};
 
@@ -138,16 +139,7 @@ fn as_logged(tensor: Tensor) -> Tensor {
     if tensor.element != Element::Bytes {
         return Tensor { raw: Bytes::copy_from_slice(&tensor.raw), ..tensor };
     }
-    let (mut raw, mut rest) = (Vec::with_capacity(tensor.raw.len()), &tensor.raw[..]);
-    while let Some((length, after)) = rest.split_first_chunk::<4>()
-        && let Some((text, after)) = after.split_at_checked(u32::from_le_bytes(*length) as usize)
-    {
-        let text: &[u8] = if text == MISSING_TEXT { &[] } else { text };
-        raw.extend((text.len() as u32).to_le_bytes());
-        raw.extend(text);
-        rest = after;
-    }
-    Tensor { raw: raw.into(), ..tensor }
+    Tensor { raw: without_missing_texts(&tensor.raw).0, ..tensor }
 }
 
 impl Part {

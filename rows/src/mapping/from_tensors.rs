@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use datafusion::arrow::array::UInt32Array;
 use datafusion::arrow::array::{
     Array, ArrayRef, ArrowPrimitiveType, BinaryArray, BooleanArray, ListArray, PrimitiveArray, StringArray,
+    UInt32Array,
 };
 use datafusion::arrow::buffer::{Buffer, OffsetBuffer, ScalarBuffer};
 use datafusion::arrow::compute::take;
@@ -14,6 +14,7 @@ use datafusion::arrow::datatypes::{
     UInt8Type, UInt16Type, UInt32Type, UInt64Type,
 };
 use half::bf16;
+use starling_tensors::bytes_elements;
 
 use crate::model::{Element, Tensor};
 
@@ -144,15 +145,10 @@ pub(crate) fn texts_or_bytes(raw: &[u8]) -> Option<ArrayRef> {
     })
 }
 
-/// Splits the raw data. Each value follows its length in 4 bytes.
-fn byte_strings(mut raw: &[u8]) -> Option<Vec<&[u8]>> {
-    let mut strings = Vec::new();
-    while let Some((length, rest)) = raw.split_first_chunk::<4>() {
-        let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        strings.push(bytes);
-        raw = rest;
-    }
-    raw.is_empty().then_some(strings)
+/// Returns `None` if the last value is cut off.
+fn byte_strings(raw: &[u8]) -> Option<Vec<&[u8]>> {
+    let strings: Vec<&[u8]> = bytes_elements::slices(raw).collect();
+    bytes_elements::check(raw, strings.len()).is_ok().then_some(strings)
 }
 
 #[cfg(test)]

@@ -5,14 +5,12 @@ use std::sync::Arc;
 use datafusion::arrow::array::{
     Array, ArrayRef, BooleanArray, Float64Builder, Int64Builder, StringArray, UInt64Builder,
 };
+use starling_tensors::EXACT_BELOW;
 
 use super::to_tensors::Reasons;
 use crate::decimal;
 use crate::model::Element;
 use crate::typing::{ColumnType, boolean, is_missing, is_missing_number, shortened};
-
-/// Largest whole number up to which floats are exact.
-const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// Values of a column, converted for an input.
 pub(super) struct Numbers {
@@ -87,7 +85,7 @@ fn read_flag(text: &str) -> Option<bool> {
 /// Accepts `7.0` and `1e3` as whole numbers too.
 fn whole(text: &str) -> Option<i64> {
     let number = text.parse::<f64>().ok()?;
-    (number.fract() == 0.0 && number.abs() <= EXACT_MAX).then_some(number as i64)
+    (number.fract() == 0.0 && number.abs() <= EXACT_BELOW).then_some(number as i64)
 }
 
 #[cfg(test)]

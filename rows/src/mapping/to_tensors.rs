@@ -20,16 +20,14 @@ use datafusion::arrow::datatypes::{
 use datafusion::arrow::util::display::array_value_to_string;
 use half::{bf16, f16};
 use starling_reason::Reason;
+use starling_tensors::missing::MISSING_TEXT;
+use starling_tensors::{bytes_elements, matrix};
 
 use super::{InputColumns, from_text};
 use crate::RowsError;
 use crate::column::written_as;
-use crate::model::{ColumnSpec, Element, MISSING_TEXT, Tensor};
+use crate::model::{ColumnSpec, Element, Tensor};
 use crate::typing::{ColumnType, shortened};
-
-/// Size of the part of a matrix that is filled at once. It stays in the cache from the first column to the
-/// last.
-const BLOCK_BYTES: usize = 16 << 10;
 
 /// Rows that do not fit, each with the column at fault and the reason.
 pub type WrongRows = BTreeMap<usize, (String, String)>;
@@ -175,7 +173,7 @@ impl InputValues<'_> {
                     .iter()
                     .map(|values| raw(&values.elements, element, values.range(rows.clone())))
                     .collect();
-                side_by_side(&columns, element, rows.len()).into()
+                matrix::join(element, &columns)
             }
         };
         Tensor { name: self.spec.name.clone(), element, shape, raw, classes: None }
@@ -562,10 +560,7 @@ fn raw(elements: &ArrayRef, element: Element, range: Range<usize>) -> Bytes {
         Element::Bytes => {
             let texts = elements.as_binary::<i32>();
             let mut raw = Vec::new();
-            for text in range.map(|place| texts.value(place)) {
-                raw.extend_from_slice(&(text.len() as u32).to_le_bytes());
-                raw.extend_from_slice(text);
-            }
+            range.for_each(|index| bytes_elements::push(&mut raw, texts.value(index)));
             raw.into()
         }
     }
@@ -574,45 +569,6 @@ fn raw(elements: &ArrayRef, element: Element, range: Range<usize>) -> Bytes {
 /// The bytes of the values, which stay where they are.
 fn shared<T: ArrowNativeType>(values: ScalarBuffer<T>) -> Bytes {
     Bytes::from_owner(ScalarBuffer::<u8>::from(Buffer::from(values)))
-}
-
-/// Interleaves the elements of several columns, row by row.
-fn side_by_side(columns: &[Bytes], element: Element, rows: usize) -> Vec<u8> {
-    fn woven<const N: usize>(columns: &[Bytes], rows: usize) -> Vec<u8> {
-        let width = columns.len().max(1);
-        let mut matrix = vec![[0_u8; N]; columns.len() * rows];
-        let rows_of_block = (BLOCK_BYTES / (width * N)).max(1);
-        for (number, block) in matrix.chunks_mut(width * rows_of_block).enumerate() {
-            for (place, column) in columns.iter().enumerate() {
-                let (elements, _) = column.as_chunks::<N>();
-                let elements = &elements[number * rows_of_block..];
-                for (row, element) in block.chunks_exact_mut(width).zip(elements) {
-                    row[place] = *element;
-                }
-            }
-        }
-        matrix.into_flattened()
-    }
-    match element {
-        Element::Bool | Element::Uint8 | Element::Int8 => woven::<1>(columns, rows),
-        Element::Uint16 | Element::Int16 | Element::Fp16 | Element::Bf16 => woven::<2>(columns, rows),
-        Element::Uint32 | Element::Int32 | Element::Fp32 => woven::<4>(columns, rows),
-        Element::Uint64 | Element::Int64 | Element::Fp64 => woven::<8>(columns, rows),
-        Element::Bytes => {
-            let mut rests: Vec<&[u8]> = columns.iter().map(AsRef::as_ref).collect();
-            let mut raw = Vec::with_capacity(columns.iter().map(Bytes::len).sum());
-            for _ in 0..rows {
-                for rest in &mut rests {
-                    let length =
-                        rest.first_chunk::<4>().map_or(0, |length| u32::from_le_bytes(*length) as usize);
-                    let (text, others) = rest.split_at((4 + length).min(rest.len()));
-                    raw.extend_from_slice(text);
-                    *rest = others;
-                }
-            }
-            raw
-        }
-    }
 }
 
 #[cfg(test)]

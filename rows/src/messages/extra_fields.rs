@@ -2,6 +2,7 @@
 //! versions, and pass-through fields. A field that is missing or does not fit is left out.
 
 use serde_json::Value;
+use starling_tensors::bytes_elements;
 
 use super::plain::Fields;
 use super::read;
@@ -68,12 +69,9 @@ pub async fn read_extra(
 
 /// A string, number or boolean as a tensor of one row.
 fn value(name: &str, json: &str) -> Option<Tensor> {
-    let string = |text: &str| {
-        let length = u32::try_from(text.len()).ok()?;
-        Some((Element::Bytes, [&length.to_le_bytes()[..], text.as_bytes()].concat()))
-    };
+    let string = |text: &str| (Element::Bytes, bytes_elements::single(text));
     let (element, raw) = match serde_json::from_str(json).ok()? {
-        Value::String(text) => string(&text)?,
+        Value::String(text) => string(&text),
         Value::Bool(flag) => (Element::Bool, vec![u8::from(flag)]),
         Value::Number(number) => match number.as_i64() {
             Some(whole) => (Element::Int64, whole.to_le_bytes().to_vec()),
@@ -81,7 +79,7 @@ fn value(name: &str, json: &str) -> Option<Tensor> {
                 (Element::Fp64, number.as_f64()?.to_le_bytes().to_vec())
             }
             // A float would turn a long id into that of somebody else.
-            None => string(json)?,
+            None => string(json),
         },
         Value::Null | Value::Array(_) | Value::Object(_) => return None,
     };

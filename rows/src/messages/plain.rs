@@ -7,11 +7,9 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, SeqAccess, Visitor};
 use serde_json::value::RawValue;
+use starling_tensors::{Scalar, TensorBuilder, coercion, element_count};
 
 use crate::model::{ColumnSpec, Element, Tensor};
-
-/// Larger numbers may become infinite as FP32.
-const SINGLES_MAX: f64 = 1e38;
 
 /// Fields of a message as their original text.
 pub(super) type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
@@ -20,36 +18,29 @@ pub(super) type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 pub(super) fn tensors(fields: &Fields<'_>, inputs: &[ColumnSpec]) -> Option<Vec<Tensor>> {
     let tensor = |input: &ColumnSpec| {
         let axes = input.row_axes();
-        let values =
-            axes.iter().try_fold(1, |all, length| (*length >= 0).then_some(all * *length as usize))?;
-        let text = fields.get(input.name.as_str())?.get();
-        let (mut raw, mut found) = (Vec::with_capacity(text.len()), 0);
-        let read = Values { element: input.element, raw: &mut raw, found: &mut found, is_in_list: false };
+        let (values, text) = (element_count(axes)?, fields.get(input.name.as_str())?.get());
+        // For other types, the general conversion has rules of its own.
+        let element = Some(input.element)
+            .filter(|element| matches!(element, Element::Fp32 | Element::Int64 | Element::Bytes))?;
+        let mut builder = TensorBuilder::new(element, coercion::NONE, values.min(text.len()));
+        let read = Values { builder: &mut builder, is_in_list: false };
         read.deserialize(&mut serde_json::Deserializer::from_str(text)).ok()?;
         let has_row_axis = axes.len() < input.shape.len();
-        (found == values && has_row_axis).then(|| Tensor {
-            name: input.name.clone(),
-            element: input.element,
-            shape: [&[1], axes].concat(),
-            raw: raw.into(),
-            classes: None,
-        })
+        let raw = (builder.count() == values && has_row_axis).then(|| builder.finish().ok())??.raw.into();
+        Some(Tensor { name: input.name.clone(), element, shape: [&[1], axes].concat(), raw, classes: None })
     };
     inputs.iter().map(tensor).collect()
 }
 
 /// Appends a value, or the values of a list, to the contents of a tensor.
 struct Values<'a> {
-    element: Element,
-    raw: &'a mut Vec<u8>,
-    found: &'a mut usize,
+    builder: &'a mut TensorBuilder,
     is_in_list: bool,
 }
 
 impl Values<'_> {
-    fn push(self, bytes: &[u8]) {
-        self.raw.extend_from_slice(bytes);
-        *self.found += 1;
+    fn push<E: Error>(self, value: Scalar<'_>) -> Result<(), E> {
+        self.builder.push(value).map_err(|_| Self::unfit())
     }
 
     fn unfit<E: Error>() -> E {
@@ -73,34 +64,19 @@ impl<'de> Visitor<'de> for Values<'_> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        if self.element != Element::Fp32 || value.abs() > SINGLES_MAX {
-            return Err(Self::unfit());
-        }
-        self.push(&(value as f32).to_le_bytes());
-        Ok(())
+        self.push(Scalar::Float(value))
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
-        if self.element != Element::Int64 {
-            return self.visit_f64(value as f64);
-        }
-        self.push(&value.to_le_bytes());
-        Ok(())
+        self.push(Scalar::Integer(value.into()))
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        match i64::try_from(value) {
-            Ok(value) => self.visit_i64(value),
-            Err(_) => self.visit_f64(value as f64),
-        }
+        self.push(Scalar::Integer(value.into()))
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
-        let length = u32::try_from(value.len()).ok().filter(|_| self.element == Element::Bytes);
-        let Some(length) = length else { return Err(Self::unfit()) };
-        self.raw.extend_from_slice(&length.to_le_bytes());
-        self.push(value.as_bytes());
-        Ok(())
+        self.push(Scalar::Text(value))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<(), A::Error> {
@@ -108,8 +84,7 @@ impl<'de> Visitor<'de> for Values<'_> {
         if self.is_in_list {
             return Err(Self::unfit());
         }
-        let Self { element, raw, found, .. } = self;
-        while values.next_element_seed(Values { element, raw, found, is_in_list: true })?.is_some() {}
+        while values.next_element_seed(Values { builder: self.builder, is_in_list: true })?.is_some() {}
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, UInt32Array};
 use datafusion::arrow::compute::{cast, take};
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type, Int64Type};
+use starling_tensors::bytes_elements;
 
 use crate::RowsError;
 use crate::column::written_as;
@@ -86,9 +87,7 @@ fn tensor(field: &FieldRef, values: &ArrayRef) -> Result<(Tensor, Vec<bool>), Ro
         _ => {
             let mut raw = Vec::new();
             for text in cast(&converted, &DataType::Binary)?.as_binary::<i32>() {
-                let text = text.unwrap_or_default();
-                raw.extend_from_slice(&(text.len() as u32).to_le_bytes());
-                raw.extend_from_slice(text);
+                bytes_elements::push(&mut raw, text.unwrap_or_default());
             }
             (Element::Bytes, raw)
         }

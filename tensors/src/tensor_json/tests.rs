@@ -3,10 +3,11 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::json_writer::write_json;
 
 fn raw(datatype: &str, shape: &[i64], json: &str) -> Result<Vec<u8>, String> {
     let data: TensorJson = serde_json::from_str(json).map_err(|error| error.to_string())?;
-    data.into_raw(datatype, shape)
+    data.into_raw(datatype, shape).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn floats_are_written_as_short_as_they_read_back() {
 
 #[test]
 fn bytes_that_are_not_text_are_refused_with_the_way_out() {
-    let error = write_json("BYTES", &[1, 0, 0, 0, 0xff], &mut String::new()).unwrap_err();
+    let error = write_json("BYTES", &[1, 0, 0, 0, 0xff], &mut String::new()).unwrap_err().to_string();
     assert!(error.contains("binary_data"), "{error}");
 }
 

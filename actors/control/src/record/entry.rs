@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use half::{bf16, f16};
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use starling_domain::models::{DataType, Signature, TensorSpec};
@@ -25,7 +24,7 @@ use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, Captured
 use starling_serving::request::decision_parameters::parameter_text;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::bytes_elements;
-use starling_tensors::data_type::element_bytes;
+use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
 
 use super::names;
@@ -246,7 +245,10 @@ impl Redactor<'_> {
     }
 
     fn hashed(&self, datatype: DataType, raw: &Bytes) -> Bytes {
-        let hashes: Vec<String> = texts(datatype, raw).iter().map(|text| self.hasher.hash(text)).collect();
+        let hashes: Vec<String> = Elements::of(datatype, raw)
+            .iter()
+            .map(|element| self.hasher.hash(&text(datatype, element)))
+            .collect();
         bytes_elements::join(hashes.iter().map(String::as_bytes)).0
     }
 
@@ -289,42 +291,16 @@ impl Redactor<'_> {
 
 /// Converts whole numbers of another type. `None` for other elements, and if a number is too large.
 fn as_int64(datatype: DataType, raw: &Bytes) -> Option<Bytes> {
-    use DataType::{Int8, Int16, Int32, Uint8, Uint16, Uint32, Uint64};
-    if !matches!(datatype, Int8 | Int16 | Int32 | Uint8 | Uint16 | Uint32 | Uint64) {
-        return None;
-    }
-    let number = |text: &Vec<u8>| str::from_utf8(text).ok()?.parse().ok().map(i64::to_le_bytes);
-    let numbers: Option<Vec<[u8; 8]>> = texts(datatype, raw).iter().map(number).collect();
-    Some(numbers?.concat().into())
+    let size = datatype
+        .element_bytes()
+        .filter(|_| !datatype.is_float() && !matches!(datatype, DataType::Bool | DataType::Int64))?;
+    let number = |element| i64::try_from(integer(datatype, element)?).ok().map(i64::to_le_bytes);
+    Some(raw.chunks_exact(size).map(number).collect::<Option<Vec<_>>>()?.into_flattened().into())
 }
 
 /// Depth of the nested lists for these axes of one row.
 fn depth(axes: &[i64]) -> u32 {
     if matches!(axes, [] | [1]) { 0 } else { axes.len() as u32 }
-}
-
-/// Returns each element as people would write it.
-fn texts(datatype: DataType, raw: &Bytes) -> Vec<Vec<u8>> {
-    let Some(size) = element_bytes(datatype) else {
-        return bytes_elements::split(raw).map(|element| element.to_vec()).collect();
-    };
-    let text = |element: &[u8]| {
-        let mut wide = [0; 8];
-        wide[..size].copy_from_slice(element);
-        let unsigned = u64::from_le_bytes(wide);
-        let unused_bits = 64 - 8 * size as u32;
-        let signed = (unsigned << unused_bits).cast_signed() >> unused_bits;
-        match datatype {
-            DataType::Bool => (unsigned != 0).to_string(),
-            DataType::Int8 | DataType::Int16 | DataType::Int32 | DataType::Int64 => signed.to_string(),
-            DataType::Fp16 => f16::from_bits(unsigned as u16).to_string(),
-            DataType::Bf16 => bf16::from_bits(unsigned as u16).to_string(),
-            DataType::Fp32 => f32::from_bits(unsigned as u32).to_string(),
-            DataType::Fp64 => f64::from_bits(unsigned).to_string(),
-            _ => unsigned.to_string(),
-        }
-    };
-    raw.chunks_exact(size).map(|element| text(element).into_bytes()).collect()
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use starling_domain::models::DataType;
 use starling_engine::message_tensors;
 use starling_proto::inference::ModelInferRequest;
+use starling_tensors::EXACT_BELOW;
 use starling_tensors::elements::{Elements, float, integer};
-use starling_tensors::stored_values::EXACT_BELOW;
 
 use super::EntityId;
 

@@ -4,13 +4,13 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use half::{bf16, f16};
 use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
-use starling_tensors::bytes_elements;
+use starling_tensors::elements::{float, integer};
+use starling_tensors::{DataType, bytes_elements};
 
 /// Name of the parameter with the number of classes, on a requested output.
 pub const CLASSIFICATION: &str = "classification";
@@ -107,20 +107,11 @@ enum Scores {
 
 impl Scores {
     fn from_raw(datatype: &str, raw: &[u8]) -> Option<Self> {
-        Some(match datatype {
-            "INT8" => Self::Whole(decode(raw, |bytes| i8::from_le_bytes(bytes).into())),
-            "INT16" => Self::Whole(decode(raw, |bytes| i16::from_le_bytes(bytes).into())),
-            "INT32" => Self::Whole(decode(raw, |bytes| i32::from_le_bytes(bytes).into())),
-            "INT64" => Self::Whole(decode(raw, |bytes| i64::from_le_bytes(bytes).into())),
-            "UINT8" => Self::Whole(decode(raw, |bytes| u8::from_le_bytes(bytes).into())),
-            "UINT16" => Self::Whole(decode(raw, |bytes| u16::from_le_bytes(bytes).into())),
-            "UINT32" => Self::Whole(decode(raw, |bytes| u32::from_le_bytes(bytes).into())),
-            "UINT64" => Self::Whole(decode(raw, |bytes| u64::from_le_bytes(bytes).into())),
-            "FP16" => Self::Real(decode(raw, |bytes| f16::from_le_bytes(bytes).to_f64())),
-            "BF16" => Self::Real(decode(raw, |bytes| bf16::from_le_bytes(bytes).to_f64())),
-            "FP32" => Self::Real(decode(raw, |bytes| f32::from_le_bytes(bytes).into())),
-            "FP64" => Self::Real(decode(raw, f64::from_le_bytes)),
-            _ => return None,
+        let data_type = DataType::from_name(datatype).filter(|data_type| *data_type != DataType::Bool)?;
+        let elements = raw.chunks_exact(data_type.element_bytes()?);
+        Some(match data_type.is_float() {
+            true => Self::Real(elements.filter_map(|element| float(data_type, element)).collect()),
+            false => Self::Whole(elements.filter_map(|element| integer(data_type, element)).collect()),
         })
     }
 
@@ -158,10 +149,6 @@ impl Scores {
             ),
         }
     }
-}
-
-fn decode<T, const N: usize>(raw: &[u8], from_le_bytes: impl Fn([u8; N]) -> T) -> Vec<T> {
-    raw.as_chunks::<N>().0.iter().map(|bytes| from_le_bytes(*bytes)).collect()
 }
 
 fn widened<T: Copy + Into<i128>>(values: &[T]) -> Vec<i128> {

@@ -4,7 +4,6 @@ use starling_domain::Ordinal;
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
-use starling_tensors::data_type::from_name;
 
 use super::{LookedUp, Presence, RequestField, RequestSchema};
 
@@ -68,7 +67,7 @@ fn field_from_wire(field: Field) -> Option<RequestField> {
     let looked_up = LookedUp { lookup: field.lookup, is_overridable: field.overridable };
     Some(RequestField {
         name,
-        data_type: from_name(&datatype),
+        data_type: DataType::from_name(&datatype),
         shape,
         presence: presence.map_or(Presence::Optional, |(presence, _)| *presence),
         is_used: field.used,
@@ -87,5 +86,5 @@ fn spec_to_wire(spec: &TensorSpec) -> TensorType {
 }
 
 fn spec_from_wire(TensorType { name, datatype, shape }: TensorType) -> Option<TensorSpec> {
-    Some(TensorSpec { name, data_type: from_name(&datatype)?, shape, optional: false })
+    Some(TensorSpec { name, data_type: DataType::from_name(&datatype)?, shape, optional: false })
 }

@@ -230,7 +230,7 @@ impl Pair<'_> {
     }
 
     fn first_distant(&self, row: usize, max: f64) -> Option<OutputMismatch> {
-        if !matches!(self.data_type, DataType::Fp16 | DataType::Bf16 | DataType::Fp32 | DataType::Fp64) {
+        if !self.data_type.is_float() {
             return self.first_other_value();
         }
         for range in self.rows(row) {

@@ -8,8 +8,8 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::oversize::SplitRequest;
 use starling_engine::probe_request::is_small;
 use starling_engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
-use starling_engine::tensor::input_rules::without_missing_texts;
 use starling_proto::admin::model_sample_response::Input;
+use starling_tensors::missing::without_missing_texts;
 
 #[derive(Default)]
 pub(crate) struct ExampleInput(OnceLock<Vec<Input>>);

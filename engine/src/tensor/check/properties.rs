@@ -48,7 +48,7 @@ fn assert_fits(signature: &Signature, checked: &CheckedRequest) {
         assert!(input.shape.iter().all(|length| *length >= 0), "{:?}", input.shape);
         assert_eq!(input.elements, input.shape.iter().product::<i64>() as usize);
         match &input.data {
-            InputData::Raw(raw) => match element_bytes(spec.data_type) {
+            InputData::Raw(raw) => match spec.data_type.element_bytes() {
                 Some(size) => assert_eq!(raw.len(), input.elements * size),
                 None => assert_eq!(bytes_elements::split(raw).count(), input.elements),
             },

@@ -154,7 +154,7 @@ fn output_like(column: &OutputColumn, node: &NodeProto, ensemble: &Ensemble) -> 
     let labels = |labels: Vec<Vec<u8>>| {
         (labels.len() == ensemble.scores.len().max(2)).then_some(OutputContents::Label(labels))
     };
-    let framed = |label: &Bytes| bytes_elements::join([&label[..]].into_iter()).0.to_vec();
+    let framed = |label: &Bytes| bytes_elements::single(label);
     let contents = match column.data_type {
         DataType::Fp32 | DataType::Fp64 => OutputContents::Predictions,
         DataType::Int64 => labels(integers.iter().map(|label| label.to_le_bytes().to_vec()).collect())?,

@@ -13,6 +13,7 @@ use starling_proto::inference::ModelInferRequest;
 use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use starling_rows::single_request;
 use starling_serving::explaining::table_inputs;
+use starling_tensors::bytes_elements;
 
 use super::super::connection::admin;
 use super::super::enum_arg::enum_parser;
@@ -169,9 +170,7 @@ fn columns(explained: Result<&RowFactors, &str>, top: usize) -> Vec<Tensor> {
         raw: raw.into(),
         classes: None,
     };
-    let text = |name: &str, text: &str| {
-        column(name, Element::Bytes, [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat())
-    };
+    let text = |name: &str, text: &str| column(name, Element::Bytes, bytes_elements::single(text));
     let number = |name: &str, number: f64| {
         column(name, Element::Fp64, if explained.is_ok() { number } else { f64::NAN }.to_le_bytes().to_vec())
     };

@@ -15,8 +15,9 @@ use starling_engine::{InferError, OnnxRuntime, OrtOptions, named_columns};
 use starling_proto::admin::AnswerFactors;
 use starling_proto::admin::pull_version_response::Header;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_rows::model::{ColumnSpec, Element, MISSING_TEXT, RowModel, RunFailure, Tensor};
+use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use starling_serving::explaining::to_wire;
+use starling_tensors::missing::MISSING_TEXT;
 use tempfile::TempDir;
 
 use super::super::{CliError, output, pull, table_request};
@@ -147,7 +148,7 @@ impl ScoredBy {
         let answers = answers.map_err(failure)?;
         let answers = self.outputs.iter().zip(answers).map(|(output, answer)| Tensor {
             name: output.name.clone(),
-            element: Element::named(answer.data_type.name()).unwrap_or(output.element),
+            element: Element::from_name(answer.data_type.name()).unwrap_or(output.element),
             shape: answer.shape,
             raw: answer.raw,
             classes: answer.classes.map(|classes| self.class_names(&classes)),

@@ -18,7 +18,7 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
 use starling_serving::{COUNT_WITH, RequestContext};
-use starling_tensors::data_type::element_bytes;
+use starling_tensors::{bytes_elements, element_count};
 use tonic::{Code, Status};
 use uuid::Uuid;
 
@@ -233,11 +233,12 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
     for input in signature.inputs.iter().filter(|input| !input.optional) {
         let shape: Vec<i64> =
             input.shape.iter().map(|length| if *length < 0 { 1 } else { *length }).collect();
-        let elements = shape.iter().try_fold(1_usize, |all, length| all.checked_mul(*length as usize));
+        let elements = element_count(&shape);
         let elements = elements.filter(|elements| *elements <= TRIAL_ELEMENTS_MAX)?;
-        // A string follows its length.
-        let element =
-            element_bytes(input.data_type).map_or_else(|| b"\x01\0\0\0a".to_vec(), |bytes| vec![0; bytes]);
+        let element = input
+            .data_type
+            .element_bytes()
+            .map_or_else(|| bytes_elements::single("a"), |bytes| vec![0; bytes]);
         request.raw_input_contents.push(element.repeat(elements).into());
         let (name, datatype) = (input.name.clone(), input.data_type.name().to_owned());
         request.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });

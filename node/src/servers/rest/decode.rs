@@ -12,8 +12,8 @@ use starling_engine::tensor::input_rules::null_parameters;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
-use starling_tensors::python_json;
 use starling_tensors::tensor_json::TensorJson;
+use starling_tensors::{DataType, bytes_elements, python_json};
 
 use super::error::RestError;
 use super::parameters_json::ParametersJson;
@@ -200,12 +200,11 @@ pub fn decode_image(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBod
 fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), RestError> {
     let wrong = |text: String| RestError::bad_request(format!("input '{}': {text}", input.name));
     if input.datatype == "BYTES" {
-        let length = u32::try_from(body.len()).map_err(|_| wrong("is longer than 4 GiB".into()))?;
-        let contents = [&length.to_le_bytes()[..], &body].concat();
-        return Ok((vec![1; input.shape.len()], contents.into()));
+        u32::try_from(body.len()).map_err(|_| wrong("is longer than 4 GiB".into()))?;
+        return Ok((vec![1; input.shape.len()], bytes_elements::single(body).into()));
     }
-    let element_bytes =
-        element_bytes(&input.datatype).ok_or_else(|| wrong(format!("has the type {}", input.datatype)))?;
+    let element_bytes = DataType::from_name(&input.datatype).and_then(DataType::element_bytes);
+    let element_bytes = element_bytes.ok_or_else(|| wrong(format!("has the type {}", input.datatype)))?;
     let mut shape = input.shape.clone();
     if shape.first() == Some(&-1) {
         shape[0] = 1;
@@ -235,16 +234,6 @@ fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), R
     Ok((shape, body))
 }
 
-fn element_bytes(datatype: &str) -> Option<usize> {
-    match datatype {
-        "BOOL" | "INT8" | "UINT8" => Some(1),
-        "INT16" | "UINT16" | "FP16" | "BF16" => Some(2),
-        "INT32" | "UINT32" | "FP32" => Some(4),
-        "INT64" | "UINT64" | "FP64" => Some(8),
-        _ => None,
-    }
-}
-
 /// The data after the JSON.
 struct Binary {
     rest: Bytes,
@@ -253,7 +242,7 @@ struct Binary {
 
 fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTensor, Bytes), RestError> {
     let InputJson { name, mut datatype, shape, parameters, data } = input;
-    let mut nulls = Vec::new();
+    let mut nulls = None;
     let wrong = |text: String| RestError::bad_request(format!("input '{name}': {text}"));
     let mut parameters = parameters.unwrap_or_default();
     let raw = match (parameters.take_size(BINARY_DATA_SIZE).map_err(wrong)?, data) {
@@ -262,9 +251,13 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
             return Err(Unsupported::SharedMemory.of(&format!("input '{name}'")).into());
         }
         (None, None) => return Err(wrong("has neither data nor binary_data_size".into())),
-        (None, Some(mut data)) => {
-            nulls = data.fill_nulls(&mut datatype).map_err(wrong)?;
-            Bytes::from(data.into_raw(&datatype, &shape).map_err(wrong)?)
+        (None, Some(data)) => {
+            let has_nulls = data.has_nulls();
+            let contents = data.into_contents(&datatype, &shape).map_err(|error| wrong(error.to_string()))?;
+            if has_nulls {
+                (datatype, nulls) = (contents.data_type.name().to_owned(), Some(contents.missing));
+            }
+            Bytes::from(contents.raw)
         }
         (Some(size), None) => {
             // KServe's client sends a tensor without rows in this way, with plain JSON.
@@ -283,7 +276,7 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
         }
     };
     let mut parameters = parameters.into_parameters().map_err(RestError::bad_request)?;
-    parameters.extend(null_parameters(&datatype, &nulls));
+    parameters.extend(nulls.iter().flat_map(|missing| null_parameters(missing)));
     Ok((InferInputTensor { name, datatype, shape, parameters, contents: None }, raw))
 }
 

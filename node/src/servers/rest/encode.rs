@@ -7,7 +7,7 @@ use std::fmt::{Display, Write as _};
 use serde::Serialize;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferResponse};
-use starling_tensors::tensor_json::write_json;
+use starling_tensors::json_writer::{push_quoted, write_json};
 
 use super::decode::{BINARY_DATA_SIZE, OutputForm};
 
@@ -109,16 +109,6 @@ pub fn encode(
         body.extend_from_slice(raw);
     }
     Ok(Encoded { body, json_bytes })
-}
-
-pub(super) fn push_quoted(text: &str, json: &mut String) {
-    let plain = text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\');
-    if !plain {
-        return push_value(&text, json);
-    }
-    json.push('"');
-    json.push_str(text);
-    json.push('"');
 }
 
 /// The value must be of a type that serde can always write.

@@ -232,7 +232,7 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
             Some(shape) => nested_json::as_written(value, datatype, shape),
             None => nested_json::from_json(value, datatype, &tensor.shape),
         };
-        let RawTensor { shape, bytes } = read.map_err(wrong)?;
+        let RawTensor { shape, bytes } = read.map_err(|error| wrong(error.to_string()))?;
         let written = written.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
         let (named, kind) = (json!(name), json!(datatype));
         parts.push(format!(r#"{{"name":{named},"datatype":{kind},{written}"data":{data}}}"#));

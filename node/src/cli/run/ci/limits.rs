@@ -1,7 +1,7 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
 use starling_domain::models::TensorSpec;
-use starling_engine::factors::{OutputChoice, default_output, find_output, is_float, is_label};
+use starling_engine::factors::{OutputChoice, default_output, find_output, is_label};
 use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
 
 use super::report::Check;
@@ -85,9 +85,10 @@ pub(super) fn measured_outputs(
     let first =
         |is_it: fn(&TensorSpec) -> bool| outputs.iter().position(|one| has_one_value(one) && is_it(one));
     Ok(MeasuredOutputs {
-        class: first(|output| is_label(&output.name)).or_else(|| first(|output| !is_float(output.data_type))),
+        class: first(|output| is_label(&output.name))
+            .or_else(|| first(|output| !output.data_type.is_float())),
         score: default_output(outputs).map(|output| (output, None)),
-        number: outputs.iter().position(|output| is_float(output.data_type)).map(|output| (output, None)),
+        number: outputs.iter().position(|output| output.data_type.is_float()).map(|output| (output, None)),
     })
 }
 

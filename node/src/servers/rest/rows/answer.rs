@@ -1,11 +1,6 @@
 //! Writes the outputs of a prediction as plain JSON, in the form that goes with the request's envelope.
 
-use std::borrow::Cow;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use half::{bf16, f16};
 use serde_json::{Map, Value};
 use starling_domain::models::DataType;
 use starling_engine::tensor::respond::MLFLOW_FORM_PARAMETER;
@@ -13,12 +8,10 @@ use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::explaining::{FACTORS, MISSING};
-use starling_tensors::data_type::{element_bytes, from_name};
-use starling_tensors::nested_json::singles;
-use starling_tensors::tensor_json::write_json;
+use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
 use crate::json_rows::{AnswerForm, Dialect, KeptField};
-use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat, push_quoted};
+use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use crate::servers::starling_headers::{PARAMETER_PREFIX, choices};
 
 /// Initial size of the buffer, enough for one row of a classifier.
@@ -230,66 +223,20 @@ impl Field<'_> {
 
 /// An output, whose elements are written from first to last.
 struct Tensor<'a> {
-    data_type: DataType,
     shape: &'a [i64],
-    raw: Cow<'a, [u8]>,
-    /// Number of raw bytes that are written.
-    written: usize,
+    writer: JsonWriter<'a>,
 }
 
 impl<'a> Tensor<'a> {
     fn new(output: &'a InferOutputTensor, raw: &'a [u8]) -> Result<Self, String> {
         let unknown = || format!("output '{}' has the unknown type {}", output.name, output.datatype);
-        let (data_type, raw) = match from_name(&output.datatype).ok_or_else(unknown)? {
-            DataType::Fp16 => (DataType::Fp32, singles(raw, |half| f16::from_le_bytes(half).to_f32()).into()),
-            DataType::Bf16 => {
-                (DataType::Fp32, singles(raw, |half| bf16::from_le_bytes(half).to_f32()).into())
-            }
-            data_type => (data_type, Cow::Borrowed(raw)),
-        };
-        Ok(Self { data_type, shape: &output.shape, raw, written: 0 })
+        let data_type = DataType::from_name(&output.datatype).ok_or_else(unknown)?;
+        Ok(Self { shape: &output.shape, writer: JsonWriter { data_type, style: Style::Plain, rest: raw } })
     }
 
     /// Writes the next elements as nested lists, with the axes from `axis` on.
     fn write(&mut self, axis: usize, json: &mut String) -> Result<(), String> {
-        let name = self.data_type.name();
-        match (self.shape.get(axis..).unwrap_or_default(), element_bytes(self.data_type)) {
-            ([], None) => self.write_bytes(json),
-            ([], Some(size)) => {
-                let bracket = json.len();
-                write_json(name, self.take(size)?, json)?;
-                json.pop();
-                json.remove(bracket);
-                Ok(())
-            }
-            ([length], Some(size)) => {
-                write_json(name, self.take(size.saturating_mul(*length as usize))?, json)
-            }
-            ([length, ..], _) => write_list(*length as usize, json, |_, json| self.write(axis + 1, json)),
-        }
-    }
-
-    fn write_bytes(&mut self, json: &mut String) -> Result<(), String> {
-        let length =
-            self.take(size_of::<u32>())?.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
-        let bytes = self.take(length as usize)?;
-        match std::str::from_utf8(bytes) {
-            Ok(text) => push_quoted(text, json),
-            Err(_) => {
-                json.push_str("{\"b64\":\"");
-                STANDARD.encode_string(bytes, json);
-                json.push_str("\"}");
-            }
-        }
-        Ok(())
-    }
-
-    fn take(&mut self, bytes: usize) -> Result<&[u8], String> {
-        let start = self.written;
-        self.written = start.saturating_add(bytes);
-        self.raw
-            .get(start..self.written)
-            .ok_or_else(|| "an output has fewer elements than its shape".to_owned())
+        self.writer.write(self.shape.get(axis..).unwrap_or_default(), json).map_err(|error| error.to_string())
     }
 }
 
@@ -350,20 +297,4 @@ fn push_key(name: &str, json: &mut String) {
     }
     push_quoted(name, json);
     json.push(':');
-}
-
-fn write_list(
-    length: usize,
-    json: &mut String,
-    mut write: impl FnMut(usize, &mut String) -> Result<(), String>,
-) -> Result<(), String> {
-    json.push('[');
-    for index in 0..length {
-        if index > 0 {
-            json.push(',');
-        }
-        write(index, json)?;
-    }
-    json.push(']');
-    Ok(())
 }

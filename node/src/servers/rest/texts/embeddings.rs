@@ -18,15 +18,15 @@ use serde::de::IgnoredAny;
 use starling_engine::text::{PROMPT_NAME, input_type_prompt};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
+use starling_tensors::json_writer::{push_quoted, write_json};
 use starling_tensors::python_json::without_value;
-use starling_tensors::tensor_json::write_json;
 
 use super::texts_json::Texts;
 use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
-use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat, push_quoted};
+use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
 
@@ -164,7 +164,9 @@ impl ResponseFormat for EmbeddingsForm {
                 false => Cow::Borrowed(vector),
             };
             match self.encoding {
-                Encoding::Float => write_json("FP32", &vector, &mut json)?,
+                Encoding::Float => {
+                    write_json("FP32", &vector, &mut json).map_err(|error| error.to_string())?
+                }
                 Encoding::Base64 => {
                     json.push('"');
                     STANDARD.encode_string(&vector, &mut json);

@@ -17,6 +17,7 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelMetadataResponse};
 use starling_serving::spans::OpenSpan;
+use starling_tensors::bytes_elements;
 
 use self::texts_json::without_lone_surrogates;
 use super::encode::ResponseFormat;
@@ -75,10 +76,7 @@ fn add_texts<'a>(
         return Err(RestError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     let mut raw = Vec::with_capacity(bytes);
-    for text in texts {
-        raw.extend_from_slice(&(text.len() as u32).to_le_bytes());
-        raw.extend_from_slice(text.as_bytes());
-    }
+    texts.for_each(|text| bytes_elements::push(&mut raw, text.as_bytes()));
     let mut shape = vec![1; input.shape.len().max(1)];
     shape[0] = rows as i64;
     let (name, datatype) = (input.name.clone(), input.datatype.clone());

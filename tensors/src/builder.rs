@@ -1,0 +1,245 @@
+//! Builds the raw contents of a tensor from single values. All entry points use it, each with its own [`Coercion`].
+
+use half::{bf16, f16};
+use serde_json::Value;
+
+use crate::coercion::{self, Coercion, Nulls, Overflow, Strings};
+use crate::{DataType, bytes_elements, elements, python_json};
+
+/// Below this magnitude, every integer has an exact FP64.
+pub const EXACT_BELOW: f64 = 9_007_199_254_740_992.0;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Scalar<'a> {
+    Null,
+    Bool(bool),
+    Integer(i128),
+    Float(f64),
+    Text(&'a str),
+    Bytes(&'a [u8]),
+}
+
+impl<'a> Scalar<'a> {
+    /// Returns `None` for a list or an object.
+    pub fn from_json(value: &'a Value) -> Option<Self> {
+        match value {
+            Value::Null => Some(Self::Null),
+            Value::Bool(flag) => Some(Self::Bool(*flag)),
+            Value::Number(number) => {
+                number.as_i128().map(Self::Integer).or_else(|| number.as_f64().map(Self::Float))
+            }
+            Value::String(text) => Some(Self::Text(text)),
+            other => python_json::marked_value(other).map(Self::Float),
+        }
+    }
+
+    /// The raw bytes of this value in a tensor of the type; `None` if the type cannot hold it.
+    pub fn to_element(self, data_type: DataType) -> Option<Vec<u8>> {
+        let mut builder = TensorBuilder::new(data_type, coercion::OTHER_NUMBERS, 1);
+        builder.push(self).ok().map(|()| builder.raw)
+    }
+
+    /// Parses a number for a tensor of this type, so that a long integer keeps its digits.
+    #[inline]
+    pub(crate) fn parse_number(text: &str, data_type: DataType) -> Option<Self> {
+        let integer = if data_type.is_float() { None } else { text.parse().ok() };
+        integer.map(Self::Integer).or_else(|| text.parse().ok().map(Self::Float))
+    }
+}
+
+/// The reason why a value does not fit. Each entry point has its own message for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValueError {
+    /// For example, a string where a number is expected.
+    WrongKind,
+    OutOfRange,
+    /// A number that is not whole, for a type of integers.
+    Fraction,
+    /// A whole number that FP64 may have rounded.
+    Inexact,
+    /// A string of 4 GiB or more.
+    TooLong,
+}
+
+/// The elements of a tensor, row-major and little-endian.
+#[derive(Debug, PartialEq)]
+pub struct Contents {
+    /// The type that was asked for, or FP64 if that type cannot hold the nulls and fractions.
+    pub data_type: DataType,
+    pub raw: Vec<u8>,
+    /// Positions of the nulls that `raw` does not show as NaN.
+    pub missing: Vec<usize>,
+}
+
+#[derive(Debug)]
+pub struct TensorBuilder {
+    data_type: DataType,
+    coercion: Coercion,
+    pub(crate) raw: Vec<u8>,
+    count: usize,
+    /// Positions of the values that the type cannot hold. Until the end, `raw` has a zero there.
+    pub(crate) nulls: Vec<usize>,
+    pub(crate) fractions: Vec<(usize, f64)>,
+}
+
+impl TensorBuilder {
+    /// Reserves memory for `elements` numbers.
+    pub fn new(data_type: DataType, coercion: Coercion, elements: usize) -> Self {
+        let raw = Vec::with_capacity(elements * data_type.element_bytes().unwrap_or(0));
+        Self { data_type, coercion, raw, count: 0, nulls: Vec::new(), fractions: Vec::new() }
+    }
+
+    /// Number of values so far.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Appends a value, or changes nothing if it does not fit.
+    #[inline]
+    pub fn push(&mut self, value: Scalar<'_>) -> Result<(), ValueError> {
+        let converts_booleans = self.coercion.booleans_are_numbers;
+        match (self.data_type, value) {
+            (_, Scalar::Null) => self.push_null()?,
+            (DataType::Bytes, Scalar::Text(text)) => self.push_bytes(text.as_bytes())?,
+            (DataType::Bytes, Scalar::Bytes(bytes)) => self.push_bytes(bytes)?,
+            (DataType::Bytes, _) | (_, Scalar::Bytes(_)) => return Err(ValueError::WrongKind),
+            (_, Scalar::Text(text)) => return self.push_parsed(text),
+            (DataType::Bool, Scalar::Bool(flag)) => self.raw.push(flag.into()),
+            (DataType::Bool, _) | (_, Scalar::Bool(_)) if !converts_booleans => {
+                return Err(ValueError::WrongKind);
+            }
+            (_, Scalar::Bool(flag)) => self.push_integer(flag.into())?,
+            (_, Scalar::Integer(number)) => self.push_integer(number)?,
+            (data_type, Scalar::Float(number)) if data_type.is_float() => self.push_float(number)?,
+            (_, Scalar::Float(number)) => self.push_float_as_integer(number)?,
+        }
+        self.count += 1;
+        Ok(())
+    }
+
+    /// Fails with [`ValueError::Inexact`] if the values have to become FP64, and one of them would change.
+    pub fn finish(self) -> Result<Contents, ValueError> {
+        let Self { data_type, coercion, raw, nulls, fractions, .. } = self;
+        let has_gaps = coercion.nulls == Nulls::Widen && !nulls.is_empty();
+        if data_type == DataType::Bytes || !has_gaps && fractions.is_empty() {
+            return Ok(Contents { data_type, raw, missing: nulls });
+        }
+        let mut raw = cast(data_type, &raw, DataType::Fp64).ok_or(ValueError::Inexact)?;
+        for (position, number) in nulls.into_iter().map(|position| (position, f64::NAN)).chain(fractions) {
+            raw.as_chunks_mut().0[position] = number.to_le_bytes();
+        }
+        Ok(Contents { data_type: DataType::Fp64, raw, missing: Vec::new() })
+    }
+
+    fn push_null(&mut self) -> Result<(), ValueError> {
+        match self.coercion.nulls {
+            Nulls::Nan | Nulls::Widen if self.data_type.is_float() => self.push_float(f64::NAN),
+            Nulls::Refused | Nulls::Nan => Err(ValueError::WrongKind),
+            Nulls::Widen | Nulls::Recorded => {
+                self.nulls.push(self.count);
+                let size = self.data_type.element_bytes().unwrap_or(bytes_elements::LENGTH_BYTES);
+                self.raw.resize(self.raw.len() + size, 0);
+                Ok(())
+            }
+        }
+    }
+
+    #[inline]
+    fn push_bytes(&mut self, bytes: &[u8]) -> Result<(), ValueError> {
+        u32::try_from(bytes.len()).map_err(|_| ValueError::TooLong)?;
+        bytes_elements::push(&mut self.raw, bytes);
+        Ok(())
+    }
+
+    fn push_parsed(&mut self, text: &str) -> Result<(), ValueError> {
+        let value = match (self.coercion.strings, text.trim()) {
+            (Strings::All, "true" | "True") => Some(Scalar::Bool(true)),
+            (Strings::All, "false" | "False") => Some(Scalar::Bool(false)),
+            (Strings::All, number) => Scalar::parse_number(number, self.data_type),
+            (Strings::Names, _) if self.data_type.is_float() => python_json::named(text).map(Scalar::Float),
+            (Strings::Names | Strings::None, _) => None,
+        };
+        self.push(value.ok_or(ValueError::WrongKind)?)
+    }
+
+    #[inline]
+    fn push_integer(&mut self, number: i128) -> Result<(), ValueError> {
+        fn narrow<T: TryFrom<i128>>(number: i128) -> Result<T, ValueError> {
+            number.try_into().map_err(|_| ValueError::OutOfRange)
+        }
+        let raw = &mut self.raw;
+        match self.data_type {
+            DataType::Bool if !matches!(number, 0 | 1) => return Err(ValueError::OutOfRange),
+            DataType::Bool | DataType::Uint8 => raw.push(narrow(number)?),
+            DataType::Uint16 => raw.extend(narrow::<u16>(number)?.to_le_bytes()),
+            DataType::Uint32 => raw.extend(narrow::<u32>(number)?.to_le_bytes()),
+            DataType::Uint64 => raw.extend(narrow::<u64>(number)?.to_le_bytes()),
+            DataType::Int8 => raw.extend(narrow::<i8>(number)?.to_le_bytes()),
+            DataType::Int16 => raw.extend(narrow::<i16>(number)?.to_le_bytes()),
+            DataType::Int32 => raw.extend(narrow::<i32>(number)?.to_le_bytes()),
+            DataType::Int64 => raw.extend(narrow::<i64>(number)?.to_le_bytes()),
+            // The processor converts 64 bits in one instruction, and 128 bits in many.
+            _ => {
+                return self
+                    .push_float(i64::try_from(number).map_or_else(|_| number as f64, |small| small as f64));
+            }
+        }
+        Ok(())
+    }
+
+    fn push_float_as_integer(&mut self, number: f64) -> Result<(), ValueError> {
+        if !self.coercion.whole_floats {
+            return Err(ValueError::WrongKind);
+        }
+        if number.fract() == 0.0 {
+            let whole = (number.abs() < EXACT_BELOW).then_some(number as i64);
+            return self.push_integer(whole.ok_or(ValueError::Inexact)?.into());
+        }
+        if !self.coercion.keeps_fractions || number.is_infinite() {
+            return Err(ValueError::Fraction);
+        }
+        if number.is_nan() {
+            return self.push_null();
+        }
+        self.fractions.push((self.count, number));
+        self.push_integer(0)
+    }
+
+    #[inline]
+    fn push_float(&mut self, number: f64) -> Result<(), ValueError> {
+        let Coercion { overflow, rounds_twice, .. } = self.coercion;
+        let check = |max: f64, is_infinite: bool| match overflow {
+            Overflow::Refused if is_infinite && number.is_finite() => Err(ValueError::OutOfRange),
+            Overflow::RefusedWithInfinity if number.abs() > max => Err(ValueError::OutOfRange),
+            _ => Ok(()),
+        };
+        let (single, raw) = (number as f32, &mut self.raw);
+        match self.data_type {
+            DataType::Fp16 => {
+                let half = if rounds_twice { f16::from_f32(single) } else { f16::from_f64(number) };
+                check(f16::MAX.to_f64(), half.is_infinite()).map(|()| raw.extend(half.to_le_bytes()))
+            }
+            DataType::Bf16 => {
+                let half = if rounds_twice { bf16::from_f32(single) } else { bf16::from_f64(number) };
+                check(bf16::MAX.to_f64(), half.is_infinite()).map(|()| raw.extend(half.to_le_bytes()))
+            }
+            DataType::Fp32 => {
+                check(f32::MAX.into(), single.is_infinite()).map(|()| raw.extend(single.to_le_bytes()))
+            }
+            _ => check(f64::MAX, false).map(|()| raw.extend(number.to_le_bytes())),
+        }
+    }
+}
+
+/// Converts raw numbers or booleans to another type. Returns `None` if a value would change, apart from rounding to
+/// FP32, and for FP16 and BF16.
+pub fn cast(from: DataType, raw: &[u8], to: DataType) -> Option<Vec<u8>> {
+    let (size, _) = from.element_bytes().zip(to.element_bytes())?;
+    let mut builder = TensorBuilder::new(to, coercion::OTHER_NUMBERS, raw.len() / size);
+    for element in raw.chunks_exact(size) {
+        let number = elements::number(from, element).filter(|_| !from.is_half() && !to.is_half());
+        let exact = number.filter(|number| from.is_float() || number.abs() < EXACT_BELOW);
+        builder.push(Scalar::Float(exact?)).ok()?;
+    }
+    Some(builder.raw)
+}
