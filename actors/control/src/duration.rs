@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-pub use starling_serving::duration_text::millis;
+use starling_timing::duration::{parse, parse_or_seconds};
 
 /// A time such as `30s`, `5m`, `1h` or `3d`, as manifests have it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -27,17 +27,26 @@ impl fmt::Display for Lasting {
     }
 }
 
-/// Parses a duration into whole microseconds. Smaller parts are cut off.
-pub fn micros(text: &str) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is not a duration such as 500us, 2ms or 10s");
-    let duration: jiff::SignedDuration = text.parse().map_err(|_| wrong())?;
-    u64::try_from(duration.as_micros()).map_err(|_| wrong())
+/// Parses a duration of whole milliseconds.
+pub fn millis(text: &str) -> Result<u64, String> {
+    let whole = parse(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
+    whole.map(|duration| duration.as_millis() as u64).ok_or_else(|| not_a_duration(text))
 }
 
-/// Parses the length of a pause: a duration as for [`millis`], or a number of seconds.
+/// Parses a duration into whole microseconds. Smaller parts are cut off.
+pub fn micros(text: &str) -> Result<u64, String> {
+    let micros = parse(text).and_then(|duration| u64::try_from(duration.as_micros()).ok());
+    micros.ok_or_else(|| format!("'{text}' is not a duration such as 500us, 2ms or 10s"))
+}
+
+/// Parses the length of a pause, which may be a bare number of seconds.
 pub fn wait(text: &str) -> Result<Duration, String> {
-    let seconds = text.trim().parse().map(Duration::from_secs);
-    seconds.or_else(|_| millis(text).map(Duration::from_millis))
+    let whole = parse_or_seconds(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
+    whole.ok_or_else(|| not_a_duration(text))
+}
+
+fn not_a_duration(text: &str) -> String {
+    format!("'{text}' is not a duration such as 500ms, 30s, 5m, 1h or 14d")
 }
 
 /// Formats a duration exactly, with as few units as possible. [`millis`] can parse the result.
@@ -117,7 +126,7 @@ mod tests {
             assert_eq!(millis(text), Ok(number), "{text}");
             assert_eq!(from_millis(number), shown);
         }
-        for text in ["", "5", "m", "5 m", "1.5h", "-1s", "1y", "99999999999999999999s", "400000000000w"] {
+        for text in ["", "5", "m", "500us", "-1s", "1y", "99999999999999999999s", "400000000000w"] {
             let refusal = format!("'{text}' is not a duration such as 500ms, 30s, 5m, 1h or 14d");
             assert_eq!(millis(text), Err(refusal));
         }

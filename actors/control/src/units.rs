@@ -1,6 +1,4 @@
-//! Parses sizes and durations in the form that people write.
-
-use std::time::Duration;
+//! Parses sizes in the form that people write.
 
 const BYTE_UNITS: &[(&str, u64)] = &[
     ("KiB", 1 << 10),
@@ -14,19 +12,14 @@ const BYTE_UNITS: &[(&str, u64)] = &[
     ("", 1),
 ];
 
-const DURATION_UNITS: &[(&str, u64)] = &[
-    ("us", 1),
-    ("ms", 1_000),
-    ("s", 1_000_000),
-    ("min", 60 * 1_000_000),
-    ("m", 60 * 1_000_000),
-    ("h", 3_600 * 1_000_000),
-    ("d", 86_400 * 1_000_000),
-];
-
 /// Parses `64MiB`, `1 GB` or a bare number of bytes.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    parse_with_unit(text, BYTE_UNITS)
+    let text = text.trim();
+    let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (digits, unit) = text.split_at(digits_end);
+    let number: u64 = digits.parse().ok()?;
+    let (_, factor) = BYTE_UNITS.iter().find(|(name, _)| *name == unit.trim())?;
+    number.checked_mul(*factor)
 }
 
 /// Formats a size in the largest binary unit that is exact. [`parse_bytes`] can parse the result.
@@ -36,20 +29,6 @@ pub fn format_bytes(bytes: u64) -> String {
         Some((name, size)) => format!("{}{name}", bytes / size),
         None => format!("{bytes}B"),
     }
-}
-
-/// Parses `300ms`, `5s`, `10min` or `2h`. A number without a unit is refused, since its meaning is unclear.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    parse_with_unit(text, DURATION_UNITS).map(Duration::from_micros)
-}
-
-fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim();
-    let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(digits_end);
-    let number: u64 = digits.parse().ok()?;
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim())?;
-    number.checked_mul(*factor)
 }
 
 #[cfg(test)]
@@ -67,15 +46,5 @@ mod tests {
         for (bytes, text) in [(2 << 30, "2GiB"), (1_536 << 20, "1536MiB"), (1_000_000_000, "1000000000B")] {
             assert_eq!((format_bytes(bytes), parse_bytes(text)), (text.to_owned(), Some(bytes)));
         }
-    }
-
-    #[test]
-    fn durations_need_a_unit() {
-        assert_eq!(parse_duration("300ms"), Some(Duration::from_millis(300)));
-        assert_eq!(parse_duration("10min"), Some(Duration::from_secs(600)));
-        assert_eq!(parse_duration("2h"), Some(Duration::from_secs(7_200)));
-        assert_eq!(parse_duration("5"), None);
-        assert_eq!(parse_duration(""), None);
-        assert_eq!(parse_duration("1.5s"), None);
     }
 }

@@ -6,12 +6,10 @@
 //!               ↘ forward                                   (another node)
 //! ```
 
-pub mod backoff;
 pub mod capturing;
 #[cfg(test)]
 mod cluster_tests;
 mod deferred_counts;
-pub mod duration_text;
 pub mod erasure;
 pub mod explaining;
 pub mod fault;

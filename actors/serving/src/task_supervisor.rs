@@ -4,9 +4,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use starling_timing::Backoff;
 use tokio_util::sync::CancellationToken;
-
-use super::backoff::Backoff;
 
 const RESTART_WAIT_MIN: Duration = Duration::from_millis(100);
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{ListRequest, Version};
+use starling_timing::Backoff;
 
 use super::{CliError, output};
 use crate::cli::connection::Channel;
@@ -25,7 +26,7 @@ pub async fn wait_until_ready(
     timeout: Duration,
 ) -> Result<(), CliError> {
     let deadline = Instant::now() + timeout;
-    let (mut ready_at, mut pause) = (None, POLL_PAUSE_MIN);
+    let (mut ready_at, mut backoff) = (None, Backoff::new(POLL_PAUSE_MIN, POLL_PAUSE_MAX));
     loop {
         let request = ListRequest { model: model.to_owned(), stale: false };
         let versions = client.list_versions(request).await?.into_inner().versions;
@@ -56,8 +57,7 @@ pub async fn wait_until_ready(
                 timeout.as_secs()
             )));
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(POLL_PAUSE_MAX);
+        tokio::time::sleep(backoff.next_wait()).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_control::units::{parse_bytes, parse_duration};
+use starling_control::units::parse_bytes;
 
 use super::settings::Settings;
 
@@ -81,7 +81,7 @@ impl Field {
                 *place(settings) = bytes;
             }
             Self::Duration(min, max, place) => {
-                let duration = parse_duration(text).ok_or_else(|| self.expected(text))?;
+                let duration = starling_timing::duration::parse(text).ok_or_else(|| self.expected(text))?;
                 if duration < *min || duration > *max {
                     return Err(format!("is '{text}', must be between {min:?} and {max:?}"));
                 }

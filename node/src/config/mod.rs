@@ -12,4 +12,3 @@ pub(crate) use field::Field;
 pub(crate) use keys::KEYS;
 pub(crate) use settings::Settings;
 pub(crate) use sources::{RawSettings, resolve};
-pub use starling_control::units::{format_bytes, parse_bytes, parse_duration};

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use starling_control::http::{Client, HttpError, Request, Retry, Url, is_loopback, redacted};
 use starling_control::tokens::{self, Role};
 use starling_domain::Principal;
-use starling_serving::backoff::Backoff;
+use starling_timing::Backoff;
 use tokio::sync::Notify;
 
 use super::auth_context::AuthContext;

@@ -10,17 +10,16 @@ use std::path::PathBuf;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
+pub use limits::{SettingsRefused, check, check_new};
+pub use options::ModelOptions;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_control::duration;
 use starling_control::manifest::values::{Micros, Size, Word, Words};
 use starling_control::resources::aliases::with_aliases;
+use starling_control::units::{format_bytes, parse_bytes};
 use starling_domain::models;
 use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionSettings};
-
-use crate::config::{format_bytes, parse_bytes};
-pub use limits::{SettingsRefused, check, check_new};
-pub use options::ModelOptions;
 
 /// The files and the settings of a version.
 #[derive(Debug, Default, Args, Deserialize, JsonSchema)]

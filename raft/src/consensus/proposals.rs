@@ -6,17 +6,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use openraft::errors::{ClientWriteError, RaftError};
+use starling_domain::codec::envelope::CommandEnvelope;
+use starling_domain::{
+    Accepted, Command, NodeId, Outcome, Principal, Rejection, RequestId, State, WallTime, codec,
+};
 use starling_proto::peer;
 use starling_proto::peer::propose_response::Result as WireResult;
 use starling_proto::peer::raft_client::RaftClient;
+use starling_timing::Backoff;
 use tonic::{Code, Status};
 
 use super::network;
 use super::raft_types::EnvelopeBytes;
 use crate::consensus::{Core, ProposeError};
-use starling_domain::codec;
-use starling_domain::codec::envelope::CommandEnvelope;
-use starling_domain::{Accepted, Command, NodeId, Outcome, Principal, Rejection, RequestId, State, WallTime};
 
 /// Most proposals of this node that are under way at once. Further proposals wait.
 pub const PROPOSALS_IN_FLIGHT_MAX: usize = 4_096;
@@ -55,7 +57,7 @@ pub(crate) async fn propose(
     wait_for_feature_level(core, &proposal.command, deadline).await?;
     let mut may_have_happened = false;
     let mut reason = "there was no time to try".to_owned();
-    let mut delay = RETRY_DELAY_MIN;
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     while let Some(remaining) = time_until(deadline) {
         let attempt = match core.usable_leader() {
             Some(leader) if leader == core.identity.node_id => propose_here(core, proposal, remaining).await,
@@ -78,9 +80,7 @@ pub(crate) async fn propose(
             }
         }
         tracing::debug!(request_id = %proposal.request_id, reason, "a proposal is tried again");
-        let jittered = delay.mul_f64(rand::random_range(0.5..1.5));
-        tokio::time::sleep(jittered.min(time_until(deadline).unwrap_or_default())).await;
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
+        tokio::time::sleep(backoff.next_wait().min(time_until(deadline).unwrap_or_default())).await;
     }
     if may_have_happened {
         tracing::warn!(request_id = %proposal.request_id, reason, "a proposal was not confirmed in time");
@@ -235,9 +235,10 @@ pub(crate) fn time_until(deadline: Instant) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use starling_domain::Rejection;
+
     use super::*;
     use crate::peers::tls::PeerTls;
-    use starling_domain::Rejection;
 
     #[test]
     fn a_rejection_survives_the_way_back_from_the_leader() {

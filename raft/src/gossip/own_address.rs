@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use starling_timing::Backoff;
 use tokio::time::sleep;
 
 const LOOK_AGAIN_MIN: Duration = Duration::from_millis(500);
@@ -47,7 +48,7 @@ pub(super) async fn next(
         }
     }
     let mut said = None;
-    let mut pause = LOOK_AGAIN_MIN;
+    let mut backoff = Backoff::new(LOOK_AGAIN_MIN, LOOK_AGAIN_MAX);
     loop {
         let is_healthy = current.is_some_and(|current| surroundings.has(current.ip()));
         if !is_healthy {
@@ -62,8 +63,7 @@ pub(super) async fn next(
                 said = Some(waits_for);
             }
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(LOOK_AGAIN_MAX);
+        sleep(backoff.next_wait()).await;
     }
 }
 

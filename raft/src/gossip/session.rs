@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
+use starling_timing::Backoff;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -149,7 +150,7 @@ async fn seek(
     surroundings: Arc<dyn HostNetwork>,
     live: watch::Receiver<LivePeers>,
 ) {
-    let mut pause = SEEK_PAUSE_MIN;
+    let mut backoff = Backoff::new(SEEK_PAUSE_MIN, SEEK_PAUSE_MAX);
     loop {
         let heard: BTreeSet<String> =
             live.borrow().values().map(|peer| peer.addresses.peer.clone()).collect();
@@ -166,8 +167,7 @@ async fn seek(
                 Err(error) => tracing::debug!(name, %error, "a node's name is not known to DNS now"),
             }
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(SEEK_PAUSE_MAX);
+        sleep(backoff.next_wait()).await;
     }
 }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use starling_proto::peer;
+use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
 use starling_proto::peer::membership_client::MembershipClient;
-use starling_proto::peer::{JoinRequest, ProbeRequest};
+use starling_proto::peer::{self, JoinRequest, ProbeRequest};
+use starling_timing::Backoff;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -14,7 +15,6 @@ use crate::consensus::RaftStatus;
 use crate::gossip::LivePeers;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
-use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
 
 /// A join is a write, so it may have to wait for an election.
 const JOIN_DEADLINE: Duration = Duration::from_secs(10);
@@ -118,7 +118,7 @@ pub async fn announce(
     mut addresses: impl FnMut() -> Vec<String>,
     is_lost: impl Fn(&str) -> bool,
 ) -> Result<Admitted, JoinError> {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
         for address in addresses() {
             let Ok(channel) = dial(&address, tls) else { continue };
@@ -136,8 +136,7 @@ pub async fn announce(
                 }
             }
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff.next_wait()).await;
     }
 }
 

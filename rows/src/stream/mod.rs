@@ -15,6 +15,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_timing::Backoff;
+
 use self::clients::Setup;
 use self::exchange::{BatchError, Exchange, SendAttempts};
 pub use self::properties::parse_properties;
@@ -183,23 +185,23 @@ pub fn run(
     };
     let watchdog = ClientWatchdog::start(hangs, setup.besides());
     let (mut status, mut tried) = (StreamStatus::default(), SendAttempts::new());
-    let (mut pause, mut said) = (TRY_AGAIN_MIN, Instant::now());
+    let (mut backoff, mut said) = (Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX), Instant::now());
     say(&status);
     loop {
         let mut exchange = match Exchange::open(stream, &setup, &watchdog, &mut tried) {
             Ok(exchange) => exchange,
             Err(why) => {
-                wait(stream, &mut status, why, &mut pause, say);
+                wait(stream, &mut status, why, &mut backoff, say);
                 continue;
             }
         };
         loop {
             match exchange.next(scorer, &mut status) {
-                Ok(()) => pause = TRY_AGAIN_MIN,
+                Ok(()) => backoff.reset(),
                 Err(BatchError::RetryNow) => {}
-                Err(BatchError::RetryLater(why)) => wait(stream, &mut status, why, &mut pause, say),
+                Err(BatchError::RetryLater(why)) => wait(stream, &mut status, why, &mut backoff, say),
                 Err(BatchError::Reconnect(why)) => {
-                    wait(stream, &mut status, why, &mut pause, say);
+                    wait(stream, &mut status, why, &mut backoff, say);
                     break;
                 }
             }
@@ -220,13 +222,12 @@ fn wait(
     stream: &Stream,
     status: &mut StreamStatus,
     why: String,
-    pause: &mut Duration,
+    backoff: &mut Backoff,
     say: &mut dyn FnMut(&StreamStatus),
 ) {
     status.why = why;
     say(status);
-    std::thread::sleep(*pause / stream.speedup.get());
-    *pause = (*pause * 2).min(TRY_AGAIN_MAX);
+    std::thread::sleep(backoff.next_wait() / stream.speedup.get());
 }
 
 #[cfg(test)]

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_serving::node_reports::notified::UnsentNotification;
+use starling_timing::Backoff;
+
 use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{Message, SubjectState};
-use starling_serving::backoff::Backoff;
-use starling_serving::node_reports::notified::UnsentNotification;
 
 /// Most notifications that wait for one receiver, and for all of them.
 const WAITING_FOR_ONE_MAX: usize = 100;

@@ -12,7 +12,7 @@ use reqwest::header::LOCATION;
 use reqwest::{Body, Method, StatusCode};
 use serde::de::DeserializeOwned;
 use starling_raft::test_speedup::shortened;
-use starling_serving::backoff::Backoff;
+use starling_timing::Backoff;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use url::Url;

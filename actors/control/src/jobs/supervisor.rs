@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SupervisionEvent};
-use starling_serving::backoff::Backoff;
+use starling_timing::Backoff;
 
 use super::assignment::{Assignment, AssignmentId, AssignmentKind};
 use super::attempt::{Attempt, JobHost};

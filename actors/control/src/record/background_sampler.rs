@@ -8,7 +8,7 @@ use serde_json::json;
 use starling_domain::resources::{DetailUpdate, StatusUpdate};
 use starling_domain::{LogIndex, Model, Ordinal, Phase, Resource, State, Version};
 use starling_engine::factors::find_output;
-use starling_serving::backoff::Backoff;
+use starling_timing::Backoff;
 
 use super::backgrounds::{declared, has_changed};
 use super::cases::recorded_inputs;

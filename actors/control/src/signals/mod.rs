@@ -421,9 +421,7 @@ impl Unit {
         let (read, example) = match self {
             Self::Ratio => (text.strip_suffix('%').and_then(number).map(|percent| percent / 100.0), "1%"),
             Self::Time => {
-                let micros = crate::duration::micros(text).ok().map(|micros| micros as f64 / 1e6);
-                let in_days = || crate::duration::millis(text).ok().map(|millis| millis as f64 / 1e3);
-                (micros.or_else(in_days), "200ms")
+                (starling_timing::duration::parse(text).map(|time| time.as_micros() as f64 / 1e6), "200ms")
             }
             Self::Rate => {
                 let rate = text.split_once('/').and_then(|(count, of)| {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde_json::Value;
 use starling_domain::State;
 use starling_tensors::stored_values::text_of;
+use starling_timing::duration;
 
 use super::key_template::KeyTemplate;
-use crate::duration_text::millis;
 use crate::request_schema::declared::spec;
 
 pub const LOOKUP_KIND: &str = "Lookup";
@@ -52,7 +52,7 @@ pub fn of_model(state: &State, model: &str) -> Vec<BoundLookup> {
         lookup.inputs.push(BoundInput {
             name: input.clone(),
             default: text_of(&binding["default"]),
-            max_age: binding["maxAge"].as_str().and_then(|age| millis(age).ok()).map(Duration::from_millis),
+            max_age: binding["maxAge"].as_str().and_then(duration::parse),
             is_overridable: binding["override"] == true,
         });
     }

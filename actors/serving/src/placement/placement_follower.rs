@@ -14,6 +14,7 @@ use starling_engine::trees::TREE_ENGINE_SINCE;
 use starling_raft::artefacts::ArtefactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
+use starling_timing::Backoff;
 use tokio::task::{Id as TaskId, JoinError, JoinSet};
 use tokio::time::Instant;
 
@@ -27,7 +28,6 @@ use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
 use super::usage::VersionUsage;
-use crate::backoff::Backoff;
 use crate::explaining::Explaining;
 use crate::request::catching_up::CatchingUp;
 use crate::routing::routing_table::VersionId;

@@ -10,11 +10,11 @@ use starling_domain::NodeId;
 use starling_proto::peer::WatchReadinessRequest;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_raft::peers::{PEER_MESSAGE_BYTES_MAX, Peers};
+use starling_timing::Backoff;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::readiness_view::{NodeReadiness, ReadinessView};
-use crate::backoff::Backoff;
 
 /// Longest time between two messages of a peer.
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use measure::measure_all;
+use report::{BenchReport, LoadResult};
 use starling_bench::BenchError;
 use starling_bench::load::{Arrivals, EndCondition, IN_FLIGHT_DEFAULT, LoadProtocol, LoadSpec, Spacing};
 use starling_bench::payload::{AxisLengths, Payload, random_request, rows_of};
@@ -25,10 +27,6 @@ use super::credentials::UserAuth;
 use super::output::OutputFormat;
 use super::request_file::RequestFile;
 use super::server_address::{GRPC_PORT, REST_PORT, host_and_port};
-use starling_node::config;
-
-use measure::measure_all;
-use report::{BenchReport, LoadResult};
 
 /// Number of different random requests. A single one could be answered from a cache, which would distort the
 /// result.
@@ -146,7 +144,7 @@ enum SpacingArg {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    config::parse_duration(text)
+    starling_timing::duration::parse(text)
         .ok_or_else(|| "must be a number and a unit, such as 10s, 500ms or 2min".into())
 }
 

@@ -13,7 +13,7 @@ use prost::Message;
 use serde::Serialize;
 use serde_json::Value;
 use starling_control::http::{Client, ClientOptions, Credentials, Request};
-use starling_serving::backoff::Backoff;
+use starling_timing::Backoff;
 use tokio_util::sync::CancellationToken;
 
 use super::response::{self, ExportFailure, PREFIX_BYTES, PartialSuccess};

@@ -1,6 +1,7 @@
 //! The versions of a model: who pushed them, where they are loaded, and how they answer.
 
 use maud::{Markup, html};
+use starling_control::units::format_bytes;
 use starling_proto::admin::{self, SeriesResponse, VersionAbsence, VersionTraffic};
 
 use super::super::formatting::{latency, percent, several, weight};
@@ -9,7 +10,6 @@ use super::super::table::{ColumnDef, HtmlTable, SortKey};
 use super::super::view::PageContext;
 use super::history::{ModelHistory, PushEvent};
 use super::plots::{AlertLimit, ERRORS, P50, P99, RATE, error_rate, values};
-use crate::config::format_bytes;
 
 /// Share of failed requests that stands out, unless an alert has another limit.
 const FAILS_ABOVE: f64 = 0.01;

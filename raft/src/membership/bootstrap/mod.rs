@@ -15,8 +15,10 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures::future::join_all;
+use starling_domain::{ClusterId, NodeUuid};
 use starling_proto::peer::membership_client::MembershipClient;
 use starling_proto::peer::{GrantRequest, ProbeRequest};
+use starling_timing::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -29,7 +31,6 @@ use super::join::{Admitted, Introduction, JoinError, request_join};
 use crate::cluster_node::StartError;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
-use starling_domain::{ClusterId, NodeUuid};
 
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 const GRANT_DEADLINE: Duration = Duration::from_secs(5);
@@ -58,7 +59,7 @@ pub async fn begin(
 ) -> Result<BootstrapOutcome, StartError> {
     settings.check().map_err(StartError::Refused)?;
     let mut meeting = Bootstrap::new(identity, settings, tls)?;
-    let mut pause = ROUND_PAUSE_MIN;
+    let mut backoff = Backoff::new(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
     loop {
         let seen = meeting.probe_seeds().await;
         let step = next_step(&identity.current(), bound_for, settings, &seen, &meeting.grants);
@@ -80,7 +81,7 @@ pub async fn begin(
             }
             BootstrapStep::Ask { candidacy, addresses } => {
                 meeting.ask(candidacy, &addresses).await?;
-                pause = ROUND_PAUSE_MIN;
+                backoff.reset();
                 if meeting.grants.len() >= settings.expect.unwrap_or(1) as usize {
                     continue;
                 }
@@ -94,17 +95,16 @@ pub async fn begin(
                         decision::renounce(identity);
                     })
                     .await?;
-                pause = ROUND_PAUSE_MIN;
+                backoff.reset();
             }
             BootstrapStep::Release { candidacy } => {
                 tracing::info!(candidate = %candidacy.node_uuid, "takes its grant back from a candidate that renounced");
                 meeting.update(move |identity| decision::release(identity, candidacy)).await?;
-                pause = ROUND_PAUSE_MIN;
+                backoff.reset();
             }
             BootstrapStep::Wait { reason } => meeting.say(&reason),
         }
-        sleep(pause.mul_f64(0.75 + rand::random::<f64>() / 2.0)).await;
-        pause = (pause * 2).min(ROUND_PAUSE_MAX);
+        sleep(backoff.next_wait()).await;
     }
 }
 
