@@ -1,8 +1,10 @@
-//! The reasons why a prediction is not answered, in one enum for gRPC, REST and forwarding.
+//! The reasons why a model is not loaded, and why a prediction is not answered over gRPC, REST or forwarding.
 
 use std::time::Duration;
 
 use starling_reason::Reason;
+
+use crate::golden::GoldenError;
 
 /// Limit for the text of an error. Errors repeat input from the client, and a name of a megabyte does not fit
 /// into a gRPC trailer.
@@ -70,6 +72,25 @@ pub enum InferError {
     /// [`InferError::reason`] show that message.
     #[error("{}", .1)]
     Quoted(RunFault, Box<Reason>),
+}
+
+/// The reason why a model cannot be served. `Display` includes quotations, for the user who pushes or runs it.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The files or the settings are wrong.
+    #[error("{0}")]
+    Invalid(String),
+    /// The model's own code has failed.
+    #[error("{}", .0.with_quotation())]
+    Code(Reason),
+    #[error(transparent)]
+    Golden(#[from] GoldenError),
+}
+
+impl From<String> for LoadError {
+    fn from(description: String) -> Self {
+        Self::Invalid(description)
+    }
 }
 
 /// The ways in which a run can fail.

@@ -54,7 +54,7 @@ mod zip_map;
 #[cfg(test)]
 mod testing;
 
-pub use error::InferError;
+pub use error::{InferError, LoadError};
 pub use python::sample_file::{SAMPLE_TABLES, SampleReader, set_sample_reader};
 pub use python::settings::PythonSettings;
 pub use runtime::{OnnxRuntime, OrtOptions};

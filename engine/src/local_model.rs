@@ -18,7 +18,6 @@ use super::row_batching::RowBatching;
 use super::row_influence::RowInfluence;
 use super::run_error::RunError;
 use super::run_stop::RunStop;
-use super::runtime::NotAModel;
 use super::session::{ModelSession, RunOutput};
 use super::session_options::SessionOptions;
 use super::session_pool::{Processes, SessionPool, processes_max};
@@ -31,7 +30,7 @@ use super::trees::TreeSession;
 use super::{probe_request, signature, trial};
 use crate::factors::{Attribution, Explainer, ModelRunner};
 use crate::row_batching::row_ranges;
-use crate::{InferError, Inspection, OnnxRuntime};
+use crate::{InferError, Inspection, LoadError, OnnxRuntime};
 
 /// A model and its sessions, which several threads may use.
 pub struct LocalModel {
@@ -73,7 +72,7 @@ impl LocalModel {
     /// Loads the model from its file or folder, and tries whether rows may run together. Allows `runs` runs
     /// at the same time, if the device lets sessions be shared, or there is memory for as many processes.
     /// Python models run on the devices of their own settings, and not on this one. Blocking.
-    pub fn open(runtime: &OnnxRuntime, path: &Path, device: Device, runs: usize) -> Result<Self, NotAModel> {
+    pub fn open(runtime: &OnnxRuntime, path: &Path, device: Device, runs: usize) -> Result<Self, LoadError> {
         Self::open_with_max_batch(runtime, path, device, runs, None)
     }
 
@@ -85,7 +84,7 @@ impl LocalModel {
         device: Device,
         runs: usize,
         max_batch: Option<u32>,
-    ) -> Result<Self, NotAModel> {
+    ) -> Result<Self, LoadError> {
         let begun = Instant::now();
         let python = runtime.python().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
         let declared = max_batch.or_else(|| python?.declared_rows);
@@ -110,7 +109,7 @@ impl LocalModel {
             None => {
                 drop(inspected);
                 let options = SessionOptions { device, ..SessionOptions::INSPECTION };
-                let first = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
+                let first = ModelSession::open(runtime, path, &options)?;
                 (options, first, None)
             }
         };
@@ -135,7 +134,7 @@ impl LocalModel {
             rows_together: may_run_together.then(RowBatching::untried),
             sessions_per_batch,
             trees,
-            stop: RunStop::new().map_err(|error| NotAModel(error.to_string()))?,
+            stop: RunStop::new().map_err(|error| LoadError::Invalid(error.to_string()))?,
             sessions: SessionPool::new(idle, processes),
         })
     }

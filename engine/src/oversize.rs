@@ -78,6 +78,18 @@ impl<'a> SplitRequest<'a> {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error(
+        "output '{0}' has shape {1:?} for a part of {2} rows, so the parts of the request cannot be put together"
+    )]
+    Rows(String, Vec<i64>, usize),
+    #[error(
+        "output '{0}' has shape {1:?} for one part and {2:?} for another, so the parts of the request cannot be put together"
+    )]
+    Shapes(String, Vec<i64>, Vec<i64>),
+}
+
 /// Returns the rows of each part. All parts but the last have `max_rows` rows.
 pub fn part_rows(rows: usize, max_rows: usize) -> impl ExactSizeIterator<Item = Range<usize>> {
     let max_rows = max_rows.max(1);
@@ -108,14 +120,11 @@ fn cut_typed(contents: &InferTensorContents, elements: &Range<usize>) -> InferTe
 
 /// Joins the answers to the parts, in order, by rows. The error names the output whose shape does not fit its
 /// part or the other parts.
-pub fn join(parts: Vec<ModelInferResponse>, part_rows: &[usize]) -> Result<ModelInferResponse, String> {
+pub fn join(parts: Vec<ModelInferResponse>, part_rows: &[usize]) -> Result<ModelInferResponse, JoinError> {
     for (part, rows) in parts.iter().zip(part_rows) {
         if let Some(output) = part.outputs.iter().find(|output| output.shape.first() != Some(&(*rows as i64)))
         {
-            return Err(format!(
-                "output '{}' has shape {:?} for a part of {rows} rows, so the parts of the request cannot be put together",
-                output.name, output.shape
-            ));
+            return Err(JoinError::Rows(output.name.clone(), output.shape.clone(), *rows));
         }
     }
     let raw_contents = join_raw(&parts);
@@ -124,10 +133,7 @@ pub fn join(parts: Vec<ModelInferResponse>, part_rows: &[usize]) -> Result<Model
     for part in parts {
         for (output, more) in whole.outputs.iter_mut().zip(part.outputs) {
             if output.shape.get(1..) != more.shape.get(1..) {
-                return Err(format!(
-                    "output '{}' has shape {:?} for one part and {:?} for another, so the parts of the request cannot be put together",
-                    output.name, output.shape, more.shape
-                ));
+                return Err(JoinError::Shapes(output.name.clone(), output.shape.clone(), more.shape));
             }
             output.shape[0] += more.shape[0];
             if let (Some(contents), Some(more)) = (&mut output.contents, more.contents) {
@@ -234,9 +240,9 @@ mod tests {
             }],
             ..ModelInferResponse::default()
         };
-        let error = join(vec![answer(&[3, 2]), answer(&[1, 2])], &[3, 2]).unwrap_err();
+        let error = join(vec![answer(&[3, 2]), answer(&[1, 2])], &[3, 2]).unwrap_err().to_string();
         assert!(error.contains("'mean'") && error.contains("[1, 2]") && error.contains("2 rows"), "{error}");
-        let error = join(vec![answer(&[3, 2]), answer(&[2, 9])], &[3, 2]).unwrap_err();
+        let error = join(vec![answer(&[3, 2]), answer(&[2, 9])], &[3, 2]).unwrap_err().to_string();
         assert!(error.contains("[3, 2]") && error.contains("[2, 9]"), "{error}");
     }
 

@@ -23,7 +23,7 @@ use super::session::ModelSession;
 use super::session_options;
 use super::signature::{self, Inspection};
 use super::trees::TREE_ENGINE_SINCE;
-use crate::VersionKey;
+use crate::{LoadError, VersionKey};
 
 /// Feature level from which nodes load a version with the signature that it was registered with.
 const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
@@ -76,8 +76,12 @@ impl Default for OrtOptions {
 /// A device or library from the configuration cannot be used. The text names it, with the reason of the
 /// loader.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct RuntimeSetupError(String);
+pub enum RuntimeSetupError {
+    #[error("{0}")]
+    CustomOperators(String),
+    #[error("{0}")]
+    Device(String),
+}
 
 struct Loaded {
     environment: Environment,
@@ -94,11 +98,6 @@ pub struct RuntimeNotFound {
     /// Reason why a library that was found could not be loaded; else empty.
     pub reason: String,
 }
-
-/// The file is not a model that can be served. The text is the runtime's own reason.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct NotAModel(pub String);
 
 /// ONNX Runtime allows one environment per process, so all callers get the first one.
 static LOADED: Mutex<Option<OnnxRuntime>> = Mutex::new(None);
@@ -118,16 +117,16 @@ impl OnnxRuntime {
     /// Returns the same library with this equipment, after trying every device and library. Blocking.
     pub fn with_options(&self, equipment: OrtOptions) -> Result<Self, RuntimeSetupError> {
         let equipped = Self { equipment: Arc::new(equipment), ..self.clone() };
-        session_options::check_custom_operators(&equipped).map_err(RuntimeSetupError)?;
+        session_options::check_custom_operators(&equipped).map_err(RuntimeSetupError::CustomOperators)?;
         for device in equipped.devices() {
-            session_options::check_device(&equipped, *device).map_err(RuntimeSetupError)?;
+            equipped.try_device(*device)?;
         }
         Ok(equipped)
     }
 
     /// Tries whether sessions can run on the device. The error is the reason. Blocking.
-    pub fn try_device(&self, device: Device) -> Result<(), String> {
-        session_options::check_device(self, device)
+    pub fn try_device(&self, device: Device) -> Result<(), RuntimeSetupError> {
+        session_options::check_device(self, device).map_err(RuntimeSetupError::Device)
     }
 
     /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
@@ -205,7 +204,7 @@ impl OnnxRuntime {
     /// `batchable` says what the trial has shown or the `settings` ask for, and not only what the model
     /// declares. For a Python model that is not enough: see [`super::declared_batching`]. Then runs the golden
     /// samples of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
-    pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, NotAModel> {
+    pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, LoadError> {
         self.inspect_and_keep(path, settings).map(|(inspection, _)| inspection)
     }
 
@@ -214,10 +213,12 @@ impl OnnxRuntime {
         &self,
         path: &Path,
         settings: &VersionSettings,
-    ) -> Result<(Inspection, ModelSession), NotAModel> {
+    ) -> Result<(Inspection, ModelSession), LoadError> {
         match catch_unwind(AssertUnwindSafe(|| signature::read(self, path, settings))) {
             Ok(result) => result,
-            Err(panic) => Err(NotAModel(format!("the model cannot be read: {}", panic_text(panic.as_ref())))),
+            Err(panic) => {
+                Err(LoadError::Invalid(format!("the model cannot be read: {}", panic_text(panic.as_ref()))))
+            }
         }
     }
 

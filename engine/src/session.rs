@@ -21,7 +21,7 @@ use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
 use super::text::TextSession;
 use super::trees::{self, TreeSession};
-use crate::OnnxRuntime;
+use crate::{LoadError, OnnxRuntime};
 
 pub struct RunOutput {
     pub columns: Vec<OutputColumn>,
@@ -45,7 +45,7 @@ enum Engine {
 impl ModelSession {
     /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
     /// path.
-    pub fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, String> {
+    pub fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
         let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
         if runtime.registered().is_none() {
             trees::check_requested_engine(path, kind)?;
@@ -75,13 +75,15 @@ impl ModelSession {
                     .transpose()
                 {
                     Ok(Some(model)) => return Ok(with_trees(TreeSession::new(model, options.threads))),
-                    Err(TreeError::Invalid(reason)) => return Err(reason),
+                    Err(TreeError::Invalid(reason)) => return Err(reason.into()),
                     other => other.err().map(|reason| instead("Python", reason)),
                 };
-                let session = PythonSession::open(runtime, path, options).map_err(|error| match &note {
-                    Some(note) => format!("{error} (it needs {note})"),
-                    None => error,
-                })?;
+                let with_note = |text: String| match &note {
+                    Some(note) => format!("{text} (it needs {note})"),
+                    None => text,
+                };
+                let session = PythonSession::open(runtime, path, options);
+                let session = session.map_err(|reason| LoadError::Code(reason.map(with_note)))?;
                 Ok(with(Engine::Python(Box::new(session)), note))
             }
         }

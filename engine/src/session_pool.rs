@@ -83,7 +83,7 @@ impl SessionPool {
             self.returned.notify_all();
             match opened {
                 Ok(session) => sessions.idle.push(session),
-                Err(reason) if sessions.count() == 0 => return Some(Err(reason)),
+                Err(error) if sessions.count() == 0 => return Some(Err(error.to_string())),
                 // The processes that have started go on alone.
                 Err(_) => sessions.processes_max = sessions.count(),
             }

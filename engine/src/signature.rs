@@ -13,13 +13,12 @@ use super::named_columns::naming::{self, ColumnNaming};
 use super::onnx_messages::graph_of;
 use super::output_kind::OutputKind;
 use super::row_influence::RowInfluence;
-use super::runtime::NotAModel;
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
 use super::tensor::data_type::from_runtime;
 use super::trial::{self, TrialResult};
 use super::{category_rows, declared_batching, golden, unused_settings};
-use crate::OnnxRuntime;
+use crate::{LoadError, OnnxRuntime};
 
 /// If a model has more inputs with defaults than this, they are its weights.
 const DEFAULT_INPUTS_MAX: usize = 64;
@@ -38,21 +37,19 @@ pub(crate) fn read(
     runtime: &OnnxRuntime,
     path: &Path,
     settings: &VersionSettings,
-) -> Result<(Inspection, ModelSession), NotAModel> {
+) -> Result<(Inspection, ModelSession), LoadError> {
     let options = inspection_options(runtime, path, settings);
-    let mut session = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
+    let mut session = ModelSession::open(runtime, path, &options)?;
     if session.is_fully_declared() {
         let signature = session.declared().clone();
-        golden::try_on(runtime, &mut session, &signature, path)
-            .map_err(|error| NotAModel(error.to_string()))?;
+        golden::try_on(runtime, &mut session, &signature, path)?;
         let notice = unused_settings::notice(settings, signature.batchable);
         return Ok((Inspection { notice, signature }, session));
     }
     let ColumnNaming { matrix, notice: unused_names } = match runtime.registered() {
         Some(registered) => ColumnNaming { matrix: registered.matrix.clone(), notice: None },
         None => naming::option(path)
-            .and_then(|option| naming::find(session.declared(), option, &session.feature_names()))
-            .map_err(NotAModel)?,
+            .and_then(|option| naming::find(session.declared(), option, &session.feature_names()))?,
     };
     let declared = Signature { matrix, ..session.declared().clone() };
     let samples = golden::rows(path, &declared);
@@ -71,7 +68,7 @@ pub(crate) fn read(
     }
     if session.loss().is_some() {
         // The trial took too long, and has ended the process.
-        session = ModelSession::open(runtime, path, &options).map_err(NotAModel)?;
+        session = ModelSession::open(runtime, path, &options)?;
     }
     let mut signature = complete(declared, session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
@@ -88,7 +85,7 @@ pub(crate) fn read(
         let undeclared = declared_batching::notice(session.may_mix_rows(), settings).filter(|_| !is_refuted);
         notices.push(undeclared.or(notice));
     }
-    golden::try_on(runtime, &mut session, &signature, path).map_err(|error| NotAModel(error.to_string()))?;
+    golden::try_on(runtime, &mut session, &signature, path)?;
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     Ok((Inspection { signature: signature.listed().into_owned(), notice }, session))

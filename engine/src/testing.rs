@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use starling_domain::models::VersionSettings;
 use starling_domain::{Ordinal, Signature};
+use starling_engine::LoadError;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 
-use crate::runtime::NotAModel;
 use crate::{OnnxRuntime, OrtOptions, PythonSettings, VersionKey};
 
 fn workspace() -> PathBuf {
@@ -56,7 +56,7 @@ pub(crate) fn model_file(name: &str) -> PathBuf {
 }
 
 /// The signature of a file or folder that is pushed without settings.
-pub(crate) fn inspect(path: &Path) -> Result<Signature, NotAModel> {
+pub(crate) fn inspect(path: &Path) -> Result<Signature, LoadError> {
     runtime().inspect(path, &VersionSettings::default()).map(|inspection| inspection.signature)
 }
 

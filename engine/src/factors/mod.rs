@@ -36,7 +36,7 @@ use starling_domain::Signature;
 use starling_domain::models::DataType;
 pub use table::Background;
 use table::InputRows;
-pub use target::{OutputChoice, default_output, find_output, is_label, is_probability};
+pub use target::{OutputChoice, OutputError, default_output, find_output, is_label, is_probability};
 use trees::PreparedTrees;
 
 use crate::bundle::ModelKind;
@@ -199,7 +199,8 @@ impl Explainer {
             return Err(ExplainerError::Texts);
         }
         let choice = match &options.output {
-            Some(output) => find_output(&signature.outputs, output).map_err(ExplainerError::Output)?,
+            Some(output) => find_output(&signature.outputs, output)
+                .map_err(|error| ExplainerError::Output(error.to_string()))?,
             None => {
                 let output = default_output(&signature.outputs).ok_or(ExplainerError::NoNumbers)?;
                 OutputChoice { output, column: None }

@@ -26,8 +26,16 @@ pub fn default_output(outputs: &[TensorSpec]) -> Option<usize> {
     first(is_probability).or_else(|| first(|name| !is_label(name)))
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum OutputError {
+    #[error("'{0}' does not exist; columns are counted from 1")]
+    ColumnZero(String),
+    #[error("'{wanted}' is not a floating-point output; the model has {known}")]
+    NotFloat { wanted: String, known: String },
+}
+
 /// Finds a floating-point output by its name, or a column of it such as `quantiles[2]`, counted from 1.
-pub fn find_output(outputs: &[TensorSpec], wanted: &str) -> Result<OutputChoice, String> {
+pub fn find_output(outputs: &[TensorSpec], wanted: &str) -> Result<OutputChoice, OutputError> {
     let named = |name: &str| outputs.iter().position(|spec| spec.name == name && spec.data_type.is_float());
     let whole = named(wanted).map(|output| OutputChoice { output, column: None });
     let column = || {
@@ -36,13 +44,13 @@ pub fn find_output(outputs: &[TensorSpec], wanted: &str) -> Result<OutputChoice,
     };
     match (whole, column()) {
         (Some(whole), _) => Ok(whole),
-        (None, Some((_, 0))) => Err(format!("'{wanted}' does not exist; columns are counted from 1")),
+        (None, Some((_, 0))) => Err(OutputError::ColumnZero(wanted.to_owned())),
         (None, Some((output, number))) => Ok(OutputChoice { output, column: Some(number - 1) }),
         (None, None) => {
             let floats = outputs.iter().filter(|spec| spec.data_type.is_float());
             let names: Vec<&str> = floats.map(|spec| spec.name.as_str()).collect();
             let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            Err(format!("'{wanted}' is not a floating-point output; the model has {known}"))
+            Err(OutputError::NotFloat { wanted: wanted.to_owned(), known })
         }
     }
 }
@@ -154,7 +162,9 @@ mod tests {
 
     #[test]
     fn an_output_is_found_by_name_and_a_column_by_number() {
-        let find = |wanted| find_output(&outputs(&["label", "quantiles"]), wanted);
+        let find = |wanted| {
+            find_output(&outputs(&["label", "quantiles"]), wanted).map_err(|error| error.to_string())
+        };
         assert_eq!(find("label"), Ok(OutputChoice { output: 0, column: None }));
         assert_eq!(find("quantiles[2]"), Ok(OutputChoice { output: 1, column: Some(1) }));
         assert_eq!(

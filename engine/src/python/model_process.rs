@@ -15,6 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use rustix::io::retry_on_intr;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use starling_reason::Reason;
 
 use super::model_log::ModelLog;
 use super::run_folder::RunFolder;
@@ -43,7 +44,7 @@ struct State {
     is_killed_here: bool,
     /// Reason for the end, once everything about it is known.
     ending: Option<String>,
-    /// What the process printed last. It may be any caller's data, so it is no part of `ending`.
+    /// The last output of the process. It may be any caller's data, so it is no part of `ending`.
     last_words: String,
     when_lost: Option<Box<dyn FnOnce(String) + Send>>,
 }
@@ -95,11 +96,11 @@ impl ModelProcess {
 
     /// Like [`Self::end`], for a process that has not seen a request. Adds what it printed last, for the user who
     /// pushes the model.
-    pub(super) fn end_loading(&self) -> String {
+    pub(super) fn end_loading(&self) -> Reason {
         let ending = self.end();
         match self.fate.state.lock().last_words.as_str() {
-            "" => ending,
-            words => format!("{ending}: {words}"),
+            "" => ending.into(),
+            words => Reason::quoting(&ending, format!("{ending}: {words}")),
         }
     }
 

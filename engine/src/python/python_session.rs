@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_reason::Reason;
 use starling_tensors::{bytes_elements, element_count};
 
 use super::command::command;
@@ -90,9 +91,9 @@ struct DescribedTensor {
 impl PythonSession {
     /// Starts the process and has it load a model from its file or folder. Blocking, for some seconds and
     /// more.
-    pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, String> {
+    pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, Reason> {
         let Some(settings) = runtime.python() else {
-            return Err("it is a Python model, and this node runs none until it is told by which program (config key `python`)".to_owned());
+            return Err("it is a Python model, and this node runs none until it is told by which program (config key `python`)".into());
         };
         let form = PythonForm::of(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
@@ -129,7 +130,7 @@ impl PythonSession {
         Ok(session)
     }
 
-    fn read_description(&mut self) -> Result<(), String> {
+    fn read_description(&mut self) -> Result<(), Reason> {
         let set_limit = |socket: &UnixStream, limit| {
             socket.set_read_timeout(limit).map_err(|error| format!("its process cannot be asked: {error}"))
         };
@@ -157,21 +158,22 @@ impl PythonSession {
         (self.sample, _) = self.columns(&self.declared.inputs, &sample)?;
         let mut sample = self.declared.inputs.iter().zip(&self.sample);
         if !sample.all(|(spec, column)| spec.optional || column.rows() > Some(0)) {
-            return Err("its sample is empty".to_owned());
+            return Err("its sample is empty".into());
         }
         self.inputs.resize_with(self.sample.len(), Input::default);
         self.output_kinds = vec![OutputKind::Tensor; self.declared.outputs.len()];
-        set_limit(self.socket.get_ref(), None)
+        Ok(set_limit(self.socket.get_ref(), None)?)
     }
 
-    fn hear_while_loading(&mut self) -> Result<Vec<u8>, String> {
+    fn hear_while_loading(&mut self) -> Result<Vec<u8>, Reason> {
         match wire::read_reply(&mut self.socket) {
             Ok(Reply::Answer(contents)) => Ok(contents),
-            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => {
-                Err(reason.with_quotation().to_owned())
-            }
+            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => Err(reason),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                Err(format!("it was not loaded within {LOAD_TIME_MAX:?}: {}", self.process.end_loading()))
+                Err(self
+                    .process
+                    .end_loading()
+                    .map(|ending| format!("it was not loaded within {LOAD_TIME_MAX:?}: {ending}")))
             }
             Err(_) => Err(self.process.end_loading()),
         }

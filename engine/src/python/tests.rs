@@ -80,7 +80,7 @@ def predict(numbers):
 "#;
 
 fn open(model: &Path, options: &SessionOptions) -> Result<ModelSession, String> {
-    ModelSession::open(&runtime_with_python(), model, options)
+    ModelSession::open(&runtime_with_python(), model, options).map_err(|error| error.to_string())
 }
 
 fn fill(session: &mut ModelSession, numbers: &[f64]) {
@@ -187,7 +187,7 @@ fn errors_say_who_is_at_fault_and_the_process_lives_on() {
 fn a_process_that_ends_says_why_and_the_session_is_lost() {
     let model = python_model(DOUBLES);
     let mut session = open(model.path(), &SessionOptions::INSPECTION).unwrap();
-    // What it has printed may be about another caller.
+    // Its output may be about another caller.
     let expected = "its process has ended: exit status: 7";
     assert_eq!(run(&mut session, &[-5.0]), Err(RunError::Failed(expected.into())));
     assert_eq!(session.loss().unwrap(), expected);
@@ -272,6 +272,7 @@ fn what_keeps_a_model_from_being_loaded_is_told() {
     fs::write(model.path().join("requirements.txt"), "no-such-package==1.5 # pinned\n").unwrap();
     let reason = open(model.path(), &SessionOptions::INSPECTION).err().unwrap();
     assert!(reason.contains("no-such-package 1.5, which is not installed"), "{reason}");
-    let reason = ModelSession::open(&runtime(), model.path(), &SessionOptions::INSPECTION).err().unwrap();
+    let reason =
+        ModelSession::open(&runtime(), model.path(), &SessionOptions::INSPECTION).err().unwrap().to_string();
     assert!(reason.contains("config key `python`"), "{reason}");
 }

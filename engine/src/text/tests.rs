@@ -63,7 +63,8 @@ fn run(
     folder: &Path,
     inputs: &[(&str, &[&str])],
 ) -> Result<Vec<OutputColumn>, String> {
-    let mut session = ModelSession::open(runtime, folder, &SessionOptions::INSPECTION)?;
+    let mut session = ModelSession::open(runtime, folder, &SessionOptions::INSPECTION)
+        .map_err(|error| error.to_string())?;
     let checked = check("texts", session.declared(), request(inputs)).map_err(|error| error.to_string())?;
     session.fill(&[Arc::new(checked)]);
     let ran = session.run(&RunStop::new().unwrap()).map_err(|error| error.to_string())?;

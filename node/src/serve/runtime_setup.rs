@@ -32,7 +32,8 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
     let mut unusable_gpus = Vec::new();
     let mut python_devices = devices.clone();
     if devices.is_empty() {
-        (devices, unusable_gpus) = usable(gpus, |gpu| onnx.try_device(gpu));
+        (devices, unusable_gpus) =
+            usable(gpus, |gpu| onnx.try_device(gpu).map_err(|error| error.to_string()));
         python_devices = of_driver(gpus, env::var("CUDA_VISIBLE_DEVICES").ok().as_deref());
     }
     let python = python.map(|python| PythonSettings { devices: python_devices, ..python });

@@ -144,7 +144,7 @@ fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
     let wanted = factors.output.as_deref()?;
     let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
     let problems = ready.map(|version| find_output(&version.signature.outputs, wanted).err());
-    problems.collect::<Option<Vec<String>>>()?.pop()
+    Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
 }
 
 /// The status, if it has changed. `why` says what is in the way of a background.

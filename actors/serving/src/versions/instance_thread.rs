@@ -143,8 +143,7 @@ impl InstanceThread {
         let plan = &self.version.plan;
         let options = plan.session_options(self.life.device);
         let _at_work = self.version.suspect.is_working();
-        let opened =
-            catch_unwind(AssertUnwindSafe(|| ModelSession::open(&plan.runtime, &plan.file, &options)));
+        let opened = catch_unwind(AssertUnwindSafe(|| plan.open(&options)));
         opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref()))).map(|session| self.adopt(session))
     }
 

@@ -12,11 +12,12 @@ use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
+use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::input_rules::InputRules;
 use starling_engine::tensor::respond::{keep_lists, note_mlflow_form};
 use starling_engine::version_key::VersionKey;
-use starling_engine::{InferError, OnnxRuntime};
+use starling_engine::{InferError, LoadError, OnnxRuntime};
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::CrashSuspect;
@@ -82,6 +83,18 @@ pub(crate) struct Unbatched {
 }
 
 impl VersionPlan {
+    /// The error may enter the Raft log, so text from the model's own code goes only to the node's log. Blocking.
+    pub(crate) fn open(&self, options: &SessionOptions) -> Result<ModelSession, String> {
+        ModelSession::open(&self.runtime, &self.file, options).map_err(|error| match error {
+            LoadError::Code(reason) if reason.has_quotation() => {
+                let (model, version) = (&self.key.model, self.key.ordinal.get());
+                tracing::warn!(%model, version, error = reason.with_quotation(), "a model has failed to load");
+                reason.pointing_to_log()
+            }
+            other => other.to_string(),
+        })
+    }
+
     /// Refuses settings that no node can honour.
     pub(crate) fn check_settings(&self) -> Result<(), String> {
         let VersionSettings { instances, threads, max_batch, .. } = self.settings;

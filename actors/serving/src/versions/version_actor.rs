@@ -374,7 +374,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let _at_work = CrashSuspect::of(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let options = plan.session_options(device);
-        let mut session = ModelSession::open(&plan.runtime, &plan.file, &options)?;
+        let mut session = plan.open(&options)?;
         check_names(&plan, &session)?;
         let times = warm_up(&mut session, plan.batching(), plan.max_run_time());
         match session.loss() {
@@ -444,7 +444,7 @@ fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize
 fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
     let _at_work = CrashSuspect::of(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
-        let mut session = ModelSession::open(&plan.runtime, &plan.file, &SessionOptions::INSPECTION)?;
+        let mut session = plan.open(&SessionOptions::INSPECTION)?;
         warm_up_another(&mut session, max_batch, plan.max_run_time());
         Ok(session)
     }));

@@ -34,7 +34,7 @@ def main():
         runs.describe()
     except BaseException as error:
         errors.show(error)
-        wire.send(FAILED, errors.words(error).encode())
+        wire.send(FAILED, errors.load_reply(error))
         return 1
     # The loaded objects stay, so the collector need not look at them after every few runs.
     gc.collect()
@@ -70,7 +70,8 @@ def load(wire, order):
             return Runs(wire, tensors, loaded, version.registered)
         except Exception as error:
             if loaded and loaded.advice and not versions.advice(error):
-                error = errors.NotServable(f"{loaded.advice} ({errors.words(error)})")
+                advised = errors.NotServable(f"{loaded.advice} ({errors.words(error)})")
+                advised.__cause__, error = error, advised
             first_error = first_error or error
     raise first_error
 

@@ -47,6 +47,18 @@ def reply(error, prefix=""):
     return f"{prefix}{description}\0{prefix}{whole}".encode(errors="backslashreplace")
 
 
+def load_reply(error):
+    """Like `reply`, for an error during the load. The description names a missing module, which is no data."""
+    cause = error
+    if isinstance(error, NotServable):
+        cause = error.__cause__ or error.__context__
+    if cause is None or isinstance(cause, ModuleNotFoundError):
+        description = words(error)
+    else:
+        description = type(cause).__name__ + place(cause)
+    return f"{description}\0{words(error)}".encode(errors="backslashreplace")
+
+
 def place(error):
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         if frame.filename.startswith(MODEL):
