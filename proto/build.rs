@@ -64,7 +64,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         .codec_path("crate::codec::BoundedCodec")
         // The command line shows these messages as JSON and YAML.
         .type_attribute(".starling.admin", "#[derive(serde::Serialize)]")
-        .field_attribute(".starling.admin.v1.Origin.fingerprint", "#[serde(skip)]")
         // `POST /v1/query` takes it as a word.
         .type_attribute(
             ".starling.admin.v1.AnswerFormat",
@@ -73,6 +72,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     for (field, function) in WORDS {
         let words = format!(r#"#[serde(serialize_with = "crate::enum_words::{function}")]"#);
         build = build.field_attribute(format!(".starling.admin.v1.{field}"), words);
+    }
+    for field in ["Origin.fingerprint", "Finding.is_pending", "Finding.reason", "EventRecord.is_internal"] {
+        build = build.field_attribute(format!(".starling.admin.v1.{field}"), "#[serde(skip)]");
     }
     for field in ALTERNATIVES {
         let lower_case = r#"#[serde(rename_all = "snake_case")]"#;

@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use starling_domain::models::VersionSettings;
 use starling_domain::{Ordinal, Signature};
-use starling_engine::LoadError;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 
-use crate::{OnnxRuntime, OrtOptions, PythonSettings, VersionKey};
+use crate::{LoadError, OnnxRuntime, OrtOptions, PythonSettings, VersionKey};
 
 fn workspace() -> PathBuf {
     let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();

@@ -43,6 +43,9 @@ pub enum RowsError {
     /// The request does not fit the rows, the model or the target. The text has no value of a row.
     #[error("{0}")]
     Refused(String),
+    /// A flag such as `--keep` names a column that the rows do not have.
+    #[error("{option}: {problem}")]
+    NoColumn { option: &'static str, problem: String },
     /// Like `Refused`, with a message that quotes the rows or a library.
     #[error("{}", .0.with_quotation())]
     Unusable(Reason),
@@ -101,6 +104,7 @@ impl RowsError {
             }
             Self::Model(_) => Reason::quoting("the model failed", self),
             Self::Refused(_)
+            | Self::NoColumn { .. }
             | Self::NoFile { .. }
             | Self::Changed { .. }
             | Self::NothingRecorded

@@ -38,8 +38,7 @@ mod unsupported;
 
 pub use admin::route_out;
 pub(crate) use admin::{
-    AdminService, CONTROLLER_NOTES, Deployer, PeerAdminService, PeerRolloutService, route_in,
-    start_quality_monitor,
+    AdminService, Deployer, PeerAdminService, PeerRolloutService, route_in, start_quality_monitor,
 };
 pub(crate) use answer_backpressure::{ResponseBudget, SentBody, UnsentResponses};
 pub(crate) use answer_body::ResponseBody;

@@ -74,7 +74,7 @@ pub(super) struct Scope<'a> {
     pub(super) models: &'a ModelPatterns,
 }
 
-/// What a token sees of one resource.
+/// The part of one resource that a token sees.
 pub(super) struct ResourceView<'a> {
     scope: Scope<'a>,
     pub(super) access: Access,

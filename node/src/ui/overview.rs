@@ -16,7 +16,6 @@ use super::resources::{JOBS, ResourceRow};
 use super::rollouts::RolloutRow;
 use super::view::PageContext;
 use super::{models, nodes, resources, rollouts, subject};
-use crate::servers::CONTROLLER_NOTES;
 
 /// Most models, nodes and events on this page. Their own pages have all of them.
 const SHOWN_MAX: usize = 8;
@@ -94,8 +93,7 @@ fn or_missing<T: Default>(missing: &mut Vec<String>, what: &str, answer: Result<
 
 /// Whether people want to know of it. Bandits and controllers change something all the time.
 fn is_news(event: &EventRecord) -> bool {
-    !["CheckpointTaken", "RolloutPublished"].contains(&event.kind.as_str())
-        && !event.words.ends_with(CONTROLLER_NOTES)
+    !["CheckpointTaken", "RolloutPublished"].contains(&event.kind.as_str()) && !event.is_internal
 }
 
 /// The one sentence that says how the cluster is.
@@ -147,7 +145,7 @@ fn show(overview: &Overview, view: &PageContext) -> Markup {
 
 fn look(finding: &Finding) -> (Tone, &'static str) {
     match finding.signal.as_str() {
-        "alert" if finding.why.starts_with("pending") => (Tone::Waits, "pending"),
+        "alert" if finding.is_pending => (Tone::Waits, "pending"),
         "alert" if finding.severity == "info" => (Tone::Waits, "firing"),
         "alert" => (Tone::Wrong, "firing"),
         "nodeDown" => (Tone::Wrong, "down"),
@@ -387,7 +385,10 @@ mod tests {
         ];
         let noise = [
             event(7, "CheckpointTaken", "every node noted the digest of its state", &["cluster"]),
-            event(6, "ResourceDetailsSet", "alert errors: notes of its controller", &["alert/errors"]),
+            EventRecord {
+                is_internal: true,
+                ..event(6, "ResourceDetailsSet", "alert errors: notes of its controller", &["alert/errors"])
+            },
         ];
         assert_eq!(changes.iter().chain(&noise).map(is_news).collect::<Vec<_>>(), [true, true, false, false]);
         let page = shown(&Overview { changes, models_count: 1, ..Overview::default() });

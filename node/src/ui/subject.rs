@@ -25,11 +25,7 @@ pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup 
 /// Why something is wrong. An alert for a single thing begins with its state, time and name, which pages show
 /// beside the reason.
 pub(super) fn reason(finding: &Finding) -> &str {
-    let Finding { signal, kind, name, why, .. } = finding;
-    match why.split_once(&format!(" for {kind} {name}: ")) {
-        Some((_, reason)) if signal == "alert" => reason,
-        _ => why,
-    }
+    if finding.reason.is_empty() { &finding.why } else { &finding.reason }
 }
 
 /// Address of the page about a thing.
@@ -67,7 +63,8 @@ mod tests {
 
     #[test]
     fn the_reason_of_an_alert_stands_alone() {
-        let found = |signal: &str, why: &str| Finding {
+        let found = |signal: &str, why: &str, reason: &str| Finding {
+            reason: reason.to_owned(),
             signal: signal.to_owned(),
             kind: "model".to_owned(),
             name: "eta".to_owned(),
@@ -83,8 +80,8 @@ mod tests {
             ("alert", "firing since 2026-12-23T06:03:19Z for model eta, model b: x", ""),
             ("errorRatio", "errorRatio is 2%", ""),
         ] {
-            let expected = if expected.is_empty() { why } else { expected };
-            assert_eq!(reason(&found(signal, why)), expected);
+            let finding = found(signal, why, expected);
+            assert_eq!(reason(&finding), if expected.is_empty() { why } else { expected });
         }
     }
 

@@ -14,7 +14,7 @@ use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
 use crate::cli::CliError;
-use crate::cli::run::drift::comparison::{DriftReport, IS_MISSING, LoggedRows, SqlPeriod};
+use crate::cli::run::drift::comparison::{DriftReport, LoggedRows, SqlPeriod};
 
 /// An alert compares the last day with the rest of this time.
 const ALERT_AGAINST: Duration = Duration::from_hours(30 * 24);
@@ -43,9 +43,8 @@ pub(super) async fn for_alerts(
         };
         let mut by_column = BTreeMap::new();
         for column in &columns {
-            // The share of missing values belongs to the same column.
-            let name = column.name.strip_suffix(IS_MISSING).unwrap_or(&column.name);
-            *by_column.entry(name.to_owned()).or_insert(false) |= column.drift.is_alarming(columns.len());
+            *by_column.entry(column.column.clone()).or_insert(false) |=
+                column.drift.is_alarming(columns.len());
         }
         verdicts.extend(by_column);
         rows = rows.max(of_report);

@@ -166,7 +166,7 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
     };
     let runtime = tokio::runtime::Handle::current();
     let answers = MessageAnswers { runtime, by, options, values: job.values, part: job.value };
-    let on_report = |report: StreamReport| emit(&WorkerEvent::StreamProgress(report));
+    let on_report = |report: StreamReport, _| emit(&WorkerEvent::StreamProgress(report));
     Ok(stream::run(stream, answers, on_report, give_up).await.map(|()| TaskOutput::Committed)?)
 }
 

@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::{BasicNode, Raft};
+use starling_domain::members::FOUNDER_NODE_ID;
+use starling_domain::{ClusterCommand, ClusterId, Command, MemberCommand, NodeId, Principal, RequestId};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::service::Routes;
@@ -22,25 +24,23 @@ use crate::consensus::network::RaftNetwork;
 use crate::consensus::proposals::PROPOSALS_IN_FLIGHT_MAX;
 use crate::consensus::raft_config::{RaftTiming, openraft_config};
 use crate::consensus::raft_service::{RaftService, ServiceDeps};
-use crate::consensus::raft_status::{LeaderContact, LostQuorum};
+use crate::consensus::raft_status::{self, LeaderContact, LostQuorum};
 use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::stale_disk::{Acknowledgements, StaleDiskState};
 use crate::consensus::state_machine::{Applied, StateMachine};
-use crate::consensus::{Consensus, Core, heartbeats, raft_status};
+use crate::consensus::{Consensus, Core, heartbeats};
 use crate::gossip::{Gossip, GossipConfig, GossipEnd};
 use crate::health::monitor::HealthMonitor;
 use crate::log::log_store::LogStoreOptions;
-use crate::membership::admission::{LogAdmission, REMOVED};
-use crate::membership::bootstrap::BootstrapOutcome;
+use crate::membership::admission::LogAdmission;
 use crate::membership::bootstrap::decision::BootstrapConfig;
+use crate::membership::bootstrap::{self, BootstrapOutcome};
 use crate::membership::identity::{ClusterRole, IdentityStore};
-use crate::membership::join::{Introduction, JoinError};
+use crate::membership::join::{self, Introduction, JoinError};
 use crate::membership::membership_service::MembershipService;
-use crate::membership::{self, AutopilotConfig, bootstrap, join};
+use crate::membership::{self, AutopilotConfig};
 use crate::peers::peer_gate::OwnIdentity;
 use crate::peers::{PeerChannel, PeerIdentity, PeerUnavailable, Peers};
-use starling_domain::members::FOUNDER_NODE_ID;
-use starling_domain::{ClusterCommand, ClusterId, Command, MemberCommand, NodeId, Principal, RequestId};
 
 /// The founder is alone, so its first commands wait only for its own disk.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
@@ -361,9 +361,8 @@ fn announce(
     };
     watchdog.watch(async move {
         let refusal = |answer: Result<_, JoinError>| match answer {
-            Err(JoinError::Refused(reason)) => {
-                // The peer protocol has no code for this refusal, and older nodes could not send one.
-                let kind = if reason.contains(REMOVED) { FatalKind::Removed } else { FatalKind::Permanent };
+            Err(JoinError::Refused { reason, is_removed }) => {
+                let kind = if is_removed { FatalKind::Removed } else { FatalKind::Permanent };
                 Some(Fatal { reason: format!("the cluster refuses this node: {reason}"), kind })
             }
             Ok(_) | Err(JoinError::Unavailable(_)) => None,

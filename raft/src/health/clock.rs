@@ -11,7 +11,7 @@ const TOLERANCE: Duration = Duration::from_mins(1);
 /// A reading says nothing about its clock after this time.
 const READING_LASTS: Duration = Duration::from_secs(30);
 
-/// What a wall clock showed, in microseconds since 1970, and when this node learned of it.
+/// A reading of a wall clock, in microseconds since 1970, and when this node learned of it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClockReading {
     unix_us: u64,
@@ -24,7 +24,7 @@ impl ClockReading {
         (unix_us > 0).then(|| Self { unix_us, at: Instant::now() })
     }
 
-    /// What the clock shows by now; `None` if the reading is too old.
+    /// The time on that clock by now; `None` if the reading is too old.
     pub(super) fn now(self) -> Option<u64> {
         let passed = self.at.elapsed();
         (passed <= READING_LASTS).then(|| self.unix_us.saturating_add(passed.as_micros() as u64))

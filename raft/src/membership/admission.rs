@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use starling_domain::{
+    Addresses, Command, FeatureLevel, MemberCommand, NodeId, NodeUuid, Principal, RequestId, State,
+};
 use starling_proto::peer::{JoinRequest, JoinResponse};
 use tonic::Status;
 use uuid::Uuid;
 
 use super::membership_service::JoinPolicy;
 use crate::consensus::{Consensus, ProposeError};
-use starling_domain::{
-    Addresses, Command, FeatureLevel, MemberCommand, NodeId, NodeUuid, Principal, RequestId, State,
-};
 
 /// Shorter than the time that [`super::join::request_join`] waits.
 const DEADLINE: Duration = Duration::from_secs(8);
@@ -38,7 +38,13 @@ impl LogAdmission {
         if !is_founded(&applied.state) {
             return Err(Status::unavailable("the cluster is just being founded; ask again"));
         }
-        let command = judge(&applied.state, &request).map_err(Status::failed_precondition)?;
+        let command = judge(&applied.state, &request).map_err(|reason| {
+            let mut refusal = Status::failed_precondition(reason);
+            let is_removed =
+                request.node_id != 0 && applied.state.members.get(NodeId::new(request.node_id)).is_none();
+            refusal.metadata_mut().insert(IS_REMOVED, u16::from(is_removed).into());
+            refusal
+        })?;
         let Some(command) = command else {
             return Ok(response(&applied.state, NodeId::new(request.node_id)));
         };
@@ -96,8 +102,14 @@ fn response(state: &State, node_id: NodeId) -> JoinResponse {
     }
 }
 
-/// Part of the refusal that a removed node gets. The node recognises its removal by it.
-pub(crate) const REMOVED: &str = "was removed from this cluster";
+/// Metadata of a refusal: 1 if the node was removed, and else 0.
+const IS_REMOVED: &str = "starling-removed";
+const REMOVED: &str = "was removed from this cluster";
+
+/// Whether the node is refused because it was removed. Earlier releases send no metadata, and say so only in words.
+pub(super) fn is_removal(refusal: &Status) -> bool {
+    refusal.metadata().get(IS_REMOVED).map_or_else(|| refusal.message().contains(REMOVED), |flag| flag == "1")
+}
 
 /// Translates a request to join into a command. `None` if the log already says all of it; `Err` if the
 /// request is refused for good.
@@ -174,10 +186,10 @@ fn bounded(request: &JoinRequest) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use starling_domain::{ClusterId, EntryContext, LogIndex, LogTime, WallTime};
     use starling_proto::peer;
 
     use super::*;
-    use starling_domain::{ClusterId, EntryContext, LogIndex, LogTime, WallTime};
 
     fn request(uuid: u128, node_id: u64, peer: &str) -> JoinRequest {
         JoinRequest {

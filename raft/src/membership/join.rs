@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::admission::is_removal;
 use crate::consensus::RaftStatus;
 use crate::gossip::LivePeers;
 use crate::peers::dial::dial;
@@ -45,8 +46,8 @@ pub struct Admitted {
 pub enum JoinError {
     /// The refusal is final as things are: the cluster is another one, the node was removed or is too old, or
     /// its id belongs to another node.
-    #[error("the cluster refuses this node: {0}")]
-    Refused(String),
+    #[error("the cluster refuses this node: {reason}")]
+    Refused { reason: String, is_removed: bool },
     /// The node may ask again.
     #[error("not now: {0}")]
     Unavailable(String),
@@ -85,7 +86,10 @@ pub async fn request_join(
     let answer = match timeout(JOIN_DEADLINE, client.join(request)).await {
         Ok(Ok(answer)) => answer.into_inner(),
         Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
-            return Err(JoinError::Refused(status.message().to_owned()));
+            return Err(JoinError::Refused {
+                reason: status.message().to_owned(),
+                is_removed: is_removal(&status),
+            });
         }
         Ok(Err(status)) => return Err(JoinError::Unavailable(status.message().to_owned())),
         Err(_) => return Err(JoinError::Unavailable(format!("no answer within {JOIN_DEADLINE:?}"))),
@@ -125,9 +129,9 @@ pub async fn announce(
             let client = MembershipClient::new(channel);
             match request_join(client.clone(), request.clone()).await {
                 Ok(admitted) => return Ok(admitted),
-                Err(JoinError::Refused(reason)) => {
+                Err(JoinError::Refused { reason, is_removed }) => {
                     if is_of(client, &request.cluster_id).await || is_lost(&address) {
-                        return Err(JoinError::Refused(reason));
+                        return Err(JoinError::Refused { reason, is_removed });
                     }
                     tracing::debug!(address, reason, "another cluster answers there now");
                 }

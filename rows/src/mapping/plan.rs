@@ -12,6 +12,9 @@ use crate::source::unclear;
 /// Most names that a message lists.
 const NAMES_SHOWN: usize = 40;
 
+/// The flag that names the columns to copy.
+pub const KEEP: &str = "--keep";
+
 #[derive(Debug, Clone, Default)]
 pub struct MapOptions {
     /// Columns, in their order, and the input they feed.
@@ -141,10 +144,10 @@ pub fn plan(
             .collect(),
         // A message may lack a field that is only copied.
         Some(keep) if rows == RowSource::OfMessages => {
-            keep.iter().filter_map(|column| existing(column, &names, "--keep").ok()).collect()
+            keep.iter().filter_map(|column| existing(column, &names, KEEP).ok()).collect()
         }
         Some(keep) => {
-            let kept = keep.iter().map(|column| existing(column, &names, "--keep"));
+            let kept = keep.iter().map(|column| existing(column, &names, KEEP));
             let mut kept = kept.collect::<Result<Vec<String>, _>>()?;
             let mut seen = HashSet::new();
             kept.retain(|name| seen.insert(name.clone()));
@@ -284,11 +287,11 @@ pub(crate) fn alike<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone
         .or_else(|| only(&|other| !letters(name).is_empty() && letters(other) == letters(name)))
 }
 
-fn existing(column: &str, names: &[&str], option: &str) -> Result<String, RowsError> {
+fn existing(column: &str, names: &[&str], option: &'static str) -> Result<String, RowsError> {
     let place = alike(column, names.iter().copied());
     place.map(|place| names[place].to_owned()).ok_or_else(|| {
         let known = listed(names.iter().copied());
-        RowsError::Refused(format!("{option}: there is no column '{column}'; there are {known}"))
+        RowsError::NoColumn { option, problem: format!("there is no column '{column}'; there are {known}") }
     })
 }
 

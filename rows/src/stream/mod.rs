@@ -27,9 +27,6 @@ use self::watchdog::ClientWatchdog;
 use crate::RowsError;
 use crate::model::Tensor;
 
-/// The beginning of [`StreamStatus::why`] while the stream continues without the messages of a refused schema.
-pub const REFUSED_SCHEMA_WARNING: &str = "some predictions go to the dead-letter topic";
-
 const SCHEME: &str = "kafka://";
 const SAY_EVERY: Duration = Duration::from_secs(2);
 const TRY_AGAIN_MIN: Duration = Duration::from_millis(500);
@@ -156,6 +153,8 @@ pub struct StreamStatus {
     pub partitions: Vec<i32>,
     /// The problem that holds the stream up or affects its answers; empty if there is none.
     pub why: String,
+    /// Whether the stream continues in spite of that problem.
+    pub is_warning: bool,
 }
 
 /// Runs a stream without end. Blocks the thread. Fails only if the stream is configured wrongly. `parts` is
@@ -209,7 +208,7 @@ pub fn run(
                 exchange.update_status(&mut status);
                 said = Instant::now();
                 match scorer.warning().filter(|_| status.why.is_empty()) {
-                    Some(why) => say(&StreamStatus { why, ..status.clone() }),
+                    Some(why) => say(&StreamStatus { why, is_warning: true, ..status.clone() }),
                     None => say(&status),
                 }
             }

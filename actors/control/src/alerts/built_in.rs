@@ -174,6 +174,8 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
                 .min(),
             severity: first.severity.name().to_owned(),
             runbook: first.runbook.clone().unwrap_or_default(),
+            is_pending: !fires,
+            reason: if about.len() == 1 { format!("{now}{resolving}") } else { String::new() },
             ..found("alert", thing.clone(), why, command)
         };
         let Some(current) = current else { return Some(finding) };

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use starling_serving::traffic::windows::{LATENCY_WINDOW_MAX, WINDOWS};
 
 use super::readings::window_suffix;
 use crate::duration::Lasting;
 use crate::resources::FieldError;
 use crate::signals::{Per, Signal, Unit, window_in_words};
-use starling_serving::traffic::windows::{LATENCY_WINDOW_MAX, WINDOWS};
 
 /// Shortest time for which a lower limit on a request signal must hold. A short pause in the requests fires
 /// nothing.
@@ -384,6 +384,15 @@ impl AlertCondition {
             ConditionTest::Bound { bound, .. } => Some(bound.limit()),
             ConditionTest::Burn { rates } => rates.first().map(|rate| rate.ratio),
         }
+    }
+
+    /// The [limit](Self::limit) in words, such as `above 1%`.
+    pub fn describe_limit(&self) -> Option<String> {
+        let bound = match &self.test {
+            ConditionTest::Bound { bound, .. } => *bound,
+            ConditionTest::Burn { .. } => Bound::Above(self.limit()?),
+        };
+        Some(bound.describe(self.signal.unit()))
     }
 
     /// Windows over which requests have to be counted; empty if the signal is not counted from requests.

@@ -83,6 +83,7 @@ struct Scheduled {
 
 const SCHEDULE: &str = ".schedule";
 const DELETED: &str = "the job was deleted";
+/// The Raft log has this value as the only sign that a stream was stopped for a restart, so it must not change.
 const CHANGED: &str = "the job was changed";
 
 /// Returns the changes in the order in which they have to be written.

@@ -11,7 +11,7 @@ use super::document::{API_VERSION, Manifest, Metadata};
 use super::{FieldError, field_error};
 use crate::signals::{Monitored, Probe, Signal};
 
-/// What a resource is about. This decides how much of it a token for some models sees.
+/// The subject of a resource. It decides how much of it a token for some models sees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// It is about no model, and every token sees all of it.
@@ -49,7 +49,7 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     /// Describes the resource in a few words, for lists.
     fn summary(&self) -> String;
 
-    /// What the resource with this name is about. `spec` is `None` if it was deleted or cannot be read.
+    /// The subject of the resource with this name. `spec` is `None` if it was deleted or cannot be read.
     fn subject(name: &str, spec: Option<Self>, state: &State) -> Subject;
 
     /// Feature level that every node must support to read this `spec`.

@@ -10,7 +10,7 @@ use crate::erasure::{ErasedRequests, Extent};
 use crate::routing::router::find_model;
 use crate::shadowing::examples::{Excerpt, ShadowExample};
 
-/// Which of a model's entries go.
+/// Selects the entries of a model that are erased.
 #[derive(Clone, Copy)]
 pub enum Unwanted<'a> {
     Erased(&'a ErasedRequests<'a>),

@@ -15,6 +15,7 @@ use starling_engine::devices::Device;
 use starling_engine::text_locale;
 use starling_node::scratch;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
+use starling_rows::RowsError;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{self, MapOptions, plan};
 use starling_rows::model::{ColumnSpec, RowModel};
@@ -135,7 +136,7 @@ pub(super) async fn score_file(
     options: &MapOptions,
     threads: usize,
     receiver: &mut impl RowReceiver,
-) -> Result<Arc<Quarantine>, CliError> {
+) -> Result<Arc<Quarantine>, RowsError> {
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let (from, texts) = (vec![rows.display().to_string()], plan::texts(model.inputs(), options));
     let selection = Selection { from, texts, ..Selection::default() };

@@ -500,7 +500,13 @@ async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
         speedup: starling_raft::test_speedup::speedup(),
     };
     let mut progress = StreamProgress::begin(&stream);
-    Ok(stream::run(stream, answers, move |report| progress.show(&report), begin_again).await?)
+    Ok(stream::run(
+        stream,
+        answers,
+        move |report, is_warning| progress.show(&report, is_warning),
+        begin_again,
+    )
+    .await?)
 }
 
 /// Replaces this process by a new one with the same command line.
@@ -598,6 +604,7 @@ impl From<RowsError> for CliError {
             RowsError::NobodyReads => Self::NobodyReads,
             RowsError::TooManyBadRows { .. } | RowsError::Model(_) => Self::No(error.to_string()),
             RowsError::Refused(_)
+            | RowsError::NoColumn { .. }
             | RowsError::Unusable(_)
             | RowsError::NothingRecorded
             | RowsError::File { .. }

@@ -9,8 +9,7 @@ use starling_control::jobs::Values;
 use starling_control::jobs::protocol::StreamReport;
 use starling_rows::RowsError;
 use starling_rows::stream::{
-    Incoming, MessageScorer, Outgoing, REFUSED_SCHEMA_WARNING, RowParts, Start, Stream, StreamStatus,
-    parse_properties,
+    Incoming, MessageScorer, Outgoing, RowParts, Start, Stream, StreamStatus, parse_properties,
 };
 use tokio::sync::mpsc;
 
@@ -20,11 +19,12 @@ use super::answers::MessageAnswers;
 /// Most lines that are answered together.
 const LINES_AT_ONCE: usize = 1_000;
 
-/// Runs on a thread of its own, because Kafka's client blocks. Returns only if the stream can never work.
+/// Runs on a thread of its own, because Kafka's client blocks. Returns only if the stream can never work. With
+/// each report, `say` learns whether the stream continues in spite of the problem in it.
 pub async fn run(
     stream: Stream,
     mut answers: MessageAnswers,
-    mut say: impl FnMut(StreamReport) + Send + 'static,
+    mut say: impl FnMut(StreamReport, bool) + Send + 'static,
     hangs: fn() -> !,
 ) -> Result<(), RowsError> {
     let run = move || {
@@ -33,9 +33,9 @@ pub async fn run(
             let seconds = at.elapsed().as_secs_f64().max(0.001);
             let per_second = ((seen.messages - before) as f64 / seconds) as u64;
             (before, at) = (seen.messages, Instant::now());
-            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why } = *seen;
+            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, is_warning } = *seen;
             let (partitions, why) = (partitions.clone(), why.clone());
-            say(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why });
+            say(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, is_warning);
         };
         let parts = RowParts { part: answers.part.clone(), keep: answers.options.keep.clone() };
         let parts = Some(&parts).filter(|_| answers.values == Values::Json);
@@ -104,19 +104,4 @@ pub fn properties(file: Option<&Path>) -> Result<BTreeMap<String, String>, CliEr
     let wrong = |why: &dyn std::fmt::Display| CliError::Local(format!("{}: {why}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
     parse_properties(&text).map_err(|error| wrong(&error))
-}
-
-/// Describes the progress of a stream in one line.
-pub(super) fn progress_line(report: &StreamReport) -> String {
-    let StreamReport { messages, dead, per_second, lag, latency_ms, why, .. } = report;
-    let mut said = format!("{messages} messages, {per_second} per second, {lag} behind, {latency_ms} ms old");
-    if *dead > 0 {
-        said += &format!(", {dead} dead letters");
-    }
-    if why.starts_with(REFUSED_SCHEMA_WARNING) {
-        said += &format!("; {why}");
-    } else if !why.is_empty() {
-        said += &format!("; waits: {why}");
-    }
-    said
 }

@@ -4,10 +4,9 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use starling_control::jobs::protocol::StreamReport;
-use starling_rows::stream::{REFUSED_SCHEMA_WARNING, Stream};
+use starling_rows::stream::Stream;
 
 use super::super::output;
-use super::stream::progress_line;
 
 /// Shortest time between two lines. Changes within it are reported together.
 const LINES_EVERY: Duration = Duration::from_secs(10);
@@ -35,11 +34,11 @@ impl StreamProgress {
         Self { bar, told: Told { waits_for: String::new(), at: Instant::now() } }
     }
 
-    pub(super) fn show(&mut self, report: &StreamReport) {
+    pub(super) fn show(&mut self, report: &StreamReport, is_warning: bool) {
         if !self.bar.is_hidden() {
-            self.bar.set_message(progress_line(report));
+            self.bar.set_message(progress_line(report, is_warning));
             self.bar.tick();
-        } else if let Some(line) = self.told.next(&report.why, Instant::now()) {
+        } else if let Some(line) = self.told.next(&report.why, is_warning, Instant::now()) {
             output::remark(&line);
         }
     }
@@ -47,17 +46,32 @@ impl StreamProgress {
 
 impl Told {
     /// `why` is what the stream waits for now; empty if it does not wait.
-    fn next(&mut self, why: &str, now: Instant) -> Option<String> {
+    fn next(&mut self, why: &str, is_warning: bool, now: Instant) -> Option<String> {
         if why == self.waits_for || now.saturating_duration_since(self.at) < LINES_EVERY {
             return None;
         }
         *self = Self { waits_for: why.to_owned(), at: now };
         Some(match why {
             "" => "goes on".to_owned(),
-            _ if why.starts_with(REFUSED_SCHEMA_WARNING) => why.to_owned(),
+            _ if is_warning => why.to_owned(),
             _ => format!("waits, and tries again: {why}"),
         })
     }
+}
+
+/// Describes the progress of a stream in one line.
+fn progress_line(report: &StreamReport, is_warning: bool) -> String {
+    let StreamReport { messages, dead, per_second, lag, latency_ms, why, .. } = report;
+    let mut line = format!("{messages} messages, {per_second} per second, {lag} behind, {latency_ms} ms old");
+    if *dead > 0 {
+        line += &format!(", {dead} dead letters");
+    }
+    if is_warning {
+        line += &format!("; {why}");
+    } else if !why.is_empty() {
+        line += &format!("; waits: {why}");
+    }
+    line
 }
 
 #[cfg(test)]
@@ -78,7 +92,7 @@ mod tests {
             // The problem ended before it was reported.
             (52, "", None),
         ] {
-            let line = told.next(why, begun + Duration::from_secs(seconds));
+            let line = told.next(why, false, begun + Duration::from_secs(seconds));
             assert_eq!(line.as_deref(), expected, "after {seconds} s");
         }
     }

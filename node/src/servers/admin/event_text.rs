@@ -14,8 +14,6 @@ use starling_domain::{
 
 /// Number of parts of resources that one line spells out.
 const NAMED_MAX: usize = 3;
-/// Said of details that only their controller understands.
-pub(crate) const CONTROLLER_NOTES: &str = "notes of its controller";
 
 /// Describes an event in one line. `before` are the weights that the route had, if they are known. `label`
 /// names a version of the event's model.
@@ -244,11 +242,9 @@ fn of_resource(event: &ResourceEvent) -> String {
             let detail = |update: &DetailUpdate| {
                 format!("{}, {}: {}", named(&update.key, ' '), update.about, state(&update.text))
             };
-            // Notes of a controller to itself begin with a dot.
-            let shown: Vec<String> =
-                details.iter().filter(|update| !update.about.starts_with('.')).map(detail).collect();
+            let shown: Vec<String> = details.iter().filter(|update| !is_note(update)).map(detail).collect();
             match (shown.is_empty(), details.first()) {
-                (true, Some(update)) => format!("{}: {CONTROLLER_NOTES}", named(&update.key, ' ')),
+                (true, Some(update)) => format!("{}: notes of its controller", named(&update.key, ' ')),
                 _ => some(shown.into_iter()),
             }
         }
@@ -319,6 +315,15 @@ fn had(weights: &Weights, label: &dyn Fn(Ordinal) -> String) -> String {
 
 fn percent(weight: PartsPerMillion) -> String {
     format!("{}%", f64::from(weight.get()) / 10_000.0)
+}
+
+/// Whether the event has only notes that a controller keeps for itself.
+pub(super) fn is_internal(event: &Event) -> bool {
+    matches!(event, Event::Resource(ResourceEvent::ResourceDetailsSet { details }) if details.iter().all(is_note))
+}
+
+fn is_note(update: &DetailUpdate) -> bool {
+    update.about.starts_with('.')
 }
 
 #[cfg(test)]

@@ -223,6 +223,7 @@ impl Routes {
             json,
             words,
             about: about(event, state),
+            is_internal: super::event_text::is_internal(event),
         })
     }
 }

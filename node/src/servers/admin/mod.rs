@@ -68,7 +68,6 @@ use super::grpc_calls::grpc_calls;
 use super::{Node, starling_headers};
 
 pub(crate) use deployer::Deployer;
-pub(crate) use event_text::CONTROLLER_NOTES;
 pub(crate) use other_nodes::PeerAdminService;
 pub(super) use pages::{EventFilter, page};
 pub(crate) use quality::start_quality_monitor;

@@ -66,10 +66,7 @@ impl AlertLimit {
         let condition = condition_of(&alert.document).ok()?;
         let is_meant = condition.only.as_ref().is_none_or(|only| matches_pattern(only, model));
         let (value, signal) = (condition.limit().filter(|_| is_meant)?, condition.signal.name());
-        let words = condition.describe();
-        // The plot says which signal it is, and the alert's own page over which time it counts.
-        let words = words.strip_prefix(signal)?.split(" over ").next()?;
-        Some(Self { signal, value, words: format!("alert{words}") })
+        Some(Self { signal, value, words: format!("alert {}", condition.describe_limit()?) })
     }
 }
 

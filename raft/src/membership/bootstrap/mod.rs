@@ -73,7 +73,7 @@ pub async fn begin(
             BootstrapStep::Join { cluster_id, addresses } => {
                 match meeting.join(cluster_id, &addresses, introduction).await {
                     Ok(admitted) => return Ok(BootstrapOutcome::Join(admitted)),
-                    Err(JoinError::Refused(reason)) => return Err(StartError::Refused(reason)),
+                    Err(JoinError::Refused { reason, .. }) => return Err(StartError::Refused(reason)),
                     Err(JoinError::Unavailable(reason)) => {
                         meeting.say(&format!("cluster {cluster_id} to let it in: {reason}"))
                     }
@@ -209,7 +209,7 @@ impl<'a> Bootstrap<'a> {
                 Ok(admitted) => {
                     last = JoinError::Unavailable(format!("it answered for cluster {}", admitted.cluster_id));
                 }
-                Err(JoinError::Refused(reason)) => return Err(JoinError::Refused(reason)),
+                Err(refusal @ JoinError::Refused { .. }) => return Err(refusal),
                 Err(unavailable) => last = unavailable,
             }
         }

@@ -34,7 +34,7 @@ use self::output_schemas::{OutputError, OutputSchemas, SchemaSubmission};
 pub use self::outputs::OutputRanks;
 pub use self::selection::RowParts;
 pub(super) use self::settings::{RegistrySettings, check_name, is_of_registry};
-use super::{Incoming, MessageScorer, Outgoing, REFUSED_SCHEMA_WARNING};
+use super::{Incoming, MessageScorer, Outgoing};
 use crate::RowsError;
 
 /// Time for which a stream's status shows a refused schema after its last dead letter.
@@ -148,6 +148,6 @@ impl MessageScorer for Translator<'_> {
 
     fn warning(&self) -> Option<String> {
         let (why, _) = self.refusal.as_ref().filter(|(_, at)| at.elapsed() < WARNING_LASTS)?;
-        Some(format!("{REFUSED_SCHEMA_WARNING}: {why}"))
+        Some(format!("some predictions go to the dead-letter topic: {why}"))
     }
 }

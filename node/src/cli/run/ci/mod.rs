@@ -20,10 +20,10 @@ use starling_node::scratch;
 use starling_node::signature_diff::incompatibility;
 use starling_node::version_settings::ModelOptions;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
-use starling_rows::mapping::MapOptions;
+use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::quality::ScoreCollector;
-use starling_rows::single_request;
+use starling_rows::{RowsError, single_request};
 use tempfile::NamedTempFile;
 use tonic::Code;
 
@@ -232,10 +232,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     if let Some(Rows { file, options, .. }) = &labelled {
         let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
         let refused = compare::score_file(model, file, options, threads, &mut quality).await;
-        let refused = refused.map_err(|error| match error {
-            CliError::Local(reason) => CliError::Local(about_labels(&reason)),
-            other => other,
-        })?;
+        let refused = refused.map_err(about_labels)?;
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
     }
@@ -301,11 +298,14 @@ async fn recorded_requests(
 
 /// Explains why the rows with labels cannot be read. Their columns are kept for the user, who may not have typed
 /// `--keep`.
-fn about_labels(reason: &str) -> String {
+fn about_labels(error: RowsError) -> CliError {
     let advice = "--label-column names the column with the truth, --keep others that are no inputs";
-    match reason.strip_prefix("--keep: ") {
-        Some(missing) => format!("--labels: {missing}; {advice}"),
-        None => format!("--labels: {reason}"),
+    if let RowsError::NoColumn { option: plan::KEEP, problem } = error {
+        return CliError::Local(format!("--labels: {problem}; {advice}"));
+    }
+    match error.into() {
+        CliError::Local(reason) => CliError::Local(format!("--labels: {reason}")),
+        other => other,
     }
 }
 
@@ -438,13 +438,17 @@ mod tests {
 
     #[test]
     fn only_a_missing_column_is_about_the_column_with_the_truth() {
-        let missing = about_labels("--keep: there is no column 'label'; there are age, truth");
+        let problem = "there is no column 'label'; there are age, truth".to_owned();
+        let missing = about_labels(RowsError::NoColumn { option: plan::KEEP, problem }).to_string();
         assert!(
             missing.starts_with(
                 "--labels: there is no column 'label'; there are age, truth; --label-column names"
             )
         );
-        assert_eq!(about_labels("no.csv: No such file"), "--labels: no.csv: No such file");
+        assert_eq!(
+            about_labels(RowsError::Refused("no.csv: No such file".into())).to_string(),
+            "--labels: no.csv: No such file"
+        );
     }
 
     #[test]

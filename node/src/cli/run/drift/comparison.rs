@@ -23,7 +23,7 @@ pub(super) const ROWS_MIN: u64 = 50;
 /// Most bins in the summary of a column.
 pub(super) const BINS_MAX: usize = 64;
 /// Added to the name of a column when its share of missing values is compared.
-pub const IS_MISSING: &str = " is missing";
+const IS_MISSING: &str = " is missing";
 
 /// A time range, as an SQL condition and in words.
 #[derive(Debug, Clone)]
@@ -59,7 +59,9 @@ impl SqlPeriod {
 
 #[derive(Debug)]
 pub struct ComparedColumn {
-    pub name: String,
+    /// The input or output that was compared, by its values or by its share of missing ones.
+    pub column: String,
+    name: String,
     pub drift: Drift,
     source: String,
     shares: Option<BinShares>,
@@ -97,12 +99,14 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
         let mut columns = Vec::new();
         for (name, reference) in &before.by_name {
             let Some(current) = now.by_name.get(name) else { continue };
+            let column = name;
             let mut compare = |name: String, reference: &ColumnValues, current: &ColumnValues| {
                 if count(reference) > 0 && count(current) > 0 {
                     let drift = drift(reference, current).map_err(|error| failed(&name, &error))?;
                     let shares =
                         with_shares.then(|| BinShares::of(&Summary::of(reference, BINS_MAX), current));
                     columns.push(ComparedColumn {
+                        column: column.clone(),
                         name,
                         drift,
                         source: String::new(),
@@ -137,10 +141,17 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
                 left_out.insert(name.clone(), reason.to_owned());
                 continue;
             };
+            let input = name;
             let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
                 let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
                 let (source, shares) = (column.source.clone(), BinShares::of(summary, current));
-                columns.extend(found.map(|drift| ComparedColumn { name, drift, source, shares }));
+                columns.extend(found.map(|drift| ComparedColumn {
+                    column: input.clone(),
+                    name,
+                    drift,
+                    source,
+                    shares,
+                }));
                 Ok::<_, CliError>(found.is_some())
             };
             let present = count(&current.values);
@@ -254,7 +265,7 @@ impl DriftReport {
 
 impl ComparedColumn {
     fn into_wire(self) -> ColumnDrift {
-        let Self { name, drift, source, shares } = self;
+        let Self { name, drift, source, shares, .. } = self;
         let measure = match drift.measure {
             DriftMethod::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
             DriftMethod::Wasserstein => "Wasserstein distance",

@@ -150,8 +150,8 @@ async fn read(
         }
         Err(_) => planned(&wanted).map_err(|error| match error {
             // The messages of the mapping name the flag of `starling run`.
-            RowsError::Refused(why) => {
-                CliError::Local(format!("{table}: {}", why.replace("--keep", "--ignore")))
+            RowsError::Refused(_) | RowsError::NoColumn { .. } => {
+                CliError::Local(format!("{table}: {}", error.to_string().replace("--keep", "--ignore")))
             }
             other => other.into(),
         })?,
