@@ -7,6 +7,7 @@
 //! ```
 
 mod checks;
+pub mod measure;
 pub mod monitor;
 pub mod response;
 

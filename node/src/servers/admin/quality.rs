@@ -1,4 +1,5 @@
-//! `Quality`: measures a model on a node that may read its labels, for users and for the leader's monitor.
+//! `Quality`: finds a node that may read a model's labels, for users and for the leader's monitor. The measurement
+//! is in `starling_control::quality::measure`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -6,21 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use jiff::Timestamp;
 use starling_control::alerts::AlertCondition;
 use starling_control::quality::Quality;
+use starling_control::quality::measure::{Measurement, QualityError};
 use starling_control::quality::monitor::{QualityMonitor, for_alerts};
-use starling_control::quality::response::{self, Confidence};
+use starling_control::quality::response::Confidence;
 use starling_control::record::inference_log::RecordError;
-use starling_control::record::quality::{
-    ComparisonRequest, QualityRequest as WorkerRequest, VersionToCompare,
-};
+use starling_control::record::quality::{ComparisonRequest, VersionToCompare};
 use starling_domain::{State, Version};
 use starling_proto::admin::{QualityRequest, QualityResponse};
 use starling_proto::peer::node_report::MeasuredQuality;
 use starling_proto::peer::{MeasureQualityRequest, NodeReport};
-use starling_statistics::quality::{Period, QualityReport};
-use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::{factors, other_nodes, overview};
@@ -30,12 +27,9 @@ use crate::servers::node::RunningNode;
 
 /// Longest time for one measurement.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_mins(10);
-const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
 /// Longest wait for this node to catch up with the Raft log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLAY_ROWS_MAX: usize = 100_000;
-/// Each measurement has a process of its own, so further requests wait.
-static MEASURING: Semaphore = Semaphore::const_new(2);
 
 /// Starts the task that measures all models while this node leads.
 pub(crate) fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
@@ -176,78 +170,44 @@ async fn recent_state(running: &RunningNode) -> Arc<State> {
 
 fn quality_of(state: &State, model: &str) -> Result<Quality, Status> {
     factors::named(state, model)?;
-    let quality = Quality::of_model(state, model).ok_or_else(|| {
-        Status::failed_precondition(format!(
-            "model '{model}' has no `quality` in its manifest; add one that says where its labels are, such as `quality: {{ labels: feedback }}`"
-        ))
-    })?;
-    quality.check_logging(state, model).map_err(super::invalid)?;
-    Ok(quality)
+    Quality::to_measure(state, model).map_err(status)
+}
+
+fn status(error: QualityError) -> Status {
+    match error {
+        QualityError::NotDeclared(_) => Status::failed_precondition(error.to_string()),
+        QualityError::NotLogged(_) | QualityError::Comparison => super::invalid(error),
+        // The cause may be the label table, which the usual message about the inference log would hide.
+        QualityError::Record(RecordError::Failed(why)) => Status::unavailable(why),
+        QualityError::Record(error) => error.into(),
+    }
 }
 
 async fn measure_with(
     node: &Node,
     state: &State,
     quality: &Quality,
-    request: QualityRequest,
+    mut request: QualityRequest,
     confidence: Confidence,
 ) -> Result<QualityResponse, Status> {
-    let QualityRequest { model: name, last_ms, every_ms, versions } = request;
-    let model = factors::named(state, &name)?;
-    let versions = versions.iter().map(|wanted| factors::version_of(state, model, wanted));
+    let model = factors::named(state, &request.model)?;
+    let versions = request.versions.iter().map(|wanted| factors::version_of(state, model, wanted));
     let versions = versions.collect::<Result<Vec<_>, _>>()?;
-    let last = if last_ms == 0 { LAST_DEFAULT } else { Duration::from_millis(last_ms) };
-    let mut query = quality.query(Timestamp::now(), last);
-    query.every = (every_ms > 0).then(|| Duration::from_millis(every_ms));
+    request.versions = versions.iter().map(|version| version.label.to_string()).collect();
     let comparison = match &versions[..] {
-        [] | [_] => {
-            query.versions = versions.iter().map(|version| version.label.to_string()).collect();
-            None
-        }
-        [baseline, candidate] if baseline.ordinal != candidate.ordinal && query.every.is_none() => {
-            Some(ComparisonRequest {
-                baseline: to_compare(node, baseline).await,
-                candidate: to_compare(node, candidate).await,
-                replay_rows_max: REPLAY_ROWS_MAX,
-                preload_libraries: node.settings.preload_libraries.iter().map(PathBuf::from).collect(),
-                custom_op_libraries: node.settings.custom_op_libraries.iter().map(PathBuf::from).collect(),
-            })
-        }
-        _ => {
-            let problem = "a comparison takes two different versions, and has no periods (`--every`)";
-            return Err(Status::invalid_argument(problem));
-        }
+        [baseline, candidate] => Some(ComparisonRequest {
+            baseline: to_compare(node, baseline).await,
+            candidate: to_compare(node, candidate).await,
+            replay_rows_max: REPLAY_ROWS_MAX,
+            preload_libraries: node.settings.preload_libraries.iter().map(PathBuf::from).collect(),
+            custom_op_libraries: node.settings.custom_op_libraries.iter().map(PathBuf::from).collect(),
+        }),
+        _ => None,
     };
-    let range = Period { from_us: query.from_us, until_us: query.until_us };
-    let subject = query.versions.first().map_or_else(|| name.clone(), |version| format!("{name} {version}"));
-    let work = WorkerRequest {
-        model: name.clone(),
-        query,
-        places: node.settings.job_places.clone(),
-        databases: node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect(),
-        comparison,
-        is_waited_for: confidence == Confidence::Report,
-    };
-    let _permit = MEASURING.acquire().await;
-    let report = match node.running()?.record.quality(work).await {
-        Err(RecordError::NothingRecorded(_)) => QualityReport::default(),
-        // The cause may be the label table, which the usual message about the inference log would hide.
-        Err(RecordError::Failed(why)) => return Err(Status::unavailable(why)),
-        measured => measured?,
-    };
-    let mut response = response::from_report(&name, range, &report, confidence);
-    if report.groups.is_empty() && report.comparison.as_ref().is_none_or(|compared| compared.rows == 0) {
-        response.notes.insert(0, no_predictions(&subject, quality));
-    }
-    Ok(response)
-}
-
-fn no_predictions(subject: &str, quality: &Quality) -> String {
-    let after = quality.after.map(|after| format!(" A prediction counts once it is {after} old (`after`)."));
-    format!(
-        "The inference log has no predictions of {subject} in this time range.{}",
-        after.unwrap_or_default()
-    )
+    let places = node.settings.job_places.clone();
+    let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
+    let measurement = Measurement { request, confidence, places, databases, comparison };
+    quality.measure(&node.running()?.record, measurement).await.map_err(status)
 }
 
 async fn to_compare(node: &Node, version: &Version) -> VersionToCompare {

@@ -1,0 +1,96 @@
+//! Measures one model on this node, for a report or for alerts.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use starling_domain::State;
+use starling_proto::admin::{QualityRequest, QualityResponse};
+use starling_statistics::quality::{Period, QualityReport};
+use tokio::sync::Semaphore;
+
+use super::Quality;
+use super::response::{self, Confidence};
+use crate::record::inference_log::{InferenceLog, RecordError};
+use crate::record::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
+use crate::resources::FieldError;
+
+const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
+/// Each measurement has a process of its own, so further requests wait.
+static MEASURING: Semaphore = Semaphore::const_new(2);
+
+#[derive(Debug, thiserror::Error)]
+pub enum QualityError {
+    #[error(
+        "model '{0}' has no `quality` in its manifest; add one that says where its labels are, such as `quality: {{ labels: feedback }}`"
+    )]
+    NotDeclared(String),
+    #[error(transparent)]
+    NotLogged(FieldError),
+    #[error("a comparison takes two different versions, and has no periods (`--every`)")]
+    Comparison,
+    #[error(transparent)]
+    Record(RecordError),
+}
+
+/// A request whose versions are given by their labels, with what this node may read and run for it.
+pub struct Measurement {
+    pub request: QualityRequest,
+    pub confidence: Confidence,
+    pub places: Vec<String>,
+    pub databases: BTreeMap<String, PathBuf>,
+    /// Set if the request has two versions.
+    pub comparison: Option<ComparisonRequest>,
+}
+
+impl Quality {
+    /// The settings of a model whose quality can be measured.
+    pub fn to_measure(state: &State, model: &str) -> Result<Self, QualityError> {
+        let quality =
+            Self::of_model(state, model).ok_or_else(|| QualityError::NotDeclared(model.to_owned()))?;
+        quality.check_logging(state, model).map_err(QualityError::NotLogged)?;
+        Ok(quality)
+    }
+
+    pub async fn measure(
+        &self,
+        log: &InferenceLog,
+        measurement: Measurement,
+    ) -> Result<QualityResponse, QualityError> {
+        let Measurement { request, confidence, places, databases, comparison } = measurement;
+        let QualityRequest { model, last_ms, every_ms, versions } = request;
+        let last = if last_ms == 0 { LAST_DEFAULT } else { Duration::from_millis(last_ms) };
+        let mut query = self.query(Timestamp::now(), last);
+        query.every = (every_ms > 0).then(|| Duration::from_millis(every_ms));
+        match &versions[..] {
+            [] | [_] => query.versions = versions,
+            [baseline, candidate] if baseline != candidate && query.every.is_none() => {}
+            _ => return Err(QualityError::Comparison),
+        }
+        let range = Period { from_us: query.from_us, until_us: query.until_us };
+        let subject =
+            query.versions.first().map_or_else(|| model.clone(), |version| format!("{model} {version}"));
+        let is_waited_for = confidence == Confidence::Report;
+        let work =
+            WorkerRequest { model: model.clone(), query, places, databases, comparison, is_waited_for };
+        let _permit = MEASURING.acquire().await;
+        let report = match log.quality(work).await {
+            Err(RecordError::NothingRecorded(_)) => QualityReport::default(),
+            measured => measured.map_err(QualityError::Record)?,
+        };
+        let mut response = response::from_report(&model, range, &report, confidence);
+        if report.groups.is_empty() && report.comparison.as_ref().is_none_or(|compared| compared.rows == 0) {
+            response.notes.insert(0, no_predictions(&subject, self));
+        }
+        Ok(response)
+    }
+}
+
+fn no_predictions(subject: &str, quality: &Quality) -> String {
+    let after = quality.after.map(|after| format!(" A prediction counts once it is {after} old (`after`)."));
+    format!(
+        "The inference log has no predictions of {subject} in this time range.{}",
+        after.unwrap_or_default()
+    )
+}
